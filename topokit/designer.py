@@ -137,8 +137,8 @@ def _reweighted(
             f"{topology} takes no weights (asked for: {rule.name}): its rounds and their weights are one construction"
             f"{optimal}"
         )
+    from topokit.search import in_words
     from topokit.weights.optimal.period import period_weights
-    from topokit.weights.optimal.progress import in_words
     from topokit.weights.smallest_slem import refuse_unknown_options
 
     wanted = dict(options or {})

@@ -147,7 +147,7 @@ def _one_graph(limits: Limits, options: DesignOptions) -> Schedule:
 
 
 def _workers(nodes: int, options: DesignOptions) -> int:
-    from topokit.weights.optimal.threads import usable_cores
+    from topokit.threads import usable_cores
 
     brief = options.time_limit is not None and options.time_limit < BRIEF
     return options.workers or (1 if nodes <= FEW or brief else usable_cores())

@@ -4,8 +4,8 @@ import os
 
 import pytest
 
-from topokit.weights.optimal import threads
-from topokit.weights.optimal.threads import usable_cores
+from topokit import threads
+from topokit.threads import usable_cores
 
 V1 = ("cpu/cpu.cfs_quota_us", "cpu/cpu.cfs_period_us")
 

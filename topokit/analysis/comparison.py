@@ -26,8 +26,8 @@ from topokit.network import Network, Prediction, bytes_per_node, parse_size, pre
 from topokit.network.allreduce import linked_allreduce_seconds
 from topokit.registry import TOPOLOGIES, WEIGHTS
 from topokit.schedule import Schedule
+from topokit.search import News, Tell
 from topokit.tables import distinct, format_table, show, to_csv, to_html, to_latex
-from topokit.weights.optimal.progress import News, Tell
 
 __all__ = ["Compared", "Comparison", "columns_named", "compare"]
 

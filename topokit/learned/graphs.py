@@ -25,7 +25,7 @@ from topokit.learned.objectives import OBJECTIVES, SPECTRAL, Objective, objectiv
 from topokit.learned.restarts import Found, Report, Stopped, run_searches
 from topokit.learned.starts import random_start
 from topokit.matrix import IntArray
-from topokit.weights.optimal.progress import News, Tell
+from topokit.search import News, Tell
 
 __all__ = ["OBJECTIVES", "LearnedGraph", "learn"]
 

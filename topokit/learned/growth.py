@@ -27,9 +27,9 @@ from topokit.errors import InputError
 from topokit.graphs.adjacency import adjacency_of_edges, sorted_edges
 from topokit.learned.limits import Limits
 from topokit.matrix import BoolArray, FloatArray, IntArray
+from topokit.search import News, Tell
+from topokit.threads import few_threads
 from topokit.weights.optimal.connectivity import ConnectivityProblem, path_of
-from topokit.weights.optimal.progress import News, Tell
-from topokit.weights.optimal.threads import few_threads
 
 __all__ = ["FiedlerBound", "GreedyGraph", "fiedler_upper_bound", "greedy_edges"]
 

@@ -23,9 +23,9 @@ from topokit.matrix import FloatArray
 from topokit.network.cost import exchange_seconds, message_seconds, require_nodes
 from topokit.network.model import Network
 from topokit.network.quantities import parse_size
+from topokit.search import News, Tell
 from topokit.spectral import slem
 from topokit.weights import laplacian_weights
-from topokit.weights.optimal.progress import News, Tell
 from topokit.weights.optimal.weights import optimal_weights
 
 __all__ = ["NetworkGraph", "learn_on_network"]

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from typing import Any, Literal, TypeAlias
 
 from topokit.errors import TopokitError
-from topokit.weights.optimal.threads import few_threads
+from topokit.threads import few_threads
 
 __all__ = ["Found", "Report", "Search", "Stopped", "run_searches"]
 

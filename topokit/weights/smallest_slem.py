@@ -43,8 +43,8 @@ def _smallest(objective: Literal["fdla", "fmmc"], graph: GraphLike, **options: A
 
 
 def _on_network(graph: GraphLike, objective: Literal["fdla", "fmmc"], options: dict[str, Any]) -> NetworkWeights:
+    from topokit.search import in_words
     from topokit.weights.optimal import network_weights
-    from topokit.weights.optimal.progress import in_words
 
     known = {"network", "message_bytes", "time_limit", "progress"}
     refuse_unknown_options(options, known, "the fewest seconds on a network")

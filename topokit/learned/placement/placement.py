@@ -18,7 +18,7 @@ from topokit.network import Network, parse_size
 from topokit.network.cost import busy_seconds, require_nodes
 from topokit.network.messages import MessageList, phases, rounds_looked_at
 from topokit.schedule import Place, Schedule
-from topokit.weights.optimal.progress import News, Tell
+from topokit.search import News, Tell
 
 __all__ = ["Placement", "place"]
 

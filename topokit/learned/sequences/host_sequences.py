@@ -29,9 +29,9 @@ from topokit.matrix import BoolArray, IntArray, MixingMatrix
 from topokit.network.cost import exchange_seconds, message_seconds, round_seconds
 from topokit.network.model import Network
 from topokit.network.quantities import parse_size
+from topokit.search import Tell
+from topokit.threads import few_threads
 from topokit.weights.optimal.period import period_norm
-from topokit.weights.optimal.progress import Tell
-from topokit.weights.optimal.threads import few_threads
 
 __all__ = ["HOST_STEPS", "host_sequence"]
 

@@ -18,8 +18,8 @@ from topokit.network.cost import round_seconds
 from topokit.network.model import Network
 from topokit.network.prediction import consensus_seconds
 from topokit.schedule import Schedule
+from topokit.search import News, Tell
 from topokit.weights.optimal.period import period_norm
-from topokit.weights.optimal.progress import News, Tell
 
 __all__ = ["Best", "LearnedSequence", "Stopped", "least_rounds", "sequence_seconds"]
 

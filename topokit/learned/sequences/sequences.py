@@ -22,8 +22,8 @@ from topokit.learned.sequences.sequence_search import STEPS, SequenceSearch, col
 from topokit.matrix import BoolArray
 from topokit.network.cost import require_nodes
 from topokit.network.model import Network
-from topokit.weights.optimal.progress import Tell
-from topokit.weights.optimal.threads import few_threads
+from topokit.search import Tell
+from topokit.threads import few_threads
 
 __all__ = ["learn_sequence"]
 

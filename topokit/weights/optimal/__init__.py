@@ -17,12 +17,12 @@
 =================  ======================================================================================
 """
 
+from topokit.search import Progress
 from topokit.weights.optimal.certificate import Certificate
 from topokit.weights.optimal.connectivity import Connectivity, fastest_mixing_process, optimal_rates
 from topokit.weights.optimal.on_network import NetworkWeights, network_weights
 from topokit.weights.optimal.period import PeriodWeights, period_weights
 from topokit.weights.optimal.problem import WeightProblem, weight_problem
-from topokit.weights.optimal.progress import Progress
 from topokit.weights.optimal.weights import OptimalWeights, optimal_weights
 
 __all__ = [

@@ -10,9 +10,9 @@ import numpy as np
 from scipy import sparse
 
 from topokit.matrix import EPS, FloatArray, IntArray
+from topokit.search import Clock
 from topokit.weights.optimal.central_path import LinearLimits, central_path
 from topokit.weights.optimal.problem import WeightProblem
-from topokit.weights.optimal.progress import Clock
 
 __all__ = ["AffineMatrix", "Embedded", "Laplacians", "least_affine_norm"]
 

@@ -24,10 +24,10 @@ from scipy import optimize, sparse
 
 from topokit.errors import ConvergenceError, GraphError
 from topokit.matrix import EPS, FloatArray, IntArray
+from topokit.search import Clock
 from topokit.spectral.groups import group_shape, turns
 from topokit.weights.optimal.certificate import Certificate, Iterate
 from topokit.weights.optimal.problem import NO_WEIGHTS, WeightProblem
-from topokit.weights.optimal.progress import Clock
 
 __all__ = ["cayley_shape", "character_weights"]
 

@@ -22,11 +22,11 @@ from topokit.errors import GraphError, InputError
 from topokit.graphs.adjacency import GraphLike, adjacency_of_edges, sorted_edges
 from topokit.graphs.messages import messages_of, require_connected
 from topokit.matrix import EPS, FloatArray, IntArray
+from topokit.search import Clock
+from topokit.threads import few_threads
 from topokit.weights.optimal.affine import Laplacians
 from topokit.weights.optimal.central_path import LinearLimits, Point, central_path
 from topokit.weights.optimal.problem import WeightProblem, numbers_of
-from topokit.weights.optimal.progress import Clock
-from topokit.weights.optimal.threads import few_threads
 
 __all__ = [
     "Connectivity",

@@ -24,13 +24,13 @@ from topokit.matrix import BoolArray, FloatArray, IntArray, MixingMatrix
 from topokit.network.cost import message_seconds, round_seconds, shared_things
 from topokit.network.model import Network
 from topokit.network.quantities import parse_size
+from topokit.search import Clock
 from topokit.spectral import slem
+from topokit.threads import few_threads
 from topokit.weights.optimal.certificate import UNUSED, Certificate
 from topokit.weights.optimal.certificate import width as width_of
 from topokit.weights.optimal.interior_point import interior_point
 from topokit.weights.optimal.problem import WeightProblem, weight_problem
-from topokit.weights.optimal.progress import Clock
-from topokit.weights.optimal.threads import few_threads
 
 __all__ = ["NetworkWeights", "network_weights"]
 

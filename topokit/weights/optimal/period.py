@@ -28,11 +28,11 @@ from topokit.graphs.messages import messages_of, require_connected
 from topokit.kinds import Cyclic
 from topokit.matrix import EPS, FloatArray, IntArray, MixingMatrix
 from topokit.schedule import Schedule
+from topokit.search import Clock
+from topokit.threads import few_threads
 from topokit.weights.optimal.affine import AffineMatrix, least_affine_norm
 from topokit.weights.optimal.central_path import LinearLimits
 from topokit.weights.optimal.problem import WeightProblem
-from topokit.weights.optimal.progress import Clock
-from topokit.weights.optimal.threads import few_threads
 
 __all__ = ["PeriodWeights", "period_norm", "period_weights"]
 

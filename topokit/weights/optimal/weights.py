@@ -11,7 +11,9 @@ import numpy as np
 from topokit.errors import ConvergenceError, GraphError, InputError
 from topokit.graphs.adjacency import GraphLike
 from topokit.matrix import FloatArray, IntArray, MixingMatrix
+from topokit.search import Clock, News, Tell
 from topokit.spectral import beta
+from topokit.threads import few_threads
 from topokit.weights.optimal.certificate import UNUSED, Certificate, Iterate, compact
 from topokit.weights.optimal.certificate import width as width_of
 from topokit.weights.optimal.characters import cayley_shape, character_weights
@@ -20,8 +22,6 @@ from topokit.weights.optimal.first_order import first_order
 from topokit.weights.optimal.interior_point import interior_point
 from topokit.weights.optimal.one_weight import one_weight, simple_weights
 from topokit.weights.optimal.problem import WeightProblem, weight_problem
-from topokit.weights.optimal.progress import Clock, News, Tell
-from topokit.weights.optimal.threads import few_threads
 
 __all__ = ["METHODS", "OptimalWeights", "optimal_weights"]
 

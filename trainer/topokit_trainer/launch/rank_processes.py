@@ -20,7 +20,7 @@ from threading import Thread
 from typing import Self
 
 from topokit.errors import TopokitError
-from topokit.weights.optimal.threads import usable_cores
+from topokit.threads import usable_cores
 from topokit_trainer.launch.forked import LAUNCHER, ForkedProcess, die_with_parent
 from topokit_trainer.ranks.signals import on_signals
 
