@@ -1,7 +1,7 @@
 """Seconds to a target loss with outer steps by gossip, against DiLoCo, on eight hosts of which one has a slow link.
 
-Hosts are network namespaces of this machine (root is needed), one rank each. The GPT, and each method's settings for 30
-and 100 local steps, are those of ``make reproduce-outer``. First virtual nodes find the shortest run that ends at the
+Hosts are network namespaces of this machine (root is needed), one rank each. The GPT, and the search for each method's
+settings, are those of ``make reproduce-outer``. First virtual nodes find the shortest run that ends at the
 target; then the methods take turns on the hosts, and their seconds a step are measured::
 
     python tests/benchmarks/bench_outer.py FOLDER --slow 2 --target 2.25
@@ -13,6 +13,7 @@ import sys
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -27,19 +28,30 @@ from topokit_trainer import TrainConfig
 
 HOSTS = 8
 MOST_STEPS = 1800
-SUBJECTS: dict[str, dict[str, Any]] = {
-    "diloco": {},
-    "diloco, streaming": {"fragments": 2, "outer_overlap": 10},
-    "isoloco": {},
-    "isotropic, bf16": {"outer_compressor": "bf16"},
-    "gossip-isoloco, int:4": {"outer_compressor": "int:4"},
-}
+SUBJECTS = (
+    "diloco",
+    "diloco, streaming",
+    "diloco, int:4",
+    "diloco, int:4, streaming",
+    "isotropic, bf16",
+    "gossip-isoloco, int:4",
+    "isoloco, int:4",
+    "isoloco, int:4, streaming",
+)
 
 
-def run_of(name: str, local_steps: int) -> Run:
+def run_of(name: str, local_steps: int, folder: Path, results: Results) -> Run:
     """A subject at the best setting of its method, with the seed that this was best for."""
-    (run,) = FULL.plan(Results(REPRODUCTION.results), [TUNED_ON], name.partition(",")[0], (HOSTS, local_steps))
-    return replace(run, options=run.options | SUBJECTS[name])
+    method, *variants = name.split(", ")
+    while trial := FULL.search(results, method, (HOSTS, local_steps))[1]:
+        results.add(perform(trial, folder))
+    (run,) = FULL.plan(results, [TUNED_ON], method, (HOSTS, local_steps))
+    for variant in variants:
+        streaming = {"fragments": 2, "outer_overlap": local_steps // 3}
+        run = replace(
+            run, options=run.options | (streaming if variant == "streaming" else {"outer_compressor": variant})
+        )
+    return run
 
 
 def config_of(run: Run) -> TrainConfig:
@@ -86,10 +98,13 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("folder", type=Path, help="folder with text files")
     parser.add_argument("--rate", type=float, default=50.0, help="Mbit/s of the links")
     parser.add_argument("--slow", type=float, nargs="*", default=[0.4, 2.0], help="Mbit/s of the link of one host")
+    parser.add_argument("--every", type=int, nargs="+", default=[30, 100, 200], help="local steps")
     parser.add_argument("--target", type=float, default=2.25, help="validation loss of the averaged model")
     given = parser.parse_args(arguments)
     results = Results(Path(".cache") / f"bench-outer-{given.folder.resolve().name}.jsonl")
-    runs = {f"{name}, every {every}": run_of(name, every) for name in SUBJECTS for every in (30, 100)}
+    results.found |= Results(REPRODUCTION.results).found
+    subjects = product(SUBJECTS, given.every)
+    runs = {f"{name}, every {every}": run_of(name, every, given.folder, results) for name, every in subjects}
     steps = {name: steps_to(given.target, run, given.folder, results) for name, run in runs.items()}
     configs, make = {name: config_of(run) for name, run in runs.items()}, partial(parts, given.folder)
     for slow in given.slow:

@@ -269,7 +269,7 @@ def isotropic_gradients(run: ByHand, g: np.ndarray, error: np.ndarray, slots: Se
     """Of some tensors: each node's own, or of the mean, which compressed rounds give with error feedback."""
     for slot in slots:
         x, e, compressor = g[:, slot.columns], error[:, slot.columns], run.config.outer_compressor
-        if compressor != "none":
+        if compressor != "none" and run.config.algorithm == "gossip-isoloco":
             x[:], e[:] = x + e, 0
             for t in range(run.schedule.period):
                 sent = np.array([by_hand(compressor, row, 0) for row in x])
@@ -281,11 +281,23 @@ def isotropic_gradients(run: ByHand, g: np.ndarray, error: np.ndarray, slots: Se
     return g
 
 
+def all_reduce_(compressor: str, g: np.ndarray, e: np.ndarray) -> None:
+    """Node j averages shard j, compressed from all others, and hands the mean out compressed."""
+    n, width = g.shape
+    for j, shard in enumerate(np.split(np.pad(g + e, ((0, 0), (0, -width % n))), n, axis=1)):
+        sent = np.array([row if i == j else by_hand(compressor, row, 0) for i, row in enumerate(shard)])
+        left, result = shard - sent, by_hand(compressor, sent.mean(axis=0), 0)
+        left[j] = sent.sum(axis=0) - n * result
+        for k, column in enumerate(range(j * len(result), min((j + 1) * len(result), width))):
+            g[:, column], e[:, column] = result[k], left[:, k]
+
+
 def outer_steps(run: ByHand) -> np.ndarray:
     """DiLoCo and its relatives: local steps, then an outer one; fragments take turns, exchanges go on meanwhile."""
     config, X, width = run.config, run.start.copy(), run.start.shape[1]
     outer = Outer(config.algorithm, *parse_outer_step(config.outer_step), X, config.momentum_mixing == "mixed")
-    if "isoloco" in config.algorithm:
+    packed = config.algorithm in ("diloco", "isoloco") and config.outer_compressor != "none"
+    if "isoloco" in config.algorithm or packed:
         outer.phi[:] = X.mean(axis=0)
     error = np.zeros_like(X)
     under_way = None  # when it began, on which columns, and what they were
@@ -297,13 +309,16 @@ def outer_steps(run: ByHand) -> np.ndarray:
         if step % (config.local_steps // config.fragments) == 0:
             turn, fragment = divmod(step // (config.local_steps // config.fragments) - 1, config.fragments)
             part = slice(width * fragment // config.fragments, width * (fragment + 1) // config.fragments)
-            theta = X
+            g = outer.phi - X
             if "iso" in config.algorithm:  # a fragment is the weight, or the bias
                 slots = run.slots[fragment :: config.fragments]
                 part = slice(slots[0].columns.start, slots[-1].columns.stop)
-                theta = outer.phi - isotropic_gradients(run, outer.phi - X, error, slots)
+            if packed:
+                all_reduce_(config.outer_compressor, g[:, part], error[:, part])
+            if "iso" in config.algorithm:
+                g = isotropic_gradients(run, g, error, slots)
             under_way = step, part, X[:, part].copy()
-            outer(theta, run.schedule.round(turn).to_dense(), part)
+            outer(outer.phi - g, run.schedule.round(turn).to_dense(), part)
         if under_way is not None and (not config.outer_overlap or step == run.steps):
             X[:, under_way[1]] += outer.phi[:, under_way[1]] - under_way[2]
             under_way = None

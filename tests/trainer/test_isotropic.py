@@ -17,7 +17,6 @@ from topokit.errors import InputError
 from topokit_trainer import TrainConfig
 from topokit_trainer.gossip import OuterStep
 from topokit_trainer.gossip.engine import RoundEngine
-from topokit_trainer.gossip.exact_mean import ExactMeans
 from topokit_trainer.gossip.exchange import Exchange
 from topokit_trainer.gossip.isotropy import isotropic, polar_by_eigenvalues, polar_by_newton_schulz
 from topokit_trainer.gossip.layout import Layout
@@ -47,10 +46,13 @@ def test_a_matrix_without_a_direction_does_not_disturb_the_others():
 
 
 @pytest.mark.parametrize("compressor", ["int:4", "top-k:0.2+sign", "qsgd:7", "bf16"])
-@pytest.mark.parametrize(("name", "n"), [("one-peer-exponential", 16), ("one-peer-hypercube", 8), ("hyper-cuboid", 12)])
+@pytest.mark.parametrize(
+    ("name", "n"), [("one-peer-exponential", 16), ("one-peer-hypercube", 8), ("hyper-cuboid", 12), ("complete", 5)]
+)
 def test_all_nodes_get_the_same_mean_and_nothing_is_lost(name, n, compressor):
     schedule, layout = design(name, n), Layout.of_rows(ParameterRows([nn.Parameter(torch.zeros(320))]), None)
-    means = ExactMeans(schedule, RoundEngine(schedule, Exchange(World())), compressor)
+    step = OuterStep("diloco" if name == "complete" else "gossip-isoloco")
+    means = step.means(schedule, RoundEngine(schedule, Exchange(World())), compressor)
     given, error, total = normal(5, n, 320, dtype=torch.float32), torch.zeros(n, 320), 0
     for number, x in enumerate(given.clone()):
         with means.start(number, [x], [error], layout):
@@ -93,6 +95,7 @@ def test_mixers_with_shards_tied_embeddings_and_convolutions():
     cases = list(calls)
     calls |= {(s, stop, "hidden"): (take_steps, hidden, "int:4", s, stop) for s in (False, True) for stop in (None, 9)}
     calls["apart"] = take_steps, "gossip-isoloco", "int:4", False, None, torch.bfloat16, True
+    calls |= {(s, "all-reduce"): (take_steps, "isoloco", "int:16", s) for s in (False, True)}
     calls["packed"] = take_steps, "isotropic", "int:16"
     found = run_all(4, calls)
     for name, parameter in model_of().named_parameters():
@@ -101,9 +104,11 @@ def test_mixers_with_shards_tied_embeddings_and_convolutions():
         for method, sharded in cases:
             expected = by_hand(method, 2 if sharded else 4, name, parameter.shape).repeat(1 + sharded, axis=0)
             np.testing.assert_allclose([rank[name] for rank in found[method, sharded]], expected, atol=1e-9)
-        for sharded in (False, True):  # saved in the first round of an exchange
+        for sharded in (False, True):
             for whole, resumed in zip(found[sharded, None, "hidden"], found[sharded, 9, "hidden"], strict=True):
-                assert np.array_equal(whole[name], resumed[name])
+                assert np.array_equal(whole[name], resumed[name])  # saved in the first round of an exchange
+            for whole, packed in zip(found["isoloco", sharded], found[sharded, "all-reduce"], strict=True):
+                np.testing.assert_allclose(packed[name], whole[name], atol=0.02)
         assert all(np.array_equal(rank[name], found["apart"][0][name]) for rank in found["apart"])
 
 

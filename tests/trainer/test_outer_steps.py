@@ -110,8 +110,8 @@ def test_a_mixer_says_what_does_not_go_together():
         GossipMixer(model, "ring", every=10, outer="adam")
     with pytest.raises(InputError, match="4 fragments cannot take turns within 10 local steps"):
         GossipMixer(model, "ring", every=10, outer=OuterStep(fragments=4))
-    with pytest.raises(InputError, match="diloco averages by an all-reduce, which is not compressed"):
-        GossipMixer(model, "ring", outer="diloco", compressor="bf16")
+    with pytest.raises(InputError, match="such a compressor works on the whole model at once"):
+        GossipMixer(model, "ring", outer=OuterStep(fragments=2), compressor="sign")
 
 
 def test_settings_name_the_step():

@@ -205,7 +205,7 @@ class TrainConfig:
     )
     outer_compressor: str = option(
         "none",
-        "compressor, such as int:4; all but bf16 need gossip-isoloco or a symmetric schedule",
+        "compressor, such as int:4; gossip of weights needs a symmetric schedule for all but bf16",
         read=lambda text: None if text == "none" else parse_compressor(text, "--outer-compressor"),
     )
     low_rank: int = option(1, "rank of the differences between neighbours in one power iteration", at_least=1)

@@ -17,7 +17,7 @@ from topokit_trainer.algorithms.algorithm import Algorithm, require_mean_preserv
 from topokit_trainer.algorithms.compressed import CompressedGossip
 from topokit_trainer.config import TrainConfig
 from topokit_trainer.gossip.engine import Changes
-from topokit_trainer.gossip.exact_mean import ExactMeans, order_of_rounds
+from topokit_trainer.gossip.exact_mean import order_of_rounds
 from topokit_trainer.gossip.layout import Layout
 from topokit_trainer.gossip.outer import OuterStep, OuterSteps
 from topokit_trainer.local.optimizers import NodeOptimizer
@@ -40,10 +40,10 @@ DECLARED = {
     "diloco": {
         "summary": "a baseline: many local steps, then an outer step with momentum on the exact mean of all nodes",
         "needs": "any schedule: it gives the number of nodes alone",
-        "options": ["local_steps", "outer_step", "fragments", "outer_overlap"],
+        "options": ["local_steps", "outer_step", "fragments", "outer_overlap", "outer_compressor"],
         "kept": 2,
-        "memory": "two models more: slow weights and outer momentum; one more while an exchange is under way",
-        "traffic": "2 (n - 1)/n models every --local-steps (as a ring all-reduce)",
+        "memory": "two models more, and a third for error feedback; one more during an exchange, three if compressed",
+        "traffic": "2 (n - 1)/n models every --local-steps (as a ring all-reduce); packed with --outer-compressor",
         "source": "Douillard et al. 2023; Douillard et al. 2025 (fragments: Streaming DiLoCo)",
     },
     "noloco": {
@@ -79,10 +79,10 @@ DECLARED = {
     "isoloco": {
         "summary": "a baseline: diloco, with the singular values of the mean outer gradient made equal",
         "needs": "any schedule: it gives the number of nodes alone",
-        "options": ["local_steps", "outer_step", "fragments", "outer_overlap"],
+        "options": ["local_steps", "outer_step", "fragments", "outer_overlap", "outer_compressor"],
         "kept": 2,
-        "memory": "two models more: slow weights and outer momentum; one more while an exchange is under way",
-        "traffic": "2 (n - 1)/n models every --local-steps (as a ring all-reduce)",
+        "memory": "two models more, and a third for error feedback; one more during an exchange, three if compressed",
+        "traffic": "2 (n - 1)/n models every --local-steps (as a ring all-reduce); packed with --outer-compressor",
         "source": "IsoLoCo, arXiv:2607.03011",
     },
     "gossip-isoloco": {
@@ -127,9 +127,10 @@ class OuterGossip(Algorithm):
             config.outer_overlap,
             mix_momentum=config.momentum_mixing == "mixed",
         )
-        if (packed := config.outer_compressor) in ("none", "bf16") or step.averages_gradients:
-            return cls(step, config.local_steps, compressor=None if packed == "none" else packed)
-        return cls(step, config.local_steps, packed=CompressedGossip(config, packed))
+        compressor = None if config.outer_compressor == "none" else config.outer_compressor
+        if step.packs_weights(compressor):
+            return cls(step, config.local_steps, packed=CompressedGossip(config, config.outer_compressor))
+        return cls(step, config.local_steps, compressor=compressor)
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Refuse schedules that would move the mean."""
@@ -147,10 +148,10 @@ class OuterGossip(Algorithm):
         """Begin with slow weights that are the parameters."""
         self.nodes = nodes
         slow, start = nodes.parameters, partial(self._start_round, nodes)
-        if self.outer_step.averages_gradients:  # nodes differ with --perturb
+        means = self.outer_step.means(nodes.schedule, nodes, self.compressor)
+        if self.outer_step.averages_gradients or means:  # nodes differ with --perturb
             mean = [nodes.world.sum(x.sum(0, dtype=torch.float64)) / nodes.living for x in slow]
             slow = [row.to(x.dtype).expand_as(x) for row, x in zip(mean, slow, strict=True)]
-        means = ExactMeans(nodes.schedule, nodes, self.compressor) if self.name == "gossip-isoloco" else None
         self.outer = OuterSteps(self.outer_step, self.local_steps, slow, start, Layout.of_stacks(nodes.stacks), means)
         if self.outer.errors:
             nodes.keep("compression error", self.outer.errors)

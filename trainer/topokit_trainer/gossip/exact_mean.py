@@ -27,8 +27,6 @@ from topokit_trainer.gossip.consensus import blocks
 from topokit_trainer.gossip.engine import Changes, RoundEngine
 from topokit_trainer.gossip.layout import Layout
 
-__all__ = ["ExactMeans", "merges_groups", "order_of_rounds"]
-
 
 def merges_groups(schedule: Schedule, order: Sequence[int]) -> bool:
     """Say whether all nodes evaluate the same expression in these rounds, whatever is done to values between them."""
@@ -79,7 +77,7 @@ class ExactMeans:
 
     def start(self, number: int, values: list[Tensor], errors: list[Tensor], layout: Layout) -> Changes:
         """Begin to replace values by their mean; errors, of which there are none without a compressor, change too."""
-        return PeriodUnderWay(self._rounds(number, values, errors, layout), len(self.order), values)
+        return RoundsUnderWay(self._rounds(number, values, errors, layout), len(self.order), values)
 
     def _rounds(self, number: int, values: list[Tensor], errors: list[Tensor], layout: Layout) -> Iterator[None]:
         """Take the rounds, and pause whenever the messages of one are under way."""
@@ -107,7 +105,7 @@ class ExactMeans:
             del decoded, rows
 
 
-class PeriodUnderWay(Changes):
+class RoundsUnderWay(Changes):
     """Rounds that follow one another, and change what was sent in place."""
 
     def __init__(self, rounds: Iterator[None], count: int, values: list[Tensor]) -> None:

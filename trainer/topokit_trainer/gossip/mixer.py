@@ -26,7 +26,6 @@ from topokit_trainer.gossip.averaged import averaged, full_state_dict, share, wr
 from topokit_trainer.gossip.compressed import CompressedRounds
 from topokit_trainer.gossip.consensus import consensus_distance
 from topokit_trainer.gossip.engine import Changes, RoundEngine, RoundUnderWay
-from topokit_trainer.gossip.exact_mean import ExactMeans
 from topokit_trainer.gossip.exchange import CROWDED
 from topokit_trainer.gossip.finite import FiniteOnly
 from topokit_trainer.gossip.layout import Layout
@@ -95,7 +94,7 @@ class GossipMixer:
         Whether ranks begin with the parameters and buffers of rank 0, instead of their own.
     compressor : str, optional
         Compress what is sent, as ``topokit train --compressor`` does: ``"top-k:0.01"``, ``"sign"``, ``"qsgd:16"``. For
-        `mix` on symmetric schedules; ``"bf16"`` with outer steps on all; any, such as ``"int:4"``, with gossip-isoloco.
+        `mix` on symmetric schedules; ``"bf16"`` with outer steps on all; any with gossip-isoloco, isoloco, diloco.
     consensus_step : float, optional
         Share of the way that a compressed round goes. Default: what a short trial finds.
 
@@ -179,16 +178,14 @@ class GossipMixer:
             if self.model is None:
                 warn_of_own(self._world, beside)
         self._half = outer is not None and compressor == "bf16"
-        means = None
-        if outer is not None and outer.method == "gossip-isoloco":
-            means = ExactMeans(self.schedule, self._engine, compressor)
-        elif compressor is not None and not self._half:
+        if compressor is not None and (outer is None or outer.packs_weights(compressor)):
             self._compressed = CompressedRounds(
                 self.schedule, self._engine, self._rows, compressor, consensus_step, alike=broadcast
             )
         if outer is not None:
             stacks, layout = self._rows.gather(), Layout.of_rows(self._rows, self.model)
-            if outer.averages_gradients and not broadcast:
+            means = outer.means(self.schedule, self._engine, compressor)
+            if (outer.averages_gradients or means) and not broadcast:
                 stacks = [self._world.sum(x / self.size) for x in stacks]
             self._outer = OuterSteps(outer, self.every, stacks, self._start_round, layout, means)
 

@@ -15,6 +15,7 @@ isotropic      as gossip-diloco, with iso(g_i) in the place of g_i      z_i
 
 isoloco sends g_i, and takes the step of diloco with iso(the mean of all g_i). gossip-isoloco gets that mean from one
 period of an exact schedule (`topokit_trainer.gossip.exact_mean`). `topokit_trainer.gossip.isotropy` defines iso.
+With a compressor, diloco sends g_i too (`topokit_trainer.gossip.compressed_allreduce`).
 
 With W = J, gossip-diloco is diloco, whose mean step is that of ``torch.optim.SGD(nesterov=True)`` on the mean of the
 g_i. Doubly stochastic rounds keep the mean of the nodes where it would be then. With eta = 1 and mu = 0 it is D-SGD.
@@ -35,15 +36,17 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
-from itertools import cycle
+from itertools import accumulate, cycle, pairwise
 from typing import Any, NamedTuple, TypeAlias
 
 import torch
 from torch import Tensor
 
 from topokit.errors import InputError
+from topokit.schedule import Schedule
+from topokit_trainer.gossip.compressed_allreduce import CompressedAllReduce
 from topokit_trainer.gossip.consensus import blocks
-from topokit_trainer.gossip.engine import Changes
+from topokit_trainer.gossip.engine import Changes, RoundEngine
 from topokit_trainer.gossip.exact_mean import ExactMeans
 from topokit_trainer.gossip.finite import finite_rows
 from topokit_trainer.gossip.isotropy import make_isotropic_
@@ -63,6 +66,7 @@ METHODS = {  # learning rate and momentum: of diloco, noloco and gasloc as publi
 }
 
 StartRound: TypeAlias = Callable[[int, list[Tensor]], Changes]  # begins a round, by its number, on some tensors
+Means: TypeAlias = ExactMeans | CompressedAllReduce
 
 
 @dataclass(frozen=True)
@@ -129,18 +133,20 @@ class OuterStep:
                 f"an exchange can go on for 0 to {every // self.fragments - 1} local steps, until the next one begins; "
                 f"got {self.overlap}"
             )
-
-        if compressor is None or self.method == "gossip-isoloco":
-            return
-        if self.all_reduces:
-            raise InputError(
-                f"{self.method} averages by an all-reduce, which is not compressed: "
-                "leave compressor out, or take another method"
-            )
-        if compressor != "bf16" and (self.fragments > 1 or self.overlap or self.mix_momentum):
+        if self.packs_weights(compressor) and (self.fragments > 1 or self.overlap or self.mix_momentum):
             raise InputError(
                 "such a compressor works on the whole model at once: take bf16, or no fragments and no overlap"
             )
+
+    def packs_weights(self, compressor: str | None) -> bool:
+        """Say whether a compressor works as in CHOCO-SGD, on differences to the weights that neighbours know."""
+        return compressor not in (None, "bf16") and not self.all_reduces and not self.averages_gradients
+
+    def means(self, schedule: Schedule, engine: RoundEngine, compressor: str | None) -> Means | None:
+        """Return what takes the mean outer gradient in several rounds, if the method does so."""
+        if self.method == "gossip-isoloco":
+            return ExactMeans(schedule, engine, compressor)
+        return CompressedAllReduce(engine, compressor) if self.all_reduces and compressor else None
 
     @property
     def all_reduces(self) -> bool:
@@ -170,13 +176,12 @@ class OuterStep:
         return self.momentum
 
     def message(self, slow: Tensor, fast: Tensor, kept: Tensor) -> tuple[Tensor, Tensor]:
-        """Return what a node sends (isotropic methods: its outer gradient), and what it keeps from now on."""
+        """Return the weights that a node sends, and what it keeps from now on."""
         if self.method == "noloco":
             return fast, kept
-        way = slow - fast
         if self.method == "gasloc":
-            return slow - self.rate * way, kept
-        return (way, kept) if self.is_isotropic else self.nesterov(slow, way, kept)
+            return slow - self.rate * (slow - fast), kept
+        return self.nesterov(slow, slow - fast, kept)
 
     def nesterov(self, slow: Tensor, gradient: Tensor, momentum: Tensor) -> tuple[Tensor, Tensor]:
         """Return weights and momentum after a step of SGD with Nesterov momentum."""
@@ -211,7 +216,7 @@ class OuterSteps:
 
     every: local steps from one exchange of a fragment to its next
     layout: of the stacks; isotropic methods need it
-    means: for gossip-isoloco, in the place of `start`
+    means: as `OuterStep.means` gives them, in the place of `start`
     errors: what its compressor has left out
     slow, kept: the slow weights, and what else the method keeps: in float32 or wider
     rounds: exchanges that are complete
@@ -235,15 +240,15 @@ class OuterSteps:
         stacks: Sequence[Tensor],
         start: StartRound,
         layout: Layout | None = None,
-        means: ExactMeans | None = None,
+        means: Means | None = None,
     ) -> None:
         step.check(every)
-        assert (means is not None) == (step.method == "gossip-isoloco")
-        self._means = means
-        if step.is_isotropic:
+        self._means, self._sends_gradients = means, step.averages_gradients or means is not None
+        if step.is_isotropic and step.fragments > 1:
             assert layout is not None
-            whole = [slice(0, stack.shape[1]) for stack in stacks]  # with the padding, as compressed rounds need it
-            self._fragments = layout.fragments(step.fragments) if step.fragments > 1 else [(whole, layout)]
+            self._fragments = layout.fragments(step.fragments)
+        else:
+            self._fragments = [(parts, layout or Layout(())) for parts in _equal_parts(stacks, step.fragments)]
         feedback = means is not None and means.compressed
         self.errors = [torch.zeros_like(stack, dtype=_wide(stack.dtype)) for stack in stacks if feedback]
         self.step, self.pace, self._start = step, every // step.fragments, start
@@ -280,7 +285,7 @@ class OuterSteps:
             for stack, slow in zip(stacks, self.slow, strict=True):
                 stack.copy_(torch.where(fine, stack, _moved(slow, stack)))
             if (there := self._under_way) is not None:  # what was done since it began is counted from there
-                for then, slow, part in zip(there.fast, self.slow, self._columns(there.fragment), strict=True):
+                for then, slow, part in zip(there.fast, self.slow, self._fragments[there.fragment][0], strict=True):
                     then.copy_(torch.where(fine, then, _moved(slow[:, part], then)))
         return fine
 
@@ -295,10 +300,14 @@ class OuterSteps:
             return
         turn, fragment = divmod(steps // self.pace - 1, self.step.fragments)
         sent, before, momenta = [], [], []
-        for stack, slow, kept, part in zip(stacks, self.slow, self.kept, self._columns(fragment), strict=True):
+        parts, layout = self._fragments[fragment]
+        for stack, slow, kept, part in zip(stacks, self.slow, self.kept, parts, strict=True):
             message = torch.empty_like(stack[:, part], dtype=_wide(stack.dtype))
             for columns, here in _blocks(part):
                 fast = stack[:, columns].to(message.dtype)
+                if self._sends_gradients or self.step.is_isotropic:
+                    message[:, here] = _moved(slow[:, columns], fast) - fast
+                    continue
                 message[:, here], momentum = self.step.message(
                     _moved(slow[:, columns], fast), fast, _moved(kept[:, columns], fast)
                 )
@@ -309,21 +318,21 @@ class OuterSteps:
             if self.step.mix_momentum:
                 momenta.append(_moved(kept[:, part], message))
         if self.step.method == "isotropic":
-            self._isotropic_step_(sent, fragment)
+            self._descend_(sent, fragment)
         if self._means is None:
             changes = self._start(turn, [*sent, *momenta])
         else:
-            parts, layout = self._fragments[fragment]
             errors = [error[:, part] for error, part in zip(self.errors, parts, strict=False)]
             changes = self._means.start(turn, sent, errors, layout)
         self._under_way = UnderWay(steps, fragment, sent, before, changes)
         if not self.step.overlap:
             self.finish(stacks)
 
-    def _isotropic_step_(self, gradients: list[Tensor], fragment: int) -> None:
-        """Replace the outer gradients of a fragment by its weights after an isotropic step."""
+    def _descend_(self, gradients: list[Tensor], fragment: int) -> None:
+        """Replace the outer gradients of a fragment by its weights after the outer step."""
         parts, layout = self._fragments[fragment]
-        make_isotropic_(gradients, layout)
+        if self.step.is_isotropic:
+            make_isotropic_(gradients, layout)
         for x, slow, kept, part in zip(gradients, self.slow, self.kept, parts, strict=True):
             for columns, here in _blocks(part):
                 old = _moved(slow[:, columns], x), x[:, here], _moved(kept[:, columns], x)
@@ -336,10 +345,10 @@ class OuterSteps:
         if self._under_way is None:
             return
         (_, fragment, sent, before, under_way), self._under_way = self._under_way, None
-        if self.step.averages_gradients:
+        if self._sends_gradients:
             under_way = _applied(under_way, sent)
-            self._isotropic_step_(sent, fragment)
-        parts = zip(stacks, self.slow, self.kept, self._columns(fragment), sent, strict=True)
+            self._descend_(sent, fragment)
+        parts = zip(stacks, self.slow, self.kept, self._fragments[fragment][0], sent, strict=True)
         with under_way as changes:
             for number, (stack, slow, kept, part, message) in enumerate(parts):
                 for columns, here in _blocks(part):
@@ -361,7 +370,7 @@ class OuterSteps:
         """Return what a run needs to go on; waits for the messages of an exchange under way."""
         changes: list[Tensor] = []
         if (there := self._under_way) is not None:
-            with _applied(there.changes, there.sent) if self.step.averages_gradients else there.changes as found:
+            with _applied(there.changes, there.sent) if self._sends_gradients else there.changes as found:
                 changes = [found.of(number) for number in range(len(there.sent) * (1 + self.step.mix_momentum))]
             self._under_way = there._replace(changes=Changes(changes))
         if self.step.offload:
@@ -391,17 +400,12 @@ class OuterSteps:
             )
             self._under_way = UnderWay(steps, fragment, sent, before, Changes(changes))
 
-    def _columns(self, fragment: int) -> list[slice]:
-        """Return the columns of each stack that belong to a fragment: an equal part of all parameters."""
-        if self.step.is_isotropic:
-            return self._fragments[fragment][0]
-        total, before, columns = sum(slow.shape[1] for slow in self.slow), 0, []
-        first, last = (total * k // self.step.fragments for k in (fragment, fragment + 1))
-        for slow in self.slow:
-            width = slow.shape[1]
-            columns.append(slice(min(max(first - before, 0), width), min(max(last - before, 0), width)))
-            before += width
-        return columns
+
+def _equal_parts(stacks: Sequence[Tensor], count: int) -> Iterator[list[slice]]:
+    """Cut all parameters into so many equal parts, and yield the columns of each stack that belong to each."""
+    edges = [0, *accumulate(stack.shape[1] for stack in stacks)]
+    for first, last in pairwise(edges[-1] * k // count for k in range(count + 1)):
+        yield [slice(min(max(first, a), b) - a, min(max(last, a), b) - a) for a, b in pairwise(edges)]
 
 
 def _applied(changes: Changes, sent: list[Tensor]) -> Changes:
