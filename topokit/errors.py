@@ -7,20 +7,10 @@ has to be complete without a traceback.
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 
-__all__ = [
-    "CheckError",
-    "ConvergenceError",
-    "GraphError",
-    "InputError",
-    "LinkError",
-    "ScheduleError",
-    "TopokitError",
-    "by_name",
-    "count",
-    "factor",
-]
+__all__ = ["CheckError", "ConvergenceError", "GraphError", "InputError", "LinkError", "ScheduleError", "TopokitError"]
 
 
 class TopokitError(Exception):
@@ -51,14 +41,17 @@ class ConvergenceError(TopokitError):
     """An iterative eigensolver gave up; no number is better than a wrong one."""
 
 
-def by_name(message: str, labels: Sequence[int | str] | None) -> str:
-    """Call the nodes of a message what the user calls them.
+@contextmanager
+def located(place: str, kind: type[InputError] = InputError) -> Iterator[None]:
+    """Raise an input error that leaves the block as `kind`, with a file or a line in front of its message."""
+    try:
+        yield
+    except InputError as error:
+        raise kind(f"{place}: {error}") from None
 
-    Examples
-    --------
-    >>> by_name("node 1 cannot reach node 0", ["ams", "ber"]), by_name("node 1 has a self-loop", [3, 7])
-    ('ber cannot reach ams', 'node 7 has a self-loop')
-    """
+
+def by_name(message: str, labels: Sequence[int | str] | None) -> str:
+    """Replace "node 1" in a message by the label of that node."""
 
     def name(found: re.Match[str]) -> str:
         label = labels[int(found[1])] if labels and int(found[1]) < len(labels) else int(found[1])
@@ -68,13 +61,7 @@ def by_name(message: str, labels: Sequence[int | str] | None) -> str:
 
 
 def count(number: int, noun: str) -> str:
-    """Count things.
-
-    Examples
-    --------
-    >>> count(1, "round"), count(4, "round")
-    ('1 round', '4 rounds')
-    """
+    """Write a number with its noun: "1 round", "4 rounds"."""
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 

@@ -6,7 +6,6 @@ import csv
 import json
 import os
 import re
-import stat
 import unicodedata
 from collections import Counter
 from collections.abc import Iterator
@@ -18,19 +17,13 @@ from typing import Any, BinaryIO, NamedTuple, TypeAlias
 from topokit.errors import InputError
 
 BRACES = re.compile(r"\{[^{}\n]*\}")  # attributes of an edge, as networkx writes them
-
 REMARK = re.compile(r"\s+#\s.*$")
-
 
 Row: TypeAlias = "tuple[int, list[str]]"  # the line on which it begins, and its cells
 
 
 class Table(NamedTuple):
-    """Rows of a table as people write it.
-
-    rows: the line on which a row begins, and its cells, without empty ones at the end
-    notes: what was left out and may have been meant
-    """
+    """Rows of a table, without empty cells at their ends, and notes on lines that were left out."""
 
     rows: list[Row]
     separator: str
@@ -38,15 +31,7 @@ class Table(NamedTuple):
 
 
 def read_bytes(path: str | Path) -> bytes:
-    """Read a whole file.
-
-    Examples
-    --------
-    >>> read_bytes("no-such-file.json")
-    Traceback (most recent call last):
-        ...
-    topokit.errors.InputError: cannot read no-such-file.json: there is no such file
-    """
+    """Read a whole file."""
     try:
         return Path(path).read_bytes()
     except OSError as error:
@@ -75,10 +60,7 @@ def as_text(data: bytes) -> str:
 
 
 def read_json(text: str, *, finite: bool = True) -> Any:
-    """Parse JSON, refusing what the standard library lets pass: a key given twice in an object, NaN and infinity.
-
-    finite: False lets NaN and infinity pass, which networkx writes
-    """
+    """Parse JSON, refusing a key that is given twice, and if `finite` NaN and infinity (which networkx writes)."""
 
     def unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         found = dict(pairs)
@@ -167,16 +149,7 @@ def write_bytes(path: str | Path, data: bytes) -> None:
 
 
 def write_text(path: str | Path, text: str) -> None:
-    """Write a whole text file at once, in UTF-8 with the newlines as given; `replacing` tells how.
-
-    Examples
-    --------
-    >>> import tempfile
-    >>> with tempfile.TemporaryDirectory() as folder:
-    ...     write_text(Path(folder, "note.txt"), "hello")
-    ...     os.listdir(folder)
-    ['note.txt']
-    """
+    """Write a whole text file at once, in UTF-8 with the newlines as given; `replacing` tells how."""
     write_bytes(path, text.encode("utf-8"))
 
 
@@ -186,18 +159,15 @@ def replacing(path: str | Path) -> Iterator[BinaryIO]:
 
     The bytes go to a temporary name in the same folder, reach the disk, and are renamed: a reader, a crash or a full
     disk sees the old file or the new one. Devices and pipes (``/dev/stdout``) are written directly, links followed.
-
-    path: the file to write; its folder must exist
-    yielded: the open file
     """
     try:
         final = Path(os.path.realpath(path))
-        if _is_special(final):
+        if final.is_dir():
+            raise InputError(f"cannot write {path}: it is a folder; give the name of a file")
+        if final.exists() and not final.is_file():
             with final.open("wb") as device:
                 yield device
             return
-        if final.is_dir():
-            raise InputError(f"cannot write {path}: it is a folder; give the name of a file")
         temporary = final.with_name(f".{final.name[:100]}.{token_hex(6)}.tmp")
         try:
             with temporary.open("xb") as file:
@@ -214,14 +184,6 @@ def replacing(path: str | Path) -> Iterator[BinaryIO]:
         if not isinstance(cause, OSError):  # `torch.save` puts an error of its own before that of a full disk
             raise
         raise InputError(f"cannot write {path}: {_reason(cause, folder=Path(path).parent)}") from error
-
-
-def _is_special(path: Path) -> bool:
-    try:
-        mode = path.stat().st_mode
-    except OSError:
-        return False
-    return not (stat.S_ISREG(mode) or stat.S_ISDIR(mode))
 
 
 def _reason(error: OSError, folder: Path | None = None) -> str:

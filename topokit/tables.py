@@ -7,33 +7,18 @@ import io
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from html import escape
+from typing import TypeGuard
 
-SPECIAL = {
-    "\\": r"\textbackslash{}",
-    "{": r"\{",
-    "}": r"\}",
-    "&": r"\&",
-    "%": r"\%",
-    "$": r"\$",
-    "#": r"\#",
-    "_": r"\_",
-    "^": r"\textasciicircum{}",
-    "~": r"\textasciitilde{}",
-}
+LATEX_ESCAPES = {letter: f"\\{letter}" for letter in "{}&%$#_"}
+LATEX_ESCAPES |= {"\\": r"\textbackslash{}", "^": r"\textasciicircum{}", "~": r"\textasciitilde{}"}
 
 
 def format_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> list[str]:
-    """Lay out a table as plain lines.
-
-    Examples
-    --------
-    >>> format_table(["name", "gap"], [["ring", 0.05], ["complete", 1.0]])
-    ['name       gap', 'ring      0.05', 'complete     1']
-    """
+    """Lay out a table as plain lines: columns of numbers to the right, others to the left."""
     body = [list(row) for row in rows]
     cells = [list(columns), *([show(value) for value in row] for row in body)]
     widths = [max(len(row[i]) for row in cells) for i in range(len(columns))]
-    right = [all(_is_numeric(row[i]) for row in body) for i in range(len(columns))]
+    right = [all(row[i] is None or is_number(row[i]) for row in body) for i in range(len(columns))]
     return [
         "  ".join(
             cell.rjust(width) if to_right else cell.ljust(width)
@@ -43,8 +28,9 @@ def format_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> li
     ]
 
 
-def _is_numeric(value: object) -> bool:
-    return value is None or (isinstance(value, int | float) and not isinstance(value, bool))
+def is_number(value: object) -> TypeGuard[float]:
+    """Say whether a cell is a number; yes and no are none."""
+    return isinstance(value, int | float) and not isinstance(value, bool)
 
 
 def show(value: object) -> str:
@@ -65,13 +51,7 @@ def show(value: object) -> str:
 
 
 def to_csv(columns: Sequence[str], rows: Sequence[Mapping[str, object]]) -> str:
-    r"""Write rows as CSV, numbers with all their digits, nothing where there is no value.
-
-    Examples
-    --------
-    >>> to_csv(["name", "gap"], [{"name": "ring", "gap": 0.1}, {"name": "star", "gap": None}])
-    'name,gap\nring,0.1\nstar,\n'
-    """
+    """Write rows as CSV: numbers with all their digits, an empty cell for None."""
     text = io.StringIO()
     writer = csv.DictWriter(text, fieldnames=list(columns), lineterminator="\n")
     writer.writeheader()
@@ -111,32 +91,20 @@ def _cell(value: object) -> str:
     if value is None:
         return "--"
     text = show(value)
-    if isinstance(value, int | float) and not isinstance(value, bool):
+    if is_number(value):
         return re.sub(r"^(.*)e([+-])0*(\d+)$", lambda m: rf"${m[1]} \times 10^{{{m[2].strip('+')}{m[3]}}}$", text)
-    return "".join(SPECIAL.get(letter, letter) for letter in text)
+    return "".join(LATEX_ESCAPES.get(letter, letter) for letter in text)
 
 
 def to_html(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
-    """Write a table for a notebook.
-
-    Examples
-    --------
-    >>> to_html(["name", "gap"], [["ring", 0.05]])
-    '<table><tr><th>name</th><th>gap</th></tr><tr><td>ring</td><td>0.05</td></tr></table>'
-    """
+    """Write a table for a notebook."""
     lines = [("th", headings), *(("td", [show(value) for value in row]) for row in rows)]
     cells = ("".join(f"<{tag}>{escape(text)}</{tag}>" for text in line) for tag, line in lines)
     return f"<table>{''.join(f'<tr>{line}</tr>' for line in cells)}</table>"
 
 
 def distinct(names: Sequence[str], sources: Sequence[str]) -> list[str]:
-    """Add to names that come several times where each is from.
-
-    Examples
-    --------
-    >>> distinct(["ring-8", "ring-8", "star-8"], ["ring", "mine.json", "star"])
-    ['ring-8 (ring)', 'ring-8 (mine.json)', 'star-8']
-    """
+    """Tell repeated names apart by their sources: ``ring-8 (mine.json)``."""
     found: list[str] = []
     for name, source in zip(names, sources, strict=True):
         label = name if names.count(name) == 1 else f"{name} ({source})"

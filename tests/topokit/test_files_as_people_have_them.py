@@ -6,7 +6,6 @@ import pytest
 from topokit.designer import design_graph
 from topokit.errors import InputError
 from topokit.network import Host, Link, Network, predict
-from topokit.network.files import loads
 from topokit.network.names import graph_by_name
 
 HOSTS = "host,nodes,send\na,0,1Gbit/s\nb,1,2Gbit/s\n\nfrom,to,bandwidth,latency\n*,*,10Gbit/s,50us\na,b,1Gbit/s,1ms\n"
@@ -26,30 +25,30 @@ HOSTS = "host,nodes,send\na,0,1Gbit/s\nb,1,2Gbit/s\n\nfrom,to,bandwidth,latency\
 )
 def test_links_files_read_alike(text):
     for encoding in ("utf-8", "utf-16"):
-        assert loads(text.encode(encoding)) == loads(HOSTS)
+        assert Network.loads(text.encode(encoding)) == Network.loads(HOSTS)
 
 
 def test_links_files_take_what_files_of_graphs_take():
     titled = "Our cluster\n" + HOSTS.replace("from,to,", "Links\nSource,Target,")
     in_header = titled.replace("bandwidth,latency", "bandwidth [Gbit/s],latency (us)").replace("10Gbit/s,50us", "10,50")
     for text in (titled, in_header, in_header.replace("a,b,", "A,b,")):
-        assert loads(text) == loads(HOSTS)
-    assert loads(text).notes == (
+        assert Network.loads(text) == Network.loads(HOSTS)
+    assert Network.loads(text).notes == (
         "what stands above the header in line 2 was left out",
         "what stands above the header in line 7 was left out",
         "A was taken for the host a",
     )
-    alone = loads(HOSTS[HOSTS.index("from") :])
+    alone = Network.loads(HOSTS[HOSTS.index("from") :])
     assert [(host.name, host.nodes) for host in alone.hosts] == [("a", (0,)), ("b", (1,))]
 
 
 def test_numbers_of_a_german_spreadsheet():
     german = HOSTS.replace(",", ";").replace("50us", "0,125ms").replace("10Gbit/s", "1,5Gbit/s")
     for text in (german, german.replace(";", "\t")):
-        assert loads(text).links[0] == Link(None, None, 1.5e9 / 8, 0.125e-3)
+        assert Network.loads(text).links[0] == Link(None, None, 1.5e9 / 8, 0.125e-3)
         with pytest.raises(InputError, match=r"line 6: .* '1\.500Gbit/s', which may mean 1500Gbit/s or 1\.5Gbit/s"):
-            loads(text.replace("1,5Gbit", "1.500Gbit"))
-    assert loads(HOSTS.replace("10Gbit", "1.500Gbit")).links[0].bandwidth == 1.5e9 / 8
+            Network.loads(text.replace("1,5Gbit", "1.500Gbit"))
+    assert Network.loads(HOSTS.replace("10Gbit", "1.500Gbit")).links[0].bandwidth == 1.5e9 / 8
 
 
 PATH = ["gpu-a", "gpu-c", "gpu-d", "gpu-b"]  # the slow link, between a and b, is not on it

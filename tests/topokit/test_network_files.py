@@ -18,7 +18,6 @@ from topokit.network import (
     parse_seconds,
     parse_size,
 )
-from topokit.network.files import dumps, loads
 
 CLUSTER = """\
 # two machines, one of them slow
@@ -38,7 +37,7 @@ slow,slow,8GB/s,1us
 
 
 def test_a_file_written_by_hand():
-    network = loads(CLUSTER)
+    network = Network.loads(CLUSTER)
     assert network.hosts == (
         Host("fast", (0, 1, 2, 3, 6), send=1.25e9, receive=1.25e9, both=1.5e9),
         Host("slow", (4, 5), send=1.25e9, receive=125e6),  # as fast as its fastest links
@@ -47,7 +46,7 @@ def test_a_file_written_by_hand():
     bandwidth, latency = network.link([0, 1, 4, 0, 5], [1, 4, 5, 5, 0])
     assert bandwidth.tolist() == [1.25e9, 125e6, 8e9, 12.5e6, 1.25e9]
     assert latency.tolist() == [5e-5, 5e-5, 1e-6, 1e-3, 5e-5]
-    assert loads(dumps(network)) == network
+    assert Network.loads(network.dumps()) == network
 
 
 positive = st.floats(1e-9, 1e15)
@@ -65,7 +64,7 @@ def test_what_is_written_is_read(data):
     pairs = data.draw(st.lists(st.tuples(ends, ends), min_size=1, unique=True))
     links = tuple(Link(a, b, data.draw(unlimited), data.draw(st.floats(0, 1e3))) for a, b in pairs)
     network = Network(hosts, links, data.draw(unlimited), data.draw(st.floats(0, 1)))
-    assert loads(dumps(network)) == network
+    assert Network.loads(network.dumps()) == network
 
 
 def test_files_are_replaced_at_once(tmp_path):
@@ -80,7 +79,7 @@ def test_files_are_replaced_at_once(tmp_path):
 
 
 def test_without_a_table_of_hosts_every_node_has_its_own():
-    network = loads("from,to,bandwidth,latency\n*,*,1Gbit,1ms\n2,0,10Gbit,1ms\n")
+    network = Network.loads("from,to,bandwidth,latency\n*,*,1Gbit,1ms\n2,0,10Gbit,1ms\n")
     assert [host.nodes for host in network.hosts] == [(0,), (1,), (2,)]
     assert [host.send for host in network.hosts] == [125e6, 125e6, 1.25e9]
     assert [host.receive for host in network.hosts] == [1.25e9, 125e6, 125e6]
@@ -92,31 +91,33 @@ MATRIX = "Mbit/s,oslo,bonn,lima\noslo,,940,45\nbonn,800,,50\nlima,40,0.5Gbit/s,\
 @pytest.mark.parametrize("separator", [",", ";", "\t"])
 def test_measured_matrices(separator):
     """From the host beside to the host above; each way is a link of its own."""
-    alone = loads(MATRIX.replace(",", separator))
+    alone = Network.loads(MATRIX.replace(",", separator))
     bandwidth, latency = alone.link_matrices
     assert [host.name for host in alone.hosts] == ["oslo", "bonn", "lima"]
     assert (bandwidth[[0, 1, 0, 2, 1, 2], [1, 0, 2, 0, 2, 1]] * 8 / 1e6).tolist() == [940, 800, 45, 40, 50, 500]
     assert latency[0, 1] == 0
     assert alone.notes == ("latencies were taken for 0; a second matrix, with ms in its first cell, gives them",)
     times = "latency [ms],oslo,bonn,lima\noslo,0,3,9\nbonn,4,0,8\nlima,9,8,0\n"
-    both = loads(f"Our sites\n{MATRIX}\n{times}".replace(",", separator))
+    both = Network.loads(f"Our sites\n{MATRIX}\n{times}".replace(",", separator))
     assert both.link_matrices[0].tolist()[0][1:] == bandwidth.tolist()[0][1:]
     assert both.link_matrices[1][[0, 1], [1, 0]].tolist() == [0.003, 0.004]
     with pytest.raises(InputError, match="a matrix of latencies needs one of bandwidths"):
-        loads(times)
+        Network.loads(times)
     with pytest.raises(InputError, match=r"line 1: a matrix has the same names above .* each once; see 'bon'"):
-        loads(MATRIX.replace("bonn", "bon", 1))
+        Network.loads(MATRIX.replace("bonn", "bon", 1))
     with pytest.raises(InputError, match=r"line 1: .* see 'lima'"):
-        loads("Mbit/s,oslo,lima,lima\noslo,,1,1\nlima,1,,1\nlima,1,1,\n")
+        Network.loads("Mbit/s,oslo,lima,lima\noslo,,1,1\nlima,1,,1\nlima,1,1,\n")
 
 
 def test_a_pair_that_was_not_measured_leaves_the_hosts_in_order():
     shuffled = "Mbit/s,oslo,bonn,lima\nlima,40,50,\nBonn,800,,50\noslo,,,45\n"
-    network = loads(shuffled)
+    network = Network.loads(shuffled)
     assert [host.name for host in network.hosts] == ["oslo", "bonn", "lima"]
     assert math.isnan(network.link_matrices[0][0, 1])
     assert network.link_matrices[0][1, 0] == 100e6
-    numbered = loads(shuffled.replace("oslo", "2").replace("bonn", "1").replace("Bonn", "1").replace("lima", "0"))
+    numbered = Network.loads(
+        shuffled.replace("oslo", "2").replace("bonn", "1").replace("Bonn", "1").replace("lima", "0")
+    )
     assert numbered.link_matrices[0][1, 2] == 100e6
 
 
@@ -137,7 +138,7 @@ LINKS = "from,to,bandwidth,latency\n"
         (LINKS + "0,1,1Gbit,1ms\n\n0,1,1Gbit,1ms\n", "line 4: the link 0,1 was given before, in line 2"),
         (LINKS + "0,b,1Gbit,1ms\n", "line 2: there is no table of hosts that says which nodes b has"),
         ("host,nodes\na,0\n" + LINKS + "0,b,1Gbit,1ms\n", "line 4: there is no host b in the table of hosts"),
-        (LINKS + LINKS, "line 2: there was a table with the column from before, in line 1"),
+        (LINKS + LINKS, "line 2: the table with the column from was given before, in line 1"),
         (LINKS + "0,1234567,1Gbit,1ms\n", "line 2: node 1234567 is beyond the 1000000 nodes"),
         ("from,to,speed,latency\n", "line 1: there is no column 'speed' in this table"),
         ("from,to,to,latency\n", "line 1: the column to is named twice"),
@@ -156,7 +157,7 @@ LINKS = "from,to,bandwidth,latency\n"
 )
 def test_mistakes_in_a_file(text, message):
     with pytest.raises(InputError) as error:
-        loads(text, "cluster.csv")
+        Network.loads(text, "cluster.csv")
     assert str(error.value).startswith("cluster.csv: ")
     assert message in str(error.value)
     assert "\n" not in str(error.value)
@@ -164,7 +165,7 @@ def test_mistakes_in_a_file(text, message):
 
 def test_a_file_for_another_number_of_nodes():
     with pytest.raises(InputError, match="it describes 7 nodes, and 8 are wanted"):
-        loads(CLUSTER, nodes=8)
+        Network.loads(CLUSTER, nodes=8)
 
 
 @pytest.mark.parametrize(
@@ -207,7 +208,7 @@ def test_formats_say_the_number_exactly(value):
 
 def test_a_row_without_effect_is_told():
     text = "from,to,bandwidth,latency\n0,1,1Mbit/s,0s\n1,0,1Gbit/s,0s\n*,*,1Gbit/s,0s\n"
-    (note,) = loads(text, nodes=2).notes
+    (note,) = Network.loads(text, nodes=2).notes
     assert note.startswith("line 2 has no effect: line 4 holds for the same links")
     rows = text.splitlines(keepends=True)
-    assert not loads(rows[0] + rows[3] + rows[1] + rows[2], nodes=2).notes
+    assert not Network.loads(rows[0] + rows[3] + rows[1] + rows[2], nodes=2).notes

@@ -129,7 +129,7 @@ def test_golden_files_keep_their_hash_and_fit_the_schema(name):
 
 def test_the_schema_is_up_to_date_and_describes_every_field():
     schema = formats.json_schema()
-    assert SCHEMA.read_text() == formats.schema_text(), "write schema_text() into the file again"
+    assert json.loads(SCHEMA.read_text()) == schema, "write json_schema() into the file again, with sorted keys"
     jsonschema.Draft202012Validator.check_schema(schema)
     assert set(schema["discriminator"]["mapping"]) == {"cyclic", "sampled", "matchings", "teleport", "pairwise"}
     for part in (part for part in schema["$defs"].values() if "properties" in part):

@@ -2,17 +2,11 @@
 
 from topokit.network.allreduce import allreduce_seconds
 from topokit.network.cost import BytesPerNode, RoundCost, bytes_per_node, message_seconds, round_seconds
-from topokit.network.model import Host, Link, Network, Site
+from topokit.network.model import Network
 from topokit.network.names import without_hosts
+from topokit.network.parts import Host, Link, Site
 from topokit.network.prediction import ConsensusTime, Prediction, consensus_seconds, predict
-from topokit.network.quantities import (
-    format_rate,
-    format_seconds,
-    format_size,
-    parse_rate,
-    parse_seconds,
-    parse_size,
-)
+from topokit.network.quantities import format_rate, format_seconds, format_size, parse_rate, parse_seconds, parse_size
 
 __all__ = [
     "BytesPerNode",

@@ -13,8 +13,6 @@ from topokit.network.cost import message_seconds
 from topokit.network.model import Network
 from topokit.network.quantities import parse_size
 
-__all__ = ["allreduce_seconds", "linked_allreduce_seconds"]
-
 Algorithm = Literal["ring", "tree"]
 SEGMENTS = (1, 4, 16, 64, 256)  # that are tried for a pipelined tree
 
@@ -30,7 +28,6 @@ def allreduce_seconds(
 
     Parameters
     ----------
-    network : Network
     message_bytes : str or float
         Size of the vector.
     algorithm : {"ring", "tree"}
@@ -39,11 +36,6 @@ def allreduce_seconds(
         then the sum of all goes down.
     segments : int, default 1
         Pieces into which the tree cuts the vector: a node passes one piece on while the next comes in.
-
-    Raises
-    ------
-    InputError
-        If there is no such algorithm, or a link is missing.
 
     Notes
     -----

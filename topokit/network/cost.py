@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -21,15 +21,14 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from topokit.errors import InputError, LinkError
-from topokit.kinds import Kind, Pairwise
+from topokit.kinds import Pairwise
 from topokit.matrix import BoolArray, FloatArray, IntArray, MatrixLike, MixingMatrix
 from topokit.network.messages import MessageList, messages_of_matrix, phases, rounds_looked_at
-from topokit.network.model import Host, Network, Site
+from topokit.network.model import Network
 from topokit.network.names import name_of, network_by_name
+from topokit.network.parts import Host, Site
 from topokit.network.quantities import parse_size
 from topokit.schedule import Schedule
-
-__all__ = ["BytesPerNode", "RoundCost", "bytes_per_node", "message_seconds", "round_seconds", "shared_things"]
 
 
 @dataclass(frozen=True)
@@ -40,10 +39,8 @@ class RoundCost:
     ----------
     seconds : float
         ``transfer + latency + overhead``.
-    transfer : float
-        Seconds in which the bottleneck passes its bytes.
-    latency : float
-        Largest latency of the messages through the bottleneck.
+    transfer, latency : float
+        Seconds in which the bottleneck passes its bytes, and the largest latency of the messages through it.
     overhead : float
         What the busiest node spends on its messages beyond the first.
     bottleneck : str
@@ -84,16 +81,10 @@ def message_seconds(network: Network, source: ArrayLike, target: ArrayLike, size
 
     Parameters
     ----------
-    network : Network
     source, target : array_like of int, shape (m,)
-        Nodes.
+        Nodes, which must differ and have a link; else `InputError`.
     size : float or array_like of float, shape (m,)
         Bytes of each message.
-
-    Raises
-    ------
-    InputError
-        If there is no link between two nodes, or a node sends to itself.
 
     Examples
     --------
@@ -104,8 +95,10 @@ def message_seconds(network: Network, source: ArrayLike, target: ArrayLike, size
     """
     sources, targets = (np.atleast_1d(np.asarray(ends, dtype=np.int64)) for ends in (source, target))
     sizes = np.broadcast_to(np.asarray(size, dtype=np.float64), sources.shape)
-    if sources.size:
-        _check_nodes(network, sources, targets)
+    if any(((ends < 0) | (ends >= network.nodes)).any() for ends in (sources, targets)):
+        raise InputError(f"a message goes between nodes that are not there; they are numbered 0 to {network.nodes - 1}")
+    if (sources == targets).any():
+        raise InputError(f"node {sources[sources == targets][0]} sends a message to itself; expected two nodes")
     # Messages of one pair share its link, so that there is one longer one.
     pairs, place, counts = np.unique(sources * network.nodes + targets, return_inverse=True, return_counts=True)
     total = np.bincount(place, sizes, pairs.size).astype(np.float64)
@@ -183,10 +176,7 @@ def busy_seconds(network: Network, messages: MessageList, size: float) -> FloatA
 
 
 def exchange_seconds(network: Network, message_bytes: float, allowed: BoolArray | None = None) -> FloatArray:
-    """Return the seconds in which the links of two nodes carry an exchange, shape (n, n).
-
-    Infinite where there are no links both ways, and where pairs are not allowed.
-    """
+    """Return the seconds of an exchange between all pairs, shape (n, n); infinite unless linked and allowed."""
     bandwidth, latency = network.link_matrices
     seconds = latency + message_bytes / bandwidth
     seconds = np.maximum(seconds, seconds.T)
@@ -204,7 +194,6 @@ def round_seconds(
     what : Schedule, MixingMatrix, ndarray or SciPy sparse array of shape (n, n)
         A schedule, whose rounds are averaged over a period (or the first 100, where they are drawn at random), or the
         matrix of one round. Node i runs as node i of the network, or on the host of its name.
-    network : Network
     message_bytes : str or float
         Size of one vector, that is usually of the model: "100MB", or bytes.
     copies : int, default 1
@@ -226,28 +215,29 @@ def round_seconds(
     --------
     >>> from topokit.designer import design
     >>> network = Network.uniform(16, "1Gbit/s", "1ms")
-    >>> [round(round_seconds(design(name, 16), network, "100MB").seconds, 3) for name in ("ring", "one-peer-exponential")]
-    [1.601, 0.801]
-    """  # noqa: E501
+    >>> round(round_seconds(design("ring", 16), network, "100MB").seconds, 3)
+    1.601
+    """
     size = parse_size(message_bytes, "the size of a message")
-    if not isinstance(what, Schedule):
-        W = MixingMatrix.from_matrix(what)
-        require_nodes(W.nodes // copies, network)
-        return _cost(network, messages_of_matrix(W, copies), size)
-    require_nodes(what.nodes, network)
-    rule = what.rule
-    if what.placement is None:
+    nodes, rounds = _phases_by_round(what, copies)
+    require_nodes(nodes, network)
+    if isinstance(what, Schedule) and what.placement is None:
         network = network_by_name(network, what.labels)
-    if isinstance(rule, Pairwise):
-        return _event_seconds(rule, network, size)
-    costs = [_round_seconds(rule, t, network, size) for t in rounds_looked_at(rule)]
+    if isinstance(what, Schedule) and isinstance(what.rule, Pairwise):
+        return _event_seconds(what.rule, network, size)
+    costs = []
+    for lists in rounds:  # the phases of a round add up; its bottleneck is that of the longest
+        parts = [_cost(network, messages, size) for messages in lists]
+        costs.append(_sum(parts, max(parts, key=lambda part: part.seconds).bottleneck))
     return _sum(costs, Counter(cost.bottleneck for cost in costs).most_common(1)[0][0], len(costs))
 
 
-def _round_seconds(rule: Kind, t: int, network: Network, size: float) -> RoundCost:
-    """Add up the phases of a round; the bottleneck is that of the longest."""
-    parts = [_cost(network, messages, size) for messages in phases(rule, t)]
-    return _sum(parts, max(parts, key=lambda part: part.seconds).bottleneck)
+def _phases_by_round(what: Schedule | MatrixLike, copies: int) -> tuple[int, Iterable[Iterable[MessageList]]]:
+    """Return the number of nodes, and the phases of each round that figures are taken from."""
+    if isinstance(what, Schedule):
+        return what.nodes, [phases(what.rule, t) for t in rounds_looked_at(what.rule)]
+    W = MixingMatrix.from_matrix(what)
+    return W.nodes // copies, [[messages_of_matrix(W, copies)]]
 
 
 def _sum(costs: Sequence[RoundCost], bottleneck: str, divisor: int = 1) -> RoundCost:
@@ -257,10 +247,7 @@ def _sum(costs: Sequence[RoundCost], bottleneck: str, divisor: int = 1) -> Round
 
 
 def pair_seconds(network: Network, pairs: IntArray, size: float) -> tuple[FloatArray, FloatArray]:
-    """Return the seconds in which two nodes pass each other their vectors, with nothing else on the network.
-
-    The second part is latency and overhead; pairs have the shape (m, 2).
-    """
+    """Return the seconds of transfer, and of latency and overhead, when only one of the pairs (m, 2) exchanges."""
     u, v = pairs.T
     _check_links(network, np.append(u, v), np.append(v, u))
     bandwidth, latency = (np.stack(both) for both in zip(network.link(u, v), network.link(v, u), strict=True))
@@ -291,12 +278,7 @@ def _event_seconds(rule: Pairwise, network: Network, size: float) -> RoundCost:
 
 
 def bytes_per_node(what: Schedule | MatrixLike, message_bytes: str | float, *, copies: int = 1) -> BytesPerNode:
-    """Count the bytes that a node sends in a round.
-
-    Parameters
-    ----------
-    what, message_bytes, copies
-        As in `round_seconds`.
+    """Count the bytes that a node sends in a round; the parameters are those of `round_seconds`.
 
     Examples
     --------
@@ -305,15 +287,8 @@ def bytes_per_node(what: Schedule | MatrixLike, message_bytes: str | float, *, c
     BytesPerNode(mean=200000000.0, max=200000000.0)
     """
     size = parse_size(message_bytes, "the size of a message")
-    if isinstance(what, Schedule):
-        n, rounds = what.nodes, [list(phases(what.rule, t)) for t in rounds_looked_at(what.rule)]
-    else:
-        W = MixingMatrix.from_matrix(what)
-        n, rounds = W.nodes // copies, [[messages_of_matrix(W, copies)]]
-    sent = np.zeros((len(rounds), n))
-    for row, parts in zip(sent, rounds, strict=True):
-        for messages in parts:
-            row += np.bincount(messages.source, messages.vectors, minlength=n)
+    nodes, rounds = _phases_by_round(what, copies)
+    sent = np.array([sum(np.bincount(each.source, each.vectors, nodes) for each in lists) for lists in rounds])
     return BytesPerNode(float(sent.mean()) * size, float(sent.max()) * size)
 
 
@@ -321,14 +296,6 @@ def require_nodes(nodes: int, network: Network) -> None:
     """Refuse a network of another number of nodes."""
     if nodes != network.nodes:
         raise InputError(f"the schedule has {nodes} nodes and the network {network.nodes}; expected the same number")
-
-
-def _check_nodes(network: Network, source: IntArray, target: IntArray) -> None:
-    ends = np.concatenate((source, target))
-    if ends.min() < 0 or ends.max() >= network.nodes:
-        raise InputError(f"a message goes between nodes that are not there; they are numbered 0 to {network.nodes - 1}")
-    if (source == target).any():
-        raise InputError(f"node {source[source == target][0]} sends a message to itself; expected two nodes")
 
 
 def _check_links(network: Network, source: IntArray, target: IntArray) -> None:

@@ -4,21 +4,19 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from itertools import product, zip_longest
+from typing import Any, TypeAlias
 
 import numpy as np
 
-from topokit.errors import InputError
+from topokit.errors import InputError, located
 from topokit.files import as_text, read_table
 from topokit.graphs.files import SOURCE_NAMES, TARGET_NAMES
 from topokit.network.matrices import without_matrices
-from topokit.network.model import RESERVED, End, Host, Link, Network, Site
+from topokit.network.parts import RESERVED, End, Host, Link, LinkTable, Site, index_of
 from topokit.network.quantities import RATES, TIMES, format_rate, format_seconds, parse_rate, parse_seconds
-
-__all__ = ["dumps", "loads"]
 
 HOSTS = ("host", "nodes", "send", "receive", "both", "inside")
 SITES = ("site", "nodes", "send", "receive", "both", "latency")
@@ -31,67 +29,26 @@ MOST_NODES = 1_000_000
 WITH_UNIT = re.compile(r"(.+?)\s*[\[(](\S+)[\])]")  # a column such as "latency [ms]"
 THOUSAND = re.compile(r"([1-9][0-9]{0,2})[.,]([0-9]{3})(?![0-9.,])(.*)")  # or a number with three decimals
 
-
-def loads(data: bytes | str, origin: str = "<string>", *, nodes: int | None = None) -> Network:
-    r"""Read the text of a links file; messages name `origin` and the line.
-
-    Examples
-    --------
-    >>> network = loads("from,to,bandwidth,latency\n*,*,1Gbit/s,1ms\n0,1,100Mbit/s,1ms\n", nodes=4)
-    >>> [float(rate) for rate in network.link([0, 1], [1, 0])[0]], network.hosts[0].send
-    ([12500000.0, 125000000.0], 125000000.0)
-    """
-    draft = _Draft()
-    try:
-        draft.read(data)
-        return draft.finish(nodes)
-    except InputError as error:
-        raise InputError(f"{origin}: {error}") from None
+Rows: TypeAlias = list[tuple[int, dict[str, str]]]  # of one table: the line of each, and its cells by column
 
 
-@contextmanager
-def _in_line(line: int) -> Iterator[None]:
-    """Put the line in front of the message of an error that leaves the block."""
-    try:
-        yield
-    except InputError as error:
-        raise InputError(f"line {line}: {error}") from None
+def format_tables(
+    hosts: Sequence[Host], sites: Sequence[Site], fabric: float, overhead: float, links: Sequence[Link]
+) -> Iterator[list[Sequence[str]]]:
+    """Yield the tables of a links file, each with its header."""
 
+    def place(k: Host | Site) -> list[str]:
+        return [k.name, _show_nodes(k.nodes), *map(format_rate, (k.send, k.receive, k.both))]
 
-def dumps(network: Network) -> str:
-    """Return the text of the links file.
+    def ends(k: Link) -> list[str]:
+        return ["*" if end is None else str(end) for end in (k.source, k.target)]
 
-    Examples
-    --------
-    >>> print(dumps(Network.uniform(2, "1Gbit/s", "50us", duplex="half")))
-    host,nodes,send,receive,both,inside
-    host0,0,1Gbit/s,1Gbit/s,1Gbit/s,inf
-    host1,1,1Gbit/s,1Gbit/s,1Gbit/s,inf
-    <BLANKLINE>
-    from,to,bandwidth,latency
-    *,*,1Gbit/s,50us
-    <BLANKLINE>
-    """
-    hosts = [
-        (k.name, _show_nodes(k.nodes), *map(format_rate, (k.send, k.receive, k.both, k.inside))) for k in network.hosts
-    ]
-    tables = [[HOSTS, *hosts]]
-    if sites := [
-        (k.name, _show_nodes(k.nodes), *map(format_rate, (k.send, k.receive, k.both)), format_seconds(k.latency))
-        for k in network.sites
-    ]:
-        tables.append([SITES, *sites])
-    if network.fabric < math.inf or network.overhead > 0:
-        tables.append([FABRIC, (format_rate(network.fabric), format_seconds(network.overhead))])
-    rows = [
-        (_show(k.source), _show(k.target), format_rate(k.bandwidth), format_seconds(k.latency)) for k in network.links
-    ]
-    tables.append([LINKS, *rows])
-    return "\n".join("".join(",".join(row) + "\n" for row in table) for table in tables)
-
-
-def _show(end: End) -> str:
-    return "*" if end is None else str(end)
+    yield [HOSTS, *([*place(host), format_rate(host.inside)] for host in hosts)]
+    if sites:
+        yield [SITES, *([*place(site), format_seconds(site.latency)] for site in sites)]
+    if fabric < math.inf or overhead > 0:
+        yield [FABRIC, (format_rate(fabric), format_seconds(overhead))]
+    yield [LINKS, *([*ends(link), format_rate(link.bandwidth), format_seconds(link.latency)] for link in links)]
 
 
 def _show_nodes(nodes: Iterable[int]) -> str:
@@ -104,190 +61,109 @@ def _show_nodes(nodes: Iterable[int]) -> str:
     return " ".join(f"{first}" if first == last else f"{first}-{last}" for first, last in runs)
 
 
-@dataclass
-class _Draft:
-    """The network while it is being read, with the lines on which things stand."""
+def parse_network(text: str | bytes, nodes: int | None) -> dict[str, Any]:
+    """Return the arguments of the `Network` that a links file describes, which must have `nodes` nodes if given."""
+    notes: list[str] = []
+    tables, headers = _tables(as_text(text) if isinstance(text, bytes) else text, notes)
+    hosts, lines = _hosts(tables["host"]), _links(tables["from"])
+    sites = tuple(_site(*row) for row in tables["site"])
+    fabric, overhead = _fabric(tables["fabric"])
+    if "from" not in headers:
+        raise InputError(f"there is no table of links in it; expected a line {','.join(LINKS)} and rows below it")
+    if not lines:
+        raise InputError(f"line {headers['from']}: the table of links is empty; expected rows such as *,*,1Gbit/s,50us")
+    ends = [end for _, link in lines for end in (link.source, link.target)]
+    numbers = [end for end in ends if isinstance(end, int)]
+    if not hosts and not numbers:  # each name is a host of one node
+        spelled: dict[str, str] = {}
+        for name in (end for end in ends if isinstance(end, str)):
+            spelled.setdefault(name.casefold(), name)
+        hosts = [Host(name, (k,), math.nan, math.nan) for k, name in enumerate(spelled.values())]
+    names = {host.name for host in hosts}
+    if not hosts:
+        numbers += [node for site in sites for node in site.nodes]
+        if nodes is None and not numbers:
+            raise InputError("it says nothing of the number of nodes; add a table host,nodes,send,receive")
+        hosts = [
+            Host(f"host{k}", (k,), math.nan, math.nan) for k in range(max(numbers) + 1 if nodes is None else nodes)
+        ]
+    host_of = {node: host.name for host in hosts for node in host.nodes}
+    total = len(host_of)
+    if nodes is not None and nodes != total:
+        raise InputError(f"it describes {total} nodes, and {nodes} are wanted")
+    for k, (line, link) in enumerate(lines):
+        with located(f"line {line}"):
+            source, target = (_known(end, total, names, notes) for end in (link.source, link.target))
+        lines[k] = line, replace(link, source=source, target=target)
+    if missing := [node for node in range(total) if node not in host_of]:
+        raise InputError(f"node {missing[0]} is on no host, but the hosts hold {total} nodes, 0 to {total - 1}")
+    notes += _overridden(lines, host_of)[:1]
+    links = tuple(link for _, link in lines)
+    found = {"hosts": _with_cards(hosts, links), "links": links, "fabric": fabric, "overhead": overhead, "sites": sites}
+    return found | {"notes": tuple(dict.fromkeys(notes))}
 
-    hosts: list[tuple[Host, dict[str, str]]] = field(default_factory=list)
-    sites: list[Site] = field(default_factory=list)
-    host_lines: dict[str, int] = field(default_factory=dict)
-    node_lines: dict[int, int] = field(default_factory=dict)
-    links: list[Link] = field(default_factory=list)
-    link_lines: dict[tuple[End, End], int] = field(default_factory=dict)
-    fabric: float = math.inf
-    overhead: float = 0.0
-    fabric_line: int | None = None
-    tables: dict[str, int] = field(default_factory=dict)
-    notes: list[str] = field(default_factory=list)
 
-    def read(self, data: bytes | str) -> None:
-        columns: list[str] = []
-        units: list[str] = []
-        table = ""
-        rows, separator, _ = read_table(as_text(data) if isinstance(data, bytes) else data)
-        rows = without_matrices(rows, self.notes)
-        decimal_comma = separator == ";" or (
-            separator == "\t" and any(re.search("[0-9],[0-9]", cell) for _, cells in rows for cell in cells)
-        )
-        for (line, cells), below in zip_longest(rows, rows[1:]):
-            header = _header(cells)
-            if header is None and len(cells) == 1 and table != "fabric" and below and _header(below[1]):
-                self.notes.append(f"what stands above the header in line {below[0]} was left out")
+def _tables(text: str, notes: list[str]) -> tuple[dict[str, Rows], dict[str, int]]:
+    """Return the rows of each table, with units and decimal points in their numbers, and the lines of the headers."""
+    tables: dict[str, Rows] = {table: [] for table in TABLES}
+    headers: dict[str, int] = {}
+    table, columns, units = "", list[str](), list[str]()
+    rows, separator, _ = read_table(text)
+    rows = without_matrices(rows, notes)
+    decimal_comma = separator == ";" or (
+        separator == "\t" and any(re.search("[0-9],[0-9]", cell) for _, cells in rows for cell in cells)
+    )
+    for (line, cells), below in zip_longest(rows, rows[1:]):
+        with located(f"line {line}"):
+            if (header := _header(cells)) is not None:
+                table, columns, units = header
+                _once(headers, table, line, f"the table with the column {table}")
+                _check_columns(table, columns)
                 continue
-            with _in_line(line):
-                if header is not None:
-                    table, columns, units = header
-                    self._check_columns(line, table, columns)
-                    continue
-                if not columns:
-                    example = ",".join(LINKS)
-                    raise InputError(f"a table starts with its header, for instance {example}, not with {cells[0]!r}")
-                if len(cells) > len(columns):
-                    raise InputError(f"there are {len(cells)} cells under {len(columns)} columns ({','.join(columns)})")
-                named = dict(zip(columns, cells, strict=False))
-                if missing := [name for name in REQUIRED[table] if not named.get(name)]:
-                    raise InputError(f"the column {missing[0]} is empty; expected a value")
-                for name, unit in zip(columns, units, strict=True) if decimal_comma or any(units) else ():
-                    if name in QUANTITIES and (text := named.get(name)):
-                        text = _with_point(name, text) if decimal_comma else text
-                        named[name] = text + unit if text[-1].isdigit() else text
-                ROWS[table](self, line, named)
-        if "from" not in self.tables:
-            raise InputError(f"there is no table of links in it; expected a line {','.join(LINKS)} and rows below it")
-        if not self.links:
-            raise InputError(
-                f"line {self.tables['from']}: the table of links is empty; expected rows such as *,*,1Gbit/s,50us"
-            )
-
-    def _check_columns(self, line: int, first: str, cells: list[str]) -> None:
-        known = TABLES[first]
-        if first in self.tables:
-            raise InputError(f"there was a table with the column {first} before, in line {self.tables[first]}")
-        for name in cells:
-            if name not in known:
-                raise InputError(f"there is no column {name!r} in this table; expected {', '.join(known)}")
-            if cells.count(name) > 1:
-                raise InputError(f"the column {name} is named twice")
-        for name in REQUIRED[first]:
-            if name not in cells:
-                raise InputError(f"the column {name} is missing; expected {', '.join(known)}")
-        self.tables[first] = line
-
-    def add_host(self, line: int, cells: Mapping[str, str]) -> None:
-        name = cells["host"]
-        if name in self.host_lines:
-            raise InputError(f"the host {name} was given before, in line {self.host_lines[name]}")
-        self.host_lines[name] = line
-        nodes: list[int] = []
-        for part in cells["nodes"].split():
-            nodes += _node_range(part)
-        for node in nodes:
-            if node in self.node_lines:
-                raise InputError(f"node {node} was given before, in line {self.node_lines[node]}; expected one host")
-            self.node_lines[node] = line
-        self.hosts.append((Host(name, tuple(nodes)), {what: cells.get(what, "") for what in HOSTS[2:]}))
-        for what in HOSTS[2:]:
-            if cells.get(what):
-                parse_rate(cells[what], f"the column {what}")
-
-    def add_site(self, line: int, cells: Mapping[str, str]) -> None:
-        nodes = tuple(node for part in cells["nodes"].split() for node in _node_range(part))
-        rates = {what: parse_rate(cells.get(what) or math.inf, f"the column {what}") for what in SITES[2:5]}
-        latency = parse_seconds(cells.get("latency") or 0.0, "the column latency")
-        self.sites.append(Site(cells["site"], nodes, **rates, latency=latency))
-
-    def add_fabric(self, line: int, cells: Mapping[str, str]) -> None:
-        if self.fabric_line is not None:
-            raise InputError(f"there is a row for the fabric in line {self.fabric_line} already; expected one")
-        self.fabric_line = line
-        self.fabric = parse_rate(cells["fabric"], "the column fabric")
-        self.overhead = parse_seconds(cells.get("overhead") or 0.0, "the column overhead")
-
-    def add_link(self, line: int, cells: Mapping[str, str]) -> None:
-        ends = _end(cells["from"]), _end(cells["to"])
-        if ends in self.link_lines:
-            raise InputError(
-                f"the link {cells['from']},{cells['to']} was given before, in line {self.link_lines[ends]}"
-            )
-        self.link_lines[ends] = line
-        bandwidth = parse_rate(cells["bandwidth"], "the column bandwidth")
-        self.links.append(Link(*ends, bandwidth, parse_seconds(cells["latency"], "the column latency")))
-
-    def finish(self, nodes: int | None) -> Network:
-        ends = [end for link in self.links for end in (link.source, link.target)]
-        named = [end for end in ends if isinstance(end, int)]
-        if not self.hosts and not named:  # each name is a host of one node
-            names: dict[str, str] = {}
-            for end in ends:
-                if isinstance(end, str):
-                    names.setdefault(end.casefold(), end)
-            for k, name in enumerate(names.values()):
-                self.add_host(self.tables["from"], {"host": name, "nodes": str(k)})
-        if not self.hosts:
-            named += [node for site in self.sites for node in site.nodes]
-            if nodes is None and not named:
-                raise InputError("it says nothing of the number of nodes; add a table host,nodes,send,receive")
-            count = max(named, default=-1) + 1 if nodes is None else nodes
-            self.hosts = [(Host(f"host{k}", (k,)), {}) for k in range(count)]
-        total = sum(len(host.nodes) for host, _ in self.hosts)
-        if nodes is not None and nodes != total:
-            raise InputError(f"it describes {total} nodes, and {nodes} are wanted")
-        links = []
-        for link, line in zip(self.links, self.link_lines.values(), strict=True):
-            with _in_line(line):
-                links.append(
-                    replace(link, source=self._known(link.source, total), target=self._known(link.target, total))
+            if len(cells) == 1 and table != "fabric" and below and _header(below[1]):
+                notes.append(f"what stands above the header in line {below[0]} was left out")
+                continue
+            if not table:
+                raise InputError(
+                    f"a table starts with its header, for instance {','.join(LINKS)}, not with {cells[0]!r}"
                 )
-        if missing := [node for node in range(total) if self.node_lines and node not in self.node_lines]:
-            raise InputError(f"node {missing[0]} is on no host, but the hosts hold {total} nodes, 0 to {total - 1}")
-        self._tell_overridden(links)
-        hosts, notes = tuple(host for host, _ in self.hosts), tuple(dict.fromkeys(self.notes))
-        bare = Network(hosts, tuple(links), self.fabric, self.overhead, notes)
-        return replace(bare, hosts=tuple(self._with_rates(bare)), sites=tuple(self.sites))
+            if len(cells) > len(columns):
+                raise InputError(f"there are {len(cells)} cells under {len(columns)} columns ({','.join(columns)})")
+            named = {name: cell for name, cell in zip(columns, cells, strict=False) if cell}
+            if missing := [name for name in REQUIRED[table] if name not in named]:
+                raise InputError(f"the column {missing[0]} is empty; expected a value")
+            for name, unit in zip(columns, units, strict=True):
+                if name in QUANTITIES and name in named:
+                    number = _with_point(name, named[name]) if decimal_comma else named[name]
+                    named[name] = number + unit if number[-1].isdigit() else number
+            tables[table].append((line, named))
+    return tables, headers
 
-    def _tell_overridden(self, links: Sequence[Link]) -> None:
-        """Note a row without effect: of the rows that fit a pair the last holds, and a later one fits all its pairs."""
-        host_of = {node: host.name for host, _ in self.hosts for node in host.nodes}
-        later: dict[tuple[End, End], int] = {}
-        note = ""
-        for link, line in reversed(list(zip(links, self.link_lines.values(), strict=True))):
-            ends = link.source, link.target
-            wider = [{end, None, host_of[end] if isinstance(end, int) else None} for end in ends]
-            if found := [later[pair] for pair in product(*wider) if pair in later]:
-                note = f"line {line} has no effect: line {min(found)} holds for the same links; put general lines first"
-            later[ends] = line
-        if note:
-            self.notes.append(note)
 
-    def _known(self, end: End, total: int) -> End:
-        """Return an end as the table of hosts writes it."""
-        if isinstance(end, int) and end >= total:
-            raise InputError(f"there is no node {end}; nodes are numbered 0 to {total - 1}")
-        if not isinstance(end, str) or end in self.host_lines:
-            return end
-        if not self.host_lines:
-            raise InputError(
-                f"there is no table of hosts that says which nodes {end} has; expected host,nodes and rows"
-            )
-        alike = [name for name in self.host_lines if name.casefold() == end.casefold()]
-        if len(alike) != 1:
-            raise InputError(
-                f"there is no host {end} in the table of hosts; expected a host, the number of a node or *"
-            )
-        self.notes.append(f"{end} was taken for the host {alike[0]}")
-        return alike[0]
+def _header(cells: Sequence[str]) -> tuple[str, list[str], list[str]] | None:
+    """Return the table that a row is the header of, its columns in lower case, and the unit of each or nothing."""
+    parts = [(cell, "") for cell in cells]
+    for k, cell in enumerate(cells):
+        if (found := WITH_UNIT.fullmatch(cell)) and found[2] in RATES | TIMES:
+            parts[k] = found[1], found[2]
+    names, units = [name.lower() for name, _ in parts], [unit for _, unit in parts]
+    if "bandwidth" in names:  # in other rows, these may be names of hosts
+        names = ["from" if name in SOURCE_NAMES else "to" if name in TARGET_NAMES else name for name in names]
+    for table, known in TABLES.items():
+        if (parts[0][0] == table and table in RESERVED) or (table in names and {*known[1:]} & {*names}):
+            return table, names, units
+    return None
 
-    def _with_rates(self, network: Network) -> Iterator[Host]:
-        fastest: tuple[np.ndarray, np.ndarray] | None = None
-        for k, (host, cells) in enumerate(self.hosts):
-            rates = {what: parse_rate(text) if text else math.inf for what, text in cells.items()}
-            if not cells.get("send") or not cells.get("receive"):
-                if fastest is None:
-                    fastest = _fastest_links(network)
-                for what, rate in zip(("send", "receive"), fastest, strict=True):
-                    if not cells.get(what):
-                        rates[what] = float(rate[k])
-            yield Host(host.name, host.nodes, **rates)
+
+def _check_columns(table: str, columns: list[str]) -> None:
+    known = ", ".join(TABLES[table])
+    for name in columns:
+        if name not in TABLES[table]:
+            raise InputError(f"there is no column {name!r} in this table; expected {known}")
+        if columns.count(name) > 1:
+            raise InputError(f"the column {name} is named twice")
+    if missing := [name for name in REQUIRED[table] if name not in columns]:
+        raise InputError(f"the column {missing[0]} is missing; expected {known}")
 
 
 def _with_point(name: str, text: str) -> str:
@@ -298,6 +174,64 @@ def _with_point(name: str, text: str) -> str:
         meanings = f"{whole}{digits}{unit} or {decimal}{unit}"
         raise InputError(f"the column {name} is {text!r}, which may mean {meanings}; write one of these")
     return text.replace(",", ".")
+
+
+def _once(lines: dict[Any, int], key: Any, line: int, what: str) -> None:
+    """Record the line of a key, and refuse a second one."""
+    if key in lines:
+        raise InputError(f"{what} was given before, in line {lines[key]}")
+    lines[key] = line
+
+
+def _rate(cells: Mapping[str, str], column: str, default: float = math.inf) -> float:
+    return parse_rate(cells[column], f"the column {column}") if column in cells else default
+
+
+def _seconds(cells: Mapping[str, str], column: str) -> float:
+    return parse_seconds(cells.get(column, 0.0), f"the column {column}")
+
+
+def _hosts(rows: Rows) -> list[Host]:
+    """Read the table of hosts; rates of sending and receiving that it leaves out are NaN."""
+    hosts, seen = [], dict[int | str, int]()
+    for line, cells in rows:
+        with located(f"line {line}"):
+            _once(seen, cells["host"], line, f"the host {cells['host']}")
+            nodes = _nodes(cells["nodes"])
+            for node in nodes:
+                _once(seen, node, line, f"node {node}")
+            card = _rate(cells, "send", math.nan), _rate(cells, "receive", math.nan)
+            hosts.append(Host(cells["host"], nodes, *card, _rate(cells, "both"), _rate(cells, "inside")))
+    return hosts
+
+
+def _site(line: int, cells: Mapping[str, str]) -> Site:
+    with located(f"line {line}"):
+        send, receive, both = (_rate(cells, column) for column in SITES[2:5])
+        return Site(cells["site"], _nodes(cells["nodes"]), send, receive, both, _seconds(cells, "latency"))
+
+
+def _fabric(rows: Rows) -> tuple[float, float]:
+    """Return the rate of the fabric, and the overhead of a message."""
+    if len(rows) > 1:
+        raise InputError(f"line {rows[1][0]}: there is a row for the fabric in line {rows[0][0]} already; expected one")
+    line, cells = rows[0] if rows else (0, {})
+    with located(f"line {line}"):
+        return _rate(cells, "fabric"), _seconds(cells, "overhead")
+
+
+def _links(rows: Rows) -> list[tuple[int, Link]]:
+    links, seen = [], dict[tuple[End, End], int]()
+    for line, cells in rows:
+        with located(f"line {line}"):
+            ends = _end(cells["from"]), _end(cells["to"])
+            _once(seen, ends, line, f"the link {cells['from']},{cells['to']}")
+            links.append((line, Link(*ends, _rate(cells, "bandwidth"), _seconds(cells, "latency"))))
+    return links
+
+
+def _nodes(text: str) -> tuple[int, ...]:
+    return tuple(node for part in text.split() for node in _node_range(part))
 
 
 def _node_range(part: str) -> range:
@@ -319,41 +253,52 @@ def _end(text: str) -> End:
     return _node_range(text)[0] if text.isdecimal() else text
 
 
-def _header(cells: Sequence[str]) -> tuple[str, list[str], list[str]] | None:
-    """Return the table that a row is the header of, its columns in lower case, and the unit of each or nothing."""
-    parts = [(cell, "") for cell in cells]
-    for k, cell in enumerate(cells):
-        if (found := WITH_UNIT.fullmatch(cell)) and found[2] in RATES | TIMES:
-            parts[k] = found[1], found[2]
-    names, units = [name.lower() for name, _ in parts], [unit for _, unit in parts]
-    if "bandwidth" in names:  # in other rows, these may be names of hosts
-        names = ["from" if name in SOURCE_NAMES else "to" if name in TARGET_NAMES else name for name in names]
-    for table, known in TABLES.items():
-        if (parts[0][0] == table and table in RESERVED) or (table in names and {*known[1:]} & {*names}):
-            return table, names, units
-    return None
+def _known(end: End, nodes: int, hosts: Collection[str], notes: list[str]) -> End:
+    """Return the end of a link as the table of hosts spells it."""
+    if isinstance(end, int) and end >= nodes:
+        raise InputError(f"there is no node {end}; nodes are numbered 0 to {nodes - 1}")
+    if not isinstance(end, str) or end in hosts:
+        return end
+    if not hosts:
+        raise InputError(f"there is no table of hosts that says which nodes {end} has; expected host,nodes and rows")
+    alike = [name for name in hosts if name.casefold() == end.casefold()]
+    if len(alike) != 1:
+        raise InputError(f"there is no host {end} in the table of hosts; expected a host, the number of a node or *")
+    notes.append(f"{end} was taken for the host {alike[0]}")
+    return alike[0]
 
 
-def _fastest_links(network: Network) -> tuple[np.ndarray, np.ndarray]:
-    """Return for each host the bandwidth of its fastest link to another host, and from one; infinite without any."""
-    send, receive = np.zeros(len(network.hosts)), np.zeros(len(network.hosts))
-    everyone = np.arange(network.nodes)
+def _overridden(lines: Sequence[tuple[int, Link]], host_of: Mapping[int, str]) -> list[str]:
+    """Return notes on the rows without effect: those of which a later row fits all pairs."""
+    later: dict[tuple[End, End], int] = {}
+    notes = []
+    for line, link in reversed(lines):
+        ends = link.source, link.target
+        wider = [{end, None, host_of[end] if isinstance(end, int) else None} for end in ends]
+        if found := [later[pair] for pair in product(*wider) if pair in later]:
+            notes.append(
+                f"line {line} has no effect: line {min(found)} holds for the same links; put general lines first"
+            )
+        later[ends] = line
+    return notes[::-1]
+
+
+def _with_cards(hosts: Sequence[Host], links: Sequence[Link]) -> tuple[Host, ...]:
+    """Give hosts without a rate of sending or receiving that of their fastest link to or from another host."""
+    if not any(math.isnan(host.send + host.receive) for host in hosts):
+        return tuple(hosts)
+    table, host_of = LinkTable(hosts, links), index_of(hosts, sum(len(host.nodes) for host in hosts))
+    fastest = send, receive = np.zeros((2, len(hosts)))
     # What all nodes share needs no look at every pair.
-    uniform = all(link.source is None and link.target is None for link in network.links)
-    for node in everyone[:1] if uniform else everyone:
-        apart = everyone[network.host_of != network.host_of[node]]
-        bandwidth = np.nan_to_num(network.link(np.full(apart.shape, node), apart)[0], posinf=math.inf)
-        k = network.host_of[node]
-        send[k] = max(send[k], bandwidth.max(initial=0))
-        np.maximum.at(receive, network.host_of[apart], bandwidth)
+    uniform = all(link.source is None and link.target is None for link in links)
+    for node, host in enumerate(host_of[:1] if uniform else host_of):
+        apart = np.flatnonzero(host_of != host)
+        bandwidth = np.nan_to_num(table.find(np.full(apart.shape, node), apart)[0], posinf=math.inf)
+        send[host] = max(send[host], bandwidth.max(initial=0))
+        np.maximum.at(receive, host_of[apart], bandwidth)
     if uniform:
-        send[:] = receive[:] = send[network.host_of[0]]
-    return np.where(send > 0, send, math.inf), np.where(receive > 0, receive, math.inf)
-
-
-ROWS: dict[str, Callable[[_Draft, int, Mapping[str, str]], None]] = {
-    "host": _Draft.add_host,
-    "site": _Draft.add_site,
-    "fabric": _Draft.add_fabric,
-    "from": _Draft.add_link,
-}
+        fastest[:] = fastest.max()
+    fastest[fastest == 0] = math.inf
+    given = np.array([(host.send, host.receive) for host in hosts])
+    rates = np.where(np.isnan(given), fastest.T, given).tolist()
+    return tuple(replace(host, send=out, receive=into) for host, (out, into) in zip(hosts, rates, strict=True))

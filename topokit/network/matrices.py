@@ -8,18 +8,9 @@ from topokit.errors import InputError
 from topokit.files import Row, matrix_rows
 from topokit.network.quantities import RATES, TIMES
 
-__all__ = ["without_matrices"]
-
 
 def without_matrices(rows: list[Row], notes: list[str]) -> list[Row]:
-    r"""Write each entry of the matrices in a links file as a link from its row to its column.
-
-    Examples
-    --------
-    >>> from topokit.files import read_table
-    >>> without_matrices(read_table("Mbit/s,a,b\na,,940\nb,800,").rows, [])[-2:]
-    [(2, ['a', 'b', '940Mbit/s', '0s']), (3, ['b', 'a', '800Mbit/s', '0s'])]
-    """
+    """Replace the matrices among the rows of a links file by a table of links, each from its row to its column."""
     others: list[Row] = []
     names: list[str] = []
     links: dict[tuple[str, str], tuple[int, dict[str, str]]] = {}
@@ -31,12 +22,9 @@ def without_matrices(rows: list[Row], notes: list[str]) -> list[Row]:
         if not matrix:
             beside = [cells[0] for _, cells in rows[k + 1 : k + 1 + len(above)]]
             if unit and {*beside} & {*above}:
-                wrong = next(
-                    (name for name in above + beside if not above.count(name) == beside.count(name) == 1), unit
-                )
-                raise InputError(
-                    f"line {line}: a matrix has the same names above and beside it, each once; see {wrong!r}"
-                )
+                odd = (name for name in above + beside if not above.count(name) == beside.count(name) == 1)
+                rule = "a matrix has the same names above and beside it, each once"
+                raise InputError(f"line {line}: {rule}; see {next(odd, unit)!r}")
             others.append(rows[k])
             k += 1
             continue

@@ -10,8 +10,6 @@ import numpy as np
 from topokit.kinds import Kind, Teleport
 from topokit.matrix import FloatArray, IntArray, MixingMatrix
 
-__all__ = ["DRAWN", "MessageList", "messages_of_matrix", "phases", "rounds_looked_at"]
-
 DRAWN = 100  # rounds that the figures of random schedules are taken from
 
 

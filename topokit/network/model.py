@@ -1,4 +1,4 @@
-"""A network: which node is on which host, what a host's network card carries, and what each link between nodes does."""
+"""A network: hosts, the links between their nodes, and what limits them all."""
 
 from __future__ import annotations
 
@@ -6,114 +6,17 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from itertools import groupby
 from pathlib import Path
-from typing import Literal, NamedTuple
 
 import numpy as np
 from numpy.typing import ArrayLike
 
-from topokit.errors import InputError
+from topokit.errors import InputError, located
 from topokit.files import read_bytes, write_text
 from topokit.matrix import BoolArray, FloatArray, IntArray
+from topokit.network.files import format_tables, parse_network
+from topokit.network.parts import RESERVED, Duplex, Host, Link, LinkTable, Site, index_of
 from topokit.network.quantities import parse_rate, parse_seconds
-
-__all__ = ["Duplex", "End", "Host", "Link", "Network", "Site"]
-
-Duplex = Literal["full", "half"]
-End = int | str | None  # a node, all nodes of a host, or all nodes
-
-RESERVED = {"host", "fabric", "from"}  # what the tables of a links file start with
-
-
-@dataclass(frozen=True)
-class Host:
-    """A machine, and what the network card that its nodes share can carry. Rates are bytes a second.
-
-    Attributes
-    ----------
-    name : str
-    nodes : tuple of int
-        The nodes on it.
-    send, receive : float
-        What all its nodes together can send to other hosts, and receive from them.
-    both : float
-        What they can send and receive at the same time, in sum; infinite for a full-duplex card, whose directions do
-        not disturb each other.
-    inside : float
-        What all messages between its own nodes together can take; infinite where only their links limit them.
-    """
-
-    name: str
-    nodes: tuple[int, ...]
-    send: float = math.inf
-    receive: float = math.inf
-    both: float = math.inf
-    inside: float = math.inf
-
-    @property
-    def duplex(self) -> Duplex:
-        """Half if sending and receiving together are hardly faster than the faster of them alone."""
-        return "half" if self.both < 1.25 * max(self.send, self.receive) else "full"
-
-
-@dataclass(frozen=True)
-class Site:
-    """Nodes in one place, which share an uplink to all others. Rates are bytes a second.
-
-    Attributes
-    ----------
-    name : str
-    nodes : tuple of int
-    send, receive, both : float
-        What the uplink carries, as the network card of a `Host` does.
-    latency : float
-        Seconds that it adds to a message that leaves the site.
-
-    Examples
-    --------
-    >>> from dataclasses import replace
-    >>> network = replace(Network.uniform(3, 100.0), sites=(Site("home", (0, 1), send=5.0, receive=20.0),))
-    >>> network.link([0, 0, 2], [1, 2, 0])[0].tolist()
-    [100.0, 5.0, 20.0]
-    """
-
-    name: str
-    nodes: tuple[int, ...]
-    send: float = math.inf
-    receive: float = math.inf
-    both: float = math.inf
-    latency: float = 0.0
-
-
-@dataclass(frozen=True)
-class Link:
-    """What a message from some nodes to some others meets, when nothing else is under way.
-
-    Attributes
-    ----------
-    source, target : int, str or None
-        A node, the name of a host for all its nodes, or None for all nodes.
-    bandwidth : float
-        Bytes a second.
-    latency : float
-        Seconds that a message takes on top of its bytes.
-    """
-
-    source: End
-    target: End
-    bandwidth: float
-    latency: float = 0.0
-
-
-class _Rows(NamedTuple):
-    """Links that name the same kind of ends, by key."""
-
-    source_kind: type
-    target_kind: type
-    keys: IntArray
-    bandwidth: FloatArray
-    latency: FloatArray
 
 
 @dataclass(frozen=True)
@@ -162,8 +65,7 @@ class Network:
             for what in ("send", "receive", "both", "inside"):
                 _check_rate(getattr(host, what), f"the rate '{what}' of host {host.name}")
         _check_rate(self.fabric, "the rate of the fabric")
-        if not 0 <= self.overhead < math.inf:
-            raise InputError(f"the overhead is {self.overhead}; expected seconds, 0 or more")
+        _check_seconds(self.overhead, "the overhead")
         names = {host.name for host in self.hosts}
         for link in self.links:
             for end in (link.source, link.target):
@@ -173,10 +75,7 @@ class Network:
                     raise InputError(f"a link names node {end}, but nodes are numbered 0 to {self.nodes - 1}")
             source, target = ("*" if end is None else end for end in (link.source, link.target))
             _check_rate(link.bandwidth, f"the bandwidth of the link from {source} to {target}")
-            if not 0 <= link.latency < math.inf:
-                raise InputError(
-                    f"the latency of the link from {source} to {target} is {link.latency}; expected seconds, 0 or more"
-                )
+            _check_seconds(link.latency, f"the latency of the link from {source} to {target}")
 
     @classmethod
     def uniform(
@@ -194,8 +93,6 @@ class Network:
 
         Parameters
         ----------
-        nodes : int
-            Number of nodes n.
         bandwidth : str or float
             What a host can send, and what it can receive: "1Gbit/s", or bytes a second.
         latency : str or float, default 0
@@ -206,11 +103,6 @@ class Network:
             Nodes that share a host, by number: the first so many are on the first.
         inside_bandwidth, inside_latency : str or float, default infinite and 0
             Of each message between two nodes of one host.
-
-        Raises
-        ------
-        InputError
-            If a number makes no sense, or the nodes do not fill the hosts.
 
         Examples
         --------
@@ -239,34 +131,29 @@ class Network:
 
     @classmethod
     def load(cls, path: str | Path, *, nodes: int | None = None) -> Network:
-        """Read a links file; docs/network.md describes it.
+        """Read a links file, which docs/network.md describes; an `InputError` names the line at fault.
 
         Parameters
         ----------
-        path : str or Path
         nodes : int, optional
             Number of nodes that the network must have. It is needed where the file neither lists hosts nor names nodes.
-
-        Raises
-        ------
-        InputError
-            If the file cannot be read or is malformed; the message names the line.
         """
-        from topokit.network.files import loads
+        return cls.loads(read_bytes(path), str(path), nodes=nodes)
 
-        return loads(read_bytes(path), str(path), nodes=nodes)
+    @classmethod
+    def loads(cls, text: str | bytes, origin: str = "<string>", *, nodes: int | None = None) -> Network:
+        """Read the text of a links file, as `load` does; `origin` names it in messages."""
+        with located(origin):
+            return cls(**parse_network(text, nodes))
 
     def save(self, path: str | Path) -> None:
-        """Write a links file, from which `load` makes the same network.
+        """Write a links file atomically, from which `load` makes the same network; or raise `InputError`."""
+        write_text(path, self.dumps())
 
-        Raises
-        ------
-        InputError
-            If the file cannot be written; an old file is left as it was.
-        """
-        from topokit.network.files import dumps
-
-        write_text(path, dumps(self))
+    def dumps(self) -> str:
+        """Return the text of the links file."""
+        tables = format_tables(self.hosts, self.sites, self.fabric, self.overhead, self.links)
+        return "\n".join("".join(",".join(row) + "\n" for row in table) for table in tables)
 
     @cached_property
     def nodes(self) -> int:
@@ -276,48 +163,25 @@ class Network:
     @cached_property
     def host_of(self) -> IntArray:
         """Index of the host of each node, shape (n,)."""
-        result = np.empty(self.nodes, dtype=np.int64)
-        for k, host in enumerate(self.hosts):
-            result[list(host.nodes)] = k
-        return result
+        return index_of(self.hosts, self.nodes)
 
     @cached_property
     def site_of(self) -> IntArray:
         """Index of the site of each node, -1 outside all sites, shape (n,)."""
-        result = np.full(self.nodes, -1, dtype=np.int64)
-        for k, site in enumerate(self.sites):
-            result[list(site.nodes)] = k
-        return result
+        return index_of(self.sites, self.nodes)
+
+    @cached_property
+    def _table(self) -> LinkTable:
+        return LinkTable(self.hosts, self.links)
 
     def link(self, source: ArrayLike, target: ArrayLike) -> tuple[FloatArray, FloatArray]:
-        """Look up the links of pairs of nodes.
-
-        Parameters
-        ----------
-        source, target : array_like of int, shape (m,)
-
-        Returns
-        -------
-        bandwidth, latency : ndarray of float64, shape (m,)
-            Bytes a second, and seconds; NaN where no link fits.
-        """
-        ends: dict[type, tuple[IntArray, IntArray]] = {
-            int: (np.asarray(source, dtype=np.int64), np.asarray(target, dtype=np.int64))
-        }
-        ends[str] = (self.host_of[ends[int][0]], self.host_of[ends[int][1]])
-        zeros = np.zeros_like(ends[int][0])
-        ends[type(None)] = (zeros, zeros)
-        bandwidth, latency = np.full(zeros.shape, np.nan), np.full(zeros.shape, np.nan)
-        for rows in self._rows:
-            wanted = ends[rows.source_kind][0] * self.nodes + ends[rows.target_kind][1]
-            place = np.minimum(np.searchsorted(rows.keys, wanted), rows.keys.size - 1)
-            hit = rows.keys[place] == wanted
-            bandwidth[hit] = rows.bandwidth[place[hit]]
-            latency[hit] = rows.latency[place[hit]]
+        """Return bandwidth (bytes a second) and latency (seconds) between pairs of nodes; NaN where no link fits."""
+        source, target = np.asarray(source, dtype=np.int64), np.asarray(target, dtype=np.int64)
+        bandwidth, latency = self._table.find(source, target)
         if self.sites:
             uplinks = [(min(k.send, k.both), min(k.receive, k.both), k.latency) for k in self.sites]
             send, receive, delay = np.array([*uplinks, (math.inf, math.inf, 0.0)]).T
-            out, into = (self.site_of[nodes] for nodes in ends[int])
+            out, into = self.site_of[source], self.site_of[target]
             bandwidth = np.minimum(bandwidth, np.where(out != into, np.minimum(send[out], receive[into]), math.inf))
             latency += (out != into) * delay[out]
         return bandwidth, latency
@@ -325,43 +189,16 @@ class Network:
     @cached_property
     def link_matrices(self) -> tuple[FloatArray, FloatArray]:
         """Bandwidth and latency of all ordered pairs of nodes, shape (n, n); NaN where there is no link."""
-        source, target = np.indices((self.nodes, self.nodes))
-        bandwidth, latency = self.link(source, target)
+        bandwidth, latency = self.link(*np.indices((self.nodes, self.nodes)))
         np.fill_diagonal(bandwidth, np.nan)
         np.fill_diagonal(latency, np.nan)
         return bandwidth, latency
 
     @property
     def linked(self) -> BoolArray:
-        """Which pairs of nodes have links both ways, shape (n, n).
-
-        Examples
-        --------
-        >>> hosts = tuple(Host(f"h{k}", (k,)) for k in range(3))
-        >>> Network(hosts, (Link(0, 1, 1.0), Link(1, 0, 1.0), Link(1, 2, 1.0))).linked.astype(int).tolist()
-        [[0, 1, 0], [1, 0, 0], [0, 0, 0]]
-        """
+        """Which pairs of nodes have links both ways, shape (n, n)."""
         there = ~np.isnan(self.link_matrices[0])
         return there & there.T
-
-    @cached_property
-    def _rows(self) -> tuple[_Rows, ...]:
-        """Links in runs of the same kind of ends, in their order: within a run ends differ, so that order is free."""
-        index = {host.name: k for k, host in enumerate(self.hosts)}
-
-        def key(link: Link) -> int:
-            source, target = (
-                index[end] if isinstance(end, str) else 0 if end is None else end for end in (link.source, link.target)
-            )
-            return source * self.nodes + target
-
-        runs = []
-        for kinds, group in groupby(self.links, lambda link: (type(link.source), type(link.target))):
-            links = {key(link): link for link in group}  # of two with the same ends the last stays
-            keys = np.array(sorted(links), dtype=np.int64)
-            values = np.array([(links[k].bandwidth, links[k].latency) for k in keys.tolist()])
-            runs.append(_Rows(*kinds, keys, values[:, 0], values[:, 1]))
-        return tuple(runs)
 
 
 def _check_rate(rate: float, what: str) -> None:
@@ -369,13 +206,17 @@ def _check_rate(rate: float, what: str) -> None:
         raise InputError(f"{what} is {rate}; expected bytes a second, above 0")
 
 
+def _check_seconds(seconds: float, what: str) -> None:
+    if not 0 <= seconds < math.inf:
+        raise InputError(f"{what} is {seconds}; expected seconds, 0 or more")
+
+
 def _check_sites(sites: Sequence[Site], nodes: int) -> None:
     free = set(range(nodes)) if sites else set()
     for site in sites:
         _check_name(site.name, "site")
         _check_rate(min(site.send, site.receive, site.both), f"a rate of site {site.name}")
-        if not 0 <= site.latency < math.inf:
-            raise InputError(f"the latency of site {site.name} is {site.latency}; expected seconds, 0 or more")
+        _check_seconds(site.latency, f"the latency of site {site.name}")
         if wrong := set(site.nodes) - free:
             raise InputError(f"site {site.name} has node {min(wrong)}; expected 0 to {nodes - 1}, each in one site")
         free -= set(site.nodes)

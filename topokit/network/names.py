@@ -8,32 +8,20 @@ from dataclasses import replace
 
 from topokit.errors import InputError, count
 from topokit.matrix import Graph
-from topokit.network.model import End, Network
-
-__all__ = ["graph_by_name", "name_of", "names_on_hosts", "network_by_name", "node_names", "of_nodes", "without_hosts"]
+from topokit.network.model import Network
+from topokit.network.parts import End
 
 SHOWN = 4  # hosts in a message
 
 
 def network_by_name(network: Network, labels: Sequence[int | str] | None) -> Network:
-    """Renumber the nodes of a network such that node k is on the host ``labels[k]``.
-
-    Where the network does not name its hosts, nodes stay as they are.
-    """
+    """Renumber the nodes of a network such that node k is on the host ``labels[k]``, if it names its hosts."""
     order = _nodes_called(network, labels)
-    if order == list(range(network.nodes)):
-        return network
-    return of_nodes(network, order)
+    return network if order == list(range(network.nodes)) else of_nodes(network, order)
 
 
 def without_hosts(network: Network, hosts: Collection[str]) -> Network:
-    """Return what is left of a network without some hosts; its nodes are numbered anew, in their order.
-
-    Parameters
-    ----------
-    network : Network
-    hosts : collection of str
-        Names of hosts; all nodes on them go.
+    """Return a network without the hosts of these names; its nodes are numbered anew, in their order.
 
     Raises
     ------
@@ -42,11 +30,8 @@ def without_hosts(network: Network, hosts: Collection[str]) -> Network:
 
     Examples
     --------
-    >>> from topokit.network import Host, Link
-    >>> network = Network((Host("a", (0,)), Host("b", (1,)), Host("c", (2,))), (Link(None, None, 1.0),))
-    >>> left = without_hosts(network, ["b"])
-    >>> left.nodes, node_names(left)
-    (2, ['a', 'c'])
+    >>> [host.name for host in without_hosts(Network.uniform(3, "1Gbit/s"), ["host1"]).hosts]
+    ['host0', 'host2']
     """
     names = [host.name for host in network.hosts]
     if strange := [name for name in hosts if name not in names]:

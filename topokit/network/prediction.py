@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from topokit.convergence.consensus import simulated_rounds, worst_case_rounds
 from topokit.errors import ConvergenceError, InputError
@@ -16,21 +16,25 @@ from topokit.network.quantities import parse_seconds, parse_size
 from topokit.schedule import Schedule
 from topokit.schedule.claims import averages
 
-if TYPE_CHECKING:
-    from topokit.analysis.report import Report
 
-__all__ = ["ConsensusTime", "Prediction", "consensus_seconds", "predict"]
+class Analysed(Protocol):
+    """What is read of a `topokit.Report`."""
+
+    @property
+    def worst_case_rounds(self) -> int | None:
+        """Rounds that shrink every error 1000 times."""
+
+    @property
+    def simulated_rounds(self) -> int | None:
+        """Rounds that shrink a random error 1000 times."""
 
 
 @dataclass(frozen=True)
 class ConsensusTime:
-    """Time in which communication alone shrinks the consensus error.
+    """Time in which communication alone shrinks the consensus error by `factor`.
 
     Attributes
     ----------
-    factor : float
-        By how much.
-    seconds_per_round : float
     worst_rounds, worst_seconds : int, float, or None
         For every start; None where there is no such number, as for rounds drawn at random.
     simulated_rounds, simulated_seconds : int, float, or None
@@ -56,25 +60,16 @@ class Prediction:
 
     Attributes
     ----------
-    name : str
-        The schedule.
-    message_bytes : float
-        Bytes of one vector.
-    step_seconds : float
-        Seconds of a node's own work in an iteration.
-    round : RoundCost
-        Of the mean round.
-    bytes_per_node : BytesPerNode
-        Sent in a round.
-    consensus : ConsensusTime
+    name, message_bytes, step_seconds
+        The name of the schedule, and the arguments of `predict`.
+    round, bytes_per_node, consensus
+        What `round_seconds`, `bytes_per_node` and `consensus_seconds` give.
     iteration_seconds : float
         Work and one round one after the other (ATC, CTA).
     overlapped_seconds : float
         The longer of both, as where the exchange overlaps the gradient (AWC).
-    allreduce_seconds : float or None
-        A ring all-reduce of the same vector on the same network; None where that has no link that it needs.
-    tree_seconds : float or None
-        A pipelined all-reduce over a binary tree; None likewise.
+    allreduce_seconds, tree_seconds : float or None
+        An all-reduce of the same vector over a ring, and pipelined over a binary tree; None where a link is missing.
     """
 
     name: str
@@ -99,24 +94,16 @@ def consensus_seconds(
     message_bytes: str | float,
     factor: float = 1000,
     *,
-    report: Report | None = None,
+    report: Analysed | None = None,
 ) -> ConsensusTime:
     """Predict how long communication takes to shrink the consensus error by a factor: rounds times seconds a round.
 
     Parameters
     ----------
-    schedule : Schedule
-    network : Network
-    message_bytes : str or float
-        Size of one vector.
-    factor : float, default 1000
+    schedule, network, message_bytes
+        As in `round_seconds`, which also tells what is refused.
     report : Report, optional
         Of this schedule: takes its rounds from there, where the factor is 1000, instead of computing them again.
-
-    Raises
-    ------
-    InputError
-        If the network has another number of nodes, or no link that a message needs.
 
     Examples
     --------
@@ -125,8 +112,7 @@ def consensus_seconds(
     >>> time.worst_rounds, time.worst_seconds
     (4, 3.2)
     """
-    seconds = round_seconds(schedule, network, message_bytes).seconds
-    return _consensus(schedule, seconds, factor, report)
+    return _consensus(schedule, round_seconds(schedule, network, message_bytes).seconds, factor, report)
 
 
 def predict(
@@ -135,7 +121,7 @@ def predict(
     message_bytes: str | float,
     step_seconds: str | float = 0.0,
     *,
-    report: Report | None = None,
+    report: Analysed | None = None,
 ) -> Prediction:
     """Predict what a schedule costs on a network: seconds and bytes a round, until consensus, and of an all-reduce.
 
@@ -145,11 +131,6 @@ def predict(
         As in `consensus_seconds`.
     step_seconds : str or float, default 0
         A node's own work in an iteration: "120ms", or seconds.
-
-    Raises
-    ------
-    InputError
-        As in `consensus_seconds`.
 
     Examples
     --------
@@ -175,19 +156,13 @@ def predict(
     )
 
 
-def _consensus(schedule: Schedule, seconds: float, factor: float, report: Report | None) -> ConsensusTime:
+def _consensus(schedule: Schedule, seconds: float, factor: float, report: Analysed | None) -> ConsensusTime:
     if report is not None and factor == 1000:
         worst, simulated = report.worst_case_rounds, report.simulated_rounds
     else:
         worst, simulated = _rounds(schedule, factor)
-    return ConsensusTime(
-        factor,
-        seconds,
-        worst,
-        None if worst is None else worst * seconds,
-        simulated,
-        None if simulated is None else simulated * seconds,
-    )
+    worst_seconds, simulated_seconds = (None if rounds is None else rounds * seconds for rounds in (worst, simulated))
+    return ConsensusTime(factor, seconds, worst, worst_seconds, simulated, simulated_seconds)
 
 
 def _rounds(schedule: Schedule, factor: float) -> tuple[int | None, int | None]:

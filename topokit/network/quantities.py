@@ -1,21 +1,19 @@
 """Rates, sizes and times as people write them: "1Gbit/s", "12.5MB/s", "100MB", "50us".
 
 Inside, everything is bytes, bytes a second and seconds. Bits and bytes are told apart by the words `bit` and `B` alone;
-what could be read either way ("1G", "10Mb") is refused.
+what could be read either way ("1G", "10Mb") raises an `InputError`, whose message calls the value `what`.
 """
 
 from __future__ import annotations
 
 import math
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from decimal import Decimal
 from typing import Any
 
 from topokit.errors import InputError
-
-__all__ = ["format_rate", "format_seconds", "format_size", "parse_rate", "parse_seconds", "parse_size"]
 
 # Decimal, so that a number is read exactly and written as short as it was.
 DECIMAL = {prefix: Decimal(10) ** power for prefix, power in {"": 0, "k": 3, "M": 6, "G": 9, "T": 12}.items()}
@@ -35,34 +33,16 @@ LARGEST = 1e30  # of anything: far beyond every machine, and far from overflow
 
 
 def parse_rate(value: str | float, what: str = "the bandwidth") -> float:
-    """Read a rate; give bytes a second.
-
-    Parameters
-    ----------
-    value : str or float
-        Text with a unit (``bit``, ``kbit/s``, ``Mbit/s``, ``Gbit/s``, ``MB/s``, ``MiB/s`` ...; 1 GB/s is 8 Gbit/s), or
-        a number, which is taken as bytes a second.
-    what : str
-        What it is, for messages.
-
-    Raises
-    ------
-    InputError
-        If it is none, or not above 0; infinity is allowed as a number and as ``inf``.
+    """Read a rate above 0, or ``inf``; give bytes a second. A number is taken as bytes a second.
 
     Examples
     --------
     >>> parse_rate("1Gbit"), parse_rate("100 Mbits/sec"), parse_rate("10Gbps"), parse_rate("12.5MB/s")
     (125000000.0, 12500000.0, 1250000000.0, 12500000.0)
-    >>> parse_rate("1G")
-    Traceback (most recent call last):
-        ...
-    topokit.errors.InputError: the bandwidth is '1G'; expected a number with bit/s or B/s, for instance 1Gbit/s or 125MB/s
-    """  # noqa: E501
-    expected = "a number with bit/s or B/s, for instance 1Gbit/s or 125MB/s"
-    if value == "inf":
+    """
+    if value in ("inf", math.inf):
         return math.inf
-    rate = _parse(value, RATES, what, expected, infinite=True)
+    rate = _parse(value, RATES, what, "a number with bit/s or B/s, for instance 1Gbit/s or 125MB/s")
     if rate <= 0:
         raise InputError(f"{what} is {value!r}; expected a rate above 0")
     return rate
@@ -100,7 +80,7 @@ def format_rate(rate: float) -> str:
     """
     if math.isinf(rate):
         return "inf"
-    return _format(rate, {f"{prefix}bit/s": RATES[f"{prefix}bit/s"] for prefix in ("T", "G", "M", "k", "")}, "B/s")
+    return _format(rate, RATES, ("Tbit/s", "Gbit/s", "Mbit/s", "kbit/s", "bit/s"), "B/s")
 
 
 def format_size(size: float) -> str:
@@ -111,7 +91,7 @@ def format_size(size: float) -> str:
     >>> format_size(1e8), format_size(396504)
     ('100MB', '396.504kB')
     """
-    return _format(size, {f"{prefix}B": BYTES[f"{prefix}B"] for prefix in ("T", "G", "M", "k", "")}, "B")
+    return _format(size, BYTES, ("TB", "GB", "MB", "kB", "B"), "B")
 
 
 def format_seconds(seconds: float) -> str:
@@ -122,10 +102,10 @@ def format_seconds(seconds: float) -> str:
     >>> format_seconds(0.00005), format_seconds(0.0)
     ('50us', '0s')
     """
-    return _format(seconds, {unit: TIMES[unit] for unit in ("s", "ms", "us", "ns")}, "s")
+    return _format(seconds, TIMES, ("s", "ms", "us", "ns"), "s")
 
 
-def _parse(value: Any, units: Mapping[str, Decimal], what: str, expected: str, *, infinite: bool = False) -> float:
+def _parse(value: Any, units: Mapping[str, Decimal], what: str, expected: str) -> float:
     result = math.nan
     if isinstance(value, str):
         match = NUMBER.fullmatch(value.strip())
@@ -134,19 +114,17 @@ def _parse(value: Any, units: Mapping[str, Decimal], what: str, expected: str, *
     elif not isinstance(value, bool):
         with suppress(TypeError, ValueError, OverflowError):
             result = float(value)
-    if infinite and result == math.inf:
-        return result
     if not 0 <= result <= LARGEST:  # also for NaN
         found = repr(value)
         raise InputError(f"{what} is {found if len(found) <= 60 else found[:57] + '...'}; expected {expected}")
     return result
 
 
-def _format(value: float, shown: Mapping[str, Decimal], plain: str) -> str:
+def _format(value: float, units: Mapping[str, Decimal], shown: Sequence[str], plain: str) -> str:
     """Take the largest unit of which there is at least one."""
     if value == 0:
         return f"0{plain}"
     exact = Decimal(repr(float(value)))
-    unit = next((unit for unit, factor in shown.items() if exact >= factor), list(shown)[-1])
-    text = f"{(exact / shown[unit]).normalize():f}"
+    unit = next((unit for unit in shown if exact >= units[unit]), shown[-1])
+    text = f"{(exact / units[unit]).normalize():f}"
     return f"{text}{unit}" if len(text) <= 20 else f"{float(value)!r}{plain}"

@@ -6,22 +6,12 @@ import numpy as np
 
 from topokit.network.model import Network
 
-__all__ = ["find_sites"]
-
 GAP = 2.5  # how many times slower links between sites are, at least, than those that hold a site together
 NEVER = 1e30  # seconds of a link that is missing
 
 
 def find_sites(network: Network, message_bytes: float) -> list[tuple[int, ...]]:
-    """Return the nodes of each site: single-linkage clusters of hosts by the seconds of a message, at the widest gap.
-
-    Examples
-    --------
-    >>> from topokit.network import Host, Link
-    >>> hosts = tuple(Host(f"h{k}", (k,)) for k in range(3))
-    >>> find_sites(Network(hosts, (Link(None, None, 1.0), Link(0, 2, 9.0), Link(2, 0, 9.0))), 100)
-    [(0, 2), (1,)]
-    """
+    """Return the nodes of each site: single-linkage clusters of hosts by message time, cut at the widest gap."""
     from scipy.cluster.hierarchy import fcluster, linkage
 
     site = np.zeros(len(network.hosts), dtype=np.int32)

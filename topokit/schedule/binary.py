@@ -12,25 +12,23 @@ from __future__ import annotations
 import io
 import json
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import Any, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
 
 from topokit.errors import ScheduleError
 from topokit.files import read_json
-from topokit.kinds.kind import FIELDS, round_definition, shortened
+from topokit.kinds.kind import FIELDS, Encoder, round_definition, shortened
 from topokit.matrix import MixingMatrix
 from topokit.schedule.formats import ScheduleFile, parse
 
-if TYPE_CHECKING:
-    from topokit.schedule.model import Schedule
-
-Stored: TypeAlias = Callable[[int, int], MixingMatrix]
+Content: TypeAlias = Callable[[Encoder], dict[str, Any]]  # gives JSON values, with rounds as the encoder writes them
+Stored: TypeAlias = Callable[[int, int], MixingMatrix]  # gives the k-th round of a file, with so many rows
 INTEGERS = ("target", "source", "numerator", "denominator", "offsets")
 
 
-def encode(schedule: Schedule) -> bytes:
+def encode(content: Content) -> bytes:
     """Return the bytes of the archive; the same schedule gives the same bytes."""
     rounds: list[MixingMatrix] = []
 
@@ -38,7 +36,7 @@ def encode(schedule: Schedule) -> bytes:
         rounds.append(W)
         return round_definition(W)
 
-    header = json.dumps({**schedule.content(apart), "hash": schedule.content_hash}, sort_keys=True, allow_nan=False)
+    header = json.dumps(content(apart), sort_keys=True, allow_nan=False)
     arrays: dict[str, NDArray[Any]] = {"header": np.array(header)}
     if rounds:
         names = ["target", "source"]
@@ -60,11 +58,7 @@ def _narrowed(values: NDArray[Any]) -> NDArray[Any]:
 
 
 def decode(data: bytes) -> tuple[ScheduleFile, Stored]:
-    """Read the bytes of an archive: the checked file model, and a function that gives its matrices.
-
-    returned file: its rounds have no entries
-    returned stored: ``stored(k, rows)`` gives the matrix of the k-th round of the file, with that many rows
-    """
+    """Read the bytes of an archive: the file model, whose rounds have no entries, and their matrices."""
     try:
         with np.load(io.BytesIO(data), allow_pickle=False) as archive:
             arrays = {name: np.asarray(archive[name]) for name in archive.files}

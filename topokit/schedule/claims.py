@@ -21,6 +21,8 @@ TOLERANCE = 1e-9  # on claims that are numbers; relative, where they are above 1
 MAX_PROOF_WORK = 2e9  # multiplications: seconds
 MAX_ITERATED_ROWS = 10_000  # beyond, the norm of rounds without a symmetry takes more than seconds
 MAX_ACID_NODES = 3000  # beyond, effective resistances take more than seconds
+EXACT = {"proved": True, "numerical": None, "false": False}  # what is true up to rounding is nothing to promise
+ACID = ("chi1", "chi2", "eta", "alpha", "alpha_tilde")
 
 
 @dataclass(frozen=True)
@@ -29,12 +31,8 @@ class Claims:
 
     Attributes
     ----------
-    symmetric : bool or None
-        W = W^T in every round.
-    doubly_stochastic : bool or None
-        Rows and columns sum to one in every round (signs are a claim of their own).
-    nonnegative : bool or None
-        No weight is negative.
+    symmetric, doubly_stochastic, nonnegative : bool or None
+        In every round: W = W^T; rows and columns sum to one; no weight is negative.
     period : int or None
         Number of rounds after which the schedule repeats.
     exact_averaging : bool or None
@@ -42,11 +40,9 @@ class Claims:
     period_contraction : float or None
         ||W^(tau-1) ... W^(0) - J||_2.
     expected_contraction : float or None
-        Of rounds drawn at random: the largest eigenvalue of E[W^T W] - J, the factor by which a round shrinks the
-        expected squared distance to the average at least.
+        Of rounds drawn at random: the largest eigenvalue of E[W^T W] - J.
     chi1, chi2 : float or None
-        Of pairwise averaging: 1 / mu_2 of the Laplacian of the rates, and half the largest effective resistance of an
-        edge.
+        Of pairwise averaging: 1 / mu_2 of the rates' Laplacian, and half the largest effective resistance of an edge.
     eta, alpha, alpha_tilde : float or None
         Parameters of A²CiD² for these.
     """
@@ -65,31 +61,17 @@ class Claims:
     alpha_tilde: float | None = None
 
     def to_dict(self) -> dict[str, bool | int | float]:
-        """Return the claims that are made.
-
-        Examples
-        --------
-        >>> Claims(symmetric=True, period=3).to_dict()
-        {'symmetric': True, 'period': 3}
-        """
+        """Return the claims that are made."""
         return {name: value for name, value in asdict(self).items() if value is not None}
-
-
-EXACT = {"proved": True, "numerical": None, "false": False}
-ACID = ("chi1", "chi2", "eta", "alpha", "alpha_tilde")
 
 
 def compute_claims(kind: Kind) -> Claims:
     """Find out what can be promised; what would take more than seconds stays unclaimed."""
     claims: dict[str, Any] = _properties(kind) | _acid(kind)
     if isinstance(kind, Cyclic):
-        proof = _proof(kind) if averages(kind) else None
-        claims |= {
-            "period": kind.period,
-            # What is true up to rounding is nothing to promise.
-            "exact_averaging": None if proof is None else EXACT[proof.status],
-            "period_contraction": None if proof is None else proof.contraction,
-        }
+        claims["period"] = kind.period
+        if averages(kind) and (proof := _proof(kind)) is not None:
+            claims |= {"exact_averaging": EXACT[proof.status], "period_contraction": proof.contraction}
     elif (expected := expected_contraction(kind)) is not None:
         claims["expected_contraction"] = expected.value
     return Claims(**claims)
@@ -179,10 +161,9 @@ def _proof(kind: Cyclic) -> AveragingProof | None:
 
 
 def _falls_short(kind: Cyclic) -> bool:
-    """Say whether some node cannot have heard of all others after a period, for lack of messages: it is not exact then.
+    """Say whether too few messages reach some node for it to hear of all others in a period, which refutes exactness.
 
-    A node has heard of at most as many as those that it hears in the last round together had before it. It is a bound,
-    which costs one pass over the entries: that some node has not heard of all others can also be for other reasons.
+    A node has heard of at most as many nodes as its senders together had before. This bound takes one pass.
     """
     rows = kind.nodes * kind.copies
     heard = np.ones(rows)

@@ -1,7 +1,8 @@
 """Schedules for other programs: networkx node-link JSON, GraphML and SciPy matrices (one a round), send/receive lists.
 
 These are ways out, not ways in: none of them keeps exact fractions, the order of rounds and the claims. Rounds of any
-kind can also be written as a cyclic schedule, which keeps the fractions.
+kind can also be written as a cyclic schedule, which keeps the fractions. Where `rounds` is not given, one period is
+exported.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from topokit.errors import InputError
 from topokit.files import write_bytes
 from topokit.kinds import Kind, Teleport
 from topokit.matrix import MixingMatrix
-from topokit.schedule import Schedule
+from topokit.schedule.model import Schedule
 
 __all__ = ["FORMATS", "export", "materialise", "render", "to_graphml", "to_node_link", "to_npz", "to_send_receive"]
 
@@ -61,7 +62,6 @@ def to_npz(W: MixingMatrix) -> bytes:
 def to_send_receive(schedule: Schedule, rounds: Iterable[int] | None = None) -> dict[str, Any]:
     """Say for every round and node what it keeps, receives and sends, which is all that a runtime has to know.
 
-    rounds: which rounds; one period by default
     returned: ``{"nodes": n, "period": tau, "rounds": [{"round": t, "nodes": [node 0, ...]}]}``; a node is ``{"self":
         weight, "receives": [{"from": j, "weight": w}], "sends": [i, ...]}``: its next value is ``self`` times its own
         plus the received ones times their weights. The period is None where rounds are drawn at random. With two copies
@@ -76,12 +76,11 @@ def to_send_receive(schedule: Schedule, rounds: Iterable[int] | None = None) -> 
     >>> to_send_receive(design("one-peer-exponential", 4))["rounds"][1]["nodes"][0]
     {'self': 0.5, 'receives': [{'from': 2, 'weight': 0.5}], 'sends': [2]}
     """
-    lists = _send_receive if schedule.copies == 1 else _send_receive_copies
     return {
         "nodes": schedule.nodes,
         "period": schedule.period,
         "rounds": [
-            {"round": t, **_teleported(schedule.rule, t), "nodes": lists(schedule.round(t))}
+            {"round": t, **_teleported(schedule.rule, t), "nodes": _duties(schedule.round(t), schedule.copies)}
             for t in _chosen(schedule, rounds)
         ],
     }
@@ -95,32 +94,21 @@ def _chosen(schedule: Schedule, rounds: Iterable[int] | None) -> list[int]:
     return chosen
 
 
-def _send_receive(W: MixingMatrix) -> list[dict[str, Any]]:
-    nodes: list[dict[str, Any]] = [{"self": 0.0, "receives": [], "sends": []} for _ in range(W.nodes)]
-    for target, source, weight in zip(W.target.tolist(), W.source.tolist(), W.weight.tolist(), strict=True):
-        if target == source:
-            nodes[target]["self"] = weight
-        else:
-            nodes[target]["receives"].append({"from": source, "weight": weight})
-            nodes[source]["sends"].append(target)
-    return nodes
-
-
-def _send_receive_copies(W: MixingMatrix) -> list[dict[str, Any]]:
-    n = W.nodes // 2
-    nodes: list[dict[str, Any]] = [
-        {"copies": [{"self": [0.0, 0.0], "receives": []} for _ in range(2)], "sends": []} for _ in range(n)
-    ]
+def _duties(W: MixingMatrix, copies: int) -> list[dict[str, Any]]:
+    """Return the nodes of one round, as `to_send_receive` describes them."""
+    n = W.nodes // copies
+    rows: list[dict[str, Any]] = [{"self": [0.0] * copies, "receives": []} for _ in range(W.nodes)]
+    sends: list[dict[tuple[int, int], Any]] = [{} for _ in range(n)]  # one message serves all copies of its receiver
     for row, column, weight in zip(W.target.tolist(), W.source.tolist(), W.weight.tolist(), strict=True):
-        (into, target), (copy, source) = divmod(row, n), divmod(column, n)
+        target, (copy, source) = row % n, divmod(column, n)
         if target == source:
-            nodes[target]["copies"][into]["self"][copy] = weight
+            rows[row]["self"][copy] = weight
             continue
-        nodes[target]["copies"][into]["receives"].append({"from": source, "copy": copy, "weight": weight})
-        message = {"to": target, "copy": copy}
-        if message not in nodes[source]["sends"]:  # one message serves both copies of the node that receives it
-            nodes[source]["sends"].append(message)
-    return nodes
+        which = {"copy": copy} if copies > 1 else {}
+        rows[row]["receives"].append({"from": source, **which, "weight": weight})
+        sends[source][target, copy] = {"to": target, **which} if which else target
+    nodes = [{"copies": rows[i::n]} if copies > 1 else {**rows[i], "self": rows[i]["self"][0]} for i in range(n)]
+    return [{**node, "sends": list(sent.values())} for node, sent in zip(nodes, sends, strict=True)]
 
 
 def _teleported(rule: Kind, t: int) -> dict[str, Any]:
@@ -150,8 +138,6 @@ FORMATS = (*_ONE_ROUND, "sendrecv", "schedule")
 def materialise(schedule: Schedule, rounds: Iterable[int]) -> Schedule:
     """Make a cyclic schedule of some rounds of any other.
 
-    rounds: which rounds, numbered from 0 without end
-
     Examples
     --------
     >>> from topokit.designer import design
@@ -169,12 +155,7 @@ def materialise(schedule: Schedule, rounds: Iterable[int]) -> Schedule:
 
 
 def render(schedule: Schedule, to: str, rounds: Iterable[int] | None = None) -> dict[int | None, bytes]:
-    """Return the bytes of the files of an export.
-
-    to: the format; ``schedule`` is a cyclic schedule file of the chosen rounds
-    rounds: which rounds; one period by default
-    returned: bytes by round; ``sendrecv`` and ``schedule`` have all rounds in one file, under None
-    """
+    """Return the bytes of the files of `export`, by round; formats with all rounds in one file have it under None."""
     if to not in FORMATS:
         raise InputError(f"cannot export to {to!r}; known: {', '.join(FORMATS)}")
     chosen = _chosen(schedule, rounds)
@@ -190,19 +171,13 @@ def render(schedule: Schedule, to: str, rounds: Iterable[int] | None = None) -> 
 
 
 def export(schedule: Schedule, to: str, path: str | Path, rounds: Iterable[int] | None = None) -> list[Path]:
-    """Write a schedule for another program.
+    """Write a schedule in one of `FORMATS`, and return the files written.
 
-    to: the format; ``schedule`` is a cyclic schedule file of the chosen rounds
-    path: the file to write. Formats that hold one round write one file for each where there are several, with the
-        number of the round put before the suffix: ``ring.graphml`` becomes ``ring.0.graphml``.
-    rounds: which rounds; one period by default
-    returned: the files written
+    Formats that hold one round write a file for each of several: ``ring.graphml`` becomes ``ring.0.graphml``.
     """
     files = render(schedule, to, rounds)
     path = Path(path)
-    written = []
-    for t, data in files.items():
-        file = path if len(files) == 1 else path.with_name(f"{path.stem}.{t}{path.suffix}")
+    paths = [path] if len(files) == 1 else [path.with_name(f"{path.stem}.{t}{path.suffix}") for t in files]
+    for file, data in zip(paths, files.values(), strict=True):
         write_bytes(file, data)
-        written.append(file)
-    return written
+    return paths

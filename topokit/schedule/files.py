@@ -9,25 +9,21 @@ from __future__ import annotations
 import gzip
 import json
 import zlib
-from collections.abc import Iterator
-from contextlib import contextmanager
 from fractions import Fraction
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from topokit.errors import InputError, ScheduleError
-from topokit.files import as_text, read_bytes, read_json, write_bytes
+from topokit.errors import InputError, ScheduleError, located
+from topokit.files import as_text, read_json, write_bytes
 from topokit.kinds import Cyclic, Drawn, Kind, Matchings, Pairwise, Sampled, Teleport
-from topokit.kinds.kind import FIELDS
+from topokit.kinds.kind import FIELDS, round_content
 from topokit.matrix import MixingMatrix
 from topokit.matrix.null_filter import NullFilter
-from topokit.schedule import binary
-from topokit.schedule.claims import Claims
+from topokit.schedule.binary import Content, Stored, decode, encode
 from topokit.schedule.formats import (
     CyclicFile,
-    FilterFile,
     MatchingsFile,
     PairwiseFile,
     RoundFile,
@@ -36,34 +32,30 @@ from topokit.schedule.formats import (
     TeleportFile,
     parse,
 )
-from topokit.schedule.model import Place, Schedule
 
+SUFFIXES = (".json", ".json.gz", ".npz")
 GZIP_MAGIC = b"\x1f\x8b"
 ZIP_MAGIC = b"PK\x03\x04"
 
 
 def check_suffix(path: Path) -> None:
     """Refuse a file whose name does not say in which format a schedule is written."""
-    if not path.name.endswith((".json", ".json.gz", ".npz")):
+    if not path.name.endswith(SUFFIXES):
         raise InputError(f"cannot write a schedule to {path}: its name must end in .json, .json.gz or .npz")
 
 
-def save(schedule: Schedule, path: Path) -> None:
-    """Write a schedule; `Schedule.save` tells how."""
+def write(path: Path, content: Content) -> None:
+    """Write a schedule file in the format that its suffix names."""
     check_suffix(path)
-    if path.name.endswith(".json"):
-        data = dumps(schedule).encode("utf-8")
-    elif path.name.endswith(".json.gz"):
-        # Without a time stamp, so that the same schedule gives the same file.
-        data = gzip.compress(dumps(schedule).encode("utf-8"), mtime=0)
-    else:
-        data = binary.encode(schedule)
+    data = encode(content) if path.name.endswith(".npz") else to_text(content).encode("utf-8")
+    if path.name.endswith(".gz"):
+        data = gzip.compress(data, mtime=0)  # without a time stamp, so that the same schedule gives the same file
     write_bytes(path, data)
 
 
-def dumps(schedule: Schedule) -> str:
-    """Return the text of the schedule file: sorted keys, one a line, arrays on one line."""
-    return _readable({**schedule.content(), "hash": schedule.content_hash}, "") + "\n"
+def to_text(content: Content) -> str:
+    """Return the text of a schedule file: sorted keys, one a line, arrays on one line."""
+    return _readable(content(round_content), "") + "\n"
 
 
 def _readable(value: Any, indent: str) -> str:
@@ -78,59 +70,32 @@ def _readable(value: Any, indent: str) -> str:
     return f"{opening}\n{deeper}" + f",\n{deeper}".join(items) + f"\n{indent}{closing}"
 
 
-def load(path: Path) -> Schedule:
-    """Read a schedule file; `Schedule.load` tells what is checked."""
-    data = read_bytes(path)
-    with _naming(str(path)):
-        if data.startswith(ZIP_MAGIC):
-            return _schedule(*binary.decode(data))
-        if data.startswith(GZIP_MAGIC):
-            try:
-                data = gzip.decompress(data)
-            except (EOFError, OSError, zlib.error) as error:
-                raise ScheduleError(f"not a readable gzip file: {error}") from None
-        text = as_text(data)
-        if ".json" not in path.suffixes and not text.lstrip().startswith("{"):
-            raise ScheduleError(
-                "expected a schedule (.json, .json.gz or .npz); `topokit design` makes one from a graph (--graph FILE) "
-                "or for a network (--links FILE)"
-            )
-        return _schedule(parse(read_json(text)), None)
-
-
-def loads(text: str | bytes, origin: str) -> Schedule:
-    """Read a schedule from JSON text; `Schedule.loads` tells what is checked."""
-    with _naming(origin):
-        return _schedule(parse(read_json(as_text(text) if isinstance(text, bytes) else text)), None)
-
-
-@contextmanager
-def _naming(place: str) -> Iterator[None]:
-    """Put the place in front of the message of an error that leaves the block."""
-    try:
-        yield
-    except InputError as error:
-        raise ScheduleError(f"{place}: {error}") from None
-
-
-def _schedule(file: ScheduleFile, stored: binary.Stored | None) -> Schedule:
-    """Make a schedule of a file model; the binary twin keeps its matrices apart, under the numbers of its rounds."""
-    schedule = Schedule.of(
-        _rule(file, stored),
-        provenance=file.provenance,
-        claims=Claims(**file.claims.model_dump()),
-        placement=None if file.placement is None else [Place(**place.model_dump()) for place in file.placement],
-    )
-    if file.hash is not None and not schedule.has_hash(file.hash):
+def from_bytes(data: bytes, path: Path) -> tuple[ScheduleFile, Kind]:
+    """Read a schedule file in any of its formats: its fields, and the rule of its rounds."""
+    if data.startswith(ZIP_MAGIC):
+        file, stored = decode(data)
+        return file, _rule(file, stored)
+    if data.startswith(GZIP_MAGIC):
+        try:
+            data = gzip.decompress(data)
+        except (EOFError, OSError, zlib.error) as error:
+            raise ScheduleError(f"not a readable gzip file: {error}") from None
+    text = as_text(data)
+    if ".json" not in path.suffixes and not text.lstrip().startswith("{"):
         raise ScheduleError(
-            f"the content does not fit its hash: expected {file.hash[:19]}..., "
-            f"found {schedule.content_hash[:19]}...; "
-            'it was changed after it was written (if that is meant, remove the key "hash")'
+            "expected a schedule (.json, .json.gz or .npz); `topokit design` makes one from a graph (--graph FILE) "
+            "or for a network (--links FILE)"
         )
-    return schedule
+    return from_text(text)
 
 
-def _rule(file: ScheduleFile, stored: binary.Stored | None) -> Kind:
+def from_text(text: str | bytes) -> tuple[ScheduleFile, Kind]:
+    """Read the JSON text of a schedule file: its fields, and the rule of its rounds."""
+    file = parse(read_json(as_text(text) if isinstance(text, bytes) else text))
+    return file, _rule(file, None)
+
+
+def _rule(file: ScheduleFile, stored: Stored | None) -> Kind:
     if isinstance(file, CyclicFile):
         rounds = _rounds(file.nodes * file.copies, file.rounds, stored)
         return Cyclic(rounds, copies=file.copies, mixing=file.mixing)
@@ -148,7 +113,7 @@ def _rule(file: ScheduleFile, stored: binary.Stored | None) -> Kind:
     if isinstance(file, TeleportFile):
         teams, first = [], 0
         for k, team in enumerate(file.teams):
-            with _naming(f"teams[{k}]"):
+            with located(f"teams[{k}]"):
                 teams.append(_rounds(team.active, team.rounds, stored, first))
             first += len(team.rounds)
         return Teleport(file.nodes, teams, file.seed)
@@ -156,12 +121,17 @@ def _rule(file: ScheduleFile, stored: binary.Stored | None) -> Kind:
     return Pairwise(file.nodes, file.edges, file.rates, file.seed)
 
 
-def _rounds(rows: int, rounds: list[RoundFile], stored: binary.Stored | None, first: int = 0) -> list[MixingMatrix]:
+def _rounds(rows: int, rounds: list[RoundFile], stored: Stored | None, first: int = 0) -> list[MixingMatrix]:
     matrices = []
     for t, entries in enumerate(rounds):
-        with _naming(f"round {t}"):
+        with located(f"round {t}"):
             matrix = _matrix(rows, entries) if stored is None else stored(first + t, rows)
-            matrices.append(matrix if entries.filter is None else _filtered(matrix, entries.filter))
+            if entries.filter is not None:
+                given, null_filter = matrix, NullFilter(entries.filter.shift, Fraction(entries.filter.turn))
+                matrix = MixingMatrix.from_filter(rows, null_filter)
+                if not all(np.array_equal(getattr(given, name), getattr(matrix, name)) for name in FIELDS):
+                    raise ScheduleError("its weights are not those that its filter defines")
+            matrices.append(matrix)
     return matrices
 
 
@@ -172,11 +142,3 @@ def _matrix(nodes: int, entries: RoundFile) -> MixingMatrix:
     if any(isinstance(weight, float) for weight in entries.weight):
         return MixingMatrix.from_entries(nodes, entries.target, entries.source, list(map(float, weights)))
     return MixingMatrix.from_fractions(nodes, entries.target, entries.source, weights)
-
-
-def _filtered(matrix: MixingMatrix, file: FilterFile) -> MixingMatrix:
-    """Return the matrix that a filter defines, if the weights in the file are its weights to the last digit."""
-    defined = MixingMatrix.from_filter(matrix.nodes, NullFilter(file.shift, Fraction(file.turn)))
-    if not all(np.array_equal(getattr(matrix, name), getattr(defined, name)) for name in FIELDS):
-        raise ScheduleError("its weights are not those that its filter defines")
-    return defined

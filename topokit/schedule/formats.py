@@ -257,14 +257,6 @@ def json_schema() -> dict[str, Any]:
     }
 
 
-def schema_text() -> str:
-    """Return the text of the shipped JSON Schema file."""
-    return json.dumps(json_schema(), indent=2, sort_keys=True) + "\n"
-
-
-Place = tuple[int | str, ...]
-
-
 def parse(document: Any) -> ScheduleFile:
     """Turn a JSON value into the file model of its kind."""
     if not isinstance(document, dict):
@@ -300,9 +292,8 @@ def _fault(fault: Any, document: Any) -> str:
         return f'{_name(outer)}the key "{last}" is missing'
     if fault["type"] == "extra_forbidden":
         near = get_close_matches(str(last), KEYS - {last}, n=1)
-        return (
-            f"{_name(outer)}unknown key {_shown(last)}; {f'did you mean {_shown(near[0])}?' if near else 'remove it'}"
-        )
+        hint = f"did you mean {_shown(near[0])}?" if near else "remove it"
+        return f"{_name(outer)}unknown key {_shown(last)}; {hint}"
     place, value = _found_at(fault["loc"], document)
     if len(place) < len(fault["loc"]) and place[0] != "provenance":  # a number, which may be given in several ways
         expected = 'should be a finite number or a fraction such as "1/3", of numbers that fit into 64 bits'
@@ -311,7 +302,7 @@ def _fault(fault: Any, document: Any) -> str:
     return f"{_name(place).removesuffix(': ')} {expected}; found {_shown(value)}"
 
 
-def _found_at(loc: Place, document: Any) -> tuple[Place, Any]:
+def _found_at(loc: tuple[int | str, ...], document: Any) -> tuple[tuple[int | str, ...], Any]:
     """Return the place of a fault and what is there, without the branches of a union that pydantic tried."""
     for depth, part in enumerate(loc):
         try:

@@ -1,20 +1,16 @@
 """The mixing schedule: which node mixes with which, round after round.
 
 Everything that designs a topology produces a `Schedule`, everything that analyses or trains consumes one.
-
-Its hash is taken of its content as JSON with sorted keys, without spaces, in ASCII. That text comes in pieces, because
-that of a large schedule takes gigabytes.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from functools import cached_property
 from html import escape
-from itertools import zip_longest
 from pathlib import Path
 from typing import Any, ClassVar, get_args
 
@@ -22,22 +18,24 @@ import numpy as np
 
 from topokit.convergence.averaging import contraction_words
 from topokit.convergence.messages import most_messages
-from topokit.errors import InputError, ScheduleError, count
+from topokit.errors import InputError, ScheduleError, count, located
+from topokit.files import read_bytes
 from topokit.kinds import Cyclic, Kind, Mixing, Sampled, Teleport
 from topokit.kinds.faults import check_connected, mixing_fault
 from topokit.kinds.kind import FIELDS, Encoder, round_content, round_definition
 from topokit.matrix import MatrixLike, MixingMatrix
+from topokit.schedule.binary import Content
 from topokit.schedule.claims import Claims, check_claims, compute_claims
+from topokit.schedule.files import from_bytes, from_text, to_text, write
+from topokit.schedule.formats import ScheduleFile
+
+CHUNK = 1 << 16  # entries of a round that are hashed at a time
+ARRAY = {"an array\0": None}  # stands for an array of a round in the text of all the rest
 
 
 @dataclass(frozen=True)
 class Place:
-    """Where one node is meant to run, for designs made for a particular network.
-
-    host: name of the machine
-    rank: rank of the process
-    device: device of the process, for instance ``"cuda:0"``
-    """
+    """Where one node is meant to run: the name of a machine, the rank of a process, a device such as ``"cuda:0"``."""
 
     node: int
     host: str | None = None
@@ -67,9 +65,7 @@ class Schedule:
 
     Examples
     --------
-    >>> from fractions import Fraction
-    >>> pair = MixingMatrix.from_fractions(2, [0, 0, 1, 1], [0, 1, 0, 1], [Fraction(1, 2)] * 4)
-    >>> schedule = Schedule.cyclic([pair])
+    >>> schedule = Schedule.cyclic([np.full((2, 2), 0.5)])
     >>> schedule.kind, schedule.period, schedule.claims.symmetric
     ('cyclic', 1, True)
     """
@@ -107,14 +103,10 @@ class Schedule:
 
         Parameters
         ----------
-        rule : Kind
-            How the rounds come about.
-        provenance : mapping, optional
-            Anything that JSON can hold; topology, parameters, weights, seed and topokit have a meaning.
+        rule, provenance, placement
+            As in `Schedule`. The provenance can be anything that JSON holds.
         claims : Claims, optional
             Checked where given; computed where not.
-        placement : iterable of Place, optional
-            Where the nodes are meant to run.
 
         Raises
         ------
@@ -131,18 +123,10 @@ class Schedule:
         _check_sums(rule)
         if (connections := rule.connections()) is not None:
             check_connected(connections, rule.copies)
-        unchecked: tuple[str, ...] = ()
-        if claims is None:
-            claims = compute_claims(rule)
-        else:
-            unchecked = check_claims(rule, claims)
-        return cls(
-            rule=rule,
-            provenance=_plain(provenance or {}),
-            claims=claims,
-            placement=_checked_placement(placement, rule.nodes),
-            unchecked=unchecked,
-        )
+        unchecked = () if claims is None else check_claims(rule, claims)
+        places = None if placement is None else tuple(placement)
+        _check_placement(places or (), rule.nodes)
+        return cls(rule, _plain(provenance or {}), claims or compute_claims(rule), places, unchecked)
 
     @classmethod
     def cyclic(
@@ -171,8 +155,7 @@ class Schedule:
         Raises
         ------
         ScheduleError
-            If there is no round, sizes differ, a row or column does not sum to one, the graph of all rounds together
-            is not strongly connected, a claim does not hold, or the placement names a node twice.
+            As in `of`, and if there is no round or sizes differ.
 
         Examples
         --------
@@ -197,40 +180,38 @@ class Schedule:
         ScheduleError
             If it is malformed or does not keep what it claims; the message names the place.
         """
-        from topokit.schedule.files import load
-
-        return load(Path(path))
+        data = read_bytes(path)
+        with located(str(path), ScheduleError):
+            return cls._of_file(*from_bytes(data, Path(path)))
 
     @classmethod
     def loads(cls, text: str | bytes, origin: str = "<string>") -> Schedule:
-        """Read and check a schedule given as JSON text; `origin` names it in messages.
+        """Read and check a schedule given as JSON text, as `load` does; `origin` names it in messages."""
+        with located(origin, ScheduleError):
+            return cls._of_file(*from_text(text))
 
-        Raises
-        ------
-        ScheduleError
-            If it is malformed or does not keep what it claims; the message names the place.
-        """
-        from topokit.schedule.files import loads
-
-        return loads(text, origin)
+    @classmethod
+    def _of_file(cls, file: ScheduleFile, rule: Kind) -> Schedule:
+        placement = None if file.placement is None else [Place(**place.model_dump()) for place in file.placement]
+        claims = Claims(**file.claims.model_dump())
+        schedule = cls.of(rule, provenance=file.provenance, claims=claims, placement=placement)
+        if file.hash is not None and not schedule.has_hash(file.hash):
+            raise ScheduleError(
+                f"the content does not fit its hash: expected {file.hash[:19]}..., found {schedule.content_hash[:19]}"
+                '...; it was changed after it was written (if that is meant, remove the key "hash")'
+            )
+        return schedule
 
     def save(self, path: str | Path) -> None:
-        """Write the schedule as ``.json``, ``.json.gz`` or ``.npz``, by suffix; an old file is replaced at once.
-
-        Raises
-        ------
-        InputError
-            If the suffix is another one, or the file cannot be written.
-        """
-        from topokit.schedule.files import save
-
-        save(self, Path(path))
+        """Write the schedule atomically, as ``.json``, ``.json.gz`` or ``.npz`` by suffix, or raise `InputError`."""
+        write(Path(path), self._with_hash)
 
     def dumps(self) -> str:
         """Return the text of the schedule file."""
-        from topokit.schedule.files import dumps
+        return to_text(self._with_hash)
 
-        return dumps(self)
+    def _with_hash(self, encode: Encoder) -> dict[str, Any]:
+        return {**self.content(encode), "hash": self.content_hash}
 
     @property
     def kind(self) -> str:
@@ -259,13 +240,7 @@ class Schedule:
 
     @property
     def rounds(self) -> tuple[MixingMatrix, ...]:
-        """The rounds of one period.
-
-        Raises
-        ------
-        ScheduleError
-            If the schedule draws its rounds at random, so that it has no period.
-        """
+        """The rounds of one period; `ScheduleError` where rounds are drawn at random."""
         if not isinstance(self.rule, Cyclic):
             raise ScheduleError(
                 f"{self.name} draws its rounds at random ({self.kind}) and has no period; "
@@ -274,14 +249,7 @@ class Schedule:
         return self.rule.rounds
 
     def round(self, t: int) -> MixingMatrix:
-        """Return the mixing matrix of round t, counted from 0 without end.
-
-        Examples
-        --------
-        >>> schedule = Schedule.cyclic([np.full((2, 2), 0.5)])
-        >>> schedule.round(7) is schedule.rounds[0]
-        True
-        """
+        """Return the mixing matrix of round t, counted from 0 without end."""
         W = self.rule.round(t)
         return W if self.labels is None or W.labels is self.labels else replace(W, labels=self.labels)
 
@@ -322,10 +290,7 @@ class Schedule:
         return tuple(labels) if isinstance(labels, list) and len(labels) == self.nodes else None
 
     def content(self, encode: Encoder = round_content) -> dict[str, Any]:
-        """Return everything but the hash as JSON values, matrices as `encode` does.
-
-        Defaults are written out, absent things are not.
-        """
+        """Return everything but the hash as JSON values, with defaults written out, and rounds as `encode` does."""
         content: dict[str, Any] = {
             "format": self.FORMAT,
             "version": self.VERSION,
@@ -352,44 +317,22 @@ class Schedule:
         """Say whether a stored hash is that of this schedule, also one that topokit 0.1.0 stored.
 
         That version took its hashes of all of `content`, with its own version in the provenance.
-
-        Examples
-        --------
-        >>> from topokit import design
-        >>> design("ring", 4).has_hash("sha256:6f1f")
-        False
         """
-        if stored is None or stored == self.content_hash:
+        if stored in (None, self.content_hash):
             return stored is not None
         by_first = replace(self, provenance={**self.provenance, "topokit": "0.1.0"})
         return any(stored == _sha256(each.content) for each in (self, by_first))
 
 
-def _sha256(content: Callable[[Encoder], dict[str, Any]]) -> str:
-    digest = hashlib.sha256()
-    for piece in canonical_text(content):
-        digest.update(piece.encode("ascii"))
-    return f"sha256:{digest.hexdigest()}"
-
-
 def _check_sums(rule: Kind) -> None:
     """Check the matrices that come from outside; those that a kind makes itself are right by construction."""
-    if isinstance(rule, (Cyclic, Sampled)):
-        _check_rounds(rule.rounds, rule.mixing, rule.copies, "")
-    if isinstance(rule, Teleport):
-        for k, team in enumerate(rule.teams):
-            place = f"teams[{k}]: "
-            _check_rounds(team.rounds, rule.mixing, 1, place)
-            try:
-                check_connected(team.rounds)
-            except ScheduleError as error:
-                raise ScheduleError(f"{place}{error}") from None
-
-
-def _check_rounds(rounds: Iterable[MixingMatrix], mixing: Mixing, copies: int, place: str) -> None:
-    for t, W in enumerate(rounds):
-        if (fault := mixing_fault(W, mixing, copies)) is not None:
-            raise ScheduleError(f"{place}round {t}: {fault}")
+    for t, W in enumerate(rule.rounds if isinstance(rule, Cyclic | Sampled) else ()):
+        if (fault := mixing_fault(W, rule.mixing, rule.copies)) is not None:
+            raise ScheduleError(f"round {t}: {fault}")
+    for k, team in enumerate(rule.teams if isinstance(rule, Teleport) else ()):
+        with located(f"teams[{k}]", ScheduleError):
+            _check_sums(Cyclic(team.rounds, mixing=rule.mixing))
+            check_connected(team.rounds)
 
 
 def _plain(provenance: Mapping[str, Any]) -> dict[str, Any]:
@@ -407,10 +350,7 @@ def _numpy_scalar(value: Any) -> Any:
     raise TypeError(f"{type(value).__name__} is not one")
 
 
-def _checked_placement(placement: Iterable[Place] | None, nodes: int) -> tuple[Place, ...] | None:
-    if placement is None:
-        return None
-    places = tuple(placement)
+def _check_placement(places: Iterable[Place], nodes: int) -> None:
     seen: set[int] = set()
     for k, place in enumerate(places):
         if not 0 <= place.node < nodes:
@@ -418,36 +358,30 @@ def _checked_placement(placement: Iterable[Place] | None, nodes: int) -> tuple[P
         if place.node in seen:
             raise ScheduleError(f"placement[{k}] is for node {place.node}, which has a place already; expected one")
         seen.add(place.node)
-    return places
 
 
-CHUNK = 1 << 16  # entries written at a time
-ROUND = "a round\0"  # stands for a round in the text of all the rest
+def _sha256(content: Content) -> str:
+    digest = hashlib.sha256()
+    for piece in canonical_text(content):
+        digest.update(piece.encode("ascii"))
+    return f"sha256:{digest.hexdigest()}"
 
 
-def canonical_text(content: Callable[[Encoder], dict[str, Any]]) -> Iterator[str]:
-    """Write what a schedule or a kind has as content; it is given a function that encodes rounds."""
-    rounds: list[MixingMatrix] = []
+def canonical_text(content: Content) -> Iterator[str]:
+    """Yield JSON with sorted keys and without spaces, in pieces: that of a large schedule takes gigabytes."""
+    arrays: list[tuple[MixingMatrix, str]] = []
 
     def apart(W: MixingMatrix) -> dict[str, Any]:
-        rounds.append(W)
-        return {ROUND: None}
+        arrays.extend((W, name) for name in sorted(FIELDS))
+        return round_definition(W) | dict.fromkeys(FIELDS, ARRAY)
 
-    rest = _dumped(content(apart)).split(_dumped({ROUND: None}))
-    for text, W in zip_longest(rest, rounds):
-        yield text
-        if W is not None:
-            yield from _round_text(W)
-
-
-def _round_text(W: MixingMatrix) -> Iterator[str]:
-    yield _dumped(round_definition(W))[:-1]
-    for name, values in sorted(FIELDS.items()):
-        yield f'{"," if name != min(FIELDS) or W.filter else ""}"{name}":['
+    *texts, end = _dumped(content(apart)).split(_dumped(ARRAY))
+    for text, (W, name) in zip(texts, arrays, strict=False):
+        yield f"{text}["
         for low in range(0, W.nonzeros, CHUNK):
-            yield ("," if low else "") + _dumped(values(W, slice(low, low + CHUNK)))[1:-1]
+            yield ("," if low else "") + _dumped(FIELDS[name](W, slice(low, low + CHUNK)))[1:-1]
         yield "]"
-    yield "}"
+    yield end
 
 
 def _dumped(value: Any) -> str:

@@ -7,13 +7,15 @@ With L the living and d the lost nodes, the round W becomes the stochastic compl
 What the lost nodes would have handed on goes straight from those they listen to, to those who listen to them. As a
 random walk: the walk of W, seen only while it is on living nodes. Rows and columns go on to sum to one, also where
 messages go one way: weights put back on oneself would keep the rows, and lose the columns and with them the mean.
+See C. D. Meyer, Stochastic complementation, uncoupling Markov chains, and the theory of nearly reducible systems,
+SIAM Review 31, 1989.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from fractions import Fraction
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 from scipy import sparse
@@ -24,9 +26,7 @@ from topokit.kinds import Cyclic, Matchings, Pairwise, Sampled
 from topokit.kinds.faults import mixing_fault
 from topokit.kinds.kind import pair_averages
 from topokit.matrix import INT64_MAX, IntArray, MixingMatrix
-from topokit.schedule import Schedule
-
-Weight: TypeAlias = Any  # a Fraction where weights are exact, else a float
+from topokit.schedule.model import Schedule
 
 NEGLIGIBLE = 1e-12  # what rounding may leave of an entry that is zero
 DRAWS = 256  # rounds of a sampler that are looked at for messages between the living
@@ -38,18 +38,13 @@ def stochastic_complement(matrix: MixingMatrix, lost: Iterable[int]) -> MixingMa
     The lost nodes are taken out one at a time, which comes to the same. A node's 1 - w_dd is taken to be the sum of its
     other weights: with weights that are not negative nothing cancels, so the result has none either. A lost group that
     talks to nobody else leaves the others as they are.
-
-    References
-    ----------
-    C. D. Meyer, Stochastic complementation, uncoupling Markov chains, and the theory of nearly reducible systems,
-    SIAM Review 31, 1989.
     """
     gone = _checked(matrix.nodes, lost)
     if not len(gone):
         return matrix
     if (fault := mixing_fault(matrix, "doubly-stochastic")) is not None:
         raise InputError(f"only doubly stochastic rounds go on without lost nodes; here {fault}")
-    hears: list[dict[int, Weight]] = [{} for _ in range(matrix.nodes)]  # weights of a target, by source
+    hears: list[dict[int, Any]] = [{} for _ in range(matrix.nodes)]  # fractions or floats of a target, by source
     heard: list[set[int]] = [set() for _ in range(matrix.nodes)]  # targets of a source
     for k, (target, source) in enumerate(zip(matrix.target.tolist(), matrix.source.tolist(), strict=True)):
         hears[target][source] = matrix.value(k)
@@ -91,13 +86,7 @@ def _checked(nodes: int, lost: Iterable[int]) -> IntArray:
 
 
 class Survivors:
-    """The rounds of a schedule, as they go on without the nodes that are lost.
-
-    schedule: of doubly stochastic rounds of one copy: cyclic, sampled, matchings or pairwise
-    lost, living: nodes by their number in the schedule. Node ``living[i]`` is row i of the rounds that are left.
-    nodes: how many live
-    period: as the schedule's
-    """
+    """The rounds of a schedule without the `lost` nodes; node ``living[i]`` of the schedule is row i of them."""
 
     def __init__(self, schedule: Schedule, lost: Iterable[int]) -> None:
         if schedule.mixing != "doubly-stochastic" or schedule.copies != 1 or schedule.kind == "teleport":
@@ -122,11 +111,7 @@ class Survivors:
         return self._made[place]
 
     def parts(self) -> list[tuple[int, ...]]:
-        """Return the groups of living nodes (by their number in the schedule) that go on to hear of each other.
-
-        One group of all means that the living are connected. Of rounds that a sampler draws, the first 256 are looked
-        at.
-        """
+        """Return the connected components of the living, numbered as in the schedule."""
         joined: Any = sparse.csr_array((self.nodes, self.nodes))
         part: Any = None
         for matrix in self._connections():
@@ -141,13 +126,11 @@ class Survivors:
         rule = self.schedule.rule
         if isinstance(rule, Pairwise):
             yield pair_averages(self.nodes, self._edges(rule), Fraction(1, 2 * self.nodes))
-        elif isinstance(rule, Cyclic):
-            yield from (self.round(t) for t in range(len(rule.rounds)))
         elif isinstance(rule, Sampled | Matchings):
             # Matchings: the round in which all that can be are active, whose chains of messages are those of any other.
             yield from (stochastic_complement(matrix, self.lost) for matrix in rule.connections())
         else:
-            yield from (self.round(t) for t in range(DRAWS))
+            yield from (self.round(t) for t in range(self.period or DRAWS))
 
     def _edges(self, rule: Pairwise) -> IntArray:
         number = np.full(self.schedule.nodes, -1)
@@ -161,8 +144,7 @@ class Survivors:
             return "no node is lost"
         names = self.schedule.labels or range(self.schedule.nodes)
         parts = [[names[node] for node in part] for part in self.parts()]
-        last, *before = [names[node] for node in reversed(self.lost)]
-        who = f"node {last}" if not before else f"nodes {', '.join(map(str, reversed(before)))} and {last}"
+        who = f"{'nodes' if len(self.lost) > 1 else 'node'} {_shown([names[node] for node in self.lost])}"
         if len(parts) == 1:
             return f"without {who} the living are still connected"
         return f"without {who} the living are no longer connected: {' | '.join(map(_shown, parts))}"
@@ -176,11 +158,7 @@ def _shown(part: Sequence[int | str]) -> str:
 
 
 def survivors(schedule: Schedule, lost: Iterable[int]) -> Schedule:
-    """Return the schedule of the living, numbered anew in their order.
-
-    A period becomes one of complements, rounds drawn from a list are drawn as before, pairs that a lost node belongs to
-    are left out.
-    """
+    """Return the schedule of the living, numbered anew in their order; pairs with a lost node are left out."""
     left = Survivors(schedule, lost)
     rule, provenance = schedule.rule, dict(schedule.provenance) | {"without": list(left.lost)}
     provenance.pop("optimality", None)  # of the weights before

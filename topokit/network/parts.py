@@ -1,0 +1,126 @@
+"""What a network is made of: hosts, sites and links."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Literal
+
+import numpy as np
+
+from topokit.matrix import FloatArray, IntArray
+
+Duplex = Literal["full", "half"]
+End = int | str | None  # a node, all nodes of a host, or all nodes
+
+RESERVED = {"host", "fabric", "from"}  # what the tables of a links file start with
+
+
+@dataclass(frozen=True)
+class Host:
+    """A machine, and what the network card that its nodes share can carry. Rates are bytes a second.
+
+    Attributes
+    ----------
+    send, receive : float
+        What all its nodes together can send to other hosts, and receive from them.
+    both : float
+        What they can send and receive at the same time, in sum; infinite for a full-duplex card.
+    inside : float
+        What all messages between its own nodes together can take; infinite where only their links limit them.
+    """
+
+    name: str
+    nodes: tuple[int, ...]
+    send: float = math.inf
+    receive: float = math.inf
+    both: float = math.inf
+    inside: float = math.inf
+
+    @property
+    def duplex(self) -> Duplex:
+        """Half if sending and receiving together are hardly faster than the faster of them alone."""
+        return "half" if self.both < 1.25 * max(self.send, self.receive) else "full"
+
+
+@dataclass(frozen=True)
+class Site:
+    """Nodes in one place, which share an uplink to all others. Rates are bytes a second.
+
+    Attributes
+    ----------
+    send, receive, both : float
+        What the uplink carries, as the network card of a `Host` does.
+    latency : float
+        Seconds that it adds to a message that leaves the site.
+
+    Examples
+    --------
+    >>> from dataclasses import replace
+    >>> from topokit.network import Network
+    >>> network = replace(Network.uniform(3, 100.0), sites=(Site("home", (0, 1), send=5.0, receive=20.0),))
+    >>> network.link([0, 0, 2], [1, 2, 0])[0].tolist()
+    [100.0, 5.0, 20.0]
+    """
+
+    name: str
+    nodes: tuple[int, ...]
+    send: float = math.inf
+    receive: float = math.inf
+    both: float = math.inf
+    latency: float = 0.0
+
+
+@dataclass(frozen=True)
+class Link:
+    """What a message from some nodes to some others meets, when nothing else is under way.
+
+    Attributes
+    ----------
+    source, target : int, str or None
+        A node, the name of a host for all its nodes, or None for all nodes.
+    bandwidth, latency : float
+        Bytes a second, and the seconds that a message takes on top of its bytes.
+    """
+
+    source: End
+    target: End
+    bandwidth: float
+    latency: float = 0.0
+
+
+def index_of(groups: Sequence[Host | Site], nodes: int) -> IntArray:
+    """Return the index of the host or site of each node, -1 where it has none."""
+    index = np.full(nodes, -1, dtype=np.int64)
+    for k, group in enumerate(groups):
+        index[list(group.nodes)] = k
+    return index
+
+
+class LinkTable:
+    """Links by their ends, for many look-ups at once; of those that fit a pair of nodes, the last holds."""
+
+    def __init__(self, hosts: Sequence[Host], links: Sequence[Link]) -> None:
+        n = sum(len(host.nodes) for host in hosts)
+        # Ends are numbered: first the nodes, then the hosts, last "all nodes".
+        number: dict[End, int] = {end: n + k for k, end in enumerate([*(host.name for host in hosts), None])}
+        self._ends = n + len(number)
+        self._fitting = np.arange(n), n + index_of(hosts, n), np.full(n, number[None])  # the ends that fit each node
+        last = {self._ends**2: -1}  # a key above all others, where the search for a missing one ends
+        for k, link in enumerate(links):
+            source, target = (end if isinstance(end, int) else number[end] for end in (link.source, link.target))
+            last[source * self._ends + target] = k
+        self._keys, self._links = np.array(sorted(last.items())).T
+        self._values = np.array([*((link.bandwidth, link.latency) for link in links), (np.nan, np.nan)])
+        kinds = [int, str, type(None)]
+        self._kinds = {(kinds.index(type(link.source)), kinds.index(type(link.target))) for link in links}
+
+    def find(self, source: IntArray, target: IntArray) -> tuple[FloatArray, FloatArray]:
+        """Return bandwidth and latency between pairs of nodes; NaN where no link fits."""
+        found = np.full(source.shape, -1)
+        for one, other in self._kinds:
+            wanted = self._fitting[one][source] * self._ends + self._fitting[other][target]
+            place = np.searchsorted(self._keys, wanted)
+            found = np.maximum(found, np.where(self._keys[place] == wanted, self._links[place], -1))
+        return self._values[found, 0], self._values[found, 1]
