@@ -28,25 +28,25 @@ def dense_time(name, k):
 
 @pytest.mark.parametrize("name", [*INNER, "null-cascade", "erdos-renyi"])
 def test_mixing_times_of_every_size(name):
-    found = inner_mixing(name, 17 if name in RULES else 8)
-    expected = [dense_time(name, k) for k in range(1, found.times.size + 1)]
-    assert found.times == pytest.approx(np.array(expected), rel=1e-7)
-    assert found.missing == ()
+    times, missing = inner_mixing(name, 17 if name in RULES else 8)
+    expected = [dense_time(name, k) for k in range(1, times.size + 1)]
+    assert times == pytest.approx(np.array(expected), rel=1e-7)
+    assert missing == ()
 
 
 @pytest.mark.parametrize(("name", "size"), [("exponential", 257), ("torus", 182), ("ring", 255)])
 def test_closed_forms_of_larger_sizes(name, size):
-    assert inner_mixing(name, 300).times[size - 1] == pytest.approx(dense_time(name, size), rel=1e-7)
+    assert inner_mixing(name, 300)[0][size - 1] == pytest.approx(dense_time(name, size), rel=1e-7)
 
 
 def test_without_time_some_sizes_are_left_out(monkeypatch):
-    found = inner_mixing("star", 200, max_work=2e5)
-    known = np.flatnonzero(np.isfinite(found.times)) + 1
-    assert sorted([*known, *found.missing]) == list(range(1, 201))
+    times, missing = inner_mixing("star", 200, max_work=2e5)
+    known = np.flatnonzero(np.isfinite(times)) + 1
+    assert sorted([*known, *missing]) == list(range(1, 201))
     assert {1, 2, 4, 8, 16, 3, 5} <= set(known.tolist())  # powers of two come first, then the small ones
-    monkeypatch.setattr("topokit.topologies.active_nodes.inner_mixing", lambda *_: found)
+    monkeypatch.setattr("topokit.topologies.active_nodes.inner_mixing", lambda *_: (times, missing))
     told = dict(optimal_active_nodes(200, "star", iterations=1000).lines())["note"]
-    assert told.startswith(f"{len(found.missing)} numbers from {found.missing[0]} to {found.missing[-1]} left out")
+    assert told.startswith(f"{len(missing)} numbers from {missing[0]} to {missing[-1]} left out")
 
 
 SETTINGS = [(30, 10**5, 1, 1, 1, 1), (37, 3000, 5, 2, 0.3, 2), (20, 10**9, 1, 1, 1, 0), (9, 50, 1, 10, 1, 1)]

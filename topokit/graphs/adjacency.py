@@ -8,10 +8,9 @@ import networkx as nx
 import numpy as np
 from scipy import sparse
 from scipy.sparse import csgraph
-from scipy.sparse.csgraph import breadth_first_order
 
 from topokit.errors import GraphError
-from topokit.matrix import BoolArray, FloatArray, Graph, IntArray
+from topokit.matrix import FloatArray, Graph, IntArray
 
 SparseGraph: TypeAlias = "sparse.sparray | sparse.spmatrix"
 GraphLike: TypeAlias = "Graph | sparse.sparray | sparse.spmatrix"
@@ -61,20 +60,8 @@ def asymmetric_pair(pattern: sparse.csr_array) -> tuple[int, int] | None:
     return u, v
 
 
-def reached_from(adjacency: sparse.csr_array, node: int) -> BoolArray:
-    """Say of every node whether there is a path to it along the edges, A[u, v] being the edge u -> v."""
-    reached = np.zeros(adjacency.shape[0], dtype=np.bool_)
-    reached[breadth_first_order(adjacency, node, directed=True, return_predecessors=False)] = True
-    return reached
-
-
 def weighted_laplacian(nodes: int, edges: IntArray, weights: FloatArray) -> sparse.csr_array:
-    """Return sum over the edges of weight_e (e_u - e_v) (e_u - e_v)^T.
-
-    edges: shape (m, 2); undirected edges, each once
-    weights: shape (m,)
-    returned: shape (n, n)
-    """
+    """Return the sum of weight_e (e_u - e_v) (e_u - e_v)^T over undirected edges, each given once."""
     half = sparse.coo_array((weights, (edges[:, 0], edges[:, 1])), shape=(nodes, nodes))
     laplacian: Any = csgraph.laplacian(half + half.T)
     return sparse.csr_array(laplacian)

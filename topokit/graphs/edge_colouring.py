@@ -16,21 +16,13 @@ from topokit.matrix import Graph, IntArray
 
 
 def decompose(graph: Graph) -> list[IntArray]:
-    """Split the edges of a graph into matchings: D (its largest degree) if it is bipartite, else at most D + 1.
+    """Split a connected graph into matchings: D (its largest degree) if it is bipartite, else at most D + 1.
 
-    graph: connected, undirected, nodes numbered 0 to n - 1, without self-loops
-    returned: shape (m, 2); the edges of each matching, the smaller node first, in ascending order. The same graph
-        always gives the same matchings, in whatever order its nodes and edges were added.
+    Edges are sorted, the smaller node first, so that the result does not depend on the order in which they were added.
 
-    Notes
-    -----
-    At most O(nodes * edges) steps: an edge is coloured by swapping two colours along a path, after rotating a fan of
-    edges where the graph has odd cycles [1]_. Then edges of the last colour get others where one swap is enough: D
-    matchings are found for most irregular graphs that have them, though not for all.
-
-    References
-    ----------
-    .. [1] J. Misra, D. Gries, "A constructive proof of Vizing's theorem", Information Processing Letters 41(3), 1992.
+    It takes O(nodes * edges) steps at most: an edge is coloured by swapping two colours along a path, after rotating a
+    fan of edges where the graph has odd cycles (Misra, Gries 1992). Then edges of the last colour get others where one
+    swap is enough: D matchings are found for most irregular graphs that have them, though not for all.
     """
     messages = messages_of(graph, "MATCHA")
     pairs = sorted({(u, v) for u, v in zip(messages.source.tolist(), messages.target.tolist(), strict=True) if u < v})

@@ -20,6 +20,7 @@ from typing import Any
 
 import networkx as nx
 import numpy as np
+from scipy import sparse
 
 from topokit.errors import GraphError, InputError, count
 from topokit.files import Row, Table, as_text, matrix_rows, read_bytes, read_json, read_table
@@ -122,8 +123,6 @@ class _Draft:
 
     def add_matrix(self, matrix: Any, names: Sequence[Hashable] | None = None) -> None:
         """Add the edges of an adjacency matrix, dense or sparse."""
-        from scipy import sparse
-
         if matrix.ndim != 2 or matrix.shape[0] != matrix.shape[1]:
             raise GraphError(f"an adjacency matrix is square, this one has shape {matrix.shape}")
         if matrix.dtype.kind not in "bifu":
@@ -399,7 +398,6 @@ def _read_json(draft: _Draft, data: bytes) -> None:
 
 def _read_matrix(draft: _Draft, data: bytes) -> None:
     from scipy import io as scipy_io
-    from scipy import sparse
 
     try:
         matrix = sparse.load_npz(io.BytesIO(data)) if data.startswith(b"PK") else scipy_io.mmread(io.BytesIO(data))

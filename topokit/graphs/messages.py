@@ -12,16 +12,10 @@ from typing import Any, NamedTuple
 import networkx as nx
 import numpy as np
 from scipy import sparse
-from scipy.sparse.csgraph import connected_components
+from scipy.sparse.csgraph import breadth_first_order, connected_components
 
 from topokit.errors import GraphError
-from topokit.graphs.adjacency import (
-    GraphLike,
-    adjacency_of_edges,
-    asymmetric_pair,
-    pattern_of,
-    reached_from,
-)
+from topokit.graphs.adjacency import GraphLike, adjacency_of_edges, asymmetric_pair, pattern_of
 from topokit.matrix import Graph, IntArray
 
 
@@ -64,15 +58,14 @@ def require_connected(graph: GraphLike) -> None:
     else:
         pattern = pattern_of(graph)
         names, directed = range(pattern.shape[0]), asymmetric_pair(pattern) is not None
-    for backwards in (False, True) if directed else (False,):
-        reached = reached_from(sparse.csr_array(pattern.T) if backwards else pattern, 0)
-        if reached.all():
-            continue
-        first, other = names[0], names[int(reached.argmin())]
-        count, _ = connected_components(pattern, connection="strong")
-        how, kind = ("not strongly connected", "strong components") if directed else ("disconnected", "components")
-        start, end = (other, first) if backwards else (first, other)
-        raise GraphError(f"the graph is {how} ({count} {kind}): node {start} cannot reach node {end}")
+    count, component = connected_components(pattern, connection="strong")
+    if count == 1:
+        return
+    unreached = np.setdiff1d(np.arange(len(names)), breadth_first_order(pattern, 0, return_predecessors=False))
+    # If node 0 reaches all, those outside its component have no way back.
+    start, end = (0, int(unreached[0])) if unreached.size else (int(np.argmax(component != component[0])), 0)
+    how, kind = ("not strongly connected", "strong components") if directed else ("disconnected", "components")
+    raise GraphError(f"the graph is {how} ({count} {kind}): node {names[start]} cannot reach node {names[end]}")
 
 
 def messages_of(
@@ -85,7 +78,6 @@ def messages_of(
 ) -> Messages:
     """Check that a graph can be given weights and list its messages, self-loops left out.
 
-    graph: the values of a sparse array are ignored; it is an undirected graph if its pattern is symmetric
     rule: name of the weighting, for messages
     directed, loops: whether the weighting takes directed graphs, and self-loops. Loops with a ``weight`` are the self
         weights of a round that was exported, and always left out.

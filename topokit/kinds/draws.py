@@ -67,15 +67,15 @@ def thresholds(probabilities: Sequence[Fraction]) -> list[int]:
 class Words:
     """The words of round t of a seed, and the integer rules by which draws are made of them.
 
-    seed: 0 to 2^64 - 1
-    t: number of the round, 0 to 2^64 - 1
+    Seed and t are from 0 to 2^64 - 1.
 
     Examples
     --------
     >>> hex(Words(0, 0).word())
     '0x2f4ba6408e4d89b'
-    >>> Words(1, 5).permutation(6).tolist() == Words(1, 5).permutation(6).tolist()
-    True
+    >>> words = Words(0, 0)
+    >>> words.below(6), words.happens(Fraction(1, 2)), words.permutation(4).tolist()
+    (5, True, [1, 0, 3, 2])
     """
 
     def __init__(self, seed: int, t: int) -> None:
@@ -95,11 +95,6 @@ class Words:
         """Draw a whole number from 0 to bound - 1, all equally likely.
 
         Words from floor(2^64 / bound) bound on are rejected; the first word below gives its remainder modulo bound.
-
-        Examples
-        --------
-        >>> 0 <= Words(3, 0).below(10) < 10
-        True
         """
         if not 1 <= bound <= WORD:
             raise InputError(f"a whole number is drawn below a bound from 1 to 2^64, got {bound}")
@@ -110,55 +105,25 @@ class Words:
         return word % bound
 
     def below_each(self, bounds: ArrayLike) -> IntArray:
-        """Draw below each of several bounds, one after the other, as `below` does.
-
-        bounds: shape (m,); from 1 to 2^63 - 1
-        returned: shape (m,)
-
-        Examples
-        --------
-        >>> words = Words(3, 0)
-        >>> Words(3, 0).below_each([10, 20, 30]).tolist() == [words.below(10), words.below(20), words.below(30)]
-        True
-        """
+        """Draw below each of several bounds up to 2^63 - 1, one after the other, as `below` does."""
         return np.array([self.below(int(bound)) for bound in np.ravel(bounds)], dtype=np.int64)
 
     def happens(self, probability: Fraction) -> bool:
         """Draw whether an event of this probability happens: whether the next word is below floor(2^64 p).
 
         One word is taken also where p is 0 or 1, so that later draws do not depend on p.
-
-        Examples
-        --------
-        >>> Words(0, 0).happens(Fraction(1)), Words(0, 0).happens(Fraction(0))
-        (True, False)
         """
         return self.word() < int(probability * WORD)
 
     def pick(self, bounds: Sequence[int]) -> int:
-        """Draw one of several: the first k whose bound (see `thresholds`) is above the next word.
-
-        Examples
-        --------
-        >>> Words(0, 0).pick(thresholds([Fraction(0), Fraction(1)]))
-        1
-        """
+        """Draw one of several: the first k whose bound (see `thresholds`) is above the next word."""
         return bisect_right(bounds, self.word())
 
     def permutation(self, count: int, first: int | None = None) -> IntArray:
-        """Draw an order of 0 ... count - 1, or its first few: Fisher and Yates from the front.
+        """Draw an order of 0 ... count - 1, or its `first` places: Fisher and Yates from the front.
 
         For i = 0, 1, ... the numbers at the places i and i + below(count - i) are swapped; place i is then final. The
         last place takes no word.
-
-        count: how many numbers there are
-        first: how many places are wanted; all by default. The result is the beginning of the whole permutation.
-        returned: shape (first,)
-
-        Examples
-        --------
-        >>> sorted(Words(0, 1).permutation(5).tolist())
-        [0, 1, 2, 3, 4]
         """
         wanted = count if first is None else first
         if not 0 <= wanted <= count:

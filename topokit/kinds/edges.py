@@ -19,7 +19,7 @@ from topokit.kinds.kind import (
     number_content,
     one_each,
     pair_averages,
-    probability,
+    probabilities_of,
     require_enough_edges,
     round_content,
 )
@@ -31,8 +31,6 @@ class Matchings(Kind):
 
     Parameters
     ----------
-    nodes : int
-        Number of nodes.
     matchings : iterable of iterables of pairs
         The edges of each matching; no node twice in one, no edge in two.
     probabilities : iterable of Fraction, float or str
@@ -60,13 +58,14 @@ class Matchings(Kind):
         self.matchings: tuple[IntArray, ...] = tuple(
             edge_array(nodes, edges, f"matchings[{m}]") for m, edges in enumerate(matchings)
         )
-        self.probabilities: tuple[Number, ...] = tuple(
-            probability(p, f"probabilities[{k}]") for k, p in enumerate(probabilities)
-        )
+        self.probabilities = probabilities_of(probabilities)
         self.weight = number(weight, "weight")
         if self.weight <= 0:
             raise ScheduleError(f"weight is {number_content(self.weight)}; expected a positive weight")
         one_each(matchings=self.matchings, probabilities=self.probabilities)
+        self.edges = np.concatenate(self.matchings)
+        # The probability with which each edge is active in a round.
+        self.chances = np.array(self.probabilities, dtype=np.float64).repeat([len(one) for one in self.matchings])
         owner: dict[tuple[int, int], int] = {}
         for m, edges in enumerate(self.matchings):
             nodes_of_it, times = np.unique(edges, return_counts=True)
@@ -102,8 +101,7 @@ class Matchings(Kind):
 
     def connections(self) -> Sequence[MixingMatrix]:
         """Return the matrix in which all matchings that can be active are."""
-        live = [edges for edges, p in zip(self.matchings, self.probabilities, strict=True) if p > 0]
-        edges = np.concatenate(live) if live else np.zeros((0, 2), dtype=np.int64)
+        edges = self.edges[self.chances > 0]
         require_enough_edges(self.nodes, len(edges))
         return [pair_averages(self.nodes, edges, self.weight)]
 
@@ -116,8 +114,6 @@ class Pairwise(Kind):
 
     Parameters
     ----------
-    nodes : int
-        Number of nodes.
     edges : iterable of pairs
         Undirected edges.
     rates : iterable of Fraction, float or str
@@ -146,7 +142,9 @@ class Pairwise(Kind):
                 raise ScheduleError(f"rates[{k}] is {number_content(rate)}; expected a positive rate")
         rates = [Fraction(rate) for rate in self.rates]
         total = sum(rates)
-        self._bounds = thresholds([rate / total for rate in rates])
+        shares = [rate / total for rate in rates]
+        self.chances = np.array(shares, dtype=np.float64)  # with which each edge fires in an event
+        self._bounds = thresholds(shares)
 
     def edge(self, t: int) -> tuple[int, int]:
         """Draw the edge that fires in event t."""
@@ -155,8 +153,7 @@ class Pairwise(Kind):
 
     def round(self, t: int) -> MixingMatrix:
         """Return the matrix of event t: two nodes take their mean, the others keep their values."""
-        k = Words(self.seed, t).pick(self._bounds)
-        return pair_averages(self.nodes, self.edges[k : k + 1], Fraction(1, 2))
+        return pair_averages(self.nodes, np.array([self.edge(t)]), Fraction(1, 2))
 
     def content(self, encode: Encoder = round_content) -> dict[str, Any]:
         """Return edges, rates and seed as JSON values."""

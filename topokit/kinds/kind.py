@@ -146,12 +146,13 @@ def number(value: Any, what: str) -> Number:
     )
 
 
-def probability(value: Any, what: str) -> Number:
-    """Take a number from 0 to 1."""
-    result = number(value, what)
-    if not 0 <= result <= 1:
-        raise ScheduleError(f"{what} is {shortened(str(result))}; expected a probability, 0 to 1")
-    return result
+def probabilities_of(values: Iterable[Any]) -> tuple[Number, ...]:
+    """Take numbers from 0 to 1."""
+    found = tuple(number(value, f"probabilities[{k}]") for k, value in enumerate(values))
+    for k, p in enumerate(found):
+        if not 0 <= p <= 1:
+            raise ScheduleError(f"probabilities[{k}] is {shortened(str(p))}; expected a probability, 0 to 1")
+    return found
 
 
 def one_each(**lists: Sequence[Any]) -> None:

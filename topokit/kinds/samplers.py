@@ -1,6 +1,7 @@
 """The samplers: ways to draw a round from the words of (seed, t), a closed list that docs/draws.md specifies.
 
-Parameters are JSON values, weights are exact. Every function takes the words in the order that its docstring says.
+Parameters are JSON values, and weights are exact. The order in which a function takes its words is part of that
+specification.
 """
 
 from __future__ import annotations
@@ -9,7 +10,6 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from fractions import Fraction
-from math import gcd
 from typing import Any
 
 import numpy as np
@@ -20,17 +20,12 @@ from topokit.kinds.kind import Mixing, found_value, fraction_of_text, means_with
 from topokit.matrix import INT64_MAX, IntArray, MixingMatrix
 
 
-def _no_gap(nodes: int, **_: Any) -> None:
-    """Say that all nodes hear of each other."""
-
-
 @dataclass(frozen=True)
 class Sampler:
     """One way to draw rounds.
 
     sample: ``sample(nodes, words, **parameters)`` draws a round
     check: ``check(nodes, **parameters)`` raises `ScheduleError` where it cannot draw
-    gap: ``gap(nodes, **parameters)`` says why some nodes never hear of each other, or gives None
     mixing: which sums of a round are one
     symmetric: whether every round is symmetric
     """
@@ -38,7 +33,6 @@ class Sampler:
     name: str
     sample: Callable[..., MixingMatrix]
     check: Callable[..., None]
-    gap: Callable[..., str | None] = _no_gap
     mixing: Mixing = "doubly-stochastic"
     symmetric: bool = True
 
@@ -112,11 +106,7 @@ def _check_shift(nodes: int, eta: Any, shifts: Any) -> None:
 
 
 def matching(nodes: int, words: Words, peers: int = 1) -> MixingMatrix:
-    """Draw perfect matchings independently: W = (I + sum_m P_m) / (peers + 1), P_m swapping the pairs of matching m.
-
-    Matching m = 0, 1, ... takes the words of one permutation: its places 0 and 1 are a pair, 2 and 3, and so on; with
-    an odd number of nodes the last one is idle in this matching and keeps its own value. Pairs that coincide add up.
-    """
+    """Draw perfect matchings independently: W = (I + sum_m P_m) / (peers + 1), P_m swapping the pairs of matching m."""
     own = np.arange(nodes)
     sources = [own]
     for _ in range(peers):
@@ -146,19 +136,13 @@ def _exchanged(nodes: int, target: IntArray, source: IntArray, eta: Any) -> Mixi
 
 
 def shift(nodes: int, words: Words, eta: str | float = "1/2", shifts: Sequence[int] | None = None) -> MixingMatrix:
-    """Draw a shift u: node i gives i + u (mod n) the weight eta (n - 1) / n, and itself the rest (OD-EquiDyn).
-
-    One draw below(n - 1), and u is that plus one; or one draw below the number of `shifts`, and u is that one.
-    """
+    """Draw a shift u: node i gives i + u (mod n) the weight eta (n - 1) / n, and itself the rest (OD-EquiDyn)."""
     own = np.arange(nodes)
     return _exchanged(nodes, own, (own + _drawn_shift(nodes, words, shifts)) % nodes, eta)
 
 
 def matched_by_shift(nodes: int, shift: int, start: int) -> IntArray:
-    """Match nodes greedily: for i = start, start + 1, ... (mod n) the pair of i and i + shift, if both are free.
-
-    returned: shape (m, 2); the pairs in the order in which they are found
-    """
+    """Match nodes greedily: for i = start, start + 1, ... (mod n) the pair of i and i + shift, if both are free."""
     free = bytearray(b"\1") * nodes
     pairs = []
     for i in (*range(start, nodes), *range(start)):
@@ -174,27 +158,14 @@ def matched_by_shift(nodes: int, shift: int, start: int) -> IntArray:
 def shift_matching(
     nodes: int, words: Words, eta: str | float = "1/2", shifts: Sequence[int] | None = None
 ) -> MixingMatrix:
-    """Draw a shift and a start, and match as `matched_by_shift` does; pairs exchange as in `shift` (OU-EquiDyn).
-
-    The shift is drawn first, as `shift` does; the start is below(n). Nodes without a partner keep their values.
-    """
+    """Draw a shift and a start, and match as `matched_by_shift` does; pairs exchange as in `shift` (OU-EquiDyn)."""
     step = _drawn_shift(nodes, words, shifts)
     pairs = matched_by_shift(nodes, step, words.below(nodes))
     return _exchanged(nodes, pairs.T.ravel(), pairs[:, ::-1].T.ravel(), eta)
 
 
 def epidemic(nodes: int, words: Words, peers: int = 1) -> MixingMatrix:
-    """Draw a directed graph in which every node sends to and receives from `peers` others; all weigh the same.
-
-    First the words of a permutation sigma of the nodes; then those of the first `peers` places v_m of a permutation of
-    n - 1 numbers: the node sigma(i) receives from sigma(i + 1 + v_m mod n).
-
-    Examples
-    --------
-    >>> W = epidemic(5, Words(0, 0), peers=2)
-    >>> W.in_degree.tolist(), W.out_degree.tolist()
-    ([2, 2, 2, 2, 2], [2, 2, 2, 2, 2])
-    """
+    """Draw a directed graph in which every node sends to and receives from `peers` others; all weigh the same."""
     order = words.permutation(nodes)
     offsets = np.concatenate(([0], 1 + words.permutation(nodes - 1, peers)))
     source = order[(np.arange(nodes)[:, None] + offsets) % nodes]
@@ -202,16 +173,7 @@ def epidemic(nodes: int, words: Words, peers: int = 1) -> MixingMatrix:
 
 
 def epidemic_local(nodes: int, words: Words, peers: int = 1) -> MixingMatrix:
-    """Let every node send to `peers` others of its own choice; a node averages its own value and what arrives.
-
-    For the sender j = 0, 1, ... the words of the first `peers` places v_m of a permutation of n - 1 numbers: it sends
-    to v_m, or to v_m + 1 where v_m is not less than j. Only rows sum to one: the mean over the nodes moves.
-
-    Examples
-    --------
-    >>> epidemic_local(4, Words(0, 0)).to_dense().sum(axis=1).tolist()
-    [1.0, 1.0, 1.0, 1.0]
-    """
+    """Let every node send to `peers` others of its own choice, and average its own value with what arrives."""
     own = np.arange(nodes)
     chosen = np.array([words.permutation(nodes - 1, peers) for _ in range(nodes)])
     receivers = chosen + (chosen >= own[:, None])
@@ -221,19 +183,13 @@ def epidemic_local(nodes: int, words: Words, peers: int = 1) -> MixingMatrix:
     return MixingMatrix.from_quotients(nodes, target, source, 1, whole)
 
 
-def _gap_of_shifts(nodes: int, eta: str | float, shifts: Sequence[int] | None) -> str | None:
-    del eta
-    common = 1 if shifts is None else gcd(nodes, *shifts)
-    return None if common == 1 else f"the shifts join only nodes that are multiples of {common} apart"
-
-
 SAMPLERS: dict[str, Sampler] = {
     sampler.name: sampler
     for sampler in (
         Sampler("matching", matching, _check_peers),
         Sampler("groups", groups, _check_size),
-        Sampler("shift", shift, _check_shift, _gap_of_shifts, symmetric=False),
-        Sampler("shift-matching", shift_matching, _check_shift, _gap_of_shifts),
+        Sampler("shift", shift, _check_shift, symmetric=False),
+        Sampler("shift-matching", shift_matching, _check_shift),
         Sampler("epidemic", epidemic, _check_peers, symmetric=False),
         Sampler("epidemic-local", epidemic_local, _check_peers, mixing="row-stochastic", symmetric=False),
     )

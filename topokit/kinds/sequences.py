@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from fractions import Fraction
+from math import gcd
 from typing import Any, ClassVar
 
 from topokit.errors import ScheduleError
@@ -15,10 +16,9 @@ from topokit.kinds.kind import (
     Encoder,
     Kind,
     Mixing,
-    Number,
     number_content,
     one_each,
-    probability,
+    probabilities_of,
     round_content,
     rounds_of,
 )
@@ -110,9 +110,7 @@ class Sampled(Kind):
         mixing: Mixing = "doubly-stochastic",
     ) -> None:
         self.rounds = rounds_of(rounds)
-        self.probabilities: tuple[Number, ...] = tuple(
-            probability(p, f"probabilities[{k}]") for k, p in enumerate(probabilities)
-        )
+        self.probabilities = probabilities_of(probabilities)
         self.seed, self.mixing = check_seed(seed), mixing
         one_each(rounds=self.rounds, probabilities=self.probabilities)
         self.nodes = self.rounds[0].nodes
@@ -145,8 +143,6 @@ class Drawn(Kind):
 
     Parameters
     ----------
-    nodes : int
-        Number of nodes.
     sampler : str
         Its name.
     parameters : mapping
@@ -185,6 +181,9 @@ class Drawn(Kind):
         }
 
     def connections(self) -> None:
-        """Nothing: samplers connect all nodes, but for parameters that do not."""
-        if (gap := self.sampler.gap(self.nodes, **self.parameters)) is not None:
-            raise ScheduleError(f"the graph is disconnected: {gap}")
+        """Nothing: samplers connect all nodes, unless their shifts and n have a common divisor."""
+        common = gcd(self.nodes, *(self.parameters.get("shifts") or [1]))
+        if common > 1:
+            raise ScheduleError(
+                f"the graph is disconnected: the shifts join only nodes that are multiples of {common} apart"
+            )

@@ -44,8 +44,6 @@ class Teleport(Kind):
 
     Parameters
     ----------
-    nodes : int
-        Number of nodes n.
     teams : iterable of iterables of MixingMatrix, ndarray or SciPy sparse array
         For each team the rounds among its tokens. Usually one team.
     seed : int

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from math import isqrt
+from math import isqrt, prod
 
 from topokit.errors import InputError
 
@@ -21,33 +21,29 @@ def prime_factors(number: int) -> tuple[int, ...]:
     return tuple(factors)
 
 
+def divisors(number: int) -> list[int]:
+    """Return the divisors above 1, in ascending order."""
+    small = [d for d in range(1, isqrt(number) + 1) if number % d == 0]
+    return sorted({*small, *(number // d for d in small)})[1:]
+
+
 def smooth_part(number: int, largest: int) -> int:
     """Return the largest divisor of a number that has no prime factor above a bound."""
-    part, p = 1, 2
-    while p <= largest and p * p <= number:
-        while number % p == 0:
-            part, number = part * p, number // p
-        p += 1
-    return part * number if number <= largest else part
+    return prod(p for p in prime_factors(number) if p <= largest)
 
 
 def fewest_factors(number: int, largest: int) -> tuple[int, ...]:
-    """Write a number as the product of as few factors as possible, none above a bound.
+    """Write a number as the product of as few factors from 2 to `largest` as possible, in ascending order.
 
     Among the shortest products it takes the one with the smallest sum, which in a hyper-hypercube means the fewest
     messages. Dividing by the largest possible factor first would not do: 216 = 8 * 3 * 3 * 3 = 6 * 6 * 6.
-
-    number: positive, without prime factors above `largest`
-    largest: the bound, at least 1
-    returned: the factors, at least 2 each, in ascending order
     """
-    small = [d for d in range(1, isqrt(number) + 1) if number % d == 0]
-    divisors = sorted({*small, *(number // d for d in small)})
+    candidates = divisors(number)
     best: dict[int, tuple[int, ...]] = {1: ()}
-    for divisor in divisors[1:]:
+    for divisor in candidates:
         products = [
             tuple(sorted((*best[divisor // factor], factor)))
-            for factor in divisors[1:]
+            for factor in candidates
             if factor <= largest and divisor % factor == 0 and divisor // factor in best
         ]
         if products:

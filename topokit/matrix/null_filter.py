@@ -5,6 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from decimal import Decimal, localcontext
 from fractions import Fraction
+from typing import Any
+
+import numpy as np
 
 from topokit.errors import InputError
 
@@ -30,10 +33,11 @@ class NullFilter:
         if not 0 < self.turn <= Fraction(1, 2):
             raise InputError(f"the turn of a null filter must be more than 0 and at most 1/2, got {self.turn}")
 
-    def removes(self, mode: int, nodes: int) -> bool:
-        """Say whether the symbol is exactly 0 at a Fourier mode."""
-        angle = Fraction(self.shift * mode, nodes) % 1
-        return angle in (self.turn, 1 - self.turn)
+    def removes(self, mode: Any, nodes: int) -> Any:
+        """Say whether the symbol is exactly 0 at a Fourier mode, or at each of an array of them."""
+        wanted = self.turn * nodes
+        zeros = [int(wanted), nodes - int(wanted)] if wanted.denominator == 1 else []
+        return np.isin(self.shift % nodes * mode % nodes, zeros)
 
     def weights(self) -> tuple[float, float]:
         """Return the weight of a node's own value and of each of its two peers, correctly rounded."""

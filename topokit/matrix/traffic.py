@@ -27,10 +27,7 @@ class Traffic(NamedTuple):
 
 
 def traffic(W: MixingMatrix, copies: int = 1) -> Traffic:
-    """Count peers and messages of a round.
-
-    W: with copies * n rows; row c * n + i is state c of node i
-    """
+    """Count peers and messages of a round of copies * n rows, in which row c * n + i is state c of node i."""
     if copies == 1:
         return Traffic(W.in_degree, W.out_degree, W.out_degree)
     n = W.nodes // copies

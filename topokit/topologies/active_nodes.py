@@ -29,37 +29,16 @@ __all__ = ["ActiveNodes", "CandidatePlan", "candidate_plan", "conclusion", "opti
 
 EQUAL = 1.25  # bounds within this factor count as equal, because their constants are unknown
 
-
-@dataclass(frozen=True)
-class Growth:
-    """How the effective mixing time grows with k, and what follows for the best k.
-
-    power, factor: h_k is about factor * k^power; None where there is no such law
-    optimum, rate: how the best k grows with the iterations T, and how the bound falls, while k < n
-    """
-
-    power: float | None
-    factor: float | None
-    optimum: str
-    rate: str
-
-
-LOGARITHMIC_ONES = (
-    "exponential",
-    "hypercube",
-    "one-peer-exponential",
-    "one-peer-hypercube",
-    "base",
-    "simple-base",
-    "hyper-hypercube",
-    "k-peer-exponential",
-)
+# How the best k grows with the iterations T, and how the bound falls, while k < n.
+LOGARITHMIC = ("T^(1/3), up to logarithms", "T^(-2/3), up to logarithms")
 GROWTHS = {
-    **dict.fromkeys(LOGARITHMIC_ONES, Growth(None, None, "T^(1/3), up to logarithms", "T^(-2/3), up to logarithms")),
-    "ring": Growth(2.0, 3 / (8 * pi**2), "T^(1/7)", "T^(-4/7)"),
-    "torus": Growth(1.0, 5 / (8 * pi**2), "T^(1/5)", "T^(-3/5)"),
-    "complete": Growth(None, None, "n, at once", "T^(-1/2)"),
+    "ring": ("T^(1/7)", "T^(-4/7)"),
+    "torus": ("T^(1/5)", "T^(-3/5)"),
+    "complete": ("n, at once", "T^(-1/2)"),
+    **dict.fromkeys(("exponential", "one-peer-exponential", "k-peer-exponential", "base", "simple-base"), LOGARITHMIC),
+    **dict.fromkeys(("hypercube", "one-peer-hypercube", "hyper-hypercube"), LOGARITHMIC),
 }
+POWER_LAWS = {"ring": (3 / (8 * pi**2), 2), "torus": (5 / (8 * pi**2), 1)}  # c and a of h_k = c k^a, for large k
 
 
 @dataclass(frozen=True)
@@ -173,15 +152,7 @@ def conclusion(found: Sequence[ActiveNodes]) -> str:
 def candidate_plan(nodes: int) -> CandidatePlan:
     """Return the numbers of active nodes of a search that costs two runs: 1, 2, 4, ... 2^m at once, then n.
 
-    Parameters
-    ----------
-    nodes : int
-        Number of nodes n. m = floor(log2(n + 1)) - 1, so that the first run has room for all of its candidates; see
-        `topokit.topologies.teleportation.search_plan`.
-
-    References
-    ----------
-    .. [1] Y. Takezawa, S. U. Stich, "Scalable Decentralized Learning with Teleportation", ICLR 2025.
+    See `topokit.topologies.search_plan`.
 
     Examples
     --------
@@ -204,10 +175,12 @@ def optimal_active_nodes(
 ) -> ActiveNodes:
     """Find the number of active nodes of TELEPORTATION whose bound on the gradient norm is the lowest.
 
+    All k up to n are compared, where the inner topology exists: for ring, torus, complete, exponential, hypercube,
+    one-peer exponential and all families that promise exactness by closed forms or Fourier modes, up to 1,000 nodes in
+    a tenth of a second; for others by their matrices, as many as some seconds allow.
+
     Parameters
     ----------
-    nodes : int
-        Number of nodes n, at least 1.
     inner : str, default "ring"
         Topology among the active nodes, as in `topokit.topologies.teleportation`.
     iterations : int
@@ -218,12 +191,6 @@ def optimal_active_nodes(
         sigma and zeta, standard deviations of gradients within and between nodes; not both 0.
     seed : int, default 0
         Of inner graphs that are drawn at random.
-
-    Notes
-    -----
-    All k up to n are compared, where the inner topology exists: for ring, torus, complete, exponential, hypercube,
-    one-peer exponential and all families that promise exactness by closed forms or Fourier modes, up to 1,000 nodes in
-    a tenth of a second; for others by their matrices, as many as some seconds allow.
 
     References
     ----------
@@ -249,11 +216,11 @@ def optimal_active_nodes(
             raise InputError(f"{name} must be {'a positive number' if positive else 'a number from 0 on'}, got {value}")
     if noise == heterogeneity == 0:
         raise InputError("noise and heterogeneity are both 0: without either, one active node is as good as many")
-    mixing = inner_mixing(inner, nodes, seed)
-    counts = np.flatnonzero(np.isfinite(mixing.times)) + 1
+    times, left_out = inner_mixing(inner, nodes, seed)
+    counts = np.flatnonzero(np.isfinite(times)) + 1
     if counts.size == 1 and nodes > 1:
         raise InputError(f"{inner} mixes for no number of active nodes from 2 to {nodes}")
-    h = mixing.times[counts - 1]
+    h = times[counts - 1]
     pull = smoothness * initial_gap
     spread = noise**2 + heterogeneity**2
     idle = (nodes - counts) / max(nodes - 1, 1)
@@ -263,7 +230,7 @@ def optimal_active_nodes(
         + pull * h / iterations
     )
     best = -1 if counts[-1] == nodes and bounds[-1] <= EQUAL * bounds.min() else int(bounds.argmin())
-    growth = GROWTHS.get(TOPOLOGIES.resolve(inner)[0].name)
+    growth, rate = GROWTHS.get(TOPOLOGIES.resolve(inner)[0].name, (None, None))
     exists = set(counts.tolist())
     plan = CandidatePlan(tuple(k for k in search_plan(nodes) if k in exists), nodes if nodes in exists else None)
     candidates = [*plan.together, *([nodes] if nodes in exists else [])]
@@ -276,19 +243,20 @@ def optimal_active_nodes(
         counts=counts,
         bounds=bounds,
         mixing_times=h,
-        left_out=mixing.missing,
-        closed_form=_balanced(nodes, inner, growth, iterations * spread / pull),
-        growth=None if growth is None else growth.optimum,
-        rate=None if growth is None else growth.rate,
+        left_out=left_out,
+        closed_form=_balanced(nodes, inner, iterations * spread / pull),
+        growth=growth,
+        rate=rate,
         plan=plan,
         candidate=min(candidates, key=lambda k: float(bounds[np.searchsorted(counts, k)])),
     )
 
 
-def _balanced(nodes: int, inner: str, growth: Growth | None, ratio: float) -> int | None:
+def _balanced(nodes: int, inner: str, ratio: float) -> int | None:
     """Solve sqrt(L r0 s^2 / (k T)) = (L^2 r0^2 c k^a s^2 / T^2)^(1/3) for k; ratio is T s^2 / (L r0)."""
     if inner == "complete":
         return nodes
-    if growth is None or growth.power is None or growth.factor is None:
+    if inner not in POWER_LAWS:
         return None
-    return int(np.clip(ceil((ratio / growth.factor**2) ** (1 / (3 + 2 * growth.power))), 1, nodes))
+    c, a = POWER_LAWS[inner]
+    return int(np.clip(ceil((ratio / c**2) ** (1 / (3 + 2 * a))), 1, nodes))

@@ -153,22 +153,13 @@ def base_graph(nodes: int, peers: int = 1) -> tuple[MixingMatrix, ...]:
     Base-(k+1), then the groups' nodes of equal number run a k-peer hyper-hypercube. Where Simple Base of all n nodes
     is shorter, it is taken instead.
 
+    The product of the rounds is J. They are symmetric but do not commute: the period has to be run from its start.
+    Nodes may have fewer peers than others in a round, or none.
+
     Parameters
     ----------
-    nodes : int
-        Number of nodes, at least 2.
     peers : int
         Most peers of a node in a round, k, at least 1.
-
-    Returns
-    -------
-    tuple of MixingMatrix
-        Symmetric rounds, at most 2 log_{k+1} n + 2, whose product is J. They do not commute: the period has to be run
-        from its start.
-
-    Notes
-    -----
-    Nodes may have fewer peers than others in a round, or none.
 
     Examples
     --------
@@ -199,18 +190,13 @@ def base_graph(nodes: int, peers: int = 1) -> tuple[MixingMatrix, ...]:
 def simple_base_graph(nodes: int, peers: int = 1) -> tuple[MixingMatrix, ...]:
     """Build one period of the Simple Base-(k+1) sequence, k being the number of peers.
 
+    The rounds are symmetric, and their product is J. They are the k-peer hyper-hypercube where that exists. Else there
+    are 2 floor(log_{k+1} n) + 1, and one more if the leading digit of n in base k + 1 is 2 or more.
+
     Parameters
     ----------
-    nodes : int
-        Number of nodes, at least 2.
     peers : int
         Most peers of a node in a round, k, at least 1.
-
-    Returns
-    -------
-    tuple of MixingMatrix
-        Symmetric rounds whose product is J: the k-peer hyper-hypercube where that exists, else 2 p + 1 or, where the
-        leading digit of n in base k + 1 is 2 or more, 2 p + 2, with p = floor(log_{k+1} n).
 
     Examples
     --------

@@ -16,7 +16,7 @@ from topokit.errors import InputError
 from topokit.graphs.adjacency import sorted_edges
 from topokit.matrix import IntArray
 from topokit.registry import Promise, graph_topology
-from topokit.topologies.common import complete_edges, no_power_of_two, no_rectangle, rectangle
+from topokit.topologies.common import complete_edges, no_power_of_two, no_rectangle, path_edges, rectangle
 
 
 def _distances(nodes: int, offsets: Sequence[int], directed: bool) -> list[int]:
@@ -80,16 +80,10 @@ def circulant_graph(nodes: int, offsets: Sequence[int] | None = None, directed: 
 
     Parameters
     ----------
-    nodes : int
-        Number of nodes, at least 2, without a divisor common to all offsets: else the graph is not connected.
     offsets : sequence of int
         Distances s, modulo n: node i receives from i + s, and unless the graph is directed from i - s too. Required.
     directed : bool, default False
         Whether node i only receives from i + s, and sends to i - s.
-
-    Returns
-    -------
-    networkx.Graph or networkx.DiGraph
 
     Examples
     --------
@@ -123,17 +117,13 @@ def _no_ring_lattice(nodes: int, degree: int = 4) -> str | None:
 def ring_lattice_graph(nodes: int, degree: int = 4) -> IntArray:
     """Build the regular ring lattice: each node is joined to the degree/2 nearest on both sides.
 
-    Parameters
-    ----------
-    nodes : int
-        Number of nodes, more than `degree`.
-    degree : int, default 4
-        Number of neighbours of every node, even.
-
-    Notes
-    -----
     With uniform weights the eigenvalues are sin(pi k (d + 1)/n) / ((d + 1) sin(pi k/n)) for k = 1 ... n - 1: the
     spectral gap shrinks with n as that of a ring, about pi^2 d (d + 2)/(6 n^2).
+
+    Parameters
+    ----------
+    degree : int, default 4
+        Number of neighbours of every node, even.
 
     Examples
     --------
@@ -155,8 +145,6 @@ def ring_lattice_graph(nodes: int, degree: int = 4) -> IntArray:
 def ring_graph(nodes: int) -> IntArray:
     """Build the ring; of two nodes it is a single edge.
 
-    Notes
-    -----
     With uniform weights 1/3 the spectral gap is (2/3)(1 - cos(2 pi/n)), about 13/n^2.
 
     Examples
@@ -184,8 +172,7 @@ def path_graph(nodes: int) -> IntArray:
     >>> list(path_graph(3).edges)
     [(0, 1), (1, 2)]
     """
-    own = np.arange(nodes - 1)
-    return np.stack((own, own + 1), axis=1)
+    return path_edges(0, nodes - 1)
 
 
 def _rectangle_promise(nodes: int, rows: int | None = None, columns: int | None = None) -> Promise:
@@ -218,8 +205,6 @@ def grid_graph(nodes: int, rows: int | None = None, columns: int | None = None) 
 
     Parameters
     ----------
-    nodes : int
-        Number of nodes, at least 2.
     rows, columns : int, optional
         The sides. Default: the factors of `nodes` closest to each other, fewer rows than columns. For a prime number
         of nodes this is a path.
@@ -246,18 +231,14 @@ def grid_graph(nodes: int, rows: int | None = None, columns: int | None = None) 
 def torus_graph(nodes: int, rows: int | None = None, columns: int | None = None) -> IntArray:
     """Build the rows x columns torus; node number = row * columns + column.
 
-    Parameters
-    ----------
-    nodes : int
-        Number of nodes, at least 4 and not prime.
-    rows, columns : int, optional
-        The sides, at least 2. Default: the factors of `nodes` closest to each other, fewer rows than columns.
-
-    Notes
-    -----
     Where a side is 2, the step forward and the step back reach the same node: one edge, not two, so that the degree
     is 3 (2 x k) or 2 (2 x 2) instead of 4. The graph stays regular. With uniform weights 1/5 the spectral gap of the
     a x a torus is (2/5)(1 - cos(2 pi/a)) for a >= 3.
+
+    Parameters
+    ----------
+    rows, columns : int, optional
+        The sides, at least 2. Default: the factors of `nodes` closest to each other, fewer rows than columns.
 
     Examples
     --------
@@ -281,8 +262,6 @@ def torus_graph(nodes: int, rows: int | None = None, columns: int | None = None)
 def hypercube_graph(nodes: int) -> IntArray:
     """Build the hypercube: i and j are neighbours if i XOR j is a power of two.
 
-    Notes
-    -----
     With uniform weights 1/(1 + log2 n) the spectral gap is 2/(1 + log2 n).
 
     Examples
@@ -306,8 +285,6 @@ def hypercube_graph(nodes: int) -> IntArray:
 def star_graph(nodes: int) -> IntArray:
     """Build the star with node 0 at its centre.
 
-    Notes
-    -----
     With Metropolis-Hastings weights the spectral gap is 1/n for n >= 3.
 
     Examples
@@ -352,8 +329,6 @@ def complete_graph(nodes: int) -> IntArray:
 def exponential_graph(nodes: int) -> IntArray:
     """Build the static exponential graph: i receives from i + 2^j (mod n), j = 0 ... ceil(log2 n) - 1.
 
-    Notes
-    -----
     Every node also sends to ceil(log2 n) others, i - 2^j. With uniform weights 1/(1 + ceil(log2 n)) the spectral gap
     is 2/(1 + ceil(log2 n)) for even n and larger for odd n.
 

@@ -23,6 +23,12 @@ def complete_edges(nodes: int) -> IntArray:
     return np.stack(np.triu_indices(nodes, 1), axis=1)
 
 
+def path_edges(first: int, last: int) -> IntArray:
+    """Return the edges of the path first - (first + 1) - ... - last."""
+    own = np.arange(first, last)
+    return np.stack((own, own + 1), axis=1)
+
+
 def circulant(nodes: int, offsets: ArrayLike, numerator: ArrayLike = 1, denominator: int | None = None) -> MixingMatrix:
     """Return the round in which node i weighs node i + offset (mod n) by numerator / denominator.
 

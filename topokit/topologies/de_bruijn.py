@@ -43,22 +43,14 @@ def _promise(nodes: int, base: int = 2) -> Promise:
 def de_bruijn(nodes: int, base: int = 2) -> MixingMatrix:
     """Build the de Bruijn matrix of n = p^m nodes: W[i, (p i + r) mod n] = 1/p for r = 0 ... p - 1.
 
+    W is doubly stochastic; W^m = J, and no lower power is. W is not normal: all eigenvalues but one are 0, and yet ||W
+    - J||_2 = 1 for m >= 2, so that measures of a single round say nothing about it. Only the p nodes with equal digits
+    keep a part of their own value.
+
     Parameters
     ----------
-    nodes : int
-        Number of nodes, a power of `base`.
     base : int, default 2
         The number p, at least 2: how many values a node takes the mean of.
-
-    Returns
-    -------
-    MixingMatrix
-        Doubly stochastic, with exact weights. W^m = J, and no lower power of W is.
-
-    Notes
-    -----
-    W is not normal: all eigenvalues but one are 0, and yet ||W - J||_2 = 1 for m >= 2, so that measures of a single
-    round say nothing about it. Only p nodes, those with p equal digits, keep a part of their own value.
 
     Examples
     --------
@@ -66,7 +58,7 @@ def de_bruijn(nodes: int, base: int = 2) -> MixingMatrix:
     >>> W[1], (W @ W)[1]
     (array([0. , 0. , 0.5, 0.5]), array([0.25, 0.25, 0.25, 0.25]))
     """
-    return _matrix(nodes, base)
+    return generalized_de_bruijn(nodes, base)
 
 
 @topology(
@@ -84,30 +76,19 @@ def de_bruijn(nodes: int, base: int = 2) -> MixingMatrix:
 def generalized_de_bruijn(nodes: int, base: int = 2) -> MixingMatrix:
     """Build W[i, (p i + r) mod n] = 1/p for r = 0 ... p - 1, for any number of nodes.
 
+    W is doubly stochastic. W^s = J if and only if n divides p^s, and ||W^s - J||_2 is at most (p^s mod n)/p^s.
+
     Parameters
     ----------
-    nodes : int
-        Number of nodes, at least 2.
     base : int, default 2
         The number p, at least 2: how many values a node takes the mean of. Where it exceeds the number of nodes, some
         of these values are the same.
 
-    Returns
-    -------
-    MixingMatrix
-        Doubly stochastic, with exact weights. W^s = J if and only if n divides p^s, and ||W^s - J||_2 is at most
-        (p^s mod n)/p^s.
-
     Examples
     --------
-    >>> W = generalized_de_bruijn(6).to_dense()
-    >>> W[2]
+    >>> generalized_de_bruijn(6).to_dense()[2]
     array([0. , 0. , 0. , 0. , 0.5, 0.5])
     """
-    return _matrix(nodes, base)
-
-
-def _matrix(nodes: int, base: int) -> MixingMatrix:
     distinct = min(base, nodes)
     digit = np.arange(distinct)
     times = (base - 1 - digit) // nodes + 1  # how often r = digit, digit + n, digit + 2n, ... comes below the base

@@ -6,7 +6,6 @@ weights make the mean of A(1), ..., A(n - 1) exactly J, so that the mean of a fe
 
 from __future__ import annotations
 
-from functools import reduce
 from math import floor, gcd, log
 
 import numpy as np
@@ -28,8 +27,6 @@ def equistatic_shifts(nodes: int, epsilon: float, failure: float) -> int:
 
     Parameters
     ----------
-    nodes : int
-        Number of nodes n, at least 2.
     epsilon : float
         Norm wanted, more than 0 and less than 1.
     failure : float
@@ -80,29 +77,21 @@ def _equistatic_promise(nodes: int, shifts: int | None, neighbours_per_shift: in
 def d_equistatic(nodes: int, shifts: int | None = None, tries: int = 20, seed: int = 0) -> MixingMatrix:
     """Build W = (1/M) (A(u_1) + ... + A(u_M)), the directed EquiStatic graph of M random shifts.
 
+    Row i has the exact weight (n - 1)/(n M) at column i + u (mod n) for each time that u was drawn.
+
+    A single set of few shifts has a heavy tail, to the point of not being connected when all shifts have a divisor in
+    common with n; that is why several are tried. docs/results/equistatic.csv has the distribution.
+
     Parameters
     ----------
-    nodes : int
-        Number of nodes, at least 2.
     shifts : int, optional
         Number M of shifts, drawn from 1 ... n - 1 with replacement. Default: ceil(log2 n), the degree of the static
         exponential graph. `equistatic_shifts` gives the size rule of the paper.
     tries : int, default 20
-        Sets of shifts that are drawn; the one with the smallest ||W - J||_2 is kept. 1 is the construction of the
-        paper.
+        Sets of shifts that are drawn; the one with the smallest ||W - J||_2 is kept. The paper draws one.
     seed : int, default 0
         Set t is drawn from round t of this seed, see `topokit.kinds.draws.Words`: its word number m (after rejections)
         is shift m, less one.
-
-    Returns
-    -------
-    MixingMatrix
-        Circulant, with exact weights: row i has (n - 1)/(n M) at column i + u (mod n) for each time that u was drawn.
-
-    Notes
-    -----
-    A single set of few shifts has a heavy tail, to the point of not being connected when all shifts have a divisor in
-    common with n; that is why several are tried. docs/results/equistatic.csv has the distribution.
 
     Examples
     --------
@@ -129,21 +118,13 @@ def u_equistatic(nodes: int, shifts: int | None = None, tries: int = 20, seed: i
 
     Parameters
     ----------
-    nodes : int
-        Number of nodes, at least 2.
     shifts : int, optional
         Number M of shifts, drawn from 1 ... n - 1 with replacement; each brings up to two neighbours. Default:
         ceil(log2 n).
     tries : int, default 20
-        Sets of shifts that are drawn; the one with the smallest ||W - J||_2 is kept. 1 is the construction of the
-        paper.
+        Sets of shifts that are drawn; the one with the smallest ||W - J||_2 is kept. The paper draws one.
     seed : int, default 0
-        Sets are drawn as those of `d_equistatic`, whose notes tell how much they differ.
-
-    Returns
-    -------
-    MixingMatrix
-        Circulant and symmetric, with exact weights.
+        Sets are drawn as those of `d_equistatic`.
 
     Examples
     --------
@@ -157,14 +138,11 @@ def u_equistatic(nodes: int, shifts: int | None = None, tries: int = 20, seed: i
 def _best_of(nodes: int, shifts: int, tries: int, seed: int, *, mirrored: bool) -> MixingMatrix:
     best, least = None, np.inf
     for attempt in range(tries):
-        words = Words(seed, attempt)
-        hits = np.zeros(nodes, dtype=np.int64)
-        for _ in range(shifts):
-            hits[1 + words.below(nodes - 1)] += 1
+        hits = np.bincount(1 + Words(seed, attempt).below_each([nodes - 1] * shifts), minlength=nodes)
         if mirrored:
             hits += np.roll(hits[::-1], 1)
         # Self weights are positive, so that a circulant graph is aperiodic; it is connected if nothing divides all.
-        if reduce(gcd, np.flatnonzero(hits).tolist(), nodes) > 1:
+        if gcd(nodes, *np.flatnonzero(hits).tolist()) > 1:
             continue
         norm = _norm(hits)
         if norm < least - ROUNDING:

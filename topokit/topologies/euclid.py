@@ -41,19 +41,9 @@ Step = tuple[int, Fraction]  # shift and weight
 def euclid_sequence(nodes: int) -> tuple[MixingMatrix, ...]:
     """Build one period of the shortest Euclid sequence.
 
-    Returns
-    -------
-    tuple of MixingMatrix
-        Symmetric rounds of one peer a node, of an odd number all but one, with weights up to 1/2. Their product is J.
-        They do not commute: the period has to be run from its start.
+    The rounds are symmetric, with one peer a node (of an odd number all but one) and weights up to 1/2. Their product
+    is J. They do not commute: the period has to be run from its start.
 
-    Raises
-    ------
-    GraphError
-        If there are fewer than 2 nodes.
-
-    Notes
-    -----
     It takes log2 n rounds for powers of two, and up to about 1.44 log2 n for others, where base-2 has up to 2 log2 n:
     for 100 nodes 8 and 11.
     """

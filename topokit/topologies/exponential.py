@@ -6,6 +6,7 @@ from fractions import Fraction
 
 import numpy as np
 
+from topokit.errors import count
 from topokit.kinds.kind import pair_averages
 from topokit.matrix import MixingMatrix
 from topokit.registry import Promise, topology
@@ -30,13 +31,8 @@ def _promise(nodes: int) -> Promise:
 def one_peer_exponential(nodes: int) -> tuple[MixingMatrix, ...]:
     """Build one period of the one-peer exponential sequence, for any number of nodes.
 
-    Round t is W = I/2 + P/2 with P[i, i + 2^t mod n] = 1, t = 0 ... ceil(log2 n) - 1: node i receives from i + 2^t
-    and sends to i - 2^t.
-
-    Returns
-    -------
-    tuple of MixingMatrix
-        ceil(log2 n) rounds, all circulant. Their product is J if and only if n is a power of two.
+    Round t is W = I/2 + P/2 with P[i, i + 2^t mod n] = 1, t = 0 ... ceil(log2 n) - 1: node i receives from i + 2^t and
+    sends to i - 2^t. The product of the rounds is J if and only if n is a power of two.
 
     Examples
     --------
@@ -65,11 +61,6 @@ def one_peer_exponential(nodes: int) -> tuple[MixingMatrix, ...]:
 def one_peer_hypercube(nodes: int) -> tuple[MixingMatrix, ...]:
     """Build one period of the one-peer hypercube: round t pairs i with i XOR 2^t, both taking their mean.
 
-    Returns
-    -------
-    tuple of MixingMatrix
-        log2 n symmetric rounds, whose product is J.
-
     Examples
     --------
     >>> one_peer_hypercube(4)[1].to_dense()[0]
@@ -91,9 +82,7 @@ def _period(nodes: int, peers: int) -> int:
 
 
 def _no_k_peer(nodes: int, peers: int = 1) -> str | None:
-    if nodes > peers:
-        return None
-    return f"with {peers} peer{'s' * (peers > 1)} a round needs at least {peers + 1} nodes"
+    return None if nodes > peers else f"with {count(peers, 'peer')} a round needs at least {peers + 1} nodes"
 
 
 def _k_peer_promise(nodes: int, peers: int = 1) -> Promise:
@@ -118,25 +107,16 @@ def _k_peer_promise(nodes: int, peers: int = 1) -> Promise:
 def k_peer_exponential(nodes: int, peers: int = 1) -> tuple[MixingMatrix, ...]:
     """Build one period of the k-peer exponential sequence, k being the number of peers.
 
-    Parameters
-    ----------
-    nodes : int
-        Number of nodes, at least k + 1 and at least 2.
-    peers : int
-        Peers that every node receives from in a round, k, at least 1.
-
-    Returns
-    -------
-    tuple of MixingMatrix
-        floor(log_{k+1} n) circulant rounds, whose product is J if and only if n is a power of k + 1.
-
-    Notes
-    -----
-    With q = (k+1)^tau, tau the period, a period shrinks the worst-case error to the largest of
-    ``|sin(pi i q / n) / (q sin(pi i / n))|`` over i = 1 ... n - 1: it is a moving average over q of the n nodes.
+    With q = (k+1)^tau, tau = floor(log_{k+1} n) the period, a period is a moving average over q of the n nodes. It
+    shrinks the worst-case error to the largest of ``|sin(pi i q / n) / (q sin(pi i / n))|`` over i = 1 ... n - 1.
 
     One peer gives the one-peer exponential sequence, but for numbers of nodes between two powers of two with one round
     fewer, as its authors define it: `one_peer_exponential` rounds the logarithm up.
+
+    Parameters
+    ----------
+    peers : int
+        Peers that every node receives from in a round, k, at least 1.
 
     Examples
     --------

@@ -61,25 +61,16 @@ def two_level(
     are W_t (x) I_G, W_t being the rounds of the outer topology among the hosts: every local rank mixes with the same
     local rank of other hosts. The product of two such rounds is W_t (x) J_G.
 
+    One round with the matrix W_t (x) J_G would do the same, but sends G times as many messages between hosts: from
+    every GPU to all G of a neighbouring host rather than to one.
+
     Parameters
     ----------
-    nodes : int
-        Number of nodes, hosts * GPUs per host; node number = host * G + local rank.
     hosts, gpus : int, optional
         Number of hosts, and of GPUs per host, G: at least 2 each. One follows from the other. Default: the factors of
         `nodes` closest to each other, not more hosts than GPUs per host.
     outer : str, default "exponential"
         Name of a static topology or a sequence among the hosts, with its own weights.
-
-    Returns
-    -------
-    tuple of MixingMatrix
-        Twice as many rounds as the outer topology has. They average exactly if and only if the outer rounds do.
-
-    Notes
-    -----
-    One round with the matrix W_t (x) J_G would do the same, but sends G times as many messages between hosts: from
-    every GPU to all G of a neighbouring host rather than to one.
 
     Examples
     --------
@@ -132,24 +123,16 @@ def inner_outer_exponential(nodes: int, hosts: int | None = None, gpus: int | No
     so that one message leaves a host. The G - 1 other local ranks, in their cyclic order, send to the one at distance
     2^(t mod E_in) among them. Everybody takes the mean of its own value and the one it receives.
 
+    E_out is ceil(log2 hosts), and E_in is ceil(log2(G - 1)).
+
+    Messages go to the node at a distance, as in BlueFog; in `one_peer_exponential` they come from there. A local rank
+    leaves its host in every G-th round only: where G and E_out have a common factor, it does not use all distances.
+
     Parameters
     ----------
-    nodes : int
-        Number of nodes, hosts * GPUs per host; node number = host * G + local rank.
     hosts, gpus : int, optional
         Number of hosts, at least 2, and of GPUs per host, G, at least 3. One follows from the other. Default: the
         factors of `nodes` closest to each other, not more hosts than GPUs per host.
-
-    Returns
-    -------
-    tuple of MixingMatrix
-        lcm(G, E_in, E_out) rounds, each doubly stochastic with one peer a node; E_out = ceil(log2 hosts) and
-        E_in = ceil(log2(G - 1)).
-
-    Notes
-    -----
-    Messages go to the node at a distance, as in BlueFog; in `one_peer_exponential` they come from there. A local rank
-    leaves its host in every G-th round only: where G and E_out have a common factor, it does not use all distances.
 
     Examples
     --------

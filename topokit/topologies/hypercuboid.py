@@ -18,22 +18,12 @@ from topokit.registry import Promise, topology
 
 
 def cliques(size: int, side: int, stride: int) -> IntArray:
-    """Group the numbers below `size` into those that differ in one mixed-radix digit only.
-
-    size: a multiple of ``side * stride``
-    side: radix of the digit
-    stride: what one unit of the digit is worth
-    returned: shape (size / side, side); one group a row
-    """
+    """Group the numbers below `size`, one group a row, that differ only in the digit of this radix and stride."""
     return np.arange(size).reshape(-1, side, stride).swapaxes(1, 2).reshape(-1, side)
 
 
 def hyper_cuboid_rounds(sides: Sequence[int], stride: int = 1) -> list[MixingMatrix]:
-    """Build the rounds of a hyper-cuboid, whose nodes may be groups of consecutive numbers.
-
-    sides: the sides, the radix of the least digit first
-    stride: nodes of a group; members of equal rank form a hyper-cuboid each
-    """
+    """Build the rounds of a hyper-cuboid, least digit first, among groups of `stride` consecutive nodes."""
     nodes = stride * prod(sides)
     groups = (cliques(nodes, side, stride * prod(sides[:t])) for t, side in enumerate(sides))
     return [round_of_parts(nodes, means_within(of_round)) for of_round in groups]
@@ -70,24 +60,13 @@ def hyper_hypercube(nodes: int, peers: int = 1) -> tuple[MixingMatrix, ...]:
     """Build one period of the k-peer hyper-hypercube, k being the number of peers.
 
     The number of nodes is written as a product of factors up to k + 1, as few as possible; with these as sides the
-    sequence is that of `hyper_cuboid`.
+    sequence is that of `hyper_cuboid`. A node has fewer than k peers where no factor of k + 1 is at hand: for powers of
+    two, two peers are no better than one.
 
     Parameters
     ----------
-    nodes : int
-        Number of nodes, at least 2, without prime factors above k + 1.
     peers : int
         Most peers of a node in a round, k, at least 1.
-
-    Returns
-    -------
-    tuple of MixingMatrix
-        Symmetric rounds that commute, with J as their product.
-
-    Notes
-    -----
-    A node has fewer than k peers where no factor of k + 1 is at hand: for powers of two, two peers are no better than
-    one.
 
     Examples
     --------
@@ -129,20 +108,13 @@ def hyper_cuboid(nodes: int, sides: Sequence[int] | None = None) -> tuple[Mixing
     """Build one period of the hyper-cuboid with given sides.
 
     Node numbers are read in mixed radix, the first side being the radix of the least digit. In round t the nodes whose
-    numbers differ in digit t only form a clique, which averages.
+    numbers differ in digit t only form a clique, which averages. The rounds commute, and their product is J.
 
     Parameters
     ----------
-    nodes : int
-        Number of nodes, at least 2.
     sides : sequence of int, optional
         The sides, at least 2 each, whose product is the number of nodes. Default: the prime factors in ascending
         order, which give the fewest messages; for a prime number of nodes this is the complete graph.
-
-    Returns
-    -------
-    tuple of MixingMatrix
-        As many symmetric rounds as there are sides. They commute, and their product is J.
 
     Examples
     --------

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import lru_cache
 from math import cos, pi
 
@@ -24,28 +23,14 @@ BUILT = 1000  # what building a round and looking at it costs for each node
 SQUARED = 100  # nodes from which norms are found by iteration
 
 
-@dataclass(frozen=True, eq=False)
-class InnerMixing:
-    """Effective mixing times h_k of a topology of k nodes, for k = 1 to n.
-
-    times: shape (n,); h_k at place k - 1, 1 for a single node; infinite where there is no such topology or it does not
-        contract, and where it was left out
-    missing: numbers of nodes for which the topology exists, left out because they would take too long
-    """
-
-    times: FloatArray
-    missing: tuple[int, ...]
-
-
 @lru_cache(maxsize=32)
-def inner_mixing(name: str, nodes: int, seed: int = 0, max_work: float = MAX_WORK) -> InnerMixing:
-    """Compute the effective mixing time of a topology for every number of nodes from 1 to n.
+def inner_mixing(
+    name: str, nodes: int, seed: int = 0, max_work: float = MAX_WORK
+) -> tuple[FloatArray, tuple[int, ...]]:
+    """Return the effective mixing times h_1 ... h_n of a topology, and the sizes that would take too long.
 
-    name: of a static topology or a sequence that averages one value a node
-    nodes: the largest number of nodes
-    seed: of graphs that are drawn at random
-    max_work: about how many numbers may be computed: for powers of two and n first, then for the others from small to
-        large
+    A time is infinite where there is no such topology, where it does not contract, and where it was left out. The work
+    goes to powers of two and n first, then to the others from small to large.
     """
     rounds_obstacle(2, name)  # refuses what is no inner topology whatever its size
     entry, parameters = TOPOLOGIES.resolve(name)
@@ -73,15 +58,11 @@ def inner_mixing(name: str, nodes: int, seed: int = 0, max_work: float = MAX_WOR
         except ConvergenceError:
             missing.append(k)
     times.flags.writeable = False
-    return InnerMixing(times, tuple(sorted(missing)))
+    return times, tuple(sorted(missing))
 
 
 def _of_norm(contraction: float, period: int = 1) -> float:
     return period / ((1 - contraction) * (1 + contraction))
-
-
-def _logarithm(k: int) -> int:
-    return (k - 1).bit_length()
 
 
 def _ring(k: int) -> float:
@@ -102,7 +83,7 @@ def _torus(k: int) -> float:
 
 
 def _exponential(k: int) -> float:
-    m = _logarithm(k)
+    m = (k - 1).bit_length()
     if k % 2 == 0:  # the eigenvalue (m - 1)/(m + 1) at the mode that turns by half a circle; none is larger
         return (1 + m) ** 2 / (4 * m)
     row = np.zeros(k)
@@ -115,5 +96,5 @@ RULES: dict[str, Callable[[int], float]] = {
     "torus": _torus,
     "hypercube": _exponential,
     "exponential": _exponential,
-    "one-peer-exponential": lambda k: _of_norm(one_peer_exponential_contraction(k), _logarithm(k)),
+    "one-peer-exponential": lambda k: _of_norm(one_peer_exponential_contraction(k), (k - 1).bit_length()),
 }

@@ -18,7 +18,7 @@ from topokit.graphs.adjacency import adjacency_of_edges, weighted_laplacian
 from topokit.graphs.edge_colouring import decompose
 from topokit.graphs.messages import require_connected
 from topokit.kinds import Matchings
-from topokit.matrix import FloatArray, Graph, IntArray
+from topokit.matrix import FloatArray, Graph
 from topokit.registry import Promise, topology
 from topokit.topologies.common import six_decimals
 from topokit.topologies.underlying import graph_obstacle, underlying_graph
@@ -29,31 +29,28 @@ ACCEPTED = 1e-4  # the same, where rounding errors allow no better
 ROUNDING = 1e-13  # on eigenvalues, relative to the largest degree
 
 
-def _edges_of(
-    matchings: Sequence[Any], nodes: int, probabilities: Sequence[float] | None = None
-) -> tuple[IntArray, ...]:
-    """Return the edges of all matchings and the matching of each; the kind of schedule checks them."""
-    listed = [list(edges) for edges in matchings]
-    kind = Matchings(nodes, listed, [1] * len(listed) if probabilities is None else probabilities, 1, seed=0)
-    edges = np.concatenate(kind.matchings)
-    of_edge = np.arange(len(listed)).repeat([len(one) for one in listed])
-    live = np.array([float(p) > 0 for p in kind.probabilities])[of_edge]
-    require_connected(adjacency_of_edges(nodes, edges[live]))
-    return edges, of_edge
+def _connected(matchings: Sequence[Any], nodes: int, probabilities: Sequence[float]) -> Matchings:
+    """Refuse what are no matchings, or do not connect the nodes."""
+    kind = Matchings(nodes, matchings, probabilities, 1, seed=0)
+    require_connected(adjacency_of_edges(nodes, kind.edges[kind.chances > 0]))
+    return kind
+
+
+def _require_budget(budget: float) -> None:
+    if not 0 < budget <= 1:
+        raise InputError(f"budget must be more than 0 and at most 1 (all matchings active), got {budget}")
 
 
 def activation_probabilities(matchings: Sequence[Any], nodes: int, budget: float) -> tuple[FloatArray, float, float]:
-    """Choose activation probabilities p that maximise mu_2(sum_j p_j L_j) subject to sum_j p_j <= budget * M.
+    """Choose the probabilities p of M matchings that maximise mu_2(sum_j p_j L_j) subject to sum_j p_j <= budget * M.
 
-    matchings: shape (m, 2); the edges of each matching
-    budget: part of the matchings that may be active on average, more than 0 and at most 1
-    returned: the probabilities, mu_2, and a bound that no others exceed. Where several choices are optimal, it is the
-        one in their centre: matchings that a symmetry of the problem interchanges get the same probability.
+    Returned are p, mu_2, and a bound that no other choice exceeds. Of several optimal choices it is the one in their
+    centre: matchings that a symmetry of the problem interchanges get the same probability.
     """
-    if not 0 < budget <= 1:
-        raise InputError(f"the budget must be more than 0 and at most 1 (all matchings active), got {budget}")
-    edges, of_edge = _edges_of(matchings, nodes)
+    _require_budget(budget)
     everything = np.ones(len(matchings))
+    edges = _connected(matchings, nodes, everything.tolist()).edges
+    of_edge = np.arange(len(matchings)).repeat([len(pairs) for pairs in matchings])
     if budget == 1:
         # No eigenvalue falls when a probability rises.
         mu2 = float(np.linalg.eigvalsh(weighted_laplacian(nodes, edges, everything[of_edge]).toarray())[1])
@@ -70,17 +67,14 @@ def activation_probabilities(matchings: Sequence[Any], nodes: int, budget: float
 
 
 def mixing_weight(matchings: Sequence[Any], nodes: int, probabilities: Sequence[float]) -> tuple[float, float]:
-    """Choose the mixing weight alpha of W = I - alpha sum_j B_j L_j that minimises rho = ||E[W^T W] - J||_2.
+    """Return the weight alpha of W = I - alpha sum_j B_j L_j that minimises rho = ||E[W^T W] - J||_2, and rho.
 
     With Lbar = sum_j p_j L_j and Ltilde = sum_j p_j (1 - p_j) L_j, independence and L_j^2 = 2 L_j give
     E[W^T W] = I - 2 alpha Lbar + alpha^2 (Lbar^2 + 2 Ltilde), whose largest eigenvalue is convex in alpha: the sign of
     its derivative along the eigenvector tells on which side the minimum is.
-
-    probabilities: B_j = 1 with probability p_j, independently
-    returned: alpha and rho
     """
-    edges, of_edge = _edges_of(matchings, nodes, probabilities)
-    p = np.array(probabilities, dtype=np.float64)[of_edge]
+    kind = _connected(matchings, nodes, probabilities)
+    edges, p = kind.edges, kind.chances
     mean = weighted_laplacian(nodes, edges, p).toarray()
     square = mean @ mean + 2 * weighted_laplacian(nodes, edges, p * (1 - p)).toarray()
     eye = np.eye(nodes) - 1 / nodes
@@ -114,13 +108,11 @@ def matcha_rounds(matchings: Sequence[Any], nodes: int, budget: float, seed: int
 
 
 def _no_matcha(nodes: int, graph: str | Graph = "erdos-renyi", budget: float = 0.5, seed: int = 0) -> str | None:
-    if not 0 < budget <= 1:
-        raise InputError(f"budget must be more than 0 and at most 1 (all matchings active), got {budget}")
+    _require_budget(budget)
     return graph_obstacle(nodes, graph)
 
 
 def _promise(nodes: int, graph: str | Graph = "erdos-renyi", budget: float = 0.5, seed: int = 0) -> Promise:
-    del budget
     degrees = dict(underlying_graph(nodes, graph, seed, "matcha").degree)
     return Promise(degree=max(degrees.values()), period=None)
 
@@ -143,12 +135,13 @@ def matcha_topology(nodes: int, graph: str | Graph = "erdos-renyi", budget: floa
 
     In a round every matching is active with its probability, independently, and W = I - alpha (sum of the Laplacians
     of the active ones). The probabilities maximise the algebraic connectivity of the expected graph within the budget,
-    alpha minimises ||E[W^T W] - J||_2.
+    alpha minimises ||E[W^T W] - J||_2. `matcha_rounds` does the same with matchings of your own.
+
+    Activating everything is not always the best use of a round: with independent matchings the weight has to suit all
+    that can be active together, and leaving out matchings that connect little lets it grow.
 
     Parameters
     ----------
-    nodes : int
-        Number of nodes, as many as the graph has.
     graph : str or networkx.Graph, default "erdos-renyi"
         Connected, undirected, nodes numbered 0 to n - 1; or the name of an undirected static topology.
     budget : float, default 0.5
@@ -156,17 +149,6 @@ def matcha_topology(nodes: int, graph: str | Graph = "erdos-renyi", budget: floa
         in the model of the paper, so that this is the communication time as a part of that of the whole graph.
     seed : int, default 0
         Decides the matchings of each round, and the graph itself where it is drawn at random.
-
-    Returns
-    -------
-    Matchings
-        Probabilities rounded to six decimals, the weight to six digits; see
-        `topokit.topologies.matcha.matcha_rounds`, which also takes matchings of your own.
-
-    Notes
-    -----
-    Activating everything is not always the best use of a round: with independent matchings the weight has to suit all
-    that can be active together, and leaving out matchings that connect little lets it grow.
 
     Examples
     --------

@@ -9,16 +9,13 @@ import numpy as np
 
 from topokit.matrix import IntArray
 from topokit.registry import Promise, graph_topology
-from topokit.topologies.common import complete_edges, edges_of
+from topokit.topologies.common import complete_edges, edges_of, path_edges
 
 LEAST_CLIQUE = 3  # nodes: two nodes are an edge, and the graph would be a path
 
 
 def _only(count: int) -> Callable[[int], str | None]:
-    def obstacle(nodes: int) -> str | None:
-        return None if nodes == count else f"has {count} nodes"
-
-    return obstacle
+    return lambda nodes: None if nodes == count else f"has {count} nodes"
 
 
 @graph_topology(
@@ -37,8 +34,6 @@ def _only(count: int) -> Callable[[int], str | None]:
 def petersen_graph(nodes: int = 10) -> IntArray:
     """Build the Petersen graph: the ring 0 ... 4, the star 5, 7, 9, 6, 8, and the spokes i - (i + 5).
 
-    Notes
-    -----
     With uniform weights 1/4 the spectral gap is 1/2.
 
     Examples
@@ -47,11 +42,6 @@ def petersen_graph(nodes: int = 10) -> IntArray:
     [1, 4, 5]
     """
     return edges_of(nx.petersen_graph())
-
-
-def _line(first: int, last: int) -> IntArray:
-    own = np.arange(first, last)
-    return np.stack((own, own + 1), axis=1)
 
 
 def _no_barbell(nodes: int, path: int = 0) -> str | None:
@@ -80,8 +70,6 @@ def barbell_graph(nodes: int, path: int = 0) -> IntArray:
 
     Parameters
     ----------
-    nodes : int
-        Number of nodes; n - path is even and at least 6.
     path : int, default 0
         Number of nodes of a path between the cliques; 0 joins them by an edge.
 
@@ -93,7 +81,7 @@ def barbell_graph(nodes: int, path: int = 0) -> IntArray:
     """
     size = (nodes - path) // 2
     clique = complete_edges(size)
-    return np.concatenate((clique, _line(size - 1, size + path), clique + size + path))
+    return np.concatenate((clique, path_edges(size - 1, size + path), clique + size + path))
 
 
 def _clique(nodes: int, clique: int | None) -> int:
@@ -123,8 +111,6 @@ def lollipop_graph(nodes: int, clique: int | None = None) -> IntArray:
 
     Parameters
     ----------
-    nodes : int
-        Number of nodes, at least 4.
     clique : int, optional
         Number of nodes of the clique, at least 3 and less than `nodes`. Default: floor((2n + 1)/3), from which a
         random walk takes longest to reach the end of the path.
@@ -136,7 +122,7 @@ def lollipop_graph(nodes: int, clique: int | None = None) -> IntArray:
     ([0, 1, 2, 4], [4])
     """
     size = _clique(nodes, clique)
-    return np.concatenate((complete_edges(size), _line(size - 1, nodes - 1)))
+    return np.concatenate((complete_edges(size), path_edges(size - 1, nodes - 1)))
 
 
 def _tree_promise(nodes: int, arity: int = 2) -> Promise:
@@ -160,8 +146,6 @@ def tree_graph(nodes: int, arity: int = 2) -> IntArray:
 
     Parameters
     ----------
-    nodes : int
-        Number of nodes, at least 2.
     arity : int, default 2
         Number of children of every node, as long as there are nodes left; 1 is a path.
 
@@ -188,8 +172,6 @@ def tree_graph(nodes: int, arity: int = 2) -> IntArray:
 def davis_women_graph(nodes: int = 32) -> IntArray:
     """Build the social network of Davis's southern women: 0 to 17 are the women, 18 to 31 the events.
 
-    Notes
-    -----
     The order is that of ``networkx.davis_southern_women_graph``. The events are numbered as in the study.
 
     Examples
@@ -197,8 +179,7 @@ def davis_women_graph(nodes: int = 32) -> IntArray:
     >>> davis_women_graph().number_of_edges()
     89
     """
-    graph = nx.davis_southern_women_graph()
-    return edges_of(nx.relabel_nodes(graph, {name: i for i, name in enumerate(graph)}))
+    return edges_of(nx.convert_node_labels_to_integers(nx.davis_southern_women_graph()))
 
 
 @graph_topology(

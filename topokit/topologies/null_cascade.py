@@ -45,26 +45,18 @@ def _promise(nodes: int, peers: int = 2) -> Promise:
 def null_cascade(nodes: int, peers: int = 2) -> tuple[MixingMatrix, ...]:
     """Build one period of the null-cascade with at most k peers, k being the number of peers.
 
+    The rounds are circulant, and their product is J. There is one for each of the fewest factors up to k + 1 into which
+    the part of n without larger primes can be written, and (p - 1) / 2 for each larger prime factor p: 100 nodes take 6
+    rounds.
+
+    The filters have irrational weights; `MixingMatrix.filter` says which modes they remove exactly. For a factor f and
+    s = 1 ... (f - 1)/2, the distance is m r with r s = (f - 1)/2 modulo f, so that it is always the fastest of the
+    modes j m r / n, at the angle pi (f - 1)/f, that is removed, with peers' weights just above 1/4.
+
     Parameters
     ----------
-    nodes : int
-        Number of nodes, at least 2.
     peers : int
         Most peers of a node in a round, k, at least 2.
-
-    Returns
-    -------
-    tuple of MixingMatrix
-        Circulant rounds, which commute, with J as their product: one for each of the fewest factors up to k + 1 into
-        which the part of n without larger primes can be written, and (p - 1) / 2 for each larger prime factor p.
-
-    Notes
-    -----
-    The filters have irrational weights; `MixingMatrix.filter` says which modes they remove exactly. For a factor f
-    and s = 1 ... (f - 1)/2, the distance is m r with r s = (f - 1)/2 modulo f, so that it is always the fastest of
-    the modes j m r / n, at the angle pi (f - 1)/f, that is removed, with peers' weights just above 1/4.
-
-    Sizes with small prime factors have short periods (100: 6 rounds); for a prime n the period is (n - 1) / 2.
 
     Examples
     --------

@@ -53,10 +53,11 @@ def pairwise_topology(
 ) -> Pairwise:
     """Let every edge {i, j} of a graph average as a Poisson process, by default of rate (rate/2) (1/d_i + 1/d_j).
 
+    These rates are exact fractions that sum to n rate / 2. Not all graphs give every node the same rate: the centre of
+    a star takes part in every averaging. `topokit.convergence.acid.acid_constants` computes what A²CiD² makes of them.
+
     Parameters
     ----------
-    nodes : int
-        Number of nodes, as many as the graph has.
     graph : str or networkx.Graph, default "ring"
         Connected, undirected, nodes numbered 0 to n - 1; or the name of an undirected static topology.
     rate : float, default 1.0
@@ -64,22 +65,10 @@ def pairwise_topology(
         equal, else in the mean over the nodes. 0.1 is taken as 1/10.
     rates : {"degrees", "optimal", "optimal-mean"}, optional
         "optimal" takes the rates with the smallest chi_1 among those with which no node averages more often than
-        `rate` (`topokit.weights.optimal.connectivity.optimal_rates`); "optimal-mean" among those with which the
-        nodes do so in the mean (`topokit.weights.optimal.connectivity.fastest_mixing_process`). They are
-        rounded to six decimals of the largest one, by which the limit may be exceeded, and edges that bring nothing
-        never fire.
+        `rate`; "optimal-mean" among those with which the nodes do so in the mean. They are rounded to six decimals of
+        the largest one, by which the limit may be exceeded, and edges that bring nothing never fire.
     seed : int, default 0
         Decides which edge fires in each event, and the graph itself where it is drawn at random.
-
-    Returns
-    -------
-    Pairwise
-        The rates by degrees are exact fractions; they sum to n rate / 2.
-
-    Notes
-    -----
-    `topokit.convergence.acid.acid_constants` computes what A²CiD² makes of it. Not all graphs give every node the same
-    rate: the centre of a star takes part in every averaging.
 
     Examples
     --------

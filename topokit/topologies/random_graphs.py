@@ -1,8 +1,8 @@
 """Static graphs drawn at random, once: the file keeps the graph, the seed tells how to draw it again.
 
 Each is drawn until it is connected, a bounded number of times. Up to 10,000 nodes, random regular and Erdos-Renyi
-graphs are those that networkx draws from the seed; beyond, they are drawn as arrays of edges. Streams of
-`numpy.random.Generator` can differ between versions of NumPy.
+graphs are those that networkx draws from the seed; beyond, they are drawn as arrays of edges. A seed may also be a
+`numpy.random.Generator`, whose streams can differ between versions of NumPy.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from typing import Any
 
 import networkx as nx
 import numpy as np
+from scipy.sparse.csgraph import connected_components
 
 from topokit.errors import GraphError, InputError
 from topokit.graphs.adjacency import adjacency_of_edges, sorted_edges
@@ -27,14 +28,10 @@ Seed = int | np.random.Generator
 
 
 def regular_edges(nodes: int, degree: int, rng: np.random.Generator) -> IntArray:
-    """Draw a simple graph in which every node has the same degree; it need not be connected.
+    """Draw the sorted edges of a simple regular graph, of a degree up to n/4; it need not be connected.
 
     The configuration model joins random pairs of `degree` stubs a node. Pairs that are loops, or there already, are
     then broken up together with as many others, and their stubs joined anew, until no such pair is left.
-
-    nodes: number of nodes; nodes * degree is even
-    degree: number of neighbours of every node, at most a quarter of the nodes
-    returned: shape (nodes * degree / 2, 2); sorted edges, the smaller node first
     """
     edges = sorted_edges(nodes, *(rng.permutation(nodes * degree) // degree).reshape(2, -1))
     while True:
@@ -48,13 +45,10 @@ def regular_edges(nodes: int, degree: int, rng: np.random.Generator) -> IntArray
 
 
 def binomial_edges(nodes: int, probability: float, rng: np.random.Generator) -> IntArray:
-    """Draw every pair of nodes as an edge independently with the same probability, in time of the number of edges.
+    """Draw every pair of nodes as an edge with the same probability below 1, in time of the number of edges.
 
     The number of pairs from one edge to the next, in the order (0, 1), (0, 2), (1, 2), (0, 3), ..., is geometric
     (Batagelj, Brandes 2005).
-
-    probability: more than 0 and less than 1
-    returned: shape (m, 2); edges, the smaller node first, sorted by the larger one
     """
     pairs = nodes * (nodes - 1) // 2
     expected = pairs * probability
@@ -74,10 +68,7 @@ def binomial_edges(nodes: int, probability: float, rng: np.random.Generator) -> 
 
 
 def geometric_edges(nodes: int, radius: float, rng: np.random.Generator) -> IntArray:
-    """Place nodes in the unit square at random and join those at most `radius` apart.
-
-    returned: shape (m, 2); edges, the smaller node first, sorted
-    """
+    """Place nodes in the unit square at random and join those at most `radius` apart."""
     from scipy.spatial import cKDTree
 
     near = cKDTree(rng.random((nodes, 2))).query_pairs(radius, output_type="ndarray").astype(np.int64)
@@ -87,8 +78,6 @@ def geometric_edges(nodes: int, radius: float, rng: np.random.Generator) -> IntA
 def _first_connected(
     draw: Callable[[np.random.Generator], IntArray], seed: Seed, nodes: int, what: str, remedy: str
 ) -> IntArray:
-    from scipy.sparse.csgraph import connected_components
-
     rng = np.random.default_rng(seed)
     for _ in range(MAX_DRAWS):
         edges = draw(rng)
@@ -123,17 +112,8 @@ def random_regular_graph(nodes: int, degree: int = 4, seed: Seed = 0) -> IntArra
 
     Parameters
     ----------
-    nodes : int
-        Number of nodes, more than `degree`; nodes * degree must be even.
     degree : int, default 4
         Number of neighbours of every node.
-    seed : int or numpy.random.Generator, default 0
-        Source of randomness.
-
-    Notes
-    -----
-    Up to 10,000 nodes, and for degrees above a quarter of them, the graph is that of ``networkx.random_regular_graph``;
-    beyond, it is drawn by `regular_edges`, a million nodes in seconds.
 
     Examples
     --------
@@ -185,17 +165,8 @@ def erdos_renyi_graph(nodes: int, probability: float | None = None, seed: Seed =
 
     Parameters
     ----------
-    nodes : int
-        Number of nodes, at least 2.
     probability : float, optional
         Probability of each edge. Default: min(1, 2 ln(n)/n), twice the threshold of connectivity.
-    seed : int or numpy.random.Generator, default 0
-        Source of randomness.
-
-    Notes
-    -----
-    Up to 10,000 nodes the graph is that of ``networkx.fast_gnp_random_graph``; beyond, it is drawn in the same way by
-    `binomial_edges`.
 
     Examples
     --------
@@ -220,17 +191,9 @@ def half_random_graph(nodes: int, seed: Seed = 0) -> IntArray:
 
     The topology ``erdos-renyi`` with probability 1/2, under the name that comparisons of topologies give it.
 
-    Parameters
-    ----------
-    nodes : int
-        Number of nodes, at least 2.
-    seed : int or numpy.random.Generator, default 0
-        Source of randomness.
-
     Examples
     --------
-    >>> graph = half_random_graph(40)
-    >>> 300 < graph.number_of_edges() < 480
+    >>> 300 < half_random_graph(40).number_of_edges() < 480
     True
     """
     return _connected_binomial(nodes, 0.5, seed)
@@ -242,8 +205,7 @@ def _no_geometric(nodes: int, radius: float | None = None, **_: Any) -> str | No
     return None if nodes >= 2 else "needs at least 2 nodes"
 
 
-def _geometric_promise(nodes: int, radius: float | None = None, seed: Seed = 0) -> Promise:
-    del seed
+def _geometric_promise(nodes: int, radius: float | None = None, **_: Any) -> Promise:
     everyone = radius is not None and radius > sqrt(2)  # the diagonal of the square
     return Promise(degree=nodes - 1, exact=True if everyone or nodes == 2 else None)
 
@@ -265,13 +227,9 @@ def random_geometric_graph(nodes: int, radius: float | None = None, seed: Seed =
 
     Parameters
     ----------
-    nodes : int
-        Number of nodes, at least 2.
     radius : float, optional
         Distance up to which nodes are neighbours. Default: sqrt(2 ln(n)/(pi n)), at which a node far from the border
         has 2 ln n neighbours on average: twice the threshold of connectivity.
-    seed : int or numpy.random.Generator, default 0
-        Source of randomness.
 
     Examples
     --------

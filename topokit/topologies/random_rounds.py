@@ -65,17 +65,8 @@ def random_matching(nodes: int, peers: int = 1, seed: int = 0) -> Drawn:
 
     Parameters
     ----------
-    nodes : int
-        Number of nodes n, more than `peers`.
     peers : int, default 1
         Number of matchings; pairs that are drawn twice count twice, so a node may have fewer peers.
-    seed : int, default 0
-        0 to 2^64 - 1.
-
-    Returns
-    -------
-    Drawn
-        Symmetric rounds.
 
     Examples
     --------
@@ -103,17 +94,8 @@ def random_groups(nodes: int, peers: int = 1, seed: int = 0) -> Drawn:
 
     Parameters
     ----------
-    nodes : int
-        Number of nodes n, more than `peers`.
     peers : int, default 1
         Most peers of a node, k.
-    seed : int, default 0
-        0 to 2^64 - 1.
-
-    Returns
-    -------
-    Drawn
-        Symmetric rounds.
 
     Examples
     --------
@@ -139,19 +121,10 @@ def od_equidyn(nodes: int, eta: str = "1/2", shifts: Sequence[int] | None = None
 
     Parameters
     ----------
-    nodes : int
-        Number of nodes n, at least 2.
     eta : str, default "1/2"
         A number or a fraction, above 0 and at most 1; "0.53" is exactly 53/100.
     shifts : sequence of int, optional
         The basis that u is drawn from, 1 to n - 1 each; one given twice is drawn twice as often. All by default.
-    seed : int, default 0
-        0 to 2^64 - 1.
-
-    Returns
-    -------
-    Drawn
-        Circulant rounds, directed.
 
     Examples
     --------
@@ -176,19 +149,10 @@ def ou_equidyn(nodes: int, eta: str = "1/2", shifts: Sequence[int] | None = None
 
     Parameters
     ----------
-    nodes : int
-        Number of nodes n, at least 2.
     eta : str, default "1/2"
         A number or a fraction, above 0 and at most 1; "0.53" is exactly 53/100.
     shifts : sequence of int, optional
         The basis that u is drawn from, 1 to n - 1 each; one given twice is drawn twice as often. All by default.
-    seed : int, default 0
-        0 to 2^64 - 1.
-
-    Returns
-    -------
-    Drawn
-        Symmetric rounds.
 
     Examples
     --------
@@ -209,21 +173,13 @@ def ou_equidyn(nodes: int, eta: str = "1/2", shifts: Sequence[int] | None = None
 def epidemic(nodes: int, peers: int = 1, seed: int = 0) -> Drawn:
     """Draw a graph with `peers` senders and receivers at every node in every round; all weights are 1/(peers + 1).
 
-    A round leaves (n/(k + 1) - 1)/(n - 1) of the squared consensus distance in expectation, less than 1/(k + 1).
+    A round is a circulant graph of random shifts under a random numbering. It leaves (n/(k + 1) - 1)/(n - 1) of the
+    squared consensus distance in expectation, less than 1/(k + 1).
 
     Parameters
     ----------
-    nodes : int
-        Number of nodes n, more than `peers`.
     peers : int, default 1
         Number of nodes that each one sends to, k; log2 n is what the paper suggests.
-    seed : int, default 0
-        0 to 2^64 - 1.
-
-    Returns
-    -------
-    Drawn
-        Doubly stochastic rounds, directed: a circulant graph of random shifts under a random numbering.
 
     Examples
     --------
@@ -254,17 +210,8 @@ def epidemic_local(nodes: int, peers: int = 1, seed: int = 0) -> Drawn:
 
     Parameters
     ----------
-    nodes : int
-        Number of nodes n, more than `peers`.
     peers : int, default 1
         Number of nodes that each one sends to, k.
-    seed : int, default 0
-        0 to 2^64 - 1.
-
-    Returns
-    -------
-    Drawn
-        Row-stochastic rounds, directed.
 
     Examples
     --------

@@ -66,7 +66,6 @@ def _rounds(active: int, inner: str, seed: int) -> tuple[MixingMatrix, ...]:
 
 
 def _promise(nodes: int, active: Sequence[int] | None = None, inner: str = "base-2", seed: int = 0) -> Promise:
-    del nodes
     rounds = [W for k in _teams(active or ()) for W in _rounds(k, inner, seed)]
     return Promise(degree=max(int(max(W.in_degree.max(), W.out_degree.max())) for W in rounds), period=None)
 
@@ -90,10 +89,11 @@ def teleportation_topology(
 ) -> Teleport:
     """Let k tokens (models) travel: in every round they move to k nodes drawn at random, train there, and mix.
 
+    Besides its messages to peers, an active node sends its model to the node that is active after it. With k = 1 it
+    is SGD on a random walk. k = n is not plain decentralized SGD: nodes still change their places on the topology.
+
     Parameters
     ----------
-    nodes : int
-        Number of nodes, at least 2, and as many as are active.
     active : sequence of int
         How many nodes are active at once, k, up to n; several numbers train side by side on disjoint nodes, to find
         out which is best (`search_plan`). Required.
@@ -101,11 +101,6 @@ def teleportation_topology(
         Name of a static topology or a sequence among the k tokens, with its own weights. A single token needs none.
     seed : int, default 0
         Decides the nodes of each round, and the inner graph where it is drawn at random.
-
-    Notes
-    -----
-    Besides its messages to peers, an active node sends its model to the node that is active after it. With k = 1 it
-    is SGD on a random walk. k = n is not plain decentralized SGD: nodes still change their places on the topology.
 
     Examples
     --------

@@ -3,7 +3,8 @@
 CECA averages any number of nodes exactly in ceil(log2 n) rounds of one message a node. A node keeps x, the mean over
 itself and N others, and x^, the mean over these N others alone. From two nodes with N others each, one round makes one
 with 2 N + 1 others (the peer sends x) or with 2 N (the peer sends x^), so that the binary digits of n - 1 tell how to
-arrive at exactly n - 1 others.
+arrive at exactly n - 1 others. The rounds are row-stochastic. After a period, counted from the start, copy 0 of every
+node is the mean of all copies 0, and copy 1 the mean of those of the other nodes, whatever copies 1 held.
 
 In push-pull trees, values are pulled down from the root, and pushed up to it, over the same edges.
 """
@@ -65,14 +66,6 @@ def _promise(nodes: int) -> Promise:
 def ceca_2p(nodes: int) -> Cyclic:
     """Build the CECA schedule with two ports: a node receives from one node and sends to another.
 
-    Returns
-    -------
-    Cyclic
-        ceil(log2 n) rounds on two copies, row-stochastic. After a period, counted from the start, copy 0 of every
-        node is the mean of all copies 0, and copy 1 the mean of those of the other nodes, whatever copies 1 held.
-
-    Notes
-    -----
     With N the number that the binary digits of n - 1 before the round's digit d make, node i receives from
     i - N - d (mod n): the sender's copy 0 where d is 1, its copy 1 where d is 0.
 
@@ -106,14 +99,6 @@ def _odd(nodes: int) -> str | None:
 def ceca_1p(nodes: int) -> Cyclic:
     """Build the CECA schedule with one port: in every round the nodes form pairs, which exchange.
 
-    Returns
-    -------
-    Cyclic
-        ceil(log2 n) rounds on two copies, row-stochastic. After a period, counted from the start, copy 0 of every
-        node is the mean of all copies 0, and copy 1 the mean of those of the other nodes, whatever copies 1 held.
-
-    Notes
-    -----
     With N the number that the binary digits of n - 1 before the round's digit d make, an odd node j and the node
     j + 2 N + 1 (mod n), which is even, exchange their copies 0 where d is 1, their copies 1 where d is 0.
 
@@ -154,20 +139,12 @@ def tree_push_pull(nodes: int, arity: int = 2) -> Cyclic:
     pull copies are what the root's was at the start, and the root's push copy is the sum of all.
 
     An algorithm such as B-ary tree push-pull steps the pull copies along the push copies, which track the sum of the
-    gradients. It communicates with arity + 1 peers; nothing here averages by itself.
+    gradients. Nothing here averages by itself. The round has 2 n rows, the pull copies first.
 
     Parameters
     ----------
-    nodes : int
-        Number of nodes, at least 2.
     arity : int, default 2
         Most children of a node; with 1 the tree is a path.
-
-    Returns
-    -------
-    Cyclic
-        One round with 2 n rows, the pull copies first; `topokit.convergence.proofs.push_pull.prove_push_pull` tells
-        after how many rounds it is done.
 
     Examples
     --------

@@ -26,13 +26,7 @@ def graph_obstacle(nodes: int, graph: str | Graph) -> str | None:
 
 
 def underlying_graph(nodes: int, graph: str | Graph, seed: int, what: str) -> Graph:
-    """Return a graph, checked, or build the topology of that name, with this seed if it is drawn at random.
-
-    nodes: number of nodes
-    graph: the same for which `graph_obstacle` gave None
-    seed: of graphs that are drawn
-    what: what the graph is for, for messages
-    """
+    """Check a graph, or build the topology of that name; `what` names its use in messages."""
     if isinstance(graph, str):
         entry, parameters = _graph_family(graph)
         built = entry.build(nodes, **parameters, **_seeded(entry, seed))
