@@ -22,28 +22,19 @@ from topokit.kinds import Cyclic, Kind
 from topokit.matrix import Graph, MatrixLike, MixingMatrix
 from topokit.registry import TOPOLOGIES, WEIGHTS, Topology, Weighting
 from topokit.schedule import Schedule
+from topokit.schedule.files import SUFFIXES
 
-__all__ = ["ScheduleLike", "as_schedule", "design", "design_graph", "design_matrix", "was_interrupted"]
+__all__ = ["design", "design_graph", "design_matrix"]
 
 Seed = int | np.random.Generator
 ScheduleLike: TypeAlias = Schedule | str | Path
 
 
 def as_schedule(what: ScheduleLike, nodes: int | None = None) -> Schedule:
-    """Return a schedule that is given as such, as a file, or as the name of a topology.
-
-    what: text that ends in ``.json``, ``.json.gz`` or ``.npz`` is a file; other text is a topology, perhaps with
-        parameters: ``"random-regular:degree=6"``
-    nodes: number of nodes, for the name of a topology
-
-    Examples
-    --------
-    >>> as_schedule("base-3", nodes=9).period
-    2
-    """
+    """Return a schedule that is given as such, as a file, or as a topology such as ``"random-regular:degree=6"``."""
     if isinstance(what, Schedule):
         return what
-    if isinstance(what, Path) or what.endswith((".json", ".json.gz", ".npz")):
+    if isinstance(what, Path) or what.endswith(SUFFIXES):
         return Schedule.load(what)
     topology, parameters = TOPOLOGIES.read(what)
     if nodes is None:
@@ -60,14 +51,12 @@ def design(
     seed: Seed | None = None,
     **parameters: Any,
 ) -> Schedule:
-    """Make the schedule of a named topology.
+    """Make the schedule of a named topology, with the claims that can be computed in seconds.
 
     Parameters
     ----------
     topology : str
         A name from `topokit.registry.TOPOLOGIES`, or one with a number such as ``"base-3"``.
-    nodes : int
-        Number of nodes.
     weights : str, optional
         A name from `topokit.registry.WEIGHTS`, for topologies that are graphs; each has a default of its own.
     weight_options : mapping, optional
@@ -79,11 +68,6 @@ def design(
         draw a random graph again; schedules that draw their rounds need one.
     **parameters
         Further parameters of the topology.
-
-    Returns
-    -------
-    Schedule
-        With what could be found out about it as claims.
 
     Raises
     ------
@@ -101,9 +85,11 @@ def design(
     Fraction(1, 3)
     """
     entry, preset = TOPOLOGIES.resolve(topology)
-    size = _whole(nodes)
-    twice = sorted(set(preset) & set(parameters))
-    if twice:
+    try:
+        size = operator.index(nodes)
+    except TypeError:
+        raise InputError(f"the number of nodes must be a whole number, got {nodes!r}") from None
+    if twice := sorted(set(preset) & set(parameters)):
         raise InputError(
             f"the name {topology} says {twice[0]} = {preset[twice[0]]} already: leave the parameter out, or take "
             f"the topology {entry.name}"
@@ -119,7 +105,9 @@ def design(
     if isinstance(built, (nx.Graph, sparse.sparray)):
         rule = WEIGHTS[weights or entry.weights or "metropolis-hastings"]
         return _weighted(built, rule, weight_options, provenance)
-    kind = _as_kind(built)
+    if isinstance(built, MixingMatrix | np.ndarray):
+        built = [built]
+    kind = built if isinstance(built, Kind) else Cyclic(built)
     if weights is not None:
         kind = _reweighted(kind, topology, WEIGHTS[weights], weight_options, provenance)
     return Schedule.of(kind, provenance=_signed({**provenance, **kind.remarks}))
@@ -129,14 +117,11 @@ def _reweighted(
     kind: Kind, topology: str, rule: Weighting, options: Mapping[str, Any] | None, provenance: dict[str, Any]
 ) -> Cyclic:
     """Optimise the weights of a period's rounds, where that makes sense; their edges stay what they are."""
-    if rule.optimise is None or not isinstance(kind, Cyclic) or kind.copies > 1 or kind.mixing != "doubly-stochastic":
-        optimal = ""
-        if isinstance(kind, Cyclic) and kind.copies == 1 and kind.mixing == "doubly-stochastic":
-            optimal = "; the optimal ones, fmmc and fdla, keep the edges and optimise the whole period"
-        raise InputError(
-            f"{topology} takes no weights (asked for: {rule.name}): its rounds and their weights are one construction"
-            f"{optimal}"
-        )
+    refusal = f"{topology} takes no weights (asked for: {rule.name}): its rounds and their weights are one construction"
+    if not isinstance(kind, Cyclic) or kind.copies > 1 or kind.mixing != "doubly-stochastic":
+        raise InputError(refusal)
+    if rule.optimise is None:
+        raise InputError(f"{refusal}; the optimal ones, fmmc and fdla, keep the edges and optimise the whole period")
     from topokit.search import in_words
     from topokit.weights.optimal.period import period_weights
     from topokit.weights.smallest_slem import refuse_unknown_options
@@ -154,12 +139,6 @@ def _reweighted(
     return Cyclic(found.rounds)
 
 
-def _as_kind(built: Any) -> Kind:
-    if isinstance(built, Kind):
-        return built
-    return Cyclic([built] if isinstance(built, (MixingMatrix, np.ndarray)) else built)
-
-
 def design_graph(
     graph: GraphLike,
     weights: str | None = None,
@@ -167,14 +146,15 @@ def design_graph(
     weight_options: Mapping[str, Any] | None = None,
     name: str | None = None,
 ) -> Schedule:
-    """Make the schedule that repeats one round on a graph.
+    """Make the schedule that repeats one round on a graph; errors are those of `design`.
 
     Parameters
     ----------
     graph : networkx.Graph, networkx.DiGraph or SciPy sparse array, shape (n, n)
         Connected, nodes numbered 0 to n - 1. An edge u -> v of a directed graph says that u sends to v. An adjacency
         matrix is that of an undirected graph if its pattern is symmetric, else A[u, v] says that u sends to v; its
-        values are ignored. Graphs of a million nodes are designed in seconds that way.
+        values are ignored. Graphs of a million nodes are designed in seconds that way. The attribute ``label`` of
+        nodes is kept in the provenance, as ``labels``.
     weights : str, optional
         A name from `topokit.registry.WEIGHTS`; by default ``"metropolis-hastings"``, and for directed graphs
         ``"balanced"``.
@@ -183,20 +163,8 @@ def design_graph(
     name : str, optional
         What to call the topology; by default the name of the graph, or ``"graph"``.
 
-    Raises
-    ------
-    InputError
-        If there is no such weighting.
-    GraphError
-        If the graph cannot be given these weights.
-
-    Notes
-    -----
-    Names that nodes carry in their attribute ``label`` are kept in the provenance, as ``labels``.
-
     Examples
     --------
-    >>> import networkx as nx
     >>> design_graph(nx.petersen_graph()).name
     'Petersen Graph-10'
     >>> triangle = sparse.csr_array(np.ones((3, 3)) - np.eye(3))
@@ -245,8 +213,6 @@ def design_matrix(matrix: MatrixLike, *, name: str = "matrix") -> Schedule:
     ----------
     matrix : MixingMatrix, ndarray or SciPy sparse array, shape (n, n)
         Rows and columns sum to one; W[i, j] is the weight node i gives to what it receives from j.
-    name : str
-        What to call the topology.
 
     Raises
     ------
@@ -284,18 +250,10 @@ def _labels(graph: Graph) -> dict[str, Any]:
     return {"labels": [label if isinstance(label, int) else str(label) for label in given]}
 
 
-def _whole(nodes: int) -> int:
-    try:
-        return operator.index(nodes)
-    except TypeError:
-        raise InputError(f"the number of nodes must be a whole number, got {nodes!r}") from None
-
-
 def _arguments(entry: Topology, seed: Seed | None, parameters: Mapping[str, Any]) -> dict[str, Any]:
     """Complete the parameters of a builder by its defaults, so that the file says what was really used."""
-    known = entry.parameters
-    arguments = {**known, **parameters}
-    if seed is not None and "seed" in known:
+    arguments = {**entry.parameters, **parameters}
+    if seed is not None and "seed" in entry.parameters:
         arguments["seed"] = seed
     missing = [name for name, value in arguments.items() if value is inspect.Parameter.empty]
     if missing:

@@ -27,7 +27,7 @@ from topokit.registry import TOPOLOGIES, Topology
 from topokit.schedule import Schedule
 from topokit.tables import to_html
 
-__all__ = ["Candidate", "Fewest", "Recommendation", "recommend"]
+__all__ = ["Candidate", "Recommendation", "recommend"]
 
 Fewest = Literal["rounds", "messages", "seconds"]
 
@@ -92,8 +92,6 @@ class Recommendation:
 
     Attributes
     ----------
-    nodes : int
-    candidates : tuple of Candidate
     all_reduce : float or None
         Predicted seconds of a ring all-reduce of the same vector, where a network was given.
     fewest : {"rounds", "messages", "seconds"}
@@ -115,9 +113,9 @@ class Recommendation:
 
         Examples
         --------
-        >>> print(recommend(24).sentence())
-        base-3 needs the fewest messages until every error has shrunk 1000 times: 5 from the busiest node (at most 2 a round, 4 rounds); it is exact after 4 rounds; next: null-cascade with 5 too, but its messages go one way
-        """  # noqa: E501
+        >>> print(recommend(24).sentence())  # doctest: +ELLIPSIS
+        base-3 needs the fewest messages ...; next: null-cascade with 5 too, but its messages go one way
+        """
         ranked = [c for c in self.candidates if c.ranked]
         if not ranked:
             return f"nothing fits: {self._way_out()}"
@@ -173,12 +171,10 @@ def recommend(
     seed: int = 0,
     fewest: Fewest | None = None,
 ) -> Recommendation:
-    """Rank every topology that exists for a number of nodes and fits the limits.
+    """Rank every topology that exists for a number of nodes, at least 2, and fits the limits.
 
     Parameters
     ----------
-    nodes : int
-        Number of nodes, at least 2.
     max_degree : int, optional
         Most messages that a node may send, and receive, in a round.
     undirected : bool, default False
@@ -197,13 +193,8 @@ def recommend(
     Recommendation
         Best first (see the module); among equals, fewer rounds come first, then fewer messages, exact averaging,
         symmetric matrices, and the shorter period. Up to 10 nodes, what a short search for sequences finds is compared,
-        too. The complete graph of more than three nodes comes last: an all-reduce gives
-        the same mean for 2(n-1)/n messages a node instead of n-1.
-
-    Raises
-    ------
-    InputError
-        If a number makes no sense.
+        too. The complete graph of more than three nodes comes last: an all-reduce gives the same mean for 2(n-1)/n
+        messages a node instead of n-1.
 
     Examples
     --------
@@ -327,12 +318,9 @@ class _Request(NamedTuple):
         if promise is not None and promise.period is not None and promise.period > MAX_PERIOD:
             return Candidate(name, shown, False, f"its period has {promise.period} rounds")
         if entry.name == "complete" and self.nodes > MAX_COMPLETE:
-            # Known without building its n(n - 1) messages.
-            most = self.nodes - 1
-            known = Candidate(
-                name, shown, True, "", None, 1, most, 1, most, exact=True, contraction=0.0, symmetric=True
-            )
-            return self.judged(known)
+            most = self.nodes - 1  # all is known without building its n(n - 1) messages
+            known = Candidate(name, shown, True, "", period=1, max_degree=most, rounds=1, score=most)
+            return self.judged(replace(known, exact=True, contraction=0.0, symmetric=True))
         try:
             return self.judged(_measured(name, shown, design(name, self.nodes, **shown)))
         except (GraphError, ConvergenceError) as error:
@@ -381,19 +369,10 @@ def _measured(name: str, parameters: Mapping[str, Any], schedule: Schedule) -> C
     elif not claims.exact_averaging:
         plain = schedule.copies == 1 and schedule.mixing == "doubly-stochastic"
         rounds = worst_case_rounds(schedule.rounds, FACTOR) if plain else None
-    return Candidate(
-        name,
-        parameters,
-        True,
-        "",
-        schedule,
-        schedule.period,
-        most_peers(schedule),
-        rounds,
-        None if rounds is None else busiest_messages(schedule.rule, rounds),
-        exact=claims.exact_averaging,
-        contraction=claims.period_contraction,
-        symmetric=claims.symmetric,
+    score = None if rounds is None else busiest_messages(schedule.rule, rounds)
+    found = Candidate(name, parameters, True, "", schedule, schedule.period, most_peers(schedule), rounds, score)
+    return replace(
+        found, exact=claims.exact_averaging, contraction=claims.period_contraction, symmetric=claims.symmetric
     )
 
 

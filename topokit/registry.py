@@ -55,21 +55,13 @@ class Optimised(Protocol):
         """Say how good they are."""
 
 
-class _Entry(Protocol):
-    @property
-    def name(self) -> str: ...
-
-
-EntryT = TypeVar("EntryT", bound=_Entry)
+EntryT = TypeVar("EntryT", "Topology", "Weighting")
 BuilderT = TypeVar("BuilderT", bound=Callable[..., Any])
 P = ParamSpec("P")
 
 
 class Registry(dict[str, EntryT]):
-    """Entries by name, in the order in which they were added.
-
-    what: what an entry is called in messages, for instance ``"topology"``
-    """
+    """Entries by name, in the order in which they were added; messages call one a `what`."""
 
     def __init__(self, what: str) -> None:
         super().__init__()
@@ -112,15 +104,7 @@ class Promise:
 
 @dataclass(frozen=True)
 class Numbered:
-    """Names such as ``base-3`` for a family with a parameter: ``base`` with ``peers=2``.
-
-    Attributes
-    ----------
-    parameter : str
-        The parameter that the number stands for.
-    offset : int
-        What to add to the parameter to get the number in the name.
-    """
+    """Names with a number, which is the value of `parameter` plus `offset`: ``base-3`` is ``base`` with ``peers=2``."""
 
     parameter: str
     offset: int
@@ -132,14 +116,10 @@ class Topology:
 
     Attributes
     ----------
-    name : str
-        Name on the command line, for instance ``"one-peer-exponential"``.
+    name, summary, source : str
+        Its name on the command line, one line for lists, and where the construction comes from.
     kind : {"static", "sequence", "random"}
         A static family is one round; a sequence is a period of rounds; a random family draws its rounds from a seed.
-    summary : str
-        One line for lists.
-    source : str
-        Where the construction comes from.
     build : callable
         ``build(nodes, **parameters)``, giving a networkx graph (static families that leave the weights to a
         weighting), a `MixingMatrix` (static families with weights of their own), a tuple of them (sequences), or a
@@ -203,25 +183,8 @@ class Topology:
         """Whether it builds a graph and leaves the weights to a weighting."""
         return self.kind == "static" and self.weights is not None
 
-    def graph(self, nodes: int, **parameters: Any) -> Graph:
-        """Make the networkx graph of `edges`."""
-        assert self.edges is not None
-        return graph_of_edges(nodes, self.edges(nodes, **parameters), directed=self._one_way(parameters))
-
     def adjacency(self, nodes: int, **parameters: Any) -> sparse.csr_array:
-        """Build the adjacency matrix of a graph; of one with `edges`, no networkx graph is made on the way.
-
-        Parameters
-        ----------
-        nodes : int
-            Number of nodes.
-        **parameters
-            Those of `build`.
-
-        Returns
-        -------
-        sparse array of int64, shape (nodes, nodes)
-            A[u, v] = 1 if u sends to v.
+        """Build the sparse adjacency matrix of a graph, A[u, v] = 1 if u sends to v; from `edges` without networkx.
 
         Examples
         --------
@@ -249,8 +212,7 @@ class Topology:
 
     def require(self, nodes: int, **parameters: Any) -> None:
         """Refuse sizes at which the family does not exist, naming the nearest that do."""
-        unknown = sorted(set(parameters) - set(self.parameters))
-        if unknown:
+        if unknown := sorted(set(parameters) - set(self.parameters)):
             known = ", ".join(self.parameters) or "none"
             raise InputError(f"{self.name} has no parameter {unknown[0]!r}; its parameters: {known}")
         for name, least in self.least.items():
@@ -269,10 +231,7 @@ class Topology:
         raise GraphError(f"{self.name} {reason}, got {nodes}{hint}")
 
     def nearest(self, nodes: int, **parameters: Any) -> list[int]:
-        """Return the nearest smaller and larger sizes at which the family exists (searched up to twice the size).
-
-        Of more than a million nodes, half a million sizes are tried each way, and no more.
-        """
+        """Return the nearest smaller and larger sizes that exist, up to twice the size and half a million away."""
         least, most = max(2, nodes - MAX_TRIED), min(2 * max(nodes, 4), nodes + MAX_TRIED)
         below = next((m for m in range(nodes - 1, least - 1, -1) if self.obstacle(m, **parameters) is None), None)
         above = next((m for m in range(nodes + 1, most) if self.obstacle(m, **parameters) is None), None)
@@ -285,12 +244,8 @@ class Weighting:
 
     Attributes
     ----------
-    name : str
-        Name on the command line, for instance ``"metropolis-hastings"``.
-    summary : str
-        One line for lists.
-    source : str
-        Where it comes from.
+    name, summary, source : str
+        As in `Topology`.
     build : callable
         ``build(graph, **parameters)``, giving a `MixingMatrix`.
     exact : bool
@@ -319,11 +274,11 @@ class TopologyRegistry(Registry[Topology]):
 
     def resolve(self, name: str) -> tuple[Topology, dict[str, Any]]:
         """Return the family that a name stands for, and the parameters that the name fixes."""
-        match = re.fullmatch(r"(.+)-([0-9]+)", name)
-        if name not in self and match and match[1] in self:
-            entry = self[match[1]]
-            if (rule := entry.numbered) is not None:
-                return entry, {rule.parameter: int(match[2]) - rule.offset}
+        match = re.fullmatch(r"(.+?)[-_ ]?([0-9]+)", name.lower())
+        if name not in self and match and match[1] in self and (rule := self[match[1]].numbered) is not None:
+            if name != (meant := f"{match[1]}-{match[2]}"):
+                raise InputError(f"unknown topology {name!r}; did you mean {meant!r}?")
+            return self[match[1]], {rule.parameter: int(match[2]) - rule.offset}
         return self[name], {}
 
     def knows(self, name: str) -> bool:
@@ -405,7 +360,7 @@ def topology(
             given = signature.bind(*values, **named)
             given.apply_defaults()
             TOPOLOGIES[name].require(**given.arguments)
-            return build(*values, **named)
+            return build(**given.arguments)
 
         TOPOLOGIES.add(Topology(name=name, kind=kind, build=checked, **attributes))
         return cast(BuilderT, checked)
@@ -420,16 +375,13 @@ def graph_topology(name: str, **attributes: Any) -> Callable[[Callable[P, IntArr
     """
 
     def register(edges: Callable[P, IntArray]) -> Callable[P, Graph]:
-        signature = inspect.signature(edges)
-
         @wraps(edges)
-        def build(*values: P.args, **named: P.kwargs) -> Graph:
-            given = signature.bind(*values, **named)
-            given.apply_defaults()
-            return TOPOLOGIES[name].graph(**given.arguments)
+        def build(nodes: int, **parameters: Any) -> Graph:
+            pairs = cast(Callable[..., IntArray], edges)(nodes, **parameters)
+            return graph_of_edges(nodes, pairs, directed=TOPOLOGIES[name]._one_way(parameters))
 
-        build.__signature__ = signature.replace(return_annotation="Graph")  # type: ignore[attr-defined]
-        return topology(name, "static", edges=edges, **attributes)(build)
+        build.__signature__ = inspect.signature(edges).replace(return_annotation="Graph")  # type: ignore[attr-defined]
+        return cast(Callable[P, Graph], topology(name, "static", edges=edges, **attributes)(build))
 
     return register
 

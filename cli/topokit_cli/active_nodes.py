@@ -39,19 +39,8 @@ def active_nodes(
     """
     from topokit.topologies.active_nodes import best_of, conclusion, optimal_active_nodes
 
-    found = [
-        optimal_active_nodes(
-            nodes,
-            name,
-            iterations=iterations,
-            smoothness=smoothness,
-            initial_gap=initial_gap,
-            noise=noise,
-            heterogeneity=heterogeneity,
-            seed=seed,
-        )
-        for name in inner
-    ]
+    constants = {"smoothness": smoothness, "initial_gap": initial_gap, "noise": noise, "heterogeneity": heterogeneity}
+    found = [optimal_active_nodes(nodes, name, iterations=iterations, seed=seed, **constants) for name in inner]
     if json:
         values = [asdict(best) for best in found]
         out.json([one | {"search": one.pop("plan") | {"candidate": one.pop("candidate")}} for one in values], indent=2)
@@ -59,9 +48,8 @@ def active_nodes(
     columns = ["inner", "best", "bound", "best grows", "bound falls", "search", "best of these"]
     rows = []
     for best in found:
-        search = ",".join(map(str, best.plan.together)) + (
-            "" if best.plan.alone is None else f" then {best.plan.alone}"
-        )
+        then = "" if best.plan.alone is None else f" then {best.plan.alone}"
+        search = ",".join(map(str, best.plan.together)) + then
         rows.append([best.inner, best.active, best.bound, best.growth, best.rate, search, best.candidate])
     out.table(columns, rows)
     for best in found:
@@ -71,6 +59,5 @@ def active_nodes(
     out.text(conclusion(found))
     best = best_of(found)
     topology = best.inner if best.active == nodes else f"teleportation --active {best.active} -p inner={best.inner}"
-    out.text(
-        f"topokit design --nodes {nodes} --topology {topology}{f' --seed {seed}' if seed else ''} -o schedule.json"
-    )
+    seeded = f" --seed {seed}" if seed else ""
+    out.text(f"topokit design --nodes {nodes} --topology {topology}{seeded} -o schedule.json")

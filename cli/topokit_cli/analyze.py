@@ -4,17 +4,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 from enum import StrEnum
-from typing import TYPE_CHECKING
 
+import topokit
 from topokit.errors import CheckError, InputError
 from topokit_cli.network_options import NetworkOptions
-from topokit_cli.options import JSON, PLOT, SEED, ScheduleFiles, option, refuse
+from topokit_cli.options import FILES, JSON, PLOT, SEED, option, refuse
 from topokit_cli.output import out
 from topokit_cli.sources import check_figure, check_folder, labelled, read_schedules, write_figure
-
-if TYPE_CHECKING:
-    from topokit.analysis.report import Report
-    from topokit.schedule import Schedule
 
 LARGE = 20_000  # nodes from which on an analysis takes its time
 
@@ -30,7 +26,7 @@ class Property(StrEnum):
 
 
 def analyze(
-    files: ScheduleFiles,
+    files: list[str] = FILES,
     require: list[Property] = option([], "--require", "Fail unless this holds; may be repeated."),
     min_gap: float | None = option(
         None, "--min-gap", "Fail if 1 - contraction per round is smaller.", "X", min=0, max=1
@@ -64,7 +60,6 @@ def analyze(
     rounds drawn at random 1 - the root of the expected square. If a check does not hold, the exit status is 3; the
     analysis is printed all the same.
     """
-    from topokit.analysis import analyze as analyze_schedule
     from topokit.network import predict
     from topokit.pictures.style import require_matplotlib
 
@@ -81,7 +76,7 @@ def analyze(
     networks = [network.read(schedule.nodes) for schedule in schedules]
     if network.model_size is not None and network.given is None:
         refuse("--model-size", "give --bandwidth too, or a links file (--links)")
-    reports = [analyze_schedule(schedule, label, seed=seed) for label, schedule in named.items()]
+    reports = [topokit.analyze(schedule, label, seed=seed) for label, schedule in named.items()]
     for number, (schedule, hosts) in enumerate(zip(schedules, networks, strict=True)):
         if hosts is not None:
             cost = predict(schedule, hosts, network.model_size or "", report=reports[number])
@@ -91,21 +86,17 @@ def analyze(
         else:
             out.text(("\n" if number else "") + str(reports[number]))
     if plot is not None:
-        from topokit.pictures import plot_spectra
-
-        write_figure(plot_spectra(named), plot)
+        write_figure(topokit.plot_spectra(named), plot)
     if html is not None:
         from topokit.page import PageEntry, save_page
 
         save_page(html, list(map(PageEntry, schedules, reports)))
         out.note(f"wrote {html}")
-    if unmet := [
-        f"{report.name}: {why}" for report in reports for why in _unmet(report, require, min_gap, max_contraction)
-    ]:
+    if unmet := [f"{each.name}: {why}" for each in reports for why in _unmet(each, require, min_gap, max_contraction)]:
         raise CheckError("\n".join(unmet))
 
 
-def _survivors(schedule: Schedule, lost: str) -> Schedule:
+def _survivors(schedule: topokit.Schedule, lost: str) -> topokit.Schedule:
     from topokit.schedule.survivors import Survivors, survivors
 
     try:
@@ -117,7 +108,9 @@ def _survivors(schedule: Schedule, lost: str) -> Schedule:
     return left
 
 
-def _unmet(report: Report, required: list[Property], min_gap: float | None, max_contraction: float | None) -> list[str]:
+def _unmet(
+    report: topokit.Report, required: list[Property], min_gap: float | None, max_contraction: float | None
+) -> list[str]:
     """Name everything that was asked for and does not hold, with the number found."""
     from topokit.analysis.figures import gap_of
 
@@ -133,7 +126,7 @@ def _unmet(report: Report, required: list[Property], min_gap: float | None, max_
     return found
 
 
-def _missing(report: Report, what: Property) -> str | None:
+def _missing(report: topokit.Report, what: Property) -> str | None:
     if what is not Property.exact:
         words = what.replace("-", " ")
         if (holds := getattr(report, what.name)) is None:

@@ -4,31 +4,37 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Any, Literal
 
-import typer
-
+import topokit
 from topokit.tables import distinct
 from topokit_cli.network_options import NetworkOptions
-from topokit_cli.options import GRAPH, JSON, LABELS, PLOT, SEED, TIME_LIMIT, WIDTH, option, refuse
+from topokit_cli.options import (
+    FIGURE_WIDTH,
+    GRAPH,
+    JSON,
+    LABELS,
+    LATEX,
+    PLOT,
+    SEED,
+    TIME_LIMIT,
+    WIDTH,
+    argument,
+    option,
+    refuse,
+)
 from topokit_cli.output import Ticker, out
-from topokit_cli.plot import FIGURE_WIDTH
 from topokit_cli.registries import weight_options, weightings
 from topokit_cli.sources import check_figure, check_labels, name_or_file, read_own_graph, read_schedule, write_figure
 
 PAGE = 8  # columns that fit a page
-Names = Annotated[
-    list[str],
-    typer.Argument(
-        help="Topologies, with parameters (random-regular:degree=6), learned, or schedule files.",
-        metavar="NAME|FILE...",
-        show_default=False,
-    ),
-]
+NAMES = argument(
+    "Topologies, with parameters (random-regular:degree=6), learned, or schedule files.", "NAME|FILE...", []
+)
 
 
 def compare(
-    names: Names = [],  # noqa: B006 (Typer copies it)
+    names: list[str] = NAMES,
     nodes: list[str] = option(
         [], "--nodes -n", "Number of nodes; several as 8,12,16, as powers of two (8:1024) or in steps (8:64:8).", "N"
     ),
@@ -51,7 +57,7 @@ def compare(
     json: bool = JSON,
     csv: bool = option(False, "--csv", "Print results as CSV."),
     eigenvalues: bool = option(False, "--eigenvalues", "Add all eigenvalues to --csv, separated by spaces."),
-    latex: bool = option(False, "--latex", "Print results as a LaTeX table (package booktabs)."),
+    latex: bool = LATEX,
     plot: str | None = PLOT,
     figure_width: float | None = FIGURE_WIDTH,
     band: Literal["range", "std", "ci95"] = option("range", "--band", "Spread over the seeds in the figure."),
@@ -109,8 +115,6 @@ def compare(
     size = sizes[0] if sizes else 2
     if not sizes and network.given:
         size = (read_schedule(str(items[0])) if isinstance(items[0], Path) else items[0]).nodes
-    import topokit
-
     constants = {name: value for name, value in (("sigma", sigma), ("zeta", zeta)) if value is not None}
     if run is not None:
         from topokit_trainer.launch.gradient_spread import gradient_spread
@@ -134,10 +138,9 @@ def compare(
         progress=Ticker() if swept else None,
     )
     if json:
-        whole = table.rows if swept or columns else [row.to_dict() for row in table.compared]
-        out.json(whole, indent=2)
+        out.json(table.rows if swept or columns else [row.to_dict() for row in table.compared], indent=2)
     elif csv:
-        from topokit.analysis.comparison import columns_named
+        from topokit.analysis.figures import columns_named
 
         more = columns_named(["eigenvalues"]) if eigenvalues else ()
         out.data(replace(table, columns=(*table.columns, *more)).to_csv())

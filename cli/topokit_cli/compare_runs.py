@@ -3,23 +3,18 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, Literal
-
-import typer
+from typing import Literal
 
 from topokit_cli.network_options import NetworkOptions
-from topokit_cli.options import JSON, PLOT, option, refuse
+from topokit_cli.options import FIGURE_WIDTH, JSON, LATEX, PLOT, argument, option, refuse
 from topokit_cli.output import out
-from topokit_cli.plot import FIGURE_WIDTH
 from topokit_cli.sources import check_figure, write_figure
 
 
 def compare_runs(
-    runs: Annotated[
-        list[Path], typer.Argument(help="Folders that runs left (--out).", metavar="RUN...", show_default=False)
-    ],
+    runs: list[Path] = argument("Folders that runs left (--out).", "RUN..."),
     json: bool = JSON,
-    latex: bool = option(False, "--latex", "Print results as a LaTeX table (package booktabs)."),
+    latex: bool = LATEX,
     labels: list[str] = option([], "--label", "Name of a row; once for each, in order.", "TEXT"),
     plot: str | None = PLOT,
     figure_width: float | None = FIGURE_WIDTH,
@@ -51,10 +46,8 @@ def compare_runs(
         refuse("--metric" if metrics else "--against", "it belongs to --plot")
     if json and latex:
         refuse("--latex", "give one of --json and --latex")
-    predicted = against == "predicted"
-    if (predicted or step_time or bandwidth or latency or links) and not (
-        predicted and step_time and (bandwidth or links)
-    ):
+    needed = against == "predicted", step_time, bandwidth or links
+    if (any(needed) or latency) and not all(needed):
         refuse("--against", "give --against predicted, --step-time, and --bandwidth or --links together")
     if links and (bandwidth or latency):
         refuse("--links", "a links file says it all: leave --bandwidth and --latency out")

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+import topokit
 from topokit.errors import InputError
 from topokit_cli.design_options import DesignOptions
 from topokit_cli.learn import learned
@@ -72,8 +73,7 @@ def design(options: DesignOptions) -> None:
         schedule = _made(nodes, options, graph, network)
     else:
         ranking = _ranked(nodes, options, network)
-        best = ranking.best
-        assert best is not None
+        best = ranking.candidates[0]
         assert best.schedule is not None
         schedule = best.schedule
     interrupted = was_interrupted(schedule)
@@ -100,18 +100,17 @@ def design(options: DesignOptions) -> None:
 
 def _made(nodes: int, options: DesignOptions, graph: Graph | None, network: Network | None) -> Schedule:
     """Design what is named: a topology, or weights for a graph."""
-    from topokit.designer import design, design_graph
-
     weighted = dict(options.weight_options)
     if weighted and network is not None and not options.place:
         weighted |= {"network": network, "message_bytes": options.network.model_size}
     if options.topology is None:
         assert graph is not None
-        return design_graph(graph, options.weights, weight_options=weighted)
+        return topokit.design_graph(graph, options.weights, weight_options=weighted)
     given = topologies().read_parameters(options.topology, [*options.param, *_active(nodes, options)])
     if graph is not None:
         given["graph"] = graph
-    return design(options.topology, nodes, weights=options.weights, weight_options=weighted, seed=options.seed, **given)
+    given |= {"weights": options.weights, "weight_options": weighted, "seed": options.seed}
+    return topokit.design(options.topology, nodes, **given)
 
 
 def _active(nodes: int, options: DesignOptions) -> list[str]:

@@ -5,17 +5,12 @@ from __future__ import annotations
 import sys
 import time
 from pathlib import Path
-from typing import Annotated, TypeAlias
-
-import typer
 
 from topokit.errors import InputError, count
-from topokit_cli.options import option
+from topokit_cli.options import argument, option
 from topokit_cli.output import out
 
-Log: TypeAlias = Annotated[
-    Path, typer.Argument(help="The folder of ElasticMixer(log=...), or a file in it.", metavar="LOG")
-]
+LOG = argument("The folder of ElasticMixer(log=...), or a file in it.", "LOG")
 
 
 def lighthouse(
@@ -48,7 +43,7 @@ def lighthouse(
         server.shutdown()
 
 
-def sites(log: Log, watch: bool = option(False, "--watch", "Show it anew every two seconds, until the end.")) -> None:
+def sites(log: Path = LOG, watch: bool = option(False, "--watch", "Refresh every two seconds, until the end.")) -> None:
     """Show the sites of an elastic run, and its last events.
 
     \b
@@ -79,8 +74,7 @@ def sites(log: Log, watch: bool = option(False, "--watch", "Show it anew every t
 
 
 def replay(
-    log: Log,
-    script: Annotated[list[str], typer.Argument(help="The run's script; its options after --.", metavar="SCRIPT...")],
+    log: Path = LOG, script: list[str] = argument("The run's script; its options after --.", "SCRIPT...")
 ) -> None:
     """Repeat an elastic run on this machine, bit for bit.
 

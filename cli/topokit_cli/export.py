@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-from typing import Annotated, Literal
-
-import typer
+from typing import Literal
 
 from topokit.errors import InputError
-from topokit_cli.options import option, parse_rounds
+from topokit_cli.options import argument, option, parse_rounds
 from topokit_cli.output import out
 from topokit_cli.sources import read_schedule
 
@@ -16,14 +13,11 @@ MAX_ROUNDS = 100_000
 
 
 def export(
-    file: Annotated[str, typer.Argument(help="Schedule file; - is standard input.", metavar="FILE")],
+    file: str = argument("Schedule file; - is standard input.", "FILE"),
     to: Literal["graphml", "node-link", "npz", "sendrecv", "schedule"] = option(..., "--to", "Format to write."),
     output: str = option(..., "--out -o", "File to write; - is standard output.", "FILE"),
     rounds: str | None = option(
-        None,
-        "--rounds",
-        "Rounds a to b-1, from 0 without end; default: one period; needed where rounds are drawn.",
-        "A:B",
+        None, "--rounds", "Rounds a to b-1, from 0 on; default: one period; needed where rounds are drawn.", "A:B"
     ),
 ) -> None:
     """Write a schedule for other programs.
@@ -53,7 +47,7 @@ def export(
         raise InputError(f"--rounds {rounds} are {len(chosen)} rounds; at most {MAX_ROUNDS} can be written at once")
     schedule = read_schedule(file)
     if output != "-":
-        for path in export_schedule(schedule, to, Path(output), chosen):
+        for path in export_schedule(schedule, to, output, chosen):
             out.note(f"wrote {path}")
         return
     files = render(schedule, to, chosen)

@@ -16,7 +16,7 @@ EXTRAS = {"cvxpy": "sdp", "matplotlib": "plot", "numba": "train", "sklearn": "tr
 REWORDED = {
     "Value error, ": "",
     "Input should be a valid integer.*": "expected a whole number, such as 16",
-    "Input should be a valid number.*": "expected a number, such as 0.5",
+    "Input should be a valid number.*": "expected a number without a unit",
     "Input should be greater than or equal to": "expected at least",
     "Input should be less than or equal to": "expected at most",
 }

@@ -8,12 +8,11 @@ import shutil
 import textwrap
 from collections.abc import Callable, Mapping
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Annotated, Any, Literal
-
-import typer
+from functools import partial
+from typing import TYPE_CHECKING, Any, Literal
 
 from topokit.tables import show
-from topokit_cli.options import JSON, refuse
+from topokit_cli.options import JSON, argument, refuse
 from topokit_cli.output import out
 from topokit_cli.registries import topologies, weightings
 
@@ -26,30 +25,19 @@ OTHER_OBJECTIVES = {
     "seconds": "predicted seconds until errors have shrunk 1000 times on a network; rounds may differ",
 }
 What = Literal["topologies", "weights", "objectives", "algorithms", "compressors", "datasets", "models"]
-# Keys and labels of what is told entry by entry.
-TOLD = {
+ATTRIBUTES = ("name", "summary", "kind", "sizes", "degree", "period", "exact", "directed", "source")
+COLUMNS = {"sizes": "exists for", "degree": "degree", "period": "period", "exact": "exact", "directed": "directed"}
+# Keys and labels of what is described entry by entry.
+LABELS = {
+    "topologies": COLUMNS | {"weights": "weights", "source": "source", "also": "also named"},
     "algorithms": {"needs": "needs", "memory": "memory", "traffic": "bytes", "options": "options", "source": "source"},
     "compressors": {"written": "written", "contraction": "omega", "bits": "bits", "source": "source"},
-}
-ATTRIBUTES = ("name", "summary", "kind", "sizes", "degree", "period", "exact", "directed", "source")
-DESCRIBED = {
-    "summary": "what it is",
-    "sizes": "exists for",
-    "degree": "degree",
-    "period": "period",
-    "exact": "exact averaging",
-    "directed": "directed",
-    "weights": "weights",
-    "source": "source",
-    "also": "also named",
 }
 
 
 def list_names(
-    what: Annotated[What, typer.Argument(help="What to list.", show_default=False)],
-    name: Annotated[
-        str | None, typer.Argument(help="A topology to describe.", metavar="[NAME]", show_default=False)
-    ] = None,
+    what: What = argument("What to list."),
+    name: str | None = argument("A topology to describe.", "[NAME]", None),
     json: bool = JSON,
 ) -> None:
     """List what can be named.
@@ -72,15 +60,12 @@ def list_names(
     entries = [_topology(topologies().resolve(name)[0])] if name is not None else _entries(what)
     if json:
         out.json(entries, indent=2)
-    elif name is not None:
-        _describe(entries[0])
-    elif what == "topologies":
-        columns = {"name": "name", "exists for": "sizes", "degree": "degree", "period": "period", "exact": "exact"}
-        columns |= {"directed": "directed", "source": "source"}
-        out.table(list(columns), [[entry[key] for key in columns.values()] for entry in entries])
+    elif what == "topologies" and name is None:
+        columns = {"name": "name", **COLUMNS, "source": "source"}
+        out.table(list(columns.values()), [[entry[key] for key in columns] for entry in entries])
         out.note("topokit list topologies NAME tells what it is and its parameters")
-    elif what in TOLD:
-        out.text("\n\n".join(_told(entry, TOLD[what]) for entry in entries))
+    elif what in LABELS:
+        out.text("\n\n".join(_description(entry, LABELS[what]) for entry in entries))
         if what == "algorithms":
             out.note("memory is what a node keeps besides its parameters, its gradient and the state of its optimizer")
     else:
@@ -89,26 +74,19 @@ def list_names(
             out.text(f"{entry['name']:<{width}}  {entry['summary']}")
 
 
-def _describe(entry: dict[str, Any]) -> None:
-    out.text(entry["name"])
-    for key, label in DESCRIBED.items():
-        if entry[key] is not None:
-            out.text(f"  {label:<16}{show(entry[key])}")
-    for name, text in entry["described"].items():
-        value = "REQUIRED" if name in entry["required"] else entry["parameters"][name]
-        out.text(f"  -p {name}={'...' if value is None else value}  {text}")
-
-
-def _told(entry: dict[str, Any], labels: dict[str, str]) -> str:
+def _description(entry: dict[str, Any], labels: dict[str, str]) -> str:
     """Return the paragraphs of an entry, as wide as the terminal."""
-    width = min(max(shutil.get_terminal_size().columns, 60), 120)
-    whole: dict[str, Any] = {"break_on_hyphens": False, "break_long_words": False}
-    lines = [entry["name"], textwrap.fill(entry["summary"], width, initial_indent="  ", subsequent_indent="  ")]
+    width, column = min(max(shutil.get_terminal_size().columns, 60), 120), max(map(len, labels.values())) + 2
+    paragraphs = {"  ": entry["summary"]}
     for key, label in labels.items():
-        if text := ", ".join(entry[key]) if key == "options" else entry[key]:
-            head = f"  {label:<9}"
-            lines.append(textwrap.fill(text, width, initial_indent=head, subsequent_indent=" " * len(head), **whole))
-    return "\n".join(lines)
+        if entry[key] not in (None, "", []):
+            paragraphs[f"  {label:<{column}}"] = ", ".join(entry[key]) if key == "options" else show(entry[key])
+    for name, text in entry.get("described", {}).items():
+        value = "REQUIRED" if name in entry["required"] else entry["parameters"][name]
+        paragraphs[f"  -p {name}={'...' if value is None else value}  "] = text
+    fill = partial(textwrap.fill, width=width, break_on_hyphens=False, break_long_words=False)
+    lines = [fill(text, initial_indent=head, subsequent_indent=" " * len(head)) for head, text in paragraphs.items()]
+    return "\n".join([entry["name"], *lines])
 
 
 def _entries(what: What) -> list[dict[str, Any]]:

@@ -6,10 +6,10 @@ import os
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Annotated
 
 import typer
 
+from topokit import __version__
 from topokit_cli.active_nodes import active_nodes
 from topokit_cli.analyze import analyze
 from topokit_cli.command import Command
@@ -21,7 +21,7 @@ from topokit_cli.export import export
 from topokit_cli.failures import BAD_INPUT, INTERRUPTED, USAGE, explain
 from topokit_cli.listing import list_names
 from topokit_cli.measure import measure
-from topokit_cli.options import with_fields
+from topokit_cli.options import option, with_fields
 from topokit_cli.output import out
 from topokit_cli.plot import plot
 from topokit_cli.train import TrainCommand, train
@@ -61,8 +61,6 @@ for name, command in COMMANDS.items():
 
 def _print_version(wanted: bool) -> None:
     if wanted:
-        from topokit import __version__
-
         out.text(f"topokit {__version__}")
         raise typer.Exit
 
@@ -70,10 +68,8 @@ def _print_version(wanted: bool) -> None:
 @app.callback(invoke_without_command=True)
 def root(
     context: typer.Context,
-    quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Leave out notes.")] = False,
-    version: Annotated[
-        bool, typer.Option("--version", help="Show the version and exit.", callback=_print_version, is_eager=True)
-    ] = False,
+    quiet: bool = option(False, "--quiet -q", "Leave out notes."),
+    version: bool = option(False, "--version", "Show the version and exit.", callback=_print_version, is_eager=True),
 ) -> None:
     """Design, prove and analyse the communication topologies of decentralized deep learning, and train with them.
 
@@ -101,14 +97,7 @@ def root(
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the application and return its exit status.
-
-    Examples
-    --------
-    >>> main(["--version"])  # doctest: +ELLIPSIS
-    topokit ...
-    0
-    """
+    """Run the application and return its exit status."""
     try:
         status = app(arguments, prog_name="topokit", standalone_mode=False)
         sys.stdout.flush()

@@ -36,7 +36,7 @@ def measure(
         "--model",
         "Also measure a training step: mlp, cnn, gpt or package.module:function.",
         "NAME",
-        "Training step (as in topokit train)",
+        "Training step",
     ),
     data: str | None = option(None, "--data", "Data set of the model.", "NAME"),
     data_path: Path | None = option(None, "--data-path", "Folder of the data set.", "FOLDER"),
@@ -137,32 +137,16 @@ def _seconds(text: str, option: str) -> float:
 
 
 def _show(found: Measurement, json: bool) -> None:
-    from topokit.network import format_rate, format_seconds
+    from topokit.network.files import format_tables
 
     if json:
         out.json(found.to_dict())
         return
     network = found.network
-    rows = [(str(k.source), str(k.target), format_rate(k.bandwidth), format_seconds(k.latency)) for k in network.links]
-    out.table(("from", "to", "bandwidth", "latency"), rows)
-    out.text()
-    out.table(
-        ("host", "nodes", "send", "receive", "both", "inside", "duplex"),
-        [
-            (
-                host.name,
-                len(host.nodes),
-                *(format_rate(rate) for rate in (host.send, host.receive, host.both, host.inside)),
-                host.duplex if len(network.hosts) > 1 else "-",
-            )
-            for host in network.hosts
-        ],
-    )
-    out.text()
-    out.table(("fabric", "overhead"), [(format_rate(network.fabric), format_seconds(network.overhead))])
-    if network.sites:
+    for header, *rows in format_tables(network.hosts, network.sites, network.fabric, network.overhead, network.links):
+        out.table(header, rows)
         out.text()
-        uplinks = [(k.name, len(k.nodes), *map(format_rate, (k.send, k.receive, k.both))) for k in network.sites]
-        out.table(("site", "nodes", "send", "receive", "both"), uplinks)
+    if len(network.hosts) > 1 and (half := [host.name for host in network.hosts if host.duplex == "half"]):
+        out.text(f"half duplex: {', '.join(half)}")
     for note in found.notes:
         out.note(note)

@@ -5,15 +5,16 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import fields, is_dataclass
-from typing import Annotated, Any, NoReturn, TypeAlias, get_type_hints
+from typing import Any, NoReturn, get_type_hints
 
 import typer
 
 from topokit.errors import InputError
 
-ScheduleFiles: TypeAlias = Annotated[
-    list[str], typer.Argument(help="Schedule files; - is standard input.", metavar="FILE...", show_default=False)
-]
+
+def argument(text: str, metavar: str | None = None, default: Any = ..., **more: Any) -> Any:
+    """Declare an argument: what the help says of it, and what it calls the value."""
+    return typer.Argument(default, help=text, metavar=metavar, show_default=False, **more)
 
 
 def option(
@@ -30,7 +31,10 @@ def option(
     )
 
 
+FILES = argument("Schedule files; - is standard input.", "FILE...")
 JSON = option(False, "--json", "Print JSON.")
+LATEX = option(False, "--latex", "Print results as a LaTeX table (package booktabs).")
+FIGURE_WIDTH = option(None, "--figure-width", "Width of the figure; 3.3 fits a column.", "INCHES", min=2, max=50)
 LABELS = option([], "--label", "Name of a schedule; once for each, in order.", "TEXT")
 PLOT = option(None, "--plot", "Also draw a figure (.png, .svg or .pdf).", "FILE")
 SEED = option(0, "--seed", "Seed of everything random.", "S", min=0)

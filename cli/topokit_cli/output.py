@@ -16,13 +16,9 @@ EVERY = 1.0  # seconds between two lines of progress
 
 
 class Output:
-    """The sink of all commands.
+    """The sink of all commands."""
 
-    quiet: whether notes are dropped. Results and errors are always printed.
-    """
-
-    def __init__(self) -> None:
-        self.quiet = False
+    quiet = False  # whether notes are dropped; results and errors are always printed
 
     def text(self, text: str = "") -> None:
         """Print lines of a result, for people."""
@@ -42,10 +38,7 @@ class Output:
         self.text(json.dumps(value, indent=indent, allow_nan=False, default=lambda array: array.tolist()))
 
     def table(self, columns: Sequence[str], rows: Iterable[Sequence[object]], *, as_note: bool = False) -> None:
-        """Print aligned columns; numbers to the right, words to the left, None as ``-``.
-
-        Lines are as long as they need to be: a table that is piped or saved keeps its columns whatever the terminal.
-        """
+        """Print aligned columns. Lines are never wrapped, so that a table that is piped or saved keeps its columns."""
         say = self.note if as_note else self.text
         for line in format_table(columns, rows):
             say(line)

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from typing import Literal
 
-from topokit_cli.options import LABELS, SEED, ScheduleFiles, option, parse_rounds, refuse
+import topokit
+from topokit_cli.options import FIGURE_WIDTH, FILES, LABELS, SEED, option, parse_rounds, refuse
 from topokit_cli.sources import check_figure, labelled, read_schedules, write_figure
-
-FIGURE_WIDTH = option(None, "--figure-width", "Width of the figure; 3.3 fits a column.", "INCHES", min=2, max=50)
 
 
 def plot(
-    files: ScheduleFiles,
+    files: list[str] = FILES,
     what: Literal["graph", "spectrum", "consensus"] = option("graph", "--what -w", "What to draw."),
     spectra: bool = option(False, "--spectra", "The same as --what spectrum."),
     output: str = option(..., "--out -o", "Figure to write (.png, .svg or .pdf).", "FILE"),
@@ -43,12 +42,10 @@ def plot(
     if what != "graph" and (chosen is not None or layout != "auto"):
         refuse("--layout" if chosen is None else "--rounds", f"belongs to --what graph, not to --what {what}")
     schedules = labelled(read_schedules(files), files, labels)
-    from topokit.pictures import plot_consensus, plot_graph, plot_spectra
-
     if what == "graph":
-        figure = plot_graph(schedules, rounds=chosen, layout=layout, width=figure_width)
+        figure = topokit.plot_graph(schedules, rounds=chosen, layout=layout, width=figure_width)
     elif what == "spectrum":
-        figure = plot_spectra(schedules, width=figure_width or 7.2)
+        figure = topokit.plot_spectra(schedules, width=figure_width or 7.2)
     else:
-        figure = plot_consensus(schedules, seed=seed, width=figure_width or 7.2)
+        figure = topokit.plot_consensus(schedules, seed=seed, width=figure_width or 7.2)
     write_figure(figure, output)

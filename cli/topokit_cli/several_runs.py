@@ -22,26 +22,12 @@ from topokit_trainer.config import TrainConfig, config_from_arguments
 
 @dataclass(frozen=True)
 class Run:
-    """One run of a command.
+    """One run of a command."""
 
-    source, schedule: the topology or file that was given, and the file of its schedule
-    group: name of all runs that differ in their seeds alone
-    """
-
-    source: str
-    schedule: str
-    group: str
+    name: str  # also of its folder, where there are several
+    source: str  # the topology or file that was given
+    schedule: str  # the file of its schedule
     config: TrainConfig
-
-    @property
-    def name(self) -> str:
-        """Name of the run, and of its folder where there are several."""
-        return f"{self.group}-seed{self.config.seed}"
-
-    @property
-    def parts(self) -> dict[str, Any]:
-        """What it is a combination of."""
-        return {"schedule": self.source, "algorithm": self.config.algorithm, "seed": self.config.seed}
 
 
 def _numbers(options: Mapping[str, Any], name: str, kind: type, expected: str) -> list[Any]:
@@ -76,7 +62,8 @@ def plan(sources: Sequence[str], options: Mapping[str, Any], nodes: int | None, 
         words = [Path(source).stem if files[source] == source else source]
         words += [algorithm] * (algorithm != "auto") + [f"lr{lr:g}"] * (len(rates) > 1)
         config = config_from_arguments({**options, "algorithm": algorithm, "lr": lr, "seed": seed})
-        runs.append(Run(source, files[source], re.sub(r"[^\w.=+-]+", "-", "-".join(words)), config))
+        name = re.sub(r"[^\w.=+-]+", "-", "-".join([*words, f"seed{seed}"]))
+        runs.append(Run(name, source, files[source], config))
     if len(runs) == 1:
         return runs
     if len({run.name for run in runs}) < len(runs):
@@ -113,11 +100,10 @@ def _finished(run: Run) -> dict[str, Any] | None:
     folder, config = run.config.out, run.config
     if folder is None or config.overwrite or not (folder / "summary.json").exists():
         return None
-    from topokit.schedule import Schedule
     from topokit_trainer.algorithms import algorithm_for
     from topokit_trainer.record.runs import read_record
 
-    schedule = Schedule.load(run.schedule)
+    schedule = read_schedule(run.schedule)
     if config.algorithm == "auto":
         config = replace(config, algorithm=algorithm_for(schedule))
     then = read_record(folder)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import topokit
 from topokit.errors import GraphError, InputError, count
 from topokit.tables import distinct
 from topokit_cli.output import out
@@ -16,30 +18,31 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
     from topokit.matrix import Graph
-    from topokit.schedule import Schedule
 
 
-def read_schedule(source: str) -> Schedule:
+def read_schedule(source: str) -> topokit.Schedule:
     """Read a schedule from a file, or from standard input where `source` is ``-``."""
-    from topokit.schedule import Schedule
-
     if source == "-":
-        return Schedule.loads(sys.stdin.buffer.read(), origin="standard input")
-    return Schedule.load(source)
+        return topokit.Schedule.loads(sys.stdin.buffer.read(), origin="standard input")
+    return topokit.Schedule.load(source)
 
 
-def read_schedules(sources: Sequence[str]) -> list[Schedule]:
+def read_schedules(sources: Sequence[str]) -> list[topokit.Schedule]:
     """Read several schedules, of which one at most can come from standard input."""
     if sources.count("-") > 1:
         raise InputError("standard input (-) can be read once, but is given more than once")
     return [read_schedule(source) for source in sources]
 
 
-def name_or_file(name: str) -> str | Path | Schedule:
+def name_or_file(name: str) -> str | Path | topokit.Schedule:
     """Tell names of topologies from files."""
     topology, colon, _ = name.partition(":")
     if topology == "learned" or topologies().knows(topology):
         return name
+    if re.fullmatch(r"[0-9.,]*[0-9](e-?[0-9]+)?,?", name) and not Path(name).is_file():
+        raise InputError(
+            f"{name} is no topology or file; several values of an option take commas, as in 0.1,0.3 or 8,16"
+        )
     if name != "-" and "/" not in topology and not Path(topology).suffix and not Path(topology).is_file():
         topologies().resolve(topology)  # says what may have been meant
     if colon:
@@ -49,9 +52,7 @@ def name_or_file(name: str) -> str | Path | Schedule:
 
 def read_own_graph(path: str, nodes: int | None = None, directed: bool = False, weights: str | None = None) -> Graph:
     """Read a user's graph, and say what could have been meant otherwise; `weights` are those that it will get."""
-    from topokit.graphs.files import read_graph
-
-    graph = read_graph(path, directed=directed or None)
+    graph = topokit.read_graph(path, directed=directed or None)
     graph.name = Path(path.removesuffix(".gz")).stem
     for note in graph.graph["notes"]:
         out.note(f"{path}: {note}")
@@ -75,7 +76,7 @@ def check_schedule(target: str | None) -> None:
         check_suffix(Path(target))
 
 
-def write_schedule(schedule: Schedule, target: str) -> None:
+def write_schedule(schedule: topokit.Schedule, target: str) -> None:
     """Write a schedule to a file, or to standard output where `target` is ``-``."""
     if target == "-":
         out.data(schedule.dumps())
@@ -116,12 +117,10 @@ def check_labels(labels: Sequence[str], schedules: int) -> None:
         raise InputError(f"{given}; give it once for each, or not at all")
 
 
-def labelled(schedules: Sequence[Schedule], sources: Sequence[str], labels: Sequence[str] = ()) -> dict[str, Schedule]:
-    """Name each schedule for a figure or a table: by what it is, and by its file where that is not enough.
-
-    sources: what each was read from
-    labels: what to call each instead
-    """
+def labelled(
+    schedules: Sequence[topokit.Schedule], sources: Sequence[str], labels: Sequence[str] = ()
+) -> dict[str, topokit.Schedule]:
+    """Name each schedule by its label or by what it is, and by its source where that is not enough."""
     check_labels(labels, len(schedules))
     names = list(labels) or [schedule.name for schedule in schedules]
     return dict(zip(distinct(names, [Path(source).name for source in sources]), schedules, strict=True))

@@ -7,14 +7,14 @@ from dataclasses import fields, make_dataclass, replace
 from json import loads
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Annotated, Any, get_type_hints
+from typing import Any, get_type_hints
 
 import typer
 
 from topokit.errors import InputError
 from topokit_cli.command import Command, show_all
 from topokit_cli.failures import BAD_INPUT
-from topokit_cli.options import JSON, option, refuse
+from topokit_cli.options import JSON, argument, option, refuse
 from topokit_cli.output import out
 from topokit_cli.several_runs import Run, plan, train_missing
 from topokit_cli.sources import read_schedule
@@ -63,16 +63,12 @@ def _read_settings(context: typer.Context, file: str | None) -> None:
 
 
 def train(
-    schedules: Annotated[
-        list[str],
-        typer.Argument(
-            help="Topologies, schedule files, or a file of settings (.toml) that names one.",
-            metavar="NAME|FILE...",
-            show_default=False,
-            callback=_read_run,
-            is_eager=True,
-        ),
-    ],
+    schedules: list[str] = argument(
+        "Topologies, schedule files, or a file of settings (.toml) that names one.",
+        "NAME|FILE...",
+        callback=_read_run,
+        is_eager=True,
+    ),
     nodes: int | None = option(None, "--nodes -n", "Number of nodes, for names of topologies.", "N", "Run", min=2),
     config_file: str | None = option(
         None,
@@ -149,7 +145,11 @@ def _train_all(runs: list[Run], train: Callable[[Run], dict[str, Any]], json: bo
     table = Runs([Record(run.name, run.config, read_schedule(run.schedule), [row]) for run, row in rows.items()])
     if json:
         best = {run.name for seeds in table.methods.values() for run in seeds}
-        out.json([{"run": r.name, **r.parts, "chosen": r.name in best, **row} for r, row in rows.items()], indent=2)
+        found = []
+        for run, row in rows.items():
+            what = {"run": run.name, "schedule": run.source, "algorithm": run.config.algorithm, "seed": run.config.seed}
+            found.append({**what, "chosen": run.name in best, **row})
+        out.json(found, indent=2)
     elif rows:
         out.text(str(table))
     for note in table.notes:

@@ -86,10 +86,8 @@ def test_analyze_takes_several_files_a_seed_and_a_network(run):
     text = run("analyze", "a.json", *NETWORK).stdout
     assert f"seconds                 2.001 a round, {2.001 * one['rounds_to_shrink']['worst_case']:.4g} until" in text
     outcome = run("analyze", "a.json", "b.json", "--require", "exact", "--min-gap", "0.3")
-    assert [line.split(":")[0].strip() for line in outcome.stderr.splitlines()] == [
-        "error",
-        *["ring-8 (a.json)"],
-    ] + 2 * ["ring-8 (b.json)"]
+    named = [line.split(":")[0].strip() for line in outcome.stderr.splitlines()]
+    assert named == ["error", "ring-8 (a.json)", "ring-8 (b.json)", "ring-8 (b.json)"]
 
 
 def test_analyze_writes_a_page(run, tmp_path, monkeypatch):

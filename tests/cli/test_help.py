@@ -60,18 +60,11 @@ def test_training_shows_few_options_first_and_all_when_asked(run):
 
 
 @pytest.mark.parametrize(
-    "words",
-    [
-        ["design", "--nodes", "16"],
-        ["analyze", "ring.json"],
-        ["active-nodes", "--nodes", "8", "--iterations", "9"],
-        ["list", "topologies"],
-        ["list", "algorithms"],
-    ],
-    ids=" ".join,
+    "line", ["design -n 16", "analyze ring.json", "active-nodes -n 8 -T 9", "list topologies", "list algorithms"]
 )
-def test_the_page_in_docs_has_the_keys_of_json(run, tmp_path, words):
+def test_the_page_in_docs_has_the_keys_of_json(run, tmp_path, line):
     design("ring", 4).save(tmp_path / "ring.json")
+    words = line.split()
     found = json.loads(run(*words, "--json").stdout)
     keys = set(found[0] if isinstance(found, list) else found)
     page = (ROOT / "docs" / "cli.md").read_text(encoding="utf-8")

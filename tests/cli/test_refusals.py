@@ -17,6 +17,7 @@ from topokit_cli.main import main
 REFUSED = """
 1 | design -t hypercube -n 12 | hypercube needs a power of two, got 12: 8 or 16 would do; base-2 exists for 12
 1 | design -t hipercube -n 8 | unknown topology 'hipercube'; did you mean 'hypercube'?
+1 | design -t base2 -n 8 | unknown topology 'base2'; did you mean 'base-2'?
 1 | design -t ring -n 8 --weights unifrom | did you mean 'uniform'?
 1 | design -t random-regular -n 8 -p degree | name=value, for instance degree=4; got 'degree'
 1 | design -t random-regular -n 8 -p degree=x | degree must be a whole number, got 'x'
@@ -106,6 +107,7 @@ REFUSED = """
 1 | plot ring.json -o x.png --rounds 3:3 | --rounds is a:b with 0 <= a < b, for instance 0:4
 2 | plot ring.json -o x.png --rounds 0:2 --what consensus | belongs to --what graph, not to --what consensus
 2 | plot ring.json -o x.png --layout star | 'star' is not one of
+2 | plot ring.json -o x.png --figure-width 3.3in | expected a number without a unit
 2 | plot ring.json | Missing option '--out' / '-o'
 1 | export drawn.json --to npz -o x | draws its rounds at random (sampled) and has no period; name the rounds wanted
 1 | export ring.json --to sendrecv -o x --rounds :1000000 | at most 100000
@@ -122,6 +124,12 @@ REFUSED = """
 1 | train ring.json drawn.json --out one | one holds a run of its own; give several runs another --out
 1 | train ring.json --search-active --algorithm dsgd | --search-active belongs to teleportation; dsgd would ignore it
 1 | train ring.json --restarts 2 | --restarts belongs to --survive
+2 | train ring | give the number of nodes for ring
+1 | train ring.json -n 5 | has 10 nodes, but --nodes asks for 5
+2 | train ring.json --lr 0.1,x | several such as 0.03,0.1,0.3
+1 | train ring.json --lr 0.1 0.3 | 0.3 is no topology or file; several values of an option take commas
+1 | train ring.json --algorithm dsdg | did you mean 'dsgd'?
+2 | train ring --nodes abc | expected a whole number
 2 | anlyze | No such command 'anlyze'. Did you mean 'analyze'?
 """
 NETWORKS = {

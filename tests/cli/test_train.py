@@ -94,18 +94,3 @@ def test_names_are_trained_at_the_rate_that_validation_chooses(run, tmp_path):
     shown = run("compare-runs", "runs", "--latex", "--label", "a_b", "--plot", "p.pdf", *network)
     assert (shown.status, r"a\_b & 0.1 & 6 &" in shown.stdout) == (0, True)
     assert "--sigma" in run("compare", "ring", "-n", 4, "--from-run", "again").stderr
-
-
-@pytest.mark.parametrize(
-    ("words", "message"),
-    [
-        ("ring", "give the number of nodes for ring"),
-        ("rnig -n 4", "did you mean 'ring'?"),
-        ("ring.json -n 5", "has 4 nodes, but --nodes asks for 5"),
-        ("ring.json --lr 0.1,x", "several such as 0.03,0.1,0.3"),
-        ("ring.json --algorithm dsdg", "did you mean 'dsgd'?"),
-        ("ring --nodes abc", "expected a whole number"),
-    ],
-)
-def test_mistakes_are_explained(run, words, message):
-    assert message in run("train", *words.split()).stderr

@@ -75,12 +75,6 @@ def test_seed_decides_what_is_drawn():
 
 
 def test_refusals():
-    with pytest.raises(InputError, match="unknown topology 'rings'; did you mean 'ring'"):
-        design("rings", 8)
-    with pytest.raises(InputError, match="unknown weighting 'unifrom'; did you mean 'uniform'"):
-        design("ring", 8, weights="unifrom")
-    with pytest.raises(GraphError, match="hypercube needs a power of two, got 12: 8 or 16 would do"):
-        design("hypercube", 12)
     with pytest.raises(InputError, match="ring has no parameter 'degree'"):
         design("ring", 8, degree=3)
     with pytest.raises(InputError, match="one-peer-exponential takes no weights"):

@@ -110,9 +110,8 @@ def test_rounds_drawn_at_random_become_a_schedule():
 
 
 def test_handovers_of_a_teleport_schedule_are_listed():
-    rounds = to_send_receive(Schedule.of(Teleport(6, [design("ring", 3).rounds, [np.eye(1)]], seed=1)), range(4))[
-        "rounds"
-    ]
+    schedule = Schedule.of(Teleport(6, [design("ring", 3).rounds, [np.eye(1)]], seed=1))
+    rounds = to_send_receive(schedule, range(4))["rounds"]
     assert rounds[0]["handovers"] == []
     for before, now in pairwise(rounds):
         old, new = (np.concatenate(entry["holders"]).tolist() for entry in (before, now))

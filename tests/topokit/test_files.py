@@ -57,9 +57,9 @@ def test_links_are_followed_devices_written_and_the_umask_kept(tmp_path):
 
 def test_places_that_are_no_files(tmp_path):
     (tmp_path / "file").write_text("")
-    for path, message in ((tmp_path, "it is a folder"), (tmp_path / "file" / "s.json", "a part of the path is a file")):
+    for name, message in ((".", "it is a folder"), ("file/a", "a part of the path is a file"), ("no/a", "not exist")):
         with pytest.raises(InputError, match=f"cannot write .*{message}"):
-            write_text(path, "x")
+            write_text(tmp_path / name, "x")
     for path, message in ((tmp_path, "it is a folder, not a file"), ("a\0b.json", "null")):
         with pytest.raises(InputError, match=f"cannot read .*{message}"):
             read_bytes(path)

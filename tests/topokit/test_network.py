@@ -1,13 +1,16 @@
 """The cost model: closed forms, a fluid simulation of fair sharing, and the definitions written out as loops."""
 
 import math
+import re
 
+import networkx as nx
 import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import topokit
+from topokit import design_graph
 from topokit.errors import InputError
 from topokit.kinds import Pairwise
 from topokit.matrix import MixingMatrix
@@ -21,7 +24,11 @@ from topokit.network import (
     message_seconds,
     predict,
     round_seconds,
+    without_hosts,
 )
+from topokit.network.allreduce import linked_allreduce_seconds
+from topokit.network.names import graph_by_name
+from topokit.network.sites import find_sites
 from topokit.schedule import Schedule
 
 B, A, M = 125e6, 1e-3, 100e6  # 1 Gbit/s, 1 ms, 100 MB
@@ -69,6 +76,17 @@ def test_bottlenecks_are_named():
     # Two messages of one pair are as long as one of their size, but two to handle.
     twice = message_seconds(Network(hosts, links[:1], overhead=A), [0, 0], [1, 1], M / 2)
     assert (twice.transfer, twice.overhead, twice.messages) == (pytest.approx(M / B), pytest.approx(A), 2)
+
+
+def test_sites_share_an_uplink_and_are_written_renumbered_and_found():
+    sites = "site,nodes,send,receive,both,latency\nhome,0-1,10B/s,40B/s,40B/s,100ms\nlab,2 3\n"
+    network = Network.loads(sites + "from,to,bandwidth,latency\n*,*,1000B/s,0s\n")
+    messages = [([0], [1], 100), ([0, 1], [2, 3], 100), ([2, 3], [0, 1], 100), ([0, 3], [2, 1], [40, 400])]
+    assert [message_seconds(network, *each).seconds for each in messages] == pytest.approx([0.1, 20.1, 5, 11.1])
+    assert Network.loads(network.dumps()) == network
+    assert [site.nodes for site in without_hosts(network, ["host0"]).sites] == [(0,), (1, 2)]
+    assert find_sites(network, 100) == [(0, 1), (2, 3)]
+    assert find_sites(Network.uniform(3, 1e6), 100) == [(0, 1, 2)]
 
 
 def fluid(network, pairs, size):
@@ -199,6 +217,12 @@ def test_all_reduce(nodes):
         assert allreduce_seconds(network, M, "tree", segments=segments) == pytest.approx(expected)
 
 
+def test_the_tree_is_compared_pipelined_where_that_pays():
+    # A parent's card passes two models up and two down; short messages pay the latency of three levels twice.
+    assert linked_allreduce_seconds(Network.uniform(15, "1Gbit/s"), "100MB", "tree") == pytest.approx(3.2, rel=0.01)
+    assert linked_allreduce_seconds(Network.uniform(15, "1Gbit/s", "1s"), "8B", "tree") == pytest.approx(6)
+
+
 def _tree_steps(nodes, segments, latency, one):
     """Run the tree: in a step every node that has a piece of all its children sends it up; then pieces go down."""
     children = [[c for c in (2 * p + 1, 2 * p + 2) if c < nodes] for p in range(nodes)]
@@ -260,10 +284,8 @@ NETWORK = Network.uniform(4, B, A)
     ],
 )
 def test_mistakes_are_said_in_a_sentence(attempt, message):
-    with pytest.raises(InputError, match=r".*") as error:
+    with pytest.raises(InputError, match=f"^.*{re.escape(message)}.*$"):
         attempt()
-    assert message in str(error.value)
-    assert "\n" not in str(error.value)
 
 
 @pytest.mark.parametrize(
@@ -280,3 +302,34 @@ def test_mistakes_are_said_in_a_sentence(attempt, message):
 def test_an_event_of_two_nodes_is_an_exchange(network):
     found = round_seconds(topokit.design("pairwise", 2), network, 100)
     assert found.seconds == pytest.approx(message_seconds(network, [0, 1], [1, 0], 100.0).seconds)
+
+
+PATH = ["gpu-a", "gpu-c", "gpu-d", "gpu-b"]  # the slow link, between a and b, is not on it
+
+
+def cluster(names=("gpu-a", "gpu-b", "gpu-c", "gpu-d")):
+    slow = [Link("gpu-a", "gpu-b", 1e6), Link(1, 0, 1e6)]
+    return Network(tuple(Host(name, (k,)) for k, name in enumerate(names)), (Link(None, None, 1e9), *slow))
+
+
+def path_of_hosts(labels):
+    graph = nx.path_graph(len(labels))
+    nx.set_node_attributes(graph, dict(enumerate(labels)), "label")
+    return graph
+
+
+def test_hosts_are_matched_by_name():
+    by_name = predict(design_graph(path_of_hosts(PATH)), cluster(), 1e8)
+    numbered = design_graph(graph_by_name(path_of_hosts(PATH), cluster()))
+    assert numbered.provenance["labels"] == ["gpu-a", "gpu-b", "gpu-c", "gpu-d"]
+    assert by_name.round.seconds == predict(numbered, cluster(), 1e8).round.seconds == pytest.approx(0.1)
+    assert predict(design_graph(nx.path_graph(4)), cluster(), 1e8).round.seconds == pytest.approx(100)
+
+
+def test_names_that_match_no_host_are_refused():
+    with pytest.raises(InputError, match=r"the node gpu-x is none of the network's hosts \(gpu-a, gpu-b, "):
+        predict(design_graph(path_of_hosts(["gpu-a", "gpu-b", "gpu-c", "gpu-x"])), cluster(), 1e8)
+    shared = Network((Host("a", (0, 1)), Host("b", (2,))), (Link(None, None, 1e9),))
+    with pytest.raises(InputError, match="a is a node of the graph, and a host with several nodes"):
+        predict(design_graph(path_of_hosts(["a", "b", "c"])), shared, 1e8)
+    assert predict(design_graph(path_of_hosts(["x", "y", "z"])), shared, 1e8).round.seconds == pytest.approx(0.1)

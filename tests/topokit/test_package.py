@@ -9,19 +9,14 @@ import pytest
 import topokit
 
 
-def test_every_public_name_is_there():
+def test_every_public_name_is_there_also_for_type_checkers():
     assert set(topokit.__all__) <= set(dir(topokit))
+    typed = Path(topokit.__file__).read_text(encoding="utf-8").partition("if TYPE_CHECKING:")[2].partition("__all__")[0]
     for name in topokit.__all__:
         assert getattr(topokit, name) is not None
+        assert name in typed
     assert topokit.Schedule is importlib.import_module("topokit.schedule").Schedule
     assert topokit.design is importlib.import_module("topokit.designer").design
-
-
-def test_public_names_are_declared_for_type_checkers_too():
-    text = Path(topokit.__file__).read_text(encoding="utf-8")
-    declared = text.partition("if TYPE_CHECKING:")[2].partition("__version__")[0]
-    for name in topokit.__all__:
-        assert name == "__version__" or name in declared
 
 
 def test_unknown_names_are_attribute_errors():

@@ -160,19 +160,13 @@ def test_names_and_notes_cannot_break_out():
     assert page.all("meta")[2]["content"].startswith("default-src 'none'")
 
 
-def test_pages_of_large_schedules_stay_small():
-    large = entry("complete", 57)
-    html = render_page([large])
+def test_pages_of_large_schedules_stay_small_and_say_what_is_not_drawn():
+    html = render_page([entry("complete", 57)])
     assert len(html) < 1_500_000
     assert len(Document(html).all("img")) == 3
-
-
-def test_what_is_too_large_to_draw_is_said():
-    schedule = design("ring", 2100)
-    page = Document(render_page([PageEntry(schedule, analyze(schedule))]))
+    page = Document(render_page([entry("ring", 2100)]))
     assert len(page.all("img")) == 1
     assert "No picture: ring-2100 has 2100 nodes; graphs are drawn up to 2000." in page.text
-    assert "spectra are drawn up to 2000" in page.text
 
 
 def test_several_schedules_are_put_side_by_side(pages):

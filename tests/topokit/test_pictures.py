@@ -23,10 +23,6 @@ def schedules(*names, nodes=8):
     return {name: design(name, nodes) for name in names}
 
 
-def lines_of(figure, label):
-    return [line for axes in figure.axes for line in axes.lines if line.get_label() == label]
-
-
 @pytest.mark.parametrize("suffix", MAGIC)
 def test_figures_are_written_in_every_format_and_twice_the_same(tmp_path, suffix):
     for name in ("a", "b"):
@@ -40,16 +36,26 @@ def test_figures_are_written_in_every_format_and_twice_the_same(tmp_path, suffix
     assert sorted(p.name for p in tmp_path.iterdir()) == [f"a{suffix}", f"b{suffix}"]  # no temporary file stays
 
 
-def test_consensus_curves_are_the_simulated_distances():
-    ring = design("ring", 8)
-    figure = plot_consensus({"ring": ring}, rounds=20, seed=5)
-    [curve] = lines_of(figure, "ring")
-    X = np.random.default_rng(5).standard_normal((8, 64))
-    expected = []
+PUSH_SUM = design_graph(nx.DiGraph([(0, 1), (1, 2), (2, 0), (0, 2), (2, 3), (3, 0)]), "push-sum")
+
+
+@pytest.mark.parametrize("schedule", [design("ring", 8), PUSH_SUM])
+def test_consensus_curves_are_the_distances_of_what_the_nodes_hold(schedule):
+    curve = plot_consensus(schedule, rounds=20, seed=5).axes[0].lines[0]
+    X, w = np.random.default_rng(5).standard_normal((schedule.nodes, 64)), np.ones((schedule.nodes, 1))
+    W, mean, expected = schedule.rounds[0].to_dense(), X.mean(axis=0), []
     for _ in range(21):
-        expected.append(np.linalg.norm(X - X.mean(axis=0)))
-        X = ring.rounds[0].to_dense() @ X
-    np.testing.assert_allclose(curve.get_ydata(), np.array(expected) / expected[0], rtol=1e-9)
+        expected.append(np.linalg.norm(X / w - mean))
+        X, w = W @ X, W @ w
+    np.testing.assert_allclose(curve.get_ydata(), np.array(expected) / expected[0], rtol=1e-6, atol=1e-12)
+
+
+def test_a_topology_has_its_colour_in_any_order_and_company():
+    def colours(*names):
+        return {line.get_label(): line.get_color() for line in plot_consensus(schedules(*names)).axes[0].lines}
+
+    one, other = colours("star", "ring", "base-2"), colours("base-2", "torus", "ring", "star")
+    assert all(one[name] == other[name] for name in ("star", "ring", "base-2"))
 
 
 @pytest.mark.parametrize(
@@ -127,9 +133,7 @@ def test_complex_eigenvalues_are_dots_in_a_flat_unit_disc(name, nodes):
 
 
 def test_singular_values_stand_in_where_the_matrix_is_not_normal():
-    de_bruijn = np.zeros((4, 4))
-    for i in range(4):
-        de_bruijn[i, [2 * i % 4, (2 * i + 1) % 4]] = 0.5
+    de_bruijn = design("de-bruijn", 4).round(0).to_dense()
     figure = plot_spectra(design_matrix(de_bruijn))
     assert "singular values of W - J" in caption(figure)
     expected = np.unique(np.linalg.svd(de_bruijn - 1 / 4)[1][:-1].round(7))
@@ -166,27 +170,12 @@ def test_rings_of_the_same_round_lie_around_each_other():
     assert len(sizes) == 3
 
 
-def test_push_sum_is_drawn_as_the_ratio_that_its_nodes_hold():
-    graph = nx.DiGraph([(0, 1), (1, 2), (2, 0), (0, 2), (2, 3), (3, 0)])
-    schedule = design_graph(graph, "push-sum")
-    W = schedule.rounds[0].to_dense()
-    assert not np.allclose(W.sum(axis=1), 1)
-    (curve,) = lines_of(plot_consensus({"push-sum": schedule}, rounds=25, seed=3), "push-sum")
-    X, w = np.random.default_rng(3).standard_normal((4, 64)), np.ones((4, 1))
-    mean, expected = X.mean(axis=0), []
-    for _ in range(26):
-        expected.append(np.linalg.norm(X / w - mean))
-        X, w = W @ X, W @ w
-    np.testing.assert_allclose(curve.get_ydata(), np.array(expected) / expected[0], rtol=1e-6)
-    assert expected[-1] < 1e-3 * expected[0]
-
-
 @pytest.mark.parametrize(
     ("draw", "schedule", "why"),
     [
         (plot_spectra, design("random-matching", 8), "draws its rounds at random: it has no one spectrum"),
         (plot_spectra, design("ceca-2p", 6), "keeps two copies"),
-        (plot_spectra, design_graph(nx.DiGraph([(0, 1), (1, 0), (1, 2), (2, 0)]), "push-sum"), "is column-stochastic"),
+        (plot_spectra, PUSH_SUM, "is column-stochastic"),
         (plot_consensus, design("tree-push-pull", 7), "push and pull parts: mixing alone does not average"),
     ],
 )

@@ -48,10 +48,10 @@ def test_arrows_point_from_the_sender_to_the_receiver(name):
     figure.draw_without_rendering()
     for t, axes in enumerate(figure.axes):
         edges = edges_of(schedule.round(t))
+        oneway = edges.pairs[~edges.mutual]
         _, heads, nodes = drawn(axes)
         at = nodes.get_offsets()
-        assert len(heads) == len(edges.oneway)
-        for (source, target), (tip, *base) in zip(edges.oneway, (head[:3] for head in heads), strict=True):
+        for (source, target), (tip, *base) in zip(oneway, (head[:3] for head in heads), strict=True):
             assert np.linalg.norm(tip - at[target]) < np.linalg.norm(np.mean(base, axis=0) - at[target])
             assert np.linalg.norm(tip - at[target]) < np.linalg.norm(tip - at[source])
         # Heads that could be seen: three points long or more.
@@ -68,12 +68,9 @@ def test_edges_are_those_of_the_matrix():
     W /= W[0].sum()
     edges = edges_of(design_matrix(W).rounds[0])
     off = (W != 0) & ~np.eye(n, dtype=bool)
-    mutual = {(i, j) for i, j in np.argwhere(off & off.T) if i < j}
-    oneway = {(j, i) for i, j in np.argwhere(off & ~off.T)}
-    assert {tuple(pair) for pair in edges.mutual} == mutual
-    assert {tuple(pair) for pair in edges.oneway} == oneway
-    np.testing.assert_allclose(edges.oneway_weight, [W[t, s] for s, t in edges.oneway])
-    np.testing.assert_allclose(edges.mutual_weight, [max(W[s, t], W[t, s]) for s, t in edges.mutual])
+    assert {frozenset(pair) for pair in edges.pairs[edges.mutual]} == set(map(frozenset, np.argwhere(off & off.T)))
+    assert {tuple(pair) for pair in edges.pairs[~edges.mutual]} == {(j, i) for i, j in np.argwhere(off & ~off.T)}
+    np.testing.assert_allclose(edges.weight, [max(W[s, t], W[t, s]) for s, t in edges.pairs])
 
 
 def test_long_schedules_are_drawn_in_part_and_any_rounds_on_demand():
@@ -200,11 +197,7 @@ def test_titles_and_captions_are_never_cut():
         figure.draw_without_rendering()
         texts = [axes._left_title for axes in figure.axes] + [axes.xaxis.label for axes in figure.axes] + figure.texts
         for text in texts:
-            box = text.get_window_extent()
-            assert box.x0 >= 0
-            assert box.x1 <= figure.bbox.x1
-            assert box.y0 >= 0
-            assert box.y1 <= figure.bbox.y1
+            assert all(figure.bbox.contains(*corner) for corner in text.get_window_extent().corners())
 
 
 def test_captions_say_what_occurs_and_only_that():

@@ -99,10 +99,20 @@ def test_what_to_rank_by_can_be_chosen(periodic):
     assert recommend(12).best.rounds > found.best.rounds
     known = {"network": Network.uniform(2, "1Gbit/s"), "message_bytes": "100MB"}
     assert recommend(2, fewest="messages", **known).fewest == "messages"
-    with pytest.raises(InputError, match="seconds depend on a network"):
-        recommend(12, fewest="seconds")
-    with pytest.raises(InputError, match="expected one of rounds, messages, seconds"):
-        recommend(12, fewest="bytes")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ({"nodes": 1}, "at least 2 nodes, got 1"),
+        ({"nodes": 8, "max_degree": 0}, "max_degree must be at least 1, got 0"),
+        ({"nodes": 8, "fewest": "seconds"}, "seconds depend on a network"),
+        ({"nodes": 8, "fewest": "bytes"}, "expected one of rounds, messages, seconds"),
+    ],
+)
+def test_refusals(arguments, message):
+    with pytest.raises(InputError, match=message):
+        recommend(**arguments)
 
 
 def test_a_short_search_beats_what_has_a_name():
@@ -160,18 +170,6 @@ def test_the_complete_graph_is_not_built_where_it_is_large(periodic, monkeypatch
     assert known.to_dict() == built.to_dict()
 
 
-@pytest.mark.parametrize(
-    ("arguments", "message"),
-    [
-        ({"nodes": 1}, "at least 2 nodes, got 1"),
-        ({"nodes": 8, "max_degree": 0}, "max_degree must be at least 1, got 0"),
-    ],
-)
-def test_numbers_that_make_no_sense_are_refused(arguments, message):
-    with pytest.raises(InputError, match=message):
-        recommend(**arguments)
-
-
 def test_a_network_with_shared_cards_prefers_messages_inside_hosts(periodic):
     network = Network.uniform(8, "1Gbit/s", nodes_per_host=4)
     found = recommend(8, network=network, message_bytes="100MB")
@@ -210,11 +208,8 @@ def test_no_exact_family_needs_fewer_rounds(periodic, nodes, limit):
     most = nodes - 2 if limit is None else limit
     best = recommend(nodes, max_degree=limit, fewest="rounds").best
     for entry in TOPOLOGIES.values():
-        for given in (
-            [{"peers": peers} for peers in range(int(entry.parameters["peers"]), most + 1)]
-            if "peers" in entry.parameters
-            else [{}]
-        ):
+        least = entry.parameters.get("peers")
+        for given in [{}] if least is None else [{"peers": peers} for peers in range(least, most + 1)]:
             if entry.promise is not None and entry.obstacle(nodes, **given) is None:
                 promise = entry.promise(nodes, **given)
                 if promise.exact and promise.period and promise.degree <= most:

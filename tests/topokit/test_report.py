@@ -112,10 +112,7 @@ def test_every_number_agrees_with_plain_numpy(rounds):
 
 
 def test_a_matrix_that_is_not_normal_has_no_slem_and_says_why():
-    de_bruijn = np.zeros((8, 8))
-    for i in range(8):
-        de_bruijn[i, [2 * i % 8, (2 * i + 1) % 8]] = 0.5
-    report = analyze(de_bruijn, "de Bruijn")
+    report = analyze(design("de-bruijn", 8).round(0).to_dense(), "de Bruijn")
     assert (report.name, report.slem, report.hash) == ("de Bruijn", None, None)
     assert report.beta == pytest.approx(1)
     assert report.worst_case_rounds == 3  # W^3 = J, although every round keeps some error as it is
@@ -182,16 +179,13 @@ def test_the_json_form_is_stable_and_finite():
         "beta spectrum fiedler_value contraction contraction_per_round gap_per_round exact_averaging exact_after "
         "windows expected_contraction expectation_method expectation_interval expectation_confidence "
         "effective_neighbours mixing_time transient resistance acid push_pull perron optimality in_degree out_degree "
-        "messages "
-        "rounds_to_shrink faults notes rounds eigenvalues"
+        "messages rounds_to_shrink faults notes rounds eigenvalues"
     )
     for schedule in (design("ring", 6), design("one-peer-exponential", 6)):
         values = analyze(schedule).to_dict()
         assert set(values) == set(keys.split())
         assert set(values["exact_averaging"]) == {"status", "rounds", "sentence", "witness", "closed_form"}
-        assert set(values["rounds"][0]) == {
-            "slem", "spectral_gap", "beta", "messages", "max_in_degree", "max_out_degree",
-        }  # fmt: skip
+        assert " ".join(values["rounds"][0]) == "slem spectral_gap beta messages max_in_degree max_out_degree"
         assert values["messages"].keys() == {"per_period", "per_round", "per_node_and_round", "to_shrink"}
         assert json.loads(json.dumps(values, allow_nan=False)) == values
         assert values["hash"] == schedule.content_hash
@@ -235,7 +229,7 @@ def test_push_sum_and_push_pull_are_told_apart():
     assert pulled.simulated_rounds is None
 
 
-def test_a_figure_is_added_by_one_entry():
+def test_a_figure_is_added_by_one_entry(request):
     def diameter(measured):
         return nx.diameter(nx.from_numpy_array(measured.rule.rounds[0].to_dense()))
 
@@ -248,16 +242,14 @@ def test_a_figure_is_added_by_one_entry():
         measure=diameter,
     )
     figures.FIGURES.append(entry)
-    try:
-        schedule = design("ring", 9)
-        report = analyze(schedule)
-        assert "diameter                4 edges" in str(report)
-        assert report.to_dict()["diameter"] == 4
-        page = render_page([PageEntry(schedule, report)])
-        assert "4 edges" in page
-        assert entry.meaning in page
-        table = compare("ring", 9, columns=["diameter"])
-        assert table.to_csv().splitlines() == ["name,diameter", "ring-9,4"]
-        assert "$D$" in table.to_latex()
-    finally:
-        figures.FIGURES.remove(entry)
+    request.addfinalizer(figures.FIGURES.pop)
+    schedule = design("ring", 9)
+    report = analyze(schedule)
+    assert "diameter                4 edges" in str(report)
+    assert report.to_dict()["diameter"] == 4
+    page = render_page([PageEntry(schedule, report)])
+    assert "4 edges" in page
+    assert entry.meaning in page
+    table = compare("ring", 9, columns=["diameter"])
+    assert table.to_csv().splitlines() == ["name,diameter", "ring-9,4"]
+    assert "$D$" in table.to_latex()

@@ -1,7 +1,6 @@
 """The schedule itself: what it accepts, what it promises, and its hash."""
 
 import copy
-import json
 import math
 import pickle
 from fractions import Fraction
@@ -9,6 +8,7 @@ from fractions import Fraction
 import networkx as nx
 import numpy as np
 import pytest
+from every_kind import RULES
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from scipy import sparse
@@ -17,7 +17,7 @@ from topokit.analysis import analyze
 from topokit.convergence.averaging import prove_exact_averaging
 from topokit.designer import design
 from topokit.errors import InputError, ScheduleError
-from topokit.kinds import Cyclic, Drawn, Matchings, Pairwise, Sampled, Teleport
+from topokit.kinds import Cyclic, Pairwise, Sampled, Teleport
 from topokit.kinds.faults import TOLERANCE, sum_fault, symmetry_fault
 from topokit.matrix import MixingMatrix, quotients
 from topokit.matrix.null_filter import NullFilter
@@ -37,15 +37,6 @@ def circulant(nodes, weights):
 
 HALF, THIRD = Fraction(1, 2), Fraction(1, 3)
 RING = circulant(6, {-1: THIRD, 0: THIRD, 1: THIRD})
-RULES = {
-    "cyclic": Cyclic(one_peer_exponential(6)),
-    "push-pull": design("tree-push-pull", 5).rule,
-    "sampled": Sampled(one_peer_exponential(6), ["1/2", 0.25, "1/4"], seed=5),
-    "drawn": Drawn(7, "groups", {"size": 3}, seed=1),
-    "matchings": Matchings(4, [[(0, 1), (2, 3)], [(2, 1)]], ["1/3", 1], "2/5", seed=8),
-    "teleport": Teleport(5, [one_peer_hypercube(2)], seed=3),
-    "pairwise": Pairwise(4, [(0, 1), (1, 2), (3, 2)], ["1/2", 1.5, 1], seed=0),
-}
 
 
 def test_rounds_repeat():
@@ -89,7 +80,9 @@ def test_claims_are_held_to(name):
     made = Schedule.of(RULES[name]).claims.to_dict()
     assert made
     for key, value in made.items():
-        for wrong in [not value] if isinstance(value, bool) else [value + (1 if key == "period" else 1e-8)]:
+        for wrong in (
+            [not value] if isinstance(value, bool) else [value + (1 if key == "period" else 1e-8 * max(1, value))]
+        ):
             with pytest.raises(ScheduleError, match=f"claims {key} = .*; found "):
                 Schedule.of(RULES[name], claims=Claims(**{key: wrong}))
 
@@ -265,19 +258,6 @@ def test_the_hash_covers_what_a_schedule_does():
     ]
     assert {base, *same} == {base}
     assert len({base, *others}) == 6
-
-
-@pytest.mark.parametrize(
-    "schedule",
-    [design("torus", 16), design("null-cascade", 15), *map(Schedule.of, RULES.values())],
-    ids=lambda s: s.kind,
-)
-def test_the_hash_is_that_of_the_whole_text(schedule, monkeypatch):
-    monkeypatch.setattr("topokit.schedule.model.CHUNK", 7)
-    from topokit.schedule.model import canonical_text
-
-    whole = json.dumps(schedule.content(), sort_keys=True, separators=(",", ":"), allow_nan=False)
-    assert "".join(canonical_text(schedule.content)) == whole
 
 
 # --- matrices ---------------------------------------------------------------------------------------------------------

@@ -174,7 +174,7 @@ def test_a_kill_a_return_a_bug_new_lighthouses_and_the_replay(tmp_path, capsys):
     ]
 
 
-def test_a_replay_takes_the_recorded_steps_and_notices_another_script(tmp_path, monkeypatch):
+def test_a_replay_takes_the_recorded_steps_and_notices_another_script(tmp_path, monkeypatch, capfd):
     first = train("a", log=tmp_path / "same", seconds=1e-9)
     with pytest.raises(InputError, match="a new run would replace"):
         train("a", log=tmp_path / "same")
@@ -185,6 +185,10 @@ def test_a_replay_takes_the_recorded_steps_and_notices_another_script(tmp_path, 
     monkeypatch.setenv(REPLAY, str(tmp_path / "other"))
     with pytest.raises(CheckError, match="other parameters than in line 2"):
         train("a", batch_size=3)
+    (tmp_path / "train.py").write_text("import sys\nsys.argv[1]")
+    assert main(["replay", str(tmp_path / "other"), str(tmp_path / "train.py")]) == 1
+    (said,) = capfd.readouterr().err.splitlines()
+    assert "(IndexError: list index out of range); give it the arguments of the run" in said
 
 
 @pytest.mark.parametrize(

@@ -10,14 +10,12 @@ from typing import Any
 from topokit.analysis.measurements import OfPeriod, measure
 from topokit.analysis.report import Report
 from topokit.designer import ScheduleLike, as_schedule
-from topokit.errors import InputError, ScheduleError
+from topokit.errors import InputError, ScheduleError, located
 from topokit.kinds import Cyclic, Kind
 from topokit.matrix import MatrixLike, MixingMatrix
 from topokit.schedule import Schedule
 from topokit.spectral import spectral_gap as gap_of_matrix
 from topokit.weights.optimal.recheck import check_optimality
-
-__all__ = ["analyze", "spectral_gap"]
 
 
 def analyze(
@@ -36,11 +34,6 @@ def analyze(
         Seed of the simulated consensus.
     nodes : int, optional
         Number of nodes, for the name of a topology.
-
-    Returns
-    -------
-    Report
-        `Report` says which number is which.
 
     Raises
     ------
@@ -68,10 +61,8 @@ def analyze(
     if not isinstance(what, Schedule):
         return _report(Cyclic([MixingMatrix.from_matrix(what)]), seed, name=name or "matrix", hash=None)
     title = name or what.name
-    try:
+    with located(title, ScheduleError):
         optimality = check_optimality(what)
-    except ScheduleError as error:
-        raise ScheduleError(f"{title}: {error}") from None
     notes = [f"claims that would take too long to check: {', '.join(what.unchecked)}"] if what.unchecked else []
     for part, told in (("optimality", "weights"), ("search", "learned")):
         found = what.provenance.get(part)

@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, cached_property
 from itertools import product
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 import networkx as nx
 from scipy import sparse
 
 from topokit.analysis.analyzer import analyze
-from topokit.analysis.figures import EIGENVALUES, VARIED, Cell, Column, columns
+from topokit.analysis.figures import Cell, Column, columns_named
+from topokit.analysis.figures import columns as all_columns
 from topokit.analysis.measurements import Measurements, measure
 from topokit.analysis.report import Report
 from topokit.convergence.transient import transient_iterations
@@ -23,13 +24,12 @@ from topokit.errors import GraphError, InputError, count
 from topokit.learned import LearnedGraph, Limits, graph_schedule, learn
 from topokit.matrix import Graph
 from topokit.network import Network, Prediction, bytes_per_node, parse_size, predict
-from topokit.network.allreduce import linked_allreduce_seconds
+from topokit.network.allreduce import Algorithm, linked_allreduce_seconds
 from topokit.registry import TOPOLOGIES, WEIGHTS
 from topokit.schedule import Schedule
+from topokit.schedule.files import SUFFIXES
 from topokit.search import News, Tell
-from topokit.tables import distinct, format_table, show, to_csv, to_html, to_latex
-
-__all__ = ["Compared", "Comparison", "columns_named", "compare"]
+from topokit.tables import distinct, format_table, is_number, show, to_csv, to_html, to_latex
 
 LEARNED = "learned"  # the best graph that a search finds among those of which random-regular draws one
 UNLIKE = (
@@ -72,8 +72,6 @@ class Comparison:
 
     Attributes
     ----------
-    compared : tuple of Compared
-    columns : tuple of Column
     left_out : tuple of str
         What the table lacks, and why: schedules that do not exist, all-reduces without a link, incomparable bounds.
     """
@@ -97,13 +95,7 @@ class Comparison:
         return to_latex([column.latex for column in columns], rows)
 
     def to_pandas(self) -> Any:
-        """Return the rows as a pandas DataFrame.
-
-        Raises
-        ------
-        InputError
-            If pandas is not installed.
-        """
+        """Return the rows as a pandas DataFrame; `InputError` if pandas is not installed."""
         try:
             import pandas
         except ImportError:
@@ -126,79 +118,46 @@ class Comparison:
             drawn = row.get("seed") is not None
             groups.setdefault((row["name"], row.get("nodes"), row.get("weights")) if drawn else place, []).append(row)
         return columns, [
-            [_together([row[column.key] for row in rows]) for column in columns] for rows in groups.values()
+            [_summary([row[column.key] for row in rows]) for column in columns] for rows in groups.values()
         ]
 
 
-def _together(cells: Sequence[Cell]) -> Cell:
-    """Join the cells of several draws."""
+def _summary(cells: Sequence[Cell]) -> Cell:
+    """Summarise the cells of several seeds: numbers by their mean and range."""
     different = sorted({cell for cell in cells if cell is not None}, key=str)
     if len(different) < 2:
         return different[0] if different else None
-    if all(isinstance(cell, int | float) and not isinstance(cell, bool) for cell in different):
+    if all(map(is_number, different)):
         numbers = [float(cell) for cell in cells if cell is not None]
         return f"{sum(numbers) / len(numbers):.4g} ({min(numbers):.4g} to {max(numbers):.4g})"
     return " or ".join(map(show, different))
 
 
-def columns_named(keys: Sequence[str]) -> tuple[Column, ...]:
-    """Find columns by their keys or headings, or by a part of them."""
-    known = {column.key: column for column in (*columns(), *VARIED, EIGENVALUES)}
-    found = []
-    for key in keys:
-        names = {other: (other, column.heading) for other, column in known.items()}
-        matches = [other for other, both in names.items() if key in both]
-        matches = matches or [other for other, both in names.items() if key and any(n.startswith(key) for n in both)]
-        matches = matches or [other for other, both in names.items() if key and any(key in n for n in both)]
-        if len(matches) != 1:
-            raise InputError(
-                f"{'several columns match' if matches else 'there is no column'} {key!r}; "
-                f"the columns are {', '.join(matches or known)}"
-            )
-        found.append(known[matches[0]])
-    return tuple(found)
-
-
-def columns_of(rows: Sequence[Compared]) -> tuple[Column, ...]:
-    """Choose the columns in which at least one row has something to say."""
-    return tuple(column for column in columns() if any(column.cell(row) is not None for row in rows))
-
-
-def all_reduce(
-    nodes: int, network: Network, message_bytes: float, sigma: float = 1.0, zeta: float = 1.0
-) -> tuple[Compared, Compared]:
-    """Return the rows of an all-reduce, over a ring and over a tree, on the same network.
-
-    One that needs a link that is not there has no seconds.
-    """
-    share = 2 * (nodes - 1) / nodes
-    transient = transient_iterations(nodes, 1, noise=sigma, heterogeneity=zeta)
-
-    def row(algorithm: Any, degree: int) -> Compared:
-        seconds = linked_allreduce_seconds(network, message_bytes, algorithm)
-        return Compared(
-            f"all-reduce ({algorithm})",
-            cells={
-                "name": f"all-reduce ({algorithm})",
-                "max_degree": degree,
-                "period": 1,
-                "gap_per_round": 1.0,
-                "contraction": 0.0,
-                "exact_averaging": "proved",
-                "effective_neighbours": float(nodes),
-                "worst_case_rounds": 1,
-                "simulated_rounds": 1,
-                "messages_per_node_and_round": share,
-                "messages_to_shrink": share,
-                "bytes_per_node": share * message_bytes,
-                "seconds_per_round": seconds,
-                "seconds_to_shrink": seconds,
-                "transient_iid": transient.iid,
-                "transient_non_iid": transient.non_iid,
-            },
-        )
-
-    return row("ring", 1), row("tree", 3 if nodes > 4 else min(2, nodes - 1))
+def _all_reduces(network: Network, size: float, sigma: float, zeta: float) -> Iterator[dict[str, Cell]]:
+    """Yield the cells of an all-reduce over a ring and over a tree; without seconds where a link is missing."""
+    n = network.nodes
+    share, transient = 2 * (n - 1) / n, transient_iterations(n, 1, noise=sigma, heterogeneity=zeta)
+    degrees: dict[Algorithm, int] = {"ring": 1, "tree": 3 if n > 4 else min(2, n - 1)}
+    for algorithm, degree in degrees.items():
+        seconds = linked_allreduce_seconds(network, size, algorithm)
+        yield {
+            "name": f"all-reduce ({algorithm})",
+            "max_degree": degree,
+            "period": 1,
+            "gap_per_round": 1.0,
+            "contraction": 0.0,
+            "exact_averaging": "proved",
+            "effective_neighbours": float(n),
+            "worst_case_rounds": 1,
+            "simulated_rounds": 1,
+            "messages_per_node_and_round": share,
+            "messages_to_shrink": share,
+            "bytes_per_node": share * size,
+            "seconds_per_round": seconds,
+            "seconds_to_shrink": seconds,
+            "transient_iid": transient.iid,
+            "transient_non_iid": transient.non_iid,
+        }
 
 
 def compare(
@@ -216,7 +175,7 @@ def compare(
     zeta: float = 1.0,
     progress: Tell | None = None,
 ) -> Comparison:
-    """Compare topologies, schedules and graphs in one table.
+    """Compare topologies, schedules and graphs: a row for each, and each number of nodes, weighting and seed.
 
     Parameters
     ----------
@@ -230,26 +189,17 @@ def compare(
         Weightings of the graphs; by default the usual one of each.
     weight_options : mapping, optional
         Of optimal weights; see `topokit.design`.
-    seeds : int, default 1
-        Number of draws of each topology that is drawn at random.
-    seed : int, default 0
-        Seed of the first draw.
+    seeds, seed : int, default 1 and 0
+        Number of draws of each topology that is drawn at random, and the seed of the first.
     columns : sequence of str, optional
         Figures to compute, by their keys in ``rows``. Default: all of them; for several numbers of nodes or seeds, the
         gap per round.
-    network : Network, optional
-        Where to predict seconds.
-    message_bytes : float or str, optional
-        Size of a message, for instance ``"100MB"``.
+    network, message_bytes : optional
+        Where to predict seconds, and the size of a message, for instance ``"100MB"``.
     sigma, zeta : float, default 1.0
         Standard deviations of gradients within a node and between nodes, for the transient iterations.
     progress : callable, optional
         Told of every schedule that is designed or analysed.
-
-    Returns
-    -------
-    Comparison
-        One row for each topology, number of nodes, weighting and seed.
 
     Raises
     ------
@@ -292,28 +242,33 @@ def compare(
     names = [family.label or (family.name if swept else schedule.name) for family, _, schedule in made]
     if not swept:
         names = distinct(names, [rule if rule and len(rules) > 1 else family.name for family, rule, _ in made])
-    rows = []
+    size, rows = None if message_bytes is None else parse_size(message_bytes, "the size of the model"), []
     for name, (_, _, schedule) in zip(names, made, strict=True):
         report = measure(schedule.rule, seed) if chosen else analyze(schedule, name, seed=seed)
-        rows.append(_row(name, schedule, report, network, message_bytes))
+        prediction = None
+        if network is not None and size is not None:
+            if schedule.nodes != network.nodes:
+                raise InputError(f"the network has {network.nodes} nodes, but {name} has {schedule.nodes}")
+            prediction = predict(schedule, network, size, report=report)
+        sent = None if size is None else bytes_per_node(schedule, size).mean
+        rows.append(Compared(name, report, prediction, sent, schedule=schedule))
         for column in chosen or ():
-            column.cell(rows[-1])  # computed now, while someone is told how far it has come
+            column.cell(rows[-1])  # computed now, so that the progress report is true
         tell("analysed", len(rows))
     if asked or not chosen:
         unlike = incomparable(rows)
         rows = [_with_transient(row, sigma, zeta, asked or row.name not in unlike) for row in rows]
         if unlike:
-            left_out.append(
-                UNLIKE.format(", ".join(unlike)) + ("" if asked else "; left out unless --columns names them")
-            )
-    if network is not None and message_bytes is not None:
-        for row in all_reduce(network.nodes, network, parse_size(message_bytes), sigma, zeta):
-            if row.cells and row.cells["seconds_per_round"] is None:
-                left_out.append(f"{row.name} left out: the network has no link that it needs")
-            else:
-                rows.append(row)
+            hidden = "" if asked else "; left out unless --columns names them"
+            left_out.append(UNLIKE.format(", ".join(unlike)) + hidden)
+    for cells in () if network is None or size is None else _all_reduces(network, size, sigma, zeta):
+        if cells["seconds_per_round"] is None:
+            left_out.append(f"{cells['name']} left out: the network has no link that it needs")
+        else:
+            rows.append(Compared(str(cells["name"]), cells=cells))
+    chosen = chosen or tuple(column for column in all_columns() if any(column.cell(row) is not None for row in rows))
     shown = ["name", "nodes", "weights", "seed"] if swept else ["name"]
-    shown += [column.key for column in chosen or columns_of(rows)]
+    shown += [column.key for column in chosen]
     if len({schedule.provenance.get("weights") for _, _, schedule in made} - {None}) > 1:
         shown.append("weights")
     return Comparison(tuple(rows), columns_named(list(dict.fromkeys(shown))), tuple(left_out))
@@ -336,19 +291,13 @@ def _with_transient(row: Compared, sigma: float, zeta: float, shown: bool) -> Co
     return row
 
 
-@dataclass(frozen=True)
-class _Family:
-    """What is compared under one name.
+class _Family(NamedTuple):
+    """The schedules that are compared under one name."""
 
-    label: what the user calls it
-    make: ``make(nodes, seed, weights=name, weight_options=options)`` gives a schedule
-    points: numbers of nodes, weights and seeds of its schedules
-    """
-
-    label: str | None
+    label: str | None  # what the user calls them
     name: str
-    make: Callable[..., Schedule]
-    points: Sequence[tuple[int, str | None, int]]
+    make: Callable[..., Schedule]  # make(nodes, seed, weights=name, weight_options=options)
+    points: Sequence[tuple[int, str | None, int]]  # nodes, weights and seed of each
 
 
 def _family(
@@ -356,7 +305,7 @@ def _family(
 ) -> _Family:
     if isinstance(item, Schedule):
         return _Family(label, item.name, lambda *_, **__: item, [(item.nodes, None, 0)])
-    if isinstance(item, Path) or (isinstance(item, str) and item.endswith((".json", ".json.gz", ".npz"))):
+    if isinstance(item, Path) or (isinstance(item, str) and item.endswith(SUFFIXES)):
         schedule = Schedule.load(item)
         if len(sizes) == 1 and schedule.nodes != sizes[0]:
             raise InputError(f"{item} has {schedule.nodes} nodes, but --nodes asks for {sizes[0]}")
@@ -416,15 +365,3 @@ def _designed(
             number = count(len(family.points), "schedule")
             left_out.append(f"{family.name}: {len(refused)} of {number} left out: {refused[0]}")
     return made, left_out
-
-
-def _row(
-    name: str, schedule: Schedule, report: Any, network: Network | None, message_bytes: str | float | None
-) -> Compared:
-    if message_bytes is None:
-        return Compared(name, report, schedule=schedule)
-    if network is not None and schedule.nodes != network.nodes:
-        raise InputError(f"the network has {network.nodes} nodes, but {name} has {schedule.nodes}")
-    size = parse_size(message_bytes, "the size of the model")
-    prediction = None if network is None else predict(schedule, network, size, report=report)
-    return Compared(name, report, prediction, bytes_per_node(schedule, size).mean, schedule=schedule)

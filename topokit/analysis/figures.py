@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from math import isfinite, sqrt
 from typing import Any
 
-from topokit.errors import count, factor
+from topokit.errors import InputError, count, factor
 
 FACTOR = 1000  # by which consensus errors are to shrink
 CLOSE = 1e-5  # relative to the gap: bounds this close need no words
@@ -88,17 +88,11 @@ def _sentence(name: str) -> Callable[[Any], str | None]:
 
 
 def _weights(r: Any) -> str:
-    def holds(what: str, fact: bool | None) -> str:
-        return "" if fact is None else what if fact else f"not {what}"
-
-    doubly = r.mixing == "doubly-stochastic"
-    facts = [
-        holds("doubly stochastic", r.doubly_stochastic) if doubly else r.mixing.replace("-stochastic", " stochastic"),
-        holds("nonnegative", r.nonnegative),
-        holds("symmetric", r.symmetric),
-        "" if r.connected else "not connected",
-    ]
-    return ", ".join(fact for fact in facts if fact)
+    facts = {
+        r.mixing.replace("-stochastic", " stochastic"): r.doubly_stochastic if r.mixing == "doubly-stochastic" else True
+    }
+    facts |= {"nonnegative": r.nonnegative, "symmetric": r.symmetric, "connected": None if r.connected else False}
+    return ", ".join(what if holds else f"not {what}" for what, holds in facts.items() if holds is not None)
 
 
 def _peers(r: Any) -> str:
@@ -366,6 +360,22 @@ EIGENVALUES = Column(
     "eigenvalues",
     lambda r: None if r.eigenvalues is None else " ".join(str(value).strip("()") for value in r.eigenvalues),
 )
+
+
+def columns_named(keys: Sequence[str]) -> tuple[Column, ...]:
+    """Find columns by their keys or headings: by the whole, else by the beginning, else by a part."""
+    known = (*columns(), *VARIED, EIGENVALUES)
+    found = []
+    for key in keys:
+        for fits in (str.__eq__, str.startswith, str.__contains__):
+            if matches := [column for column in known if key and (fits(column.key, key) or fits(column.heading, key))]:
+                break
+        if len(matches) != 1:
+            problem = "several columns match" if matches else "there is no column"
+            raise InputError(f"{problem} {key!r}; the columns are {', '.join(each.key for each in matches or known)}")
+        found.append(matches[0])
+    return tuple(found)
+
 
 # Words of pictures and tables beside the figures.
 TERMS = {

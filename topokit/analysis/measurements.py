@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property, partial
-from typing import Any, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
 import numpy as np
 from scipy import sparse
@@ -28,6 +28,7 @@ from topokit.kinds.faults import EXPECTED, check_connected, first_fault
 from topokit.matrix import IntArray, MixingMatrix
 from topokit.matrix.circulant import circulant_row
 from topokit.matrix.traffic import Traffic, traffic
+from topokit.network.messages import DRAWN
 from topokit.schedule.claims import averages, compute_claims
 from topokit.spectral import DENSE_LIMIT, Spectrum, eigenvalues, fiedler_value, is_symmetric, spectrum
 from topokit.spectral.sparse_forms import Weighted
@@ -37,10 +38,10 @@ MAX_PROOF_WORK = 2e10  # multiplications
 MAX_NODES_SEARCH = 1000
 MAX_SIMULATED_WORK = 5e9  # multiplications
 SIMULATED_DIM = 64
-DRAWN = 100  # rounds that the figures of random schedules are taken from
 IMAGINARY = 1e-12  # imaginary parts that are no more than this are 0
 ROUNDING = 1e-13  # a norm of 1 is computed to about this
 
+P = ParamSpec("P")
 ValueT = TypeVar("ValueT")
 
 
@@ -79,10 +80,10 @@ class Measurements:
     def more(self) -> dict[str, Any]:
         return {figure.label: figure.measure(self) for figure in FIGURES if figure.measure is not None}
 
-    def attempt(self, what: str, measure: Callable[[], ValueT]) -> ValueT | None:
-        """Measure, or note that `what` is not known."""
+    def attempt(self, what: str, find: Callable[P, ValueT], *values: P.args, **named: P.kwargs) -> ValueT | None:
+        """Call a function, or note that `what` is not known."""
         try:
-            return measure()
+            return find(*values, **named)
         except ConvergenceError as error:
             self._notes.append(f"{what} is not known: {error}")
             return None
@@ -112,21 +113,21 @@ class Measurements:
 
     @cached_property
     def effective_neighbours(self) -> EffectiveNeighbours | None:
-        def found() -> EffectiveNeighbours | None:
-            try:
-                return effective_neighbours(self.rule)
-            except InputError:
-                return None  # no stationary variance (negative weights), or too many pairs to be solved for
-
-        return self.attempt("the effective number of neighbours", found) if self.plain else None
+        try:
+            return (
+                self.attempt("the effective number of neighbours", effective_neighbours, self.rule)
+                if self.plain
+                else None
+            )
+        except InputError:
+            return None  # no stationary variance (negative weights), or too many pairs to be solved for
 
     @cached_property
     def mixing_time(self) -> MixingTime | None:
         contraction = contraction_of(self)
         if not self.plain or contraction is None:
             return None
-        find = partial(effective_mixing_time, self.rule, contraction=contraction)
-        return self.attempt("the effective mixing time", find)
+        return self.attempt("the effective mixing time", effective_mixing_time, self.rule, contraction=contraction)
 
     @cached_property
     def transient(self) -> Transient | None:
@@ -156,15 +157,11 @@ class Measurements:
 
     @cached_property
     def acid(self) -> AcidConstants | None:
-        find = partial(acid_constants_of, self.rule)
-        return self.attempt("the constants of A2CiD2", find) if self._one_graph else None
+        return self.attempt("the constants of A2CiD2", acid_constants_of, self.rule) if self._one_graph else None
 
 
 class OfPeriod(Measurements):
-    """The figures of rounds that repeat.
-
-    Rates describe x <- W x with doubly stochastic W, or the first of two copies; for other rounds they are None.
-    """
+    """The figures of rounds that repeat; rates are those of doubly stochastic rounds, or of the first of two copies."""
 
     rule: Cyclic
 
@@ -181,10 +178,7 @@ class OfPeriod(Measurements):
 
     @cached_property
     def _spectra(self) -> list[Spectrum | None]:
-        def find(W: MixingMatrix) -> Spectrum | None:
-            return self.attempt("the spectrum of a round", lambda: spectrum(W)) if self.plain else None
-
-        return [find(W) for W in self.rule.rounds]
+        return [self.attempt("the spectrum of a round", spectrum, W) if self.plain else None for W in self.rule.rounds]
 
     @cached_property
     def spectrum(self) -> Spectrum | None:
@@ -222,7 +216,7 @@ class OfPeriod(Measurements):
         target = np.concatenate([W.target[W.weight != 0] for W in rounds]) % n
         source = np.concatenate([W.source[W.weight != 0] for W in rounds]) % n
         support = sparse.csr_array((np.ones(target.size), (target, source)), shape=(n, n))
-        return self.attempt("the Fiedler value", lambda: fiedler_value(sparse.csr_array(support + support.T)))
+        return self.attempt("the Fiedler value", fiedler_value, sparse.csr_array(support + support.T))
 
     @cached_property
     def contraction(self) -> float | None:
@@ -272,7 +266,7 @@ class OfPeriod(Measurements):
     def windows(self) -> Windows | None:
         if self.exact_averaging is None or self.period == 1:
             return None
-        return self.attempt("the worst start", partial(worst_window, self.rule.rounds, copies=self.copies))
+        return self.attempt("the worst start", worst_window, self.rule.rounds, copies=self.copies)
 
     @cached_property
     def push_pull(self) -> PushPullProof | None:
@@ -287,7 +281,7 @@ class OfPeriod(Measurements):
         if not (W.weight[W.target == W.source] > 0).any():
             self._notes.append("no node keeps a part of its value, so that the weights of push-sum may never settle")
             return None
-        weights = self.attempt("the Perron vector", lambda: perron_vector(W))
+        weights = self.attempt("the Perron vector", perron_vector, W)
         return None if weights is None else (float(self.nodes * weights.min()), float(self.nodes * weights.max()))
 
     def _sample(self) -> Sequence[MixingMatrix]:
@@ -310,11 +304,9 @@ class OfPeriod(Measurements):
         if not self.averages:
             return None
         if self.copies > 1 and self.nodes > MAX_NODES_SEARCH:
-            self._notes.append(
-                f"the worst case of schedules with two copies is not computed above {MAX_NODES_SEARCH} nodes"
-            )
+            self._notes.append(f"the worst case of two copies is not computed above {MAX_NODES_SEARCH} nodes")
             return None
-        worst = self.attempt("the worst case", partial(worst_case_rounds, self.rule.rounds, FACTOR, copies=self.copies))
+        worst = self.attempt("the worst case", worst_case_rounds, self.rule.rounds, FACTOR, copies=self.copies)
         if worst is None:
             self._notes.append(f"no number of rounds that was tried shrinks every error {FACTOR} times")
         return worst
@@ -374,9 +366,7 @@ class OfDraws(Measurements):
     @cached_property
     def simulated_rounds(self) -> int | None:
         if isinstance(self.rule, Teleport):
-            self._notes.append(
-                "messages include the hand-overs; consensus is simulated among the tokens of the first team"
-            )
+            self._notes.append("messages include hand-overs; consensus is simulated among the tokens of the first team")
         return simulated_rounds(self.rule, FACTOR, seed=self.seed)
 
 

@@ -1,7 +1,4 @@
-"""Everything that is known about a mixing schedule, in one object, in words and as JSON.
-
-`Report` says which number is which; `topokit.analysis.figures` how each is shown.
-"""
+"""Everything that is known about a mixing schedule, in one object, in words and as JSON."""
 
 from __future__ import annotations
 
@@ -25,7 +22,7 @@ from topokit.spectral import Spectrum
 from topokit.tables import show, to_html
 from topokit.weights.optimal.recheck import Optimality
 
-__all__ = ["Degree", "Report", "ResistanceSummary", "RoundReport", "key_figures", "verdict"]
+__all__ = ["Degree", "Report", "RoundReport"]
 
 
 @dataclass(frozen=True)
@@ -38,14 +35,7 @@ class Degree:
 
 @dataclass(frozen=True)
 class RoundReport:
-    """One round of a period.
-
-    slem: spectral radius of W - J; None where W is not normal (its eigenvalues cannot be trusted to floating point)
-    spectral_gap: 1 - SLEM
-    beta: ||W - J||_2, the factor on the worst consensus error in this round
-    messages: point-to-point messages: entries of W off its diagonal
-    max_in_degree, max_out_degree: most peers that a node receives from, and sends to
-    """
+    """One round of a period: its spectrum as in `Report`, its messages, and the most peers of a node."""
 
     slem: float | None
     spectral_gap: float | None
@@ -87,78 +77,43 @@ class ResistanceSummary:
 class Report:
     """What `analyze` found out; None where a number does not exist or was left out, for a reason given in `notes`.
 
+    docs/analysis.md defines the figures. Those that have a class of their own are explained by it.
+
     Attributes
     ----------
-    name : str
-    nodes : int
-        Number of nodes n.
-    kind : str
-        How rounds follow one another: cyclic, sampled, matchings, teleport or pairwise.
-    copies : int
-        Number of states that each node keeps.
-    mixing : str
-        Which sums of a round are one: doubly-stochastic, column-stochastic, row-stochastic or push-pull.
-    period : int or None
-        Number of rounds after which the schedule repeats, tau; 1 for a matrix. None where rounds are drawn at random.
-    hash : str or None
-        Content hash of the schedule.
+    nodes, kind, copies, mixing, period, hash
+        Those of the `Schedule`. A matrix has the period 1 and no hash.
     symmetric, doubly_stochastic, nonnegative : bool or None
-        Whether every round is: W = W^T; rows and columns sum to 1; no weight is negative. None where the draw decides.
+        Whether every round is; None where the draw decides.
     connected : bool
         Whether every node hears of every other in the rounds of one period, repeated.
-    slem, spectral_gap, beta : float or None
-        Of a period of one round: spectral radius of W - J, 1 - SLEM, and ||W - J||_2. Of several, see `rounds`.
-    spectrum : Spectrum or None
-        The same with the bounds that they lie between, and how these were found.
+    slem, spectral_gap, beta, spectrum
+        Of a period of one round: spectral radius of W - J, 1 - SLEM, ||W - J||_2, and their bounds. Else see `rounds`.
     eigenvalues : tuple of float and complex, or None
-        Of the product of a period, W^(tau-1) ... W^(0): the 1 of the mean first, then by size. None above 1,000 nodes,
-        and where they cannot be trusted because the product is not normal.
+        Of the product of a period: the 1 of the mean first, then by size. None above 1,000 nodes, and where the product
+        is not normal.
     fiedler_value : float or None
         Second smallest Laplacian eigenvalue of the union of all rounds' graphs, unweighted.
     contraction, contraction_per_round, gap_per_round : float or None
-        ||W^(tau-1) ... W^(0) - J||_2, the factor on the worst consensus error over a period; its tau-th root; and 1
-        minus that, which is the spectral gap of one normal matrix.
-    exact_averaging : AveragingProof or None
-        Whether the product of a period is J.
+        ||W^(tau-1) ... W^(0) - J||_2; its tau-th root; and 1 minus that, the spectral gap of one normal matrix.
     exact_after : int or None
         Smallest number of rounds, from round 0 on, after which every node holds the average, proved.
-    windows : Windows or None
-        What a period's worth of rounds does if it starts elsewhere than at round 0.
-    expectation : Expectation or None
-        Of rounds drawn at random: the factor by which a round shrinks the expected squared distance to the average at
-        least, the largest eigenvalue of E[W^T W] - J; exact, or estimated with an interval.
-    effective_neighbours : EffectiveNeighbours or None
-        How many nodes' noise averages out at a node while it is remembered for 100 rounds.
-    mixing_time : MixingTime or None
-        tau / p, the rounds of a period divided by what they take off the squared distance to the average.
     transient : Transient or None
-        Iterations of D-SGD until its linear speed-up dominates, with all constants of the bound 1.
-    resistance : ResistanceSummary or None
-        Effective resistances of the graph, where the schedule is one symmetric matrix or pairwise averaging.
-    acid : AcidConstants or None
-        Constants and parameters of A²CiD² on the same graph.
-    push_pull : PushPullProof or None
-        Of push-pull pairs: after how many rounds the pull and the push parts are exact.
+        With all constants of the bound 1.
+    resistance, acid
+        Of one symmetric matrix or of pairwise averaging: effective resistances, and the constants of A²CiD².
     perron : tuple of float, or None
         Of one column-stochastic matrix: smallest and largest of the weights that push-sum divides by in the end.
-    optimality : Optimality or None
-        What the certificate in the file proves about its weights, checked anew.
-    in_degree, out_degree : Degree
-        Peers that a node receives from and sends to in a round; of random schedules, in the first 100 rounds.
-    messages_per_period, messages_per_round, messages_per_node_and_round : int, float
-        Point-to-point messages of all nodes; of random schedules, in the first 100 rounds.
+    in_degree, out_degree, messages_per_period, messages_per_round, messages_per_node_and_round
+        Peers of a node and point-to-point messages; of random schedules, in the first 100 rounds.
     messages_to_shrink : float or None
         Messages that the busiest node sends until every error has shrunk 1000 times; expected ones of random schedules.
-    worst_case_rounds : int or None
-        Smallest t with ||W^(t-1) ... W^(0) - J||_2 <= 1/1000: the rounds that shrink every consensus error 1000 times.
-    simulated_rounds, seed : int or None, int
-        Rounds until the consensus distance of random vectors has shrunk 1000 times, and the seed of these.
+    worst_case_rounds, simulated_rounds, seed
+        Rounds that shrink every consensus error 1000 times; those that shrink a random one; and its seed.
     rounds : tuple of RoundReport
         The rounds of the period; empty where rounds are drawn at random.
     faults : mapping from str to str
         For ``symmetric``, ``doubly_stochastic``, ``nonnegative`` and ``connected``, where it is not: the first place.
-    notes : tuple of str
-        What was left out, and why.
     more : mapping from str to object
         Further figures of `topokit.analysis.figures`, by their labels.
     """
@@ -290,8 +245,7 @@ class Report:
 
 def verdict(report: Report) -> str:
     """Say in a sentence or two how well a schedule averages, and at what price."""
-    most = report.out_degree.max
-    return f"{_quality(report)} A node sends to at most {count(most, 'other')} a round."
+    return f"{_quality(report)} A node sends to at most {count(report.out_degree.max, 'other')} a round."
 
 
 def _quality(report: Report) -> str:

@@ -8,24 +8,12 @@ from typing import Any
 from topokit.registry import TOPOLOGIES
 from topokit.schedule import Schedule
 
-CHANGED = {
-    "labels",
-    "of",
-    "optimality",
-    "search",
-    "without",
-}  # what a schedule says that was more than designed by name
+# Keys in the provenance of a schedule that was more than designed by name.
+CHANGED = {"labels", "of", "optimality", "search", "without"}
 
 
 def design_command(schedule: Schedule) -> str | None:
-    """Return the command that designs the schedule, as its provenance tells it; None where that has more to tell.
-
-    Examples
-    --------
-    >>> from topokit import design
-    >>> design_command(design("base-2", 25))
-    'topokit design --topology base-2 --nodes 25 -o base-2-25.json'
-    """
+    """Return the command that designs the schedule, as its provenance tells it; None where that has more to tell."""
     told = schedule.provenance
     name, given, seed = (told.get(key) for key in ("topology", "parameters", "seed"))
     if not isinstance(name, str) or not isinstance(given, dict) or told.keys() & CHANGED or not TOPOLOGIES.knows(name):
@@ -37,18 +25,14 @@ def design_command(schedule: Schedule) -> str | None:
     if entry.leaves_weights and told.get("weights") != entry.weights:
         words += ["--weights", str(told.get("weights"))]
     for key, value in given.items():
-        if key not in preset and value != _plain(entry.parameters.get(key)):
+        if key not in preset and _typed(value) != _typed(entry.parameters.get(key)):
             words += ["-p", f"{key}={_typed(value)}"]
     if seed is not None:
         words += ["--seed", str(seed)]
     return shlex.join([*words, "-o", f"{schedule.name}.json"])
 
 
-def _plain(value: Any) -> Any:
-    return list(value) if isinstance(value, tuple) else value
-
-
 def _typed(value: Any) -> str:
     if isinstance(value, bool):
         return str(value).lower()
-    return ",".join(map(str, value)) if isinstance(value, list) else str(value)
+    return ",".join(map(str, value)) if isinstance(value, list | tuple) else str(value)

@@ -19,7 +19,7 @@ from topokit.analysis.report import Report, key_figures, verdict
 from topokit.errors import InputError, count
 from topokit.files import write_text
 from topokit.page.command import design_command
-from topokit.page.tables import fact_table, figures_list, identifier, mapping_table, table, text, value_text
+from topokit.page.tables import fact_table, identifier, mapping_table, table, text, value_text
 from topokit.pictures import caption, plot_consensus, plot_graph, plot_spectra
 from topokit.pictures.style import figure_bytes
 from topokit.schedule import Schedule
@@ -110,19 +110,22 @@ def _section(name: str, entry: PageEntry, anchor: str, *, headed: bool) -> str:
     level = "h3" if headed else "h2"
     head = f'<h2 id="{anchor}-name">{text(name)}</h2><p class="lead">{text(verdict(report))}</p>' if headed else ""
     named = {name: schedule}
+    consensus = partial(plot_consensus, named, seed=report.seed, width=WIDTH)
     kind = "wide" if schedule.period == 1 else "rounds"
+    cards = "".join(
+        f"<div><dt>{text(key)}</dt><dd>{text(cell)}</dd></div>\n" for key, cell in key_figures(report).items()
+    )
+    notes = "".join(f"<li>{text(note)}</li>" for note in report.notes)
     parts = [
-        figures_list(key_figures(report)),
+        f'<dl class="cards">{cards}</dl>',
         f'<div class="together"><{level}>Who sends to whom</{level}>'
         f"{_picture(partial(plot_graph, named), f'Rounds of {name}: who sends to whom', kind)}</div>",
         f'<div class="together"><{level}>How fast it averages</{level}><div class="pictures">'
-        + _picture(
-            partial(plot_consensus, named, seed=report.seed, width=WIDTH), f"Consensus distance of {name} by round"
-        )
+        + _picture(consensus, f"Consensus distance of {name} by round")
         + _picture(partial(plot_spectra, named, width=WIDTH), f"Eigenvalues of a period of {name}")
         + "</div></div>",
         f"<{level}>Analysis</{level}>{_lines(report)}",
-        _notes(report, level),
+        f"<{level}>Notes</{level}><ul>{notes}</ul>" if notes else "",
         _rounds(report),
         f"<{level}>The schedule</{level}>{_origin(schedule, report)}",
     ]
@@ -131,11 +134,7 @@ def _section(name: str, entry: PageEntry, anchor: str, *, headed: bool) -> str:
 
 
 def _picture(draw: Callable[[], Figure], what: str, kind: str = "wide") -> str:
-    """Return the HTML element of a figure, or of a sentence that says why there is none.
-
-    what: it shows, for those who do not see it
-    kind: class of the element
-    """
+    """Return a figure of the CSS class `kind`, with `what` as its alt text; or a sentence on why there is none."""
     try:
         figure = draw()
     except InputError as error:
@@ -154,12 +153,6 @@ def _lines(report: Report) -> str:
     facts = [(f'<a href="#{identifier(label)}">{text(label)}</a>', text(words)) for label, words in lines]
     faults = [(f"not {text(what.replace('_', ' '))}", text(where)) for what, where in report.faults.items()]
     return fact_table([*facts, *faults], f"Analysis of {report.name}")
-
-
-def _notes(report: Report, level: str) -> str:
-    if not report.notes:
-        return ""
-    return f"<{level}>Notes</{level}><ul>{''.join(f'<li>{text(note)}</li>' for note in report.notes)}</ul>"
 
 
 def _rounds(report: Report) -> str:

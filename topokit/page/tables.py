@@ -52,12 +52,6 @@ def fact_table(facts: Iterable[tuple[str, str]], caption: str) -> str:
     return f'<table class="facts"><caption>{text(caption)}</caption>\n<tbody>{body}</tbody></table>'
 
 
-def figures_list(figures: Mapping[str, str]) -> str:
-    """Return key figures as cards."""
-    cards = "".join(f"<div><dt>{text(label)}</dt><dd>{text(value)}</dd></div>\n" for label, value in figures.items())
-    return f'<dl class="cards">{cards}</dl>'
-
-
 def mapping_table(values: Mapping[str, Any], caption: str) -> str:
     """Return a table of names and values that come from a file."""
     facts = ((text(str(key).replace("_", " ")), text(value_text(value))) for key, value in values.items())

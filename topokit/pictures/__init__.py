@@ -2,12 +2,13 @@
 
 Every ``plot`` function gives a matplotlib Figure, for a notebook or for `save_figure`; with ``ax`` it draws into
 the caller's axes and returns them. matplotlib is imported by the functions, and its global state is left alone.
+What cannot be drawn, also for want of matplotlib, raises an `InputError`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from typing import Any
 
 from topokit.pictures.comparison import plot_comparison, plot_sweep
 from topokit.pictures.consensus import plot_consensus
@@ -15,11 +16,6 @@ from topokit.pictures.figures import caption
 from topokit.pictures.rounds import plot_graph
 from topokit.pictures.spectra import plot_spectra
 from topokit.pictures.style import save_figure
-
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
-
-    from topokit.schedule import Schedule
 
 __all__ = [
     "PLOTS",
@@ -32,8 +28,4 @@ __all__ = [
     "save_figure",
 ]
 
-PLOTS: dict[str, Callable[[Mapping[str, Schedule]], Figure]] = {
-    "graph": plot_graph,
-    "spectrum": plot_spectra,
-    "consensus": plot_consensus,
-}
+PLOTS: dict[str, Callable[..., Any]] = {"graph": plot_graph, "spectrum": plot_spectra, "consensus": plot_consensus}

@@ -10,38 +10,19 @@ from topokit.analysis.figures import VARIED
 from topokit.errors import InputError
 from topokit.pictures.bands import Band, band_title, draw_mean
 from topokit.pictures.consensus import draw_consensus
-from topokit.pictures.figures import COLUMN, WIDE, Schedules, add_legend, canvas, labelled
+from topokit.pictures.figures import COLUMN, WIDE, Schedules, add_legend, canvas, labelled, topology_styles
 from topokit.pictures.spectra import draw_spectra, spectra_height
-from topokit.pictures.style import DASHES, line_styles, new_figure, styled
+from topokit.pictures.style import DASHES, new_figure, styled
+from topokit.tables import is_number
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 
 def plot_comparison(schedules: Schedules, *, seed: int = 0, width: float = 7.2, nodes: int | None = None) -> Figure:
-    """Plot consensus curves, and under them the spectra, of the same schedules.
+    """Plot what `plot_consensus` shows, and under it what `plot_spectra` shows, with the parameters of the first.
 
-    Parameters
-    ----------
-    schedules : Schedule, or mapping from label to Schedule
-        A file or the name of a topology can stand for a schedule.
-    seed : int, default 0
-        Seed of the random start.
-    width : float, default 7.2
-        Of the figure, in inches.
-    nodes : int, optional
-        Number of nodes, for names of topologies.
-
-    Returns
-    -------
-    matplotlib.figure.Figure
-        Above what `plot_consensus` shows, below what `plot_spectra` shows; a schedule without a spectrum has a row that
-        says why.
-
-    Raises
-    ------
-    InputError
-        If matplotlib is missing, there is nothing to plot, or a schedule is for push-pull methods only.
+    A schedule without a spectrum has a row that says why.
     """
     named = labelled(schedules, nodes)
     heights = [min(4.2, 0.66 * width), spectra_height(named, width)]
@@ -61,22 +42,15 @@ def plot_sweep(comparison: Comparison, *, width: float = 7.2, band: Band = "rang
     ----------
     comparison : Comparison
         What `topokit.compare` returns for several numbers of nodes or seeds.
-    width : float, default 7.2
-        Of the figure, in inches. Below 6 the legend stands under the curves.
+    width, ax
+        As in `plot_consensus`; `ax` has one Axes for each panel.
     band : {"range", "std", "ci95"}
         Over the seeds: minimum to maximum, the sample standard deviation, or Student's 95 % interval of the mean.
-    ax : matplotlib.axes.Axes, or one for each panel, optional
-        Where to draw instead of a new figure; it is then returned.
 
     Returns
     -------
     matplotlib.figure.Figure
         A panel for each column of numbers. A line is the mean over the seeds; the legend says what its band is.
-
-    Raises
-    ------
-    InputError
-        If matplotlib is missing, or no column has numbers.
     """
     if not set(VARIED) <= set(comparison.columns):
         raise InputError("there is no sweep to plot: compare several numbers of nodes or seeds")
@@ -85,16 +59,16 @@ def plot_sweep(comparison: Comparison, *, width: float = 7.2, band: Band = "rang
     for row in comparison.rows:
         for column in comparison.columns:
             value = row[column.key]
-            if row["nodes"] and column not in VARIED and isinstance(value, int | float) and not isinstance(value, bool):
+            if row["nodes"] and column not in VARIED and is_number(value):
                 lines = found.setdefault(column, {})
                 lines.setdefault((row["name"], row["weights"]), {}).setdefault(row["nodes"], []).append(value)
     if not found:
         raise InputError("there is nothing to plot: no column has numbers")
-    names = list(dict.fromkeys((row["name"], row["weights"]) for row in comparison.rows))
-    styles = dict(zip(names, line_styles(len(names)), strict=True))
-    title = band_title(
-        band, [len(some) for lines in found.values() for line in lines.values() for some in line.values()]
-    )
+    rows = zip(comparison.rows, comparison.compared, strict=True)
+    schedules = {(row["name"], row["weights"]): compared.schedule for row, compared in rows}
+    names, styles = list(schedules), dict(zip(schedules, topology_styles(list(schedules.values())), strict=True))
+    seeds = [len(some) for lines in found.values() for line in lines.values() for some in line.values()]
+    title = band_title(band, seeds)
     curves = {}
     with canvas(ax, width, min(3.2, 0.62 * width) * len(found), len(found)) as panels:
         for axes, (column, lines) in zip(panels, found.items(), strict=True):

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections import Counter
+from collections.abc import Mapping
 from math import ceil
 from typing import TYPE_CHECKING, Any
 
@@ -12,8 +13,8 @@ from topokit.analysis.measurements import Measurements, measure
 from topokit.convergence.averaging import simulate_consensus
 from topokit.errors import InputError
 from topokit.matrix import FloatArray
-from topokit.pictures.figures import CAPTIONS, Schedules, add_legend, canvas, font_size, labelled
-from topokit.pictures.style import MUTED, line_styles
+from topokit.pictures.figures import CAPTIONS, Schedules, add_legend, canvas, font_size, labelled, topology_styles
+from topokit.pictures.style import MUTED
 from topokit.schedule import Schedule
 
 if TYPE_CHECKING:
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
 
 ROUNDING = 1e-13  # relative consensus distances below are the mean, reached
 PREDICTED: dict[str, Any] = {"linestyle": (0, (4, 3)), "linewidth": 1.2}
+RING: dict[str, Any] = {"marker": "o", "fillstyle": "none", "linestyle": "none"}
 
 
 def plot_consensus(
@@ -55,11 +57,6 @@ def plot_consensus(
         Solid: consensus distance, relative to its start. Dashed: the contraction per round to the power t, which is
         the worst case at the end of each period (of random schedules: the square root of the expected square). A
         curve that reaches the mean exactly ends in a ring on the axis.
-
-    Raises
-    ------
-    InputError
-        If matplotlib is missing, there is nothing to plot, or a schedule is for push-pull methods only.
     """
     named = labelled(schedules, nodes)
     with canvas(ax, width, min(4.2, 0.66 * width)) as (axes,):
@@ -71,6 +68,7 @@ def draw_consensus(
     axes: Axes, named: Mapping[str, Schedule], *, own: bool, rounds: int | None = None, seed: int = 0
 ) -> None:
     """Draw consensus curves into our own axes or the caller's; parameters as `plot_consensus`."""
+    from matplotlib.lines import Line2D
     from matplotlib.ticker import MaxNLocator, NullLocator
 
     for label, schedule in named.items():
@@ -80,40 +78,48 @@ def draw_consensus(
             )
     measured = {label: measure(schedule.rule) for label, schedule in named.items()}
     horizon = rounds if rounds is not None else _horizon(named, measured)
-    curves = {label: _relative_distance(schedule, horizon, seed) for label, schedule in named.items()}
-    floor = _floor(curves.values())
-    before = len(axes.lines)
-    for k, label in enumerate(named):
-        _consensus_curve(axes, label, _prediction(measured[label]), curves[label], k, floor)
+    curves = [_distances(schedule, horizon, seed) for schedule in named.values()]
+    curves = [curve / curve[0] for curve in curves]
+    # The axis ends below the curves that are still above rounding.
+    lowest = min((float(curve[-1]) for curve in curves if curve[-1] > ROUNDING), default=1e-6)
+    floor = float(10 ** np.clip(np.floor(np.log10(lowest)) - 1, -8, -4))
+    lines, every = {}, max(1, ceil(horizon / 16))
+    rings, dashed = Counter[int](), False
+    for k, (label, curve, style) in enumerate(zip(named, curves, topology_styles(list(named.values())), strict=True)):
+        gone = np.flatnonzero(curve < ROUNDING)
+        shown = np.append(curve[: gone[0]], min(floor, curve[gone[0] - 1])) if gone.size else curve
+        # Curves may coincide: later ones are thinner, and mark other rounds, so that those beneath stay visible.
+        width = max(2.8 - 0.35 * k, 1.2) * (1 if font_size(axes) > 9 else 0.55)
+        (lines[label],) = axes.plot(shown, label=label, linewidth=width, markevery=(k % every, every), **style)
+        rate, exact_after = _prediction(measured[label])
+        if exact_after is not None:
+            size = 8 + 4 * rings[exact_after]  # rings of the same round lie around each other
+            axes.plot([exact_after], [floor], markersize=size, clip_on=False, color=style["color"], **RING)
+            rings[exact_after] += 1
+        elif rate is not None:
+            axes.plot([0, horizon], [1, max(rate**horizon, 1e-300)], color=style["color"], **PREDICTED)
+            dashed = True
     axes.set_yscale("log")
     axes.yaxis.set_minor_locator(NullLocator())  # powers of ten say enough
-    axes.set_ylim(floor, 2 * max(1.0, *(min(float(curve.max()), 1e6) for curve in curves.values())))
+    axes.set_ylim(floor, 2 * max(1.0, *(min(float(curve.max()), 1e6) for curve in curves)))
     axes.set_xlim(0, horizon * 1.01)
     axes.xaxis.set_major_locator(MaxNLocator(nbins="auto", steps=[1, 2, 5, 10], integer=True))
-    axes.set_xlabel("round")
-    axes.set_ylabel("consensus distance")
-    lines = {label: line for line in axes.lines[before:] if (label := str(line.get_label())) in named}
+    axes.set(xlabel="round", ylabel="consensus distance")
     CAPTIONS[axes] = "Simulated consensus distance, relative to its start."
-    if any(line.get_linestyle() == "--" for line in axes.lines[before:]):
-        lines.setdefault("worst case", _line(color=MUTED, **PREDICTED))
+    if dashed:
+        lines.setdefault("worst case", Line2D([], [], color=MUTED, **PREDICTED))
         drawn = any(schedule.period is None for schedule in named.values())
         CAPTIONS[axes] += f" Dashed: the predicted worst case{', expected where drawn at random' if drawn else ''}."
-    if any(line.get_fillstyle() == "none" for line in axes.lines[before:]):
-        lines.setdefault("exact", _line(color=MUTED, marker="o", markersize=8, fillstyle="none", linestyle="none"))
+    if rings:
+        lines.setdefault("exact", Line2D([], [], color=MUTED, markersize=8, **RING))
         CAPTIONS[axes] += " A ring on the axis marks exact averaging."
     add_legend(axes, lines, own)
 
 
-def _relative_distance(schedule: Schedule, horizon: int, seed: int) -> FloatArray:
-    if schedule.mixing == "column-stochastic":
-        distance = _push_sum(schedule, horizon, seed)
-    else:
-        distance = simulate_consensus(schedule.rule, horizon, seed=seed)
-    return np.asarray(distance / distance[0], dtype=np.float64)
-
-
-def _push_sum(schedule: Schedule, horizon: int, seed: int) -> FloatArray:
-    """Mix values and weights alike, and measure the distance of their ratios from the mean at the start."""
+def _distances(schedule: Schedule, horizon: int, seed: int) -> FloatArray:
+    """Simulate consensus; of push-sum, the ratios of values and weights are measured against the mean at the start."""
+    if schedule.mixing != "column-stochastic":
+        return simulate_consensus(schedule.rule, horizon, seed=seed)
     X = np.random.default_rng(seed).standard_normal((schedule.nodes, 64))
     mean = X.mean(axis=0)
     state = np.column_stack((X, np.ones(schedule.nodes)))
@@ -125,36 +131,6 @@ def _push_sum(schedule: Schedule, horizon: int, seed: int) -> FloatArray:
         distance.append(np.linalg.norm(ratio - mean))
         state = np.asarray(schedule.round(t).to_csr() @ state)
     return np.array(distance)
-
-
-def _floor(curves: Iterable[FloatArray]) -> float:
-    """Choose where the axis ends: below the curves that are still above rounding."""
-    lasts = [float(curve[-1]) for curve in curves if curve[-1] > ROUNDING]
-    return float(10 ** np.clip(np.floor(np.log10(min(lasts, default=1e-6))) - 1, -8, -4))
-
-
-def _consensus_curve(
-    axes: Axes, label: str, prediction: tuple[float | None, int | None], relative: FloatArray, k: int, floor: float
-) -> None:
-    style = line_styles(k + 1)[k]
-    horizon = relative.size - 1
-    gone = np.flatnonzero(relative < ROUNDING)
-    shown = relative.copy() if not gone.size else np.append(relative[: gone[0]], min(floor, relative[gone[0] - 1]))
-    every = max(1, ceil(horizon / 16))
-    # Curves may coincide: later ones are thinner, and mark other rounds, so that those beneath stay visible.
-    width = max(2.8 - 0.35 * k, 1.2) * (1 if font_size(axes) > 9 else 0.55)
-    axes.plot(shown, label=label, linewidth=width, markevery=(k % every, every), **style)
-    rate, exact_after = prediction
-    if exact_after is not None:
-        # Rings of the same round lie around each other.
-        before = sum(
-            line.get_fillstyle() == "none" and float(np.asarray(line.get_xdata())[0]) == exact_after
-            for line in axes.lines
-        )
-        ring = {"marker": "o", "fillstyle": "none", "clip_on": False, "color": style["color"]}
-        axes.plot([exact_after], [floor], markersize=8 + 4 * before, **ring)
-    elif rate is not None:
-        axes.plot([0, horizon], [1, max(rate**horizon, 1e-300)], color=style["color"], **PREDICTED)
 
 
 def _prediction(measured: Measurements) -> tuple[float | None, int | None]:
@@ -174,9 +150,3 @@ def _horizon(named: Mapping[str, Schedule], measured: Mapping[str, Measurements]
         for label, schedule in named.items()
     ]
     return int(min(max(needed), max(24, 6 * min(needed)), 1000) * 1.15) + 1
-
-
-def _line(**style: Any) -> Any:
-    from matplotlib.lines import Line2D
-
-    return Line2D([], [], **style)

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import re
 import warnings
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
+from zlib import crc32
 
 import numpy as np
 
 from topokit.designer import ScheduleLike, as_schedule
 from topokit.errors import InputError
-from topokit.pictures.style import new_figure, styled
+from topokit.pictures.style import COLOURS, line_styles, new_figure, styled
 from topokit.schedule import Schedule
 
 if TYPE_CHECKING:
@@ -24,6 +25,8 @@ MAX_NODES = 2000
 COLUMN = 4.0  # inches, below which text has 8 points instead of 10
 WIDE = 6.0  # inches, from which the legend stands beside the curves
 CAPTIONS: WeakKeyDictionary[Axes, str] = WeakKeyDictionary()
+# Topologies that have a colour of their own, in the order of the colours.
+COMMON = ("ring", "torus", "exponential", "one-peer-exponential", "hypercube", "base-2", "all-reduce", "random-regular")
 
 Schedules = ScheduleLike | Mapping[str, ScheduleLike]
 
@@ -36,6 +39,22 @@ def labelled(schedules: Schedules, nodes: int | None = None) -> Mapping[str, Sch
     if not schedules:
         raise InputError("there is nothing to plot: no schedule was given")
     return {label: as_schedule(each, nodes) for label, each in schedules.items()}
+
+
+def topology_styles(schedules: Sequence[Schedule | None]) -> list[dict[str, Any]]:
+    """Return line styles by topology, whatever the order; None is an all-reduce.
+
+    A topology asks for one colour in all figures. If that is taken, it gets the next free one.
+    """
+    names = ["all-reduce" if each is None else str(each.provenance.get("topology")) for each in schedules]
+    styles = line_styles(max(len(names), len(COLOURS)))
+    places: dict[int, int] = {}
+    for k in sorted(range(len(names)), key=lambda k: (names[:k].count(names[k]), names[k] not in COMMON, names[k])):
+        wanted = COMMON.index(names[k]) if names[k] in COMMON else crc32(ascii(names[k]).encode()) % len(COLOURS)
+        places[k] = next(
+            place for place in (*range(wanted, len(COLOURS)), *range(len(styles))) if place not in places.values()
+        )
+    return [styles[places[k]] for k in range(len(names))]
 
 
 def require_few(count: int, what: str) -> None:
@@ -90,12 +109,7 @@ def add_legend(axes: Any, lines: Mapping[str, Any], own: bool, title: str = "") 
 
 
 def caption(drawn: Any) -> str:
-    """Return the sentences that explain a picture, for the text below it.
-
-    Parameters
-    ----------
-    drawn : Figure, Axes or array of Axes
-        What a ``plot`` function has returned.
+    """Return the sentences that explain what a ``plot`` function has returned, for the text below it.
 
     Examples
     --------
@@ -110,11 +124,6 @@ def fitted(text: str, inches: float, size: float, lines: int = 2) -> str:
     """Break a text into lines of at most so many inches at a font size, and cut it after the last one.
 
     Lines end at spaces and punctuation. A word may take up to 1.5 times the width, and is cut beyond that.
-
-    Examples
-    --------
-    >>> fitted("one-peer-exponential-16", 1.2, 10).split()
-    ['one-peer-', 'exponential-16']
     """
     found = [""]
     for word in re.split(r"(?<=[ :,_/-])(?! )", " ".join(text.split())):
@@ -136,6 +145,5 @@ def inches_of(text: str, size: float) -> float:
     from matplotlib.textpath import text_to_path
 
     font = FontProperties(family="DejaVu Sans", size=size)
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # letters that the font lacks
+    with warnings.catch_warnings(action="ignore"):  # letters that the font lacks
         return float(text_to_path.get_text_width_height_descent(text, font, ismath=False)[0]) / 72

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import networkx as nx
 import numpy as np
@@ -22,25 +21,16 @@ SPRING_LIMIT = 450  # nodes, above which balancing springs takes many seconds
 NEAR = 0.5  # times what nodes are apart on a grid; some that are nearer are drawn over each other
 
 
-@dataclass(frozen=True)
-class Layout:
-    """Places of the nodes.
-
-    at: shape (n, 2); coordinates, from -1 to 1
-    hosts: nodes of each host, where they are drawn together
-    """
+class Layout(NamedTuple):
+    """Places of the nodes."""
 
     name: str
-    at: FloatArray
-    hosts: tuple[IntArray, ...] = ()
+    at: FloatArray  # shape (n, 2), from -1 to 1
+    hosts: tuple[IntArray, ...] = ()  # nodes of each host, where they are drawn together
 
 
 def lay_out(schedule: Schedule, layout: str = "auto") -> Layout:
-    """Choose places for the nodes of a schedule.
-
-    layout: ``auto`` looks at the edges of all rounds together: hosts, stars and circulant graphs are drawn as such,
-        other graphs by a spring model, and other sequences on a circle
-    """
+    """Choose places: ``auto`` draws hosts and stars as such, other sparse graphs by springs, the rest on a circle."""
     if layout not in LAYOUTS:
         raise InputError(f"there is no layout {layout!r}; expected one of {', '.join(LAYOUTS)}")
     n, edges = schedule.nodes, union_edges(schedule)
@@ -76,10 +66,7 @@ def _suiting(schedule: Schedule, edges: IntArray) -> str:
 
 
 def union_edges(schedule: Schedule) -> IntArray:
-    """Return the undirected edges of all rounds together, shape (m, 2), the smaller node first.
-
-    There are none where rounds are drawn from all pairs.
-    """
+    """Return the undirected edges of all rounds, shape (m, 2), sorted; none if rounds are drawn from all pairs."""
     n, keys = schedule.nodes, [np.zeros(0, dtype=np.int64)]
     for W in schedule.rule.connections() or ():
         u, v = W.target[W.weight != 0] % n, W.source[W.weight != 0] % n

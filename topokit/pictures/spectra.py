@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -33,21 +32,12 @@ HALF = 0.36  # of a row: the longest tick above and below its line, and the imag
 ROW = 0.52  # inches
 
 
-@dataclass(frozen=True)
-class SpectrumOfPeriod:
-    """Values of the product of a period, W^(tau-1) ... W^(0), that say how it averages.
+class SpectrumOfPeriod(NamedTuple):
+    """The n - 1 values of the product of a period that say how it averages."""
 
-    normal: whether they are eigenvalues; else they are the singular values of the product minus J
-    values: shape (n - 1,); without the 1 that belongs to the mean
-    """
-
-    normal: bool
+    normal: bool  # whether they are eigenvalues; else they are the singular values of the product minus J
     values: np.ndarray[Any, Any]
-
-    @property
-    def radius(self) -> float:
-        """Largest modulus: the SLEM of the product where it is normal, else ||product - J||_2."""
-        return float(np.abs(self.values).max(initial=0.0))
+    radius: float  # the largest modulus
 
 
 def plot_spectra(schedules: Schedules, *, width: float = 7.2, nodes: int | None = None, ax: Axes | None = None) -> Any:
@@ -55,28 +45,16 @@ def plot_spectra(schedules: Schedules, *, width: float = 7.2, nodes: int | None 
 
     Parameters
     ----------
-    schedules : Schedule, or mapping from label to Schedule
-        A file or the name of a topology can stand for a schedule. Twelve at most, of 2,000 nodes at most.
-    width : float, default 7.2
-        Of the figure, in inches.
-    nodes : int, optional
-        Number of nodes, for names of topologies.
-    ax : matplotlib.axes.Axes, optional
-        Where to draw instead of a new figure; it is then returned.
+    schedules, width, nodes, ax
+        As in `plot_consensus`; twelve schedules at most, of 2,000 nodes at most, each with a doubly stochastic period.
 
     Returns
     -------
     matplotlib.figure.Figure
         A tick for each eigenvalue of the product of a period, the longer the more eigenvalues are there; the 1 of the
-        mean is left out. The band reaches to the SLEM, the largest modulus, which is written at the end of the row.
+        mean is left out. The SLEM, the largest modulus, is orange, and is written at the end of the row.
         Complex eigenvalues are dots in the unit disc, which is flattened to the height of a row. Where the product is
         not normal, eigenvalues cannot be trusted: dotted ticks are the singular values of the product minus J.
-
-    Raises
-    ------
-    InputError
-        If matplotlib is missing, there is nothing to plot, it is too much, or a schedule has no spectrum that says how
-        it averages.
     """
     named = labelled(schedules, nodes)
     for label, schedule in named.items():
@@ -100,12 +78,13 @@ def no_spectrum(schedule: Schedule) -> str | None:
     return None
 
 
-def spectrum_of_period(schedule: Schedule) -> SpectrumOfPeriod:
-    """Compute what `plot_spectra` shows."""
-    if (values := eigenvalues(schedule.rounds)) is not None:
-        return SpectrumOfPeriod(True, values[1:])
-    product = period_product(schedule.rounds)
-    return SpectrumOfPeriod(False, np.linalg.svd(product - 1 / schedule.nodes, compute_uv=False)[:-1])
+def _spectrum(schedule: Schedule) -> SpectrumOfPeriod:
+    found = eigenvalues(schedule.rounds)
+    if found is None:
+        values = np.linalg.svd(period_product(schedule.rounds) - 1 / schedule.nodes, compute_uv=False)[:-1]
+    else:
+        values = found[1:]
+    return SpectrumOfPeriod(found is not None, values, float(np.abs(values).max(initial=0.0)))
 
 
 def spectra_height(schedules: Mapping[str, Schedule], width: float) -> float:
@@ -127,7 +106,7 @@ def draw_spectra(axes: Axes, schedules: Mapping[str, Schedule]) -> None:
             words = fitted(f"no spectrum: it {why.split(':')[0]}", 0.6 * width, 7)
             axes.text(0, -k, words, ha="center", va="center", color=MUTED, fontsize=7, backgroundcolor="white")
             continue
-        spectrum = spectrum_of_period(schedule)
+        spectrum = _spectrum(schedule)
         _draw_row(axes, -k, spectrum)
         shown.append(spectrum)
         axes.text(1.02, -k, f"{round(spectrum.radius, 12):.4g}", **end)
@@ -136,19 +115,15 @@ def draw_spectra(axes: Axes, schedules: Mapping[str, Schedule]) -> None:
         axes.text(1.02, -k - 0.36, below, fontsize=7, color=MUTED, **end)
     reach = 1.03 * max([1.0, *(spectrum.radius for spectrum in shown)])
     axes.text(1.02, 0.62, "SLEM", color=MUTED, **end)
-    axes.set_xlim(-reach, reach)
-    axes.set_ylim(0.5 - len(schedules), 0.5)
+    axes.set(xlim=(-reach, reach), ylim=(0.5 - len(schedules), 0.5))
     axes.set_xticks([-1, -0.5, 0, 0.5, 1], ["-1", "-0.5", "0", "0.5", "1"])
-    axes.set_yticks(
-        -np.arange(len(schedules)), [fitted(label, max(width / 3.5, size / 9), size, 3) for label in schedules]
-    )
-    for label in axes.get_yticklabels():
-        label.set_parse_math(False)
+    labels = [fitted(label, max(width / 3.5, size / 9), size, 3) for label in schedules]
+    axes.set_yticks(-np.arange(len(schedules)), labels, parse_math=False)
     axes.tick_params(axis="y", length=0)
     axes.grid(axis="y", visible=False)
     axes.spines["left"].set_visible(False)
     axes.set_xlabel("eigenvalue" if all(each.normal for each in shown) else "eigenvalue or singular value")
-    CAPTIONS[axes] = _words(shown)
+    CAPTIONS[axes] = _caption(shown)
 
 
 def _draw_row(axes: Axes, y: int, spectrum: SpectrumOfPeriod) -> None:
@@ -169,8 +144,8 @@ def _draw_row(axes: Axes, y: int, spectrum: SpectrumOfPeriod) -> None:
     axes.vlines(places, y - length, y + length, color=colours, linewidth=width, linestyle=style)
 
 
-def _words(shown: list[SpectrumOfPeriod]) -> str:
-    """Say what is drawn, and only that."""
+def _caption(shown: list[SpectrumOfPeriod]) -> str:
+    """Explain the kinds of marks that occur."""
     if not shown:
         return ""
     words = ["W is one round, or the product of several. The SLEM is the largest modulus without the 1 of the mean."]

@@ -1,8 +1,4 @@
-"""One look for all figures, and saving them: colour-blind safe, legible in grey, the same bytes for the same data.
-
-matplotlib is imported by the functions, so that importing topokit does not load it, and its global state is left
-alone.
-"""
+"""One look for all figures, and saving them: colour-blind safe, legible in grey, the same bytes for the same data."""
 
 from __future__ import annotations
 
@@ -31,7 +27,6 @@ INK, MUTED, FAINT = "#222222", "#6E6E6E", "#DDDDDD"
 MARKERS = ("o", "s", "^", "D", "v", "P", "X", "*", "<", ">")
 DASHES = ("-", (0, (4, 1.5)), (0, (1, 1)), (0, (5, 1.5, 1, 1.5)))
 
-SUFFIXES = (".png", ".svg", ".pdf")
 UNDATED: dict[str, Any] = {"png": {"Software": None}, "svg": {"Date": None}, "pdf": {"CreationDate": None}}
 
 RC: Any = {
@@ -102,21 +97,14 @@ def line_styles(count: int) -> list[dict[str, Any]]:
 def check_suffix(path: str | Path) -> str:
     """Return the suffix of a figure's file name, in lower case; refuse others, and all without matplotlib."""
     suffix = Path(path).suffix.lower()
-    if suffix not in SUFFIXES:
-        known = ", ".join(SUFFIXES[:-1]) + " or " + SUFFIXES[-1]
-        raise InputError(f"cannot write a figure to {path}: the name must end in {known}")
+    if suffix[1:] not in UNDATED:
+        raise InputError(f"cannot write a figure to {path}: the name must end in .png, .svg or .pdf")
     require_matplotlib()
     return suffix
 
 
 def save_figure(figure: Figure, path: str | Path) -> None:
-    """Write a figure at once, as PNG, SVG or PDF by the suffix of its name; the same figure gives the same bytes.
-
-    Raises
-    ------
-    InputError
-        If the suffix is another one, or the file cannot be written.
-    """
+    """Write a figure atomically, as PNG, SVG or PDF by suffix; the same figure gives the same bytes."""
     write_bytes(path, figure_bytes(figure, check_suffix(path)[1:]))
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 import time
@@ -81,12 +82,17 @@ def replay(entries: Sequence[Entry], script: Sequence[str]) -> None:
     sites = {site: report for entry in entries for site, report in Quorum(entry.reports).members.items()}
     with TemporaryDirectory() as folder, ExitStack() as stack:
         Path(folder, "log.jsonl").write_text("".join(f"{e.model_dump_json()}\n" for e in entries), encoding="utf-8")
-        running = {}
+        running, errors = {}, Path(folder, "stderr")
+        stderr = stack.enter_context(errors.open("ab"))
+        # Shown only if a site has reached its mixer, which opens the store; before that, one line says why not.
+        started = Path(folder, "store").exists
+        stack.callback(lambda: started() and sys.stderr.write(errors.read_text(errors="replace")))
         for site, report in sites.items():
             ranks = len(report.addresses)
             torchrun = ["-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={ranks}"] * report.grouped
             environment = os.environ | {REPLAY: folder, "TOPOKIT_SITE": site, "OMP_NUM_THREADS": str(report.threads)}
-            running[site] = stack.enter_context(subprocess.Popen([sys.executable, *torchrun, *script], env=environment))
+            process = subprocess.Popen([sys.executable, *torchrun, *script], env=environment, stderr=stderr)
+            running[site] = stack.enter_context(process)
             stack.callback(running[site].terminate)
         while running:
             time.sleep(0.05)
@@ -94,4 +100,11 @@ def replay(entries: Sequence[Entry], script: Sequence[str]) -> None:
                 if (differs := Path(folder, "differs")).exists():
                     raise CheckError(differs.read_text())
                 if (status := running.pop(site).returncode) or not Path(folder, f"{site}.done").exists():
-                    raise TopokitError(f"{site} did not complete the replay: {script[0]} ended with status {status}")
+                    why = f"{site} did not complete the replay: {script[0]} ended with status {status}"
+                    raise TopokitError(why if started() else why + _before_start(errors.read_text(errors="replace")))
+
+
+def _before_start(stderr: str) -> str:
+    """Explain a script that ended before it made its mixer, with the first error that it reported."""
+    error = re.search(r"\b(\w+Error|error): .*", stderr)
+    return f" before it trained{f' ({error[0]})' if error else ''}; give it the arguments of the run, after --"

@@ -13,7 +13,7 @@ import numpy as np
 from topokit.errors import InputError
 from topokit.network import Network, allreduce_seconds, bytes_per_node, parse_seconds, round_seconds
 from topokit.pictures.bands import Band, band_title, draw_mean
-from topokit.pictures.figures import CAPTIONS, WIDE, add_legend, canvas
+from topokit.pictures.figures import CAPTIONS, WIDE, add_legend, canvas, topology_styles
 from topokit.pictures.style import DASHES, line_styles, save_figure, styled
 from topokit_trainer.config import ASYNCHRONOUS
 from topokit_trainer.record.runs import Record, Runs
@@ -119,8 +119,14 @@ def plot_runs(
     sent = column(last, "bytes_sent_per_node")
     siblings = len({Path(name).parent for name in runs.methods}) == 1
     # An all-reduce is a topology of its own, whatever schedule gave it its number of nodes.
-    along = ["" if run.config.algorithm in ALL_REDUCING else run.topology for run, *_ in runs.methods.values()]
-    styles, lines = dict(zip(dict.fromkeys(along), line_styles(len(set(along))), strict=True)), {}
+    firsts = [run for run, *_ in runs.methods.values()]
+    along = ["" if run.config.algorithm in ALL_REDUCING else run.topology for run in firsts]
+    schedules = [None if run.config.algorithm in ALL_REDUCING else run.schedule for run in firsts]
+    groups: Sequence[object] = (
+        along if len(set(along)) > 1 else range(len(along))
+    )  # on one topology, colours tell the methods apart
+    coloured = dict(zip(groups, schedules, strict=True))
+    styles, lines = dict(zip(coloured, topology_styles(list(coloured.values())), strict=True)), {}
     with canvas(ax, width, min(2.8, 0.62 * width) * math.ceil(len(keys) / columns), len(keys), columns) as panels:
         for k, (name, seeds) in enumerate(runs.methods.items()):
             # Seeds may be evaluated at different steps, as on a real clock: each gives its nearest evaluation.
@@ -128,8 +134,8 @@ def plot_runs(
             nearest = [np.abs(np.subtract.outer(steps, column(run.rows, "step"))).argmin(axis=1) for run in seeds]
             rows = [[run.rows[i] for i in places] for run, places in zip(seeds, nearest, strict=True)]
             x = np.mean([_places(seeds[0], some, against, network, step_time) for some in rows], axis=0).tolist()
-            style = styles[along[k]] | {"label": name, "linestyle": DASHES[k % len(DASHES)]}
-            style |= line_styles(k + 1)[k] if len(styles) == 1 else {"marker": line_styles(k + 1)[k]["marker"]}
+            marks = {"marker": line_styles(k + 1)[k]["marker"], "linestyle": DASHES[k % len(DASHES)]}
+            style = styles[groups[k]] | marks | {"label": name}
             label = Path(name).name or name if siblings and seeds[0].name.startswith(name) else name
             for axes, key in zip(panels, keys, strict=True):
                 y = np.array([column(some, key) for some in rows])

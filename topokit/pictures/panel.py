@@ -1,0 +1,96 @@
+"""One round in a square panel: hosts, edges and nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+from matplotlib.axes import Axes
+from matplotlib.collections import EllipseCollection, LineCollection, PolyCollection
+from matplotlib.patches import Circle
+from matplotlib.patheffects import withStroke
+from scipy.spatial import KDTree
+
+from topokit.matrix import IntArray
+from topokit.pictures.edges import HEAD, Edges, curves_of, heads_of, paths_of
+from topokit.pictures.figures import fitted, inches_of
+from topokit.pictures.layouts import Layout
+from topokit.pictures.style import COLOURS, FAINT, INK, MUTED
+
+EXTENT = 1.16  # half the side of a panel, where nodes are at -1 to 1
+LONGEST_NAME = 1.0  # inches
+READABLE = 5.5  # points
+STEPS = (1, 2, 4, 5, 8, 10, 16, 20, 25, 32, 40, 50, 64, 80, 100, 125, 128, 200, 250, 256)  # between numbered nodes
+
+
+class Panel:
+    """Axes of `side` inches, with the hosts of a layout."""
+
+    def __init__(self, axes: Axes, layout: Layout, side: float) -> None:
+        self.axes, self.layout, at = axes, layout, layout.at
+        self.point = 2 * EXTENT / (side * 72)  # a typographic point in the coordinates of the layout
+        nearest = np.asarray(KDTree(at).query(at, k=2)[0])[:, 1].clip(max=4 * EXTENT) / self.point
+        # The diameter of nodes in points. A few that lie close do not make all the others small.
+        disc = min(0.6 * float(np.quantile(nearest, 0.1)), 17.0)
+        self.number_size = disc * (0.56 if len(at) <= 100 else 0.44 if len(at) <= 1000 else 0.34)
+        # Without room for a number, a dot leaves more of the lines to be seen.
+        self.disc = disc if self.number_size >= READABLE else max(0.75 * disc, 2.0)
+        axes.set_aspect("equal", anchor="N")  # so that the layout knows how high the title is
+        axes.set(xlim=(-EXTENT, EXTENT), ylim=(-EXTENT, EXTENT), xticks=[], yticks=[], frame_on=False)
+        for nodes in layout.hosts:
+            centre = at[nodes].mean(axis=0)
+            reach = float(np.linalg.norm(at[nodes] - centre, axis=1).max()) + (self.disc / 2 + 2.5) * self.point
+            axes.add_artist(Circle(tuple(centre), reach, facecolor=FAINT, alpha=0.5, linewidth=0, zorder=0.5))
+
+    def draw_unused(self, pairs: IntArray) -> None:
+        """Draw edges that other rounds use, in grey."""
+        paths = paths_of(curves_of(pairs, self.layout, self.point, self.disc))
+        self.axes.add_collection(LineCollection(paths, colors=FAINT, linewidths=0.8, zorder=0.7))
+
+    def draw_edges(self, edges: Edges, strongest: float) -> None:
+        """Draw exchanges as lines and messages as arrows: the weight `strongest` widest, negative ones dashed."""
+        point, disc, count = self.point, self.disc, max(len(edges.pairs), 1)
+        curves = curves_of(edges.pairs, self.layout, point, disc)
+        widest = float(np.clip(12 / count**0.5, 0.25, 0.4 + 0.085 * disc))
+        widths = widest * (0.35 + 0.65 * np.abs(edges.weight) / max(strongest, 1e-300))
+        look: dict[str, Any] = {"alpha": float(np.clip(900 / count, 0.04, 1.0)), "zorder": 1}
+        for chosen, dashes in ((edges.weight >= 0, "solid"), (edges.weight < 0, (0, (2.5, 1.5)))):
+            if chosen.any():
+                own = widths[chosen]
+                width = float(own[0]) if np.ptp(own) < 1e-9 else own  # one number makes files much smaller
+                style: dict[str, Any] = {"colors": COLOURS[0], "linewidths": width, "linestyles": dashes}
+                self.axes.add_collection(LineCollection(paths_of(curves[chosen]), **style, **look))
+        if edges.mutual.all():
+            return
+        length = float(np.clip(0.3 * disc + 2.4, 3.6, 7.5)) * point
+        # Many heads around a node hide each other: then they are put further back on their lines.
+        arrivals = np.bincount(edges.pairs[~edges.mutual, 1]).max()
+        crowded = arrivals > 2 and arrivals * HEAD * length > (disc + 2) * point
+        heads = heads_of(curves[~edges.mutual], length, gap=(disc / 2 + 0.6) * point, back=crowded)
+        self.axes.add_collection(PolyCollection(list(heads), facecolors=COLOURS[0], linewidths=0, **look))
+
+    def draw_nodes(self, names: Sequence[int | str] | None) -> None:
+        """Draw the nodes, with names below them, or with numbers where there is room."""
+        axes, at, point, disc = self.axes, self.layout.at, self.point, self.disc
+        look: dict[str, Any] = {"facecolors": INK, "edgecolors": "white", "linewidths": 0.8 if disc > 6 else 0.3}
+        look |= {"units": "xy", "offsets": at, "transOffset": axes.transData, "zorder": 3}
+        axes.add_collection(EllipseCollection(disc * point, disc * point, 0, **look))
+        text: dict[str, Any] = {"ha": "center", "zorder": 4, "parse_math": False}
+        if names is not None:
+            size = min(4 + disc / 4, 8)
+            text |= {"fontsize": size, "color": INK, "path_effects": [withStroke(linewidth=2, foreground="white")]}
+            for name, (x, y) in zip(names, at, strict=True):
+                shown = fitted(str(name), LONGEST_NAME, size)
+                # Half the name must not leave the panel.
+                room = EXTENT - 36 * point * max(inches_of(line, size) for line in shown.split("\n"))
+                axes.text(np.clip(x, -room, room), y - (disc / 2 + 1) * point, shown, va="top", **text)
+        elif self.number_size >= READABLE:
+            for node, (x, y) in enumerate(at):
+                axes.text(x, y, str(node), va="center_baseline", fontsize=self.number_size, color="white", **text)
+        elif self.layout.name == "circle":  # some of the numbers around the circle
+            spacing = 2 * np.pi / len(at) / point
+            step = next((step for step in STEPS if step * spacing >= 22), len(at))
+            for node in range(0, len(at) - step // 2, step):
+                x, y = at[node] * (1 + 9 * point)
+                axes.text(x, y, str(node), va="center", fontsize=7, color=MUTED, **text)
