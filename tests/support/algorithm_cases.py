@@ -146,7 +146,7 @@ def replicas_of(trainer: Trainer) -> tuple[dict[Any, bytes], dict[Any, bytes]]:
     heard = {key: place for place, key in enumerate(replicas.plans.arriving)}
     return tuple(
         {key: b"".join(tensor[row].numpy().tobytes() for tensor in tensors) for key, row in rows.items()}
-        for rows, tensors in ((own, replicas.own), (heard, replicas.heard))
+        for rows, tensors in ((own, replicas.own), (heard, replicas.remote))
     )
 
 

@@ -29,7 +29,7 @@ import topokit
 from topokit import designer
 from topokit.errors import TopokitError
 from topokit.schedule import Schedule
-from topokit_trainer.gossip import GossipMixer, gossip, meeting, shared_memory
+from topokit_trainer.gossip import GossipMixer, coordinator, gossip, shared_memory
 from topokit_trainer.gossip.averaged import full_state_dict
 from topokit_trainer.ranks.run_store import open_store
 from topokit_trainer.ranks.world import World
@@ -139,7 +139,7 @@ def train(case: Case, kind: str = "cpu") -> dict[str, Any]:
         model.embedded.requires_grad_(False)
     given = model.parameters() if case.model == "unfrozen parameters" else forward
     mixer = GossipMixer(given, case.topology, mesh=mesh, **(case.options or {}))
-    mixer._exchange._looked = not case.shares
+    mixer._exchange._searched = not case.shares
     if case.model == "messages":
         mixer._exchange.timeout = None
     if case.model == "DDP, not called":
@@ -271,7 +271,7 @@ def loop(steps: list[int], how: str, joined: bool, options: dict[str, Any], bad:
 
     Gives the weights after each step, the last ones and their mean, rounds, and what was told.
     """
-    meeting.LONG = 0.1  # ranks look sooner whether others have left their loops
+    coordinator.STALL = 0.1  # ranks look sooner whether others have left their loops
     model = nn.BatchNorm1d(COLUMNS).double()
     model.weight.data.fill_(rank())
     mixer = GossipMixer(model, "one-peer-hypercube", broadcast=False, **options)
@@ -396,7 +396,7 @@ def watched() -> tuple[bool, bool]:
     """Whether the thread that looks at the store is there with the mixer, and after it."""
     mixer = GossipMixer(Model(), "ring")
     mixer.mix()
-    thread = mixer._meeting._watch
+    thread = mixer._coordinator._watchdog
     before = thread.is_alive()
     del mixer
     gc.collect()
@@ -422,7 +422,7 @@ def gossip_again() -> np.ndarray:
     if not again:
         if rank() == 0:
             mixer.averaged().__enter__()
-        mixer._meeting._store.wait(["here 1 0"])
+        mixer._coordinator._store.wait(["arrived 1 0"])
         outside.set("waits", "")
         time.sleep(60)
     with mixer.averaged():

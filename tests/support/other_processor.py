@@ -11,8 +11,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from topokit_trainer.algorithms.power_gossip import Blocks
 from topokit_trainer.gossip.compression import make_compressor
-from topokit_trainer.gossip.half_steps import Blocks
 
 __all__ = ["decoded", "elsewhere", "turned"]
 

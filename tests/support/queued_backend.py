@@ -22,7 +22,7 @@ from bench_step import join
 from mixer_workers import rank, said
 from torch import nn
 
-from topokit_trainer.gossip import GossipMixer, meeting
+from topokit_trainer.gossip import GossipMixer, coordinator
 from topokit_trainer.local import timing
 
 
@@ -100,7 +100,7 @@ def mixer_on(kind: str):
     with (
         mock.patch.object(dist, "batch_isend_irecv", queued),
         mock.patch.object(timing, "HostEvent", partial(StreamEvent, stream)),
-        mock.patch.object(meeting, "_abort_process_group", stream.abort),
+        mock.patch.object(coordinator, "_abort_process_group", stream.abort),
     ):
         yield stream, _mixer(kind)
 

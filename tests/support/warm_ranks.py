@@ -8,7 +8,7 @@ import sklearn.datasets  # noqa: F401
 import torch.distributed.checkpoint.state_dict
 import torch.distributed.fsdp  # noqa: F401
 
-import topokit_trainer.gossip.in_step
+import topokit_trainer.gossip
 import topokit_trainer.ranks.measure
 import topokit_trainer.search  # noqa: F401
 from topokit import design

@@ -18,7 +18,7 @@ from topokit_trainer import Trainer
 from topokit_trainer.algorithms.ceca import sent_copy
 from topokit_trainer.algorithms.exact_diffusion import damped, least_eigenvalue
 from topokit_trainer.algorithms.push_pull import PushPull
-from topokit_trainer.algorithms.relay import tree_edges
+from topokit_trainer.algorithms.relay import rooted_tree
 
 
 def trainer_for(schedule, report=None, **changes):
@@ -29,16 +29,12 @@ def trainer_for(schedule, report=None, **changes):
 
 
 @pytest.mark.parametrize("seed", [0, 1, 7, 19])
-def test_edges_of_a_tree_know_how_many_nodes_are_behind_them(seed):
-    rng = np.random.default_rng(seed)
-    number = rng.permutation(2 + 3 * seed)
-    tree = nx.Graph([(number[k], number[rng.integers(k)]) for k in range(1, len(number))])
-    edges = tree_edges(design_graph(tree).round(0), "")
-    assert list(zip(edges.owner.tolist(), edges.neighbour.tolist(), strict=True)) == sorted(tree.to_directed().edges)
-    assert np.array_equal(edges.owner[edges.back], edges.neighbour)
-    assert np.array_equal(edges.neighbour[edges.back], edges.owner)
-    for i, j, behind in zip(edges.owner.tolist(), edges.neighbour.tolist(), edges.behind.tolist(), strict=True):
-        assert behind == len(nx.node_connected_component(nx.restricted_view(tree, [], [(i, j)]), j))
+def test_nodes_of_a_tree_know_their_parents_and_subtrees(seed):
+    tree = nx.random_labeled_tree(2 + 3 * seed, seed=seed)
+    parent, size = rooted_tree(design_graph(tree).round(0), "")
+    rooted = nx.bfs_tree(tree, 0)
+    assert all(parent[j] == i for i, j in rooted.edges)
+    assert all(size[i] == 1 + len(nx.descendants(rooted, i)) for i in tree)
 
 
 @pytest.mark.parametrize(
@@ -53,7 +49,7 @@ def test_edges_of_a_tree_know_how_many_nodes_are_behind_them(seed):
 )
 def test_what_is_no_tree_is_refused(matrix, words):
     with pytest.raises(InputError, match=f"RelaySGD {words}"):
-        tree_edges(MixingMatrix.from_matrix(matrix), "this")
+        rooted_tree(MixingMatrix.from_matrix(matrix), "this")
 
 
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
@@ -83,7 +79,7 @@ def test_nodes_that_count_more_than_others_are_refused():
     even = np.array([[0.5, 0.5, 0, 0], [0.5, 0.5, 0, 0], [0, 0, 1, 0], [0, 0, 0, 1]])
     uneven = np.array([[1, 0, 0, 0], [0.5, 0.5, 0, 0], [0, 1, 0, 0], [1, 0, 0, 0]])
     rounds = [MixingMatrix.from_matrix(matrix) for matrix in (even, uneven)]
-    words = "count alike; in round 1 of schedule-2, copy 0 of node 1 has a share of 0.25 in the mean of copies 0"
+    words = "nodes equally; in round 1 of schedule-2, copy 0 of node 1 has a share of 0.25 in the mean of copies 0"
     with pytest.raises(InputError, match=words):
         trainer_for(Schedule.cyclic(rounds, copies=2, mixing="row-stochastic"), algorithm="ceca")
 

@@ -19,7 +19,7 @@ from topokit_trainer.nodes import Nodes
 
 STEPS, NODES = 6, 8
 MOMENTUM = {"momentum": 0.9}
-WORDS = {0: "no model more", 1: "one model", 2: "two models"}
+WORDS = {0: "none", 1: "one model", 2: "two models"}
 
 
 SCHEDULES = own_schedules(NODES, active=4)
@@ -144,19 +144,12 @@ def test_packed_messages_are_as_many_as_rounds_ask_for_and_smaller_than_models(n
 
 
 VARIANTS = {  # options, models kept for each row, models in a message, all-reduces: as the words say
-    "quasi-global": (
-        "dsgd",
-        {"momentum_mixing": "quasi-global", **MOMENTUM},
-        1,
-        1,
-        0,
-        "one with quasi-global momentum",
-    ),
+    "quasi-global": ("dsgd", {"momentum_mixing": "quasi-global", **MOMENTUM}, 1, 1, 0, "one model with quasi-global"),
     "mixed": ("dsgd", {"momentum_mixing": "mixed", **MOMENTUM}, 0, 2, 0, "two with mixed momentum"),
     "outer": ("dsgd", {"outer_every": 2}, 2, 1, 1 + STEPS // 2, "two with outer steps"),
     "outer push-sum": ("push-sum", {"outer_every": 3}, 3, 1, 1 + STEPS // 3, "two besides with outer steps"),
-    "cta": ("dsgd", {"order": "cta"}, 0, 1, 0, "no model more"),
-    "awc, at rest": ("dsgd", {"order": "awc"}, 0, 1, 0, "no model more"),
+    "cta": ("dsgd", {"order": "cta"}, 0, 1, 0, "none"),
+    "awc, at rest": ("dsgd", {"order": "awc"}, 0, 1, 0, "none"),
 }
 
 
@@ -177,7 +170,7 @@ def test_awc_keeps_one_model_while_a_round_is_under_way():
         trainer.algorithm.step(trainer.nodes, step)
         held.append(copy_rows(trainer) / NODES)
     assert held == [1, 1, 0, 1, 1, 0]
-    assert "one while a round of awc is under way" in ALGORITHMS["dsgd"].memory
+    assert "during a round of awc" in ALGORITHMS["dsgd"].memory
 
 
 def test_push_sum_on_doubly_stochastic_rounds_keeps_nothing():

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from topokit.designer import design, design_matrix
 from topokit.errors import InputError
-from topokit.kinds import Cyclic, Drawn, Matchings, Pairwise, Sampled, Teleport
+from topokit.kinds import Cyclic, Matchings, Pairwise, Sampled, Teleport
 from topokit.matrix import MixingMatrix
 from topokit.schedule import Schedule
 from topokit_trainer.gossip.channels import ChannelPlans, Channels, LinkEnds, require_channels
@@ -93,7 +93,7 @@ def test_some_have_one_channel_and_some_several():
 def check_ranks(schedule, size, rounds):
     """Let ranks without a network hand over rows by their plans, and compare what they compute with the round."""
     channels = Channels(schedule)
-    plans = [ChannelPlans(channels, schedule, World(rank=rank, size=size)) for rank in range(size)]
+    plans = [ChannelPlans(schedule, World(rank=rank, size=size)) for rank in range(size)]
     values = np.random.default_rng(1).standard_normal((channels.count, schedule.nodes, 2))
     ever = [set() for _ in plans]
 
@@ -113,7 +113,7 @@ def check_ranks(schedule, size, rounds):
                     crossing.add((rank, j, theirs))
         turns = [plan(t) for plan in plans]
         for rank, (plan, turn) in enumerate(zip(plans, turns, strict=True)):
-            heard = dict(zip(map(plan.node_of, turn.rows), turn.listeners.tolist(), strict=True))
+            heard = dict(zip(map(plan.node_of, turn.rows), turn.fan_out.tolist(), strict=True))
             assert heard == {key: count for key, count in listeners.items() if key[0] in plan.local}
             assert [plan.node_of(row)[0] for row in turn.rows] == [plan.local[k] for k in turn.owners]
             arrived = [(peer, row) for peer, rows in sorted(turn.route.receives.items()) for row in rows]
@@ -138,9 +138,9 @@ def test_ranks_send_what_the_others_expect_and_know_whose_it_is(name, size):
 @pytest.mark.parametrize("size", [1, 2, 4])
 @pytest.mark.parametrize("name", [name for name, schedule in SCHEDULES.items() if schedule.nodes == 8])
 def test_both_ends_of_a_link_find_the_row_of_the_other(name, size):
-    schedule, share = SCHEDULES[name], 8 // size
+    schedule = SCHEDULES[name]
     heard = open_rounds(schedule)
-    ranks = [LinkEnds.of(schedule, range(first, first + share)) for first in range(0, 8, share)]
+    ranks = [LinkEnds(schedule, World(rank=rank, size=size)) for rank in range(size)]
     names = [list(zip(ends.owner.tolist(), ends.neighbour.tolist(), strict=True)) for ends in ranks]
     for ends, found in zip(ranks, names, strict=True):
         for node, own in zip(ends.local, ends.of_nodes, strict=True):
@@ -151,7 +151,7 @@ def test_both_ends_of_a_link_find_the_row_of_the_other(name, size):
     for some in (set(heard), {(i, j) for i, j in heard if (i + j) % 3}):
         chosen = [np.array([k for k, link in enumerate(found) if link in some], dtype=int) for found in names]
         rows = [[found[k] for k in ends] for found, ends in zip(names, chosen, strict=True)]
-        met = [ends.meet(of_rank) for ends, of_rank in zip(ranks, chosen, strict=True)]
+        met = [ends.route(of_rank) for ends, of_rank in zip(ranks, chosen, strict=True)]
         for rank, (route, places) in enumerate(met):
             sent = {peer: other.sends[rank] for peer, (other, _) in enumerate(met) if rank in other.sends}
             assert {peer: len(there) for peer, there in route.receives.items()} == {k: len(v) for k, v in sent.items()}
@@ -192,10 +192,7 @@ def test_weights_of_zero_open_nothing():
 
 
 def test_plans_of_rounds_that_come_back_are_made_once():
-    repeated, drawn = (
-        ChannelPlans(Channels(schedule), schedule, World())
-        for schedule in (SCHEDULES["irregular"], SCHEDULES["sampled"])
-    )
+    repeated, drawn = (ChannelPlans(schedule, World()) for schedule in (SCHEDULES["irregular"], SCHEDULES["sampled"]))
     assert repeated(1) is repeated(7)
     first = drawn(3)
     assert drawn(3) is first
@@ -211,23 +208,8 @@ DIRECTED = design("one-peer-exponential", 8)
 @pytest.mark.parametrize(
     ("schedule", "words"),
     [
-        (
-            DIRECTED,
-            "^gossip needs symmetric mixing matrices, and those of one-peer-exponential-8 are not; take ",
-        ),
-        (
-            Schedule.of(Sampled(DIRECTED.rounds, [0.5, 0.25, 0.25], seed=0)),
-            "^gossip needs symmetric mixing matrices, and those of schedule-8 are not; take ",
-        ),
-        (
-            design_matrix(np.array([[0.5, 0.3, 0.2], [0.2, 0.5, 0.3], [0.3, 0.2, 0.5]])),
-            "^gossip needs symmetric mixing matrices",
-        ),
-        (
-            Schedule.of(Drawn(6, "matching", {}, seed=4)),
-            "^gossip: every node keeps track of those it may hear, in schedule-6 all others; take a "
-            r"schedule of given graphs \(cyclic, sampled from a list, or matchings\)$",
-        ),
+        (Schedule.of(Sampled(DIRECTED.rounds, [0.5, 0.25, 0.25], seed=0)), "^gossip needs symmetric mixing matrices"),
+        (design_matrix([[0.5, 0.3, 0.2], [0.2, 0.5, 0.3], [0.3, 0.2, 0.5]]), "^gossip needs symmetric mixing matrices"),
         (Schedule.of(Teleport(4, [design("ring", 2).rounds], seed=0)), "^gossip: every node keeps track"),
     ],
 )

@@ -27,7 +27,7 @@ for dtype in (torch.float32, torch.float64, torch.bfloat16):
         expected, found = x.clone(), x.clone()
         operator._in_blocks(expected, received, expected, add=True)
         assert operator._on_gpu(found, received, found, add=True)
-        change = torch.empty(x.shape, dtype=mixing._sum_type(dtype))
+        change = torch.empty(x.shape, dtype=mixing.sum_type(dtype))
         operator._on_gpu(x, received, change, add=False)
         # The interpreter fuses no multiplication with an addition, so that the order of sums is all that counts.
         assert torch.equal(found, expected)

@@ -12,7 +12,7 @@ from workers import final_parameters
 from topokit.designer import design, design_matrix
 from topokit.errors import InputError
 from topokit_trainer import Trainer
-from topokit_trainer.gossip.half_steps import Blocks, HalfStep
+from topokit_trainer.algorithms.power_gossip import Blocks, HalfStep
 
 
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float32])

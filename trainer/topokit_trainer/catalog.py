@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import ast
 import re
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from importlib.resources import files
 from typing import Literal
-
-__all__ = ["ALGORITHMS", "COMPRESSORS", "AlgorithmFacts", "CompressorFacts", "DATASETS", "MODELS", "OPTIMIZERS"]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -16,7 +14,6 @@ class AlgorithmFacts:
     """What a user has to know to choose an algorithm.
 
     home: the file in ``algorithms/`` and its last class
-    summary: one line
     needs: what it asks of a schedule
     options: the settings of `TrainConfig` that it reads and not all others do
     kept: models that a node keeps besides its parameters, its gradient and the state of its optimizer
@@ -24,7 +21,6 @@ class AlgorithmFacts:
     memory: the same in words, and what options change
     sent: models in each message of a round; None where there are no rounds, or what is sent is packed
     traffic: what a node sends, in words, and what options change
-    source: where it is from
     """
 
     home: str
@@ -42,16 +38,17 @@ class AlgorithmFacts:
 def _declared() -> dict[str, AlgorithmFacts]:
     """Read the literal ``DECLARED`` of each file in ``algorithms/`` without running it, which would load PyTorch.
 
-    The last class of the file is the algorithm.
+    The last class of the file is the algorithm. An entry that is ``like`` an earlier one gives only what differs.
     """
-    found = {}
+    found: dict[str, AlgorithmFacts] = {}
     for file in sorted((files("topokit_trainer") / "algorithms").iterdir(), key=lambda file: file.name):
         text = file.read_text(encoding="utf-8") if file.name.endswith(".py") else ""
         if literal := re.search(r"^DECLARED = (\{$.*?^\})$", text, re.MULTILINE | re.DOTALL):
             made_by = re.findall(r"^class (\w+)", text, re.MULTILINE)[-1]
+            home = f"{file.name.removesuffix('.py')}:{made_by}"
             for name, facts in ast.literal_eval(literal[1]).items():
-                home = f"{file.name.removesuffix('.py')}:{made_by}"
-                found[name] = AlgorithmFacts(home=home, **facts)
+                like = facts.pop("like", None)
+                found[name] = replace(found[like], **facts) if like else AlgorithmFacts(home=home, **facts)
     return dict(sorted(found.items(), key=lambda item: ("baseline" in item[1].summary, item[0])))
 
 
@@ -62,41 +59,28 @@ ALGORITHMS = _declared()
 class CompressorFacts:
     """What a user has to know to choose a compressor.
 
-    summary: one line
     written: how it is asked for
     contraction: omega in E ||x - C(x)||^2 <= (1 - omega) ||x||^2, of d numbers
     bits: what d numbers take on the wire
-    source: where it is from
     """
 
     summary: str
     written: str
     contraction: str
     bits: str
-    source: str
+    source: str = ""
 
 
 COMPRESSORS: dict[str, CompressorFacts] = {
     "identity": CompressorFacts(
-        summary="everything as it is",
-        written="identity",
-        contraction="1",
-        bits="32 d (float32)",
-        source="",
+        summary="everything as it is", written="identity", contraction="1", bits="32 d (float32)"
     ),
-    "bf16": CompressorFacts(
-        summary="rounded to bfloat16",
-        written="bf16",
-        contraction="1 - 2^-16",
-        bits="16 d",
-        source="",
-    ),
+    "bf16": CompressorFacts(summary="rounded to bfloat16", written="bf16", contraction="1 - 2^-16", bits="16 d"),
     "fp16": CompressorFacts(
         summary="rounded to half precision, scaled by a power of two so that nothing overflows",
         written="fp16",
         contraction="1 - 2^-22",
         bits="16 d + 32",
-        source="",
     ),
     "sign": CompressorFacts(
         summary="signs, times the mean absolute value",
@@ -117,7 +101,6 @@ COMPRESSORS: dict[str, CompressorFacts] = {
         written="int:B (buckets of 64) or int:B,BUCKET",
         contraction="1 / (1 + (b - 1)/(2^B - 2)^2), b numbers in a bucket",
         bits="d B + 32 d/b",
-        source="",
     ),
     "top-k": CompressorFacts(
         summary="the fraction of largest absolute value; +sign is SignTopK, +qsgd:S is QSGD-TopK",
@@ -127,7 +110,7 @@ COMPRESSORS: dict[str, CompressorFacts] = {
         source="Alistarh et al. 2018; Basu et al. 2019 (SignTopK, QSGD-TopK)",
     ),
     "rand-k": CompressorFacts(
-        summary="a fraction drawn at random; listeners draw the same places, which are not sent",
+        summary="a fraction drawn at random; receivers draw the same places, which are not sent",
         written="rand-k:FRACTION, rand-k:FRACTION+WRITING",
         contraction="k/d in expectation, times that of the writing",
         bits="the k values",

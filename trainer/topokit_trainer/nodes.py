@@ -13,7 +13,7 @@ from torch import Tensor
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit.schedule.survivors import Survivors
-from topokit_trainer.gossip.consensus import consensus_distance
+from topokit_trainer.gossip.consensus import consensus_distance, row_norms, sum_type
 from topokit_trainer.gossip.engine import RoundEngine
 from topokit_trainer.gossip.exchange import Exchange, ring_bytes
 from topokit_trainer.local.data import NodeBatches
@@ -23,8 +23,6 @@ from topokit_trainer.local.pace import Pace
 from topokit_trainer.local.stacks import NodeStacks
 from topokit_trainer.ranks.recovery import Recovery
 from topokit_trainer.ranks.world import PeerLostError, World
-
-__all__ = ["LossMeter", "Nodes", "Overlap", "State"]
 
 
 @dataclass
@@ -47,10 +45,7 @@ class LossMeter:
 
 @dataclass(frozen=True)
 class State:
-    """What an algorithm keeps of each node besides its parameters.
-
-    rows: the rows of the tensors that belong to each local node
-    """
+    """What an algorithm keeps besides the parameters, and which rows of it belong to each local node."""
 
     tensors: list[Tensor]
     rows: list[slice]
@@ -63,17 +58,12 @@ class State:
 class Nodes(RoundEngine):
     """Everything the nodes of this rank own, and what they can do.
 
-    schedule: the mixing schedule of the whole run, where `rounds` are those of the nodes that live
-    clip: largest norm of a node's gradient, over all its parameters
-    measure: whether the next round of mixing is to measure its contraction
-    contraction: what the last measured round left of the consensus distance
-    keys: who the rows are: numbers of the local nodes, or of the tokens that nodes of this rank hold. What is saved is
-        saved by key.
+    schedule: of the whole run; `rounds` are those of the nodes that are not `lost`
+    measure: whether the next round is to measure its `contraction`: what it leaves of the consensus distance
+    keys: who the rows are: the local nodes, or the tokens that they hold. Checkpoints are saved by key.
     draw: gives the batches of a step, one for each row
-    states: what the algorithm keeps besides the parameters; it is saved with them
-    pace: around every gradient: how much longer it takes than it needs
-    recovery: what rounds are done with, where they are to survive the loss of ranks
-    lost: nodes that do not live any more
+    pace: slows gradients down, to simulate stragglers
+    recovery: repeats a round without the ranks that are lost in it
     """
 
     def __init__(
@@ -116,13 +106,14 @@ class Nodes(RoundEngine):
 
     def keep_zeros(self, name: str, wide: bool = False) -> list[Tensor]:
         """Keep zeros in the form of the parameters; for long sums, in float32 where those have half precision."""
-        return self.keep(name, [torch.zeros_like(x, dtype=_wide(x) if wide else x.dtype) for x in self.parameters])
+        return self.keep(
+            name, [torch.zeros_like(x, dtype=sum_type(x.dtype) if wide else None) for x in self.parameters]
+        )
 
     @property
     def uniform(self) -> Tensor:
         """Weights of the plain mean over all nodes, one for each local node."""
-        share = 1 / self.living
-        return torch.full((self.stacks.rows,), share, dtype=torch.float64, device=self.world.device)
+        return torch.full((self.stacks.rows,), 1 / self.living, dtype=torch.float64, device=self.world.device)
 
     # The gradient step
 
@@ -133,16 +124,9 @@ class Nodes(RoundEngine):
             losses = self.engine(inputs, targets, step)
         self.losses.add(losses)
 
-    def average_gradients(self) -> None:
-        """Replace every gradient by the mean over all nodes, as an all-reduce does."""
-        for gradient in self.stacks.gradients:
-            mean = self.world.sum(gradient.sum(0)) / self.living
-            gradient.copy_(mean.expand_as(gradient))
-        self.count_all_reduce()
-
     def apply_gradients(self) -> None:
         """Clip, then take one optimizer step on every node."""
-        self._clip()
+        self.clip_gradients()
         self.optimizer.step()
 
     def descend(self, step: int) -> None:
@@ -164,7 +148,7 @@ class Nodes(RoundEngine):
         def clipped(row: int, closure: Closure) -> Closure:
             def compute() -> Tensor:
                 loss = closure()
-                self._clip()
+                self.clip_gradients()
                 first_losses.setdefault(row, loss.detach())
                 return loss
 
@@ -183,12 +167,13 @@ class Nodes(RoundEngine):
             self._overlap.begin()
         return True
 
-    def _clip(self) -> None:
+    def clip_gradients(self, rows: slice = slice(None)) -> None:
+        """Scale the gradient of each node down to the norm `clip`, over all its parameters."""
         if self.clip is None:
             return
-        squares = [torch.linalg.vector_norm(g, dim=1, dtype=_wide(g)).square() for g in self.stacks.gradients]
-        scale = (self.clip / (torch.stack(squares).sum(0).sqrt() + 1e-6)).clamp(max=1.0)
-        for gradient in self.stacks.gradients:
+        gradients = [gradient[rows] for gradient in self.stacks.gradients]
+        scale = (self.clip / (row_norms(gradients).square().sum(0).sqrt() + 1e-6)).clamp(max=1.0)
+        for gradient in gradients:
             gradient.mul_(scale.to(gradient.dtype).unsqueeze(1))
 
     # The communication step
@@ -222,7 +207,8 @@ class Nodes(RoundEngine):
         """Around a round, note what it leaves of the consensus distance, where that is wanted."""
         before = self._distance(self.parameters) if self.measure else None
         yield
-        self.note_contraction(before, self._distance(self.parameters) if self.measure else None)
+        if before is not None:
+            self._note_contraction(before, self._distance(self.parameters))
 
     def start_mixing(self, round_number: int) -> Overlap:
         """Start a round on the values as they are now; gradients can be computed while messages are under way."""
@@ -235,21 +221,14 @@ class Nodes(RoundEngine):
         self.bytes_per_node += ring_bytes(self.living, size)
         self.exchange.bytes_sent += round(ring_bytes(self.world.size, size))
 
-    def note_contraction(self, before: float | None, after: float | None) -> None:
-        """Remember what a measured round left of the consensus distance."""
-        if before is None or after is None or not self.stacks.rows:
-            return
-        # Nodes that agree are apart by no more than the rounding of their mean.
-        size = torch.stack([x[0].norm().double() * torch.finfo(x.dtype).eps for x in self.parameters]).sum()
-        self.contraction = after / before if before > float(size) else None
+    def _note_contraction(self, before: float, after: float) -> None:
+        if self.stacks.rows:
+            # Nodes that agree are apart by no more than the rounding of their mean.
+            size = torch.stack([x[0].norm().double() * torch.finfo(x.dtype).eps for x in self.parameters]).sum()
+            self.contraction = after / before if before > float(size) else None
 
     def _distance(self, stacks: Sequence[Tensor]) -> float:
         return consensus_distance(stacks, self.uniform, self.world)
-
-
-def _wide(tensor: Tensor) -> torch.dtype:
-    """Half-precision sums overflow and lose digits: take them in float32."""
-    return torch.promote_types(tensor.dtype, torch.float32)
 
 
 class Overlap:
@@ -295,4 +274,4 @@ class Overlap:
             if self.measure:
                 mixed = [values.clone() for values in self.start]
                 under_way.add_to(mixed)
-                nodes.note_contraction(nodes._distance(self.start), nodes._distance(mixed))
+                nodes._note_contraction(nodes._distance(self.start), nodes._distance(mixed))

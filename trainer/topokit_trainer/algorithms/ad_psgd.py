@@ -14,8 +14,6 @@ often.
 The gradient under way is computed when its parameters are read, and stays in the node's row until it is applied, with
 clipping done: no copy of what was read is needed. Losses are counted when they are computed.
 
-References
-----------
 X. Lian, W. Zhang, C. Zhang, J. Liu, Asynchronous decentralized parallel stochastic gradient descent, ICML 2018.
 """
 
@@ -24,14 +22,12 @@ from __future__ import annotations
 from topokit_trainer.algorithms.async_gossip import AsyncGossip
 from topokit_trainer.nodes import Nodes
 
-__all__ = ["AdPsgd"]
-
 DECLARED = {
     "ad-psgd": {
         "summary": "with each gradient, which it applies late, a node averages with a neighbour drawn at random",
         "needs": "a pairwise schedule: topology pairwise (its rates say which neighbour, not how often)",
         "options": ["clock"],
-        "memory": "no model more; one with a real clock, and two while an averaging is under way",
+        "memory": "none; a real clock adds one model, and two during an averaging",
         "traffic": "two models for each gradient: one averaging of its own, and one as another's partner, in the mean",
         "source": "Lian et al. 2018",
     },

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import Any, ClassVar
+from collections.abc import Sequence
+from typing import ClassVar
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
@@ -12,16 +13,6 @@ from topokit_trainer.local.optimizers import NodeOptimizer
 from topokit_trainer.nodes import Nodes
 from topokit_trainer.record.evaluation import Averages
 from topokit_trainer.specs import parse_algorithm
-
-__all__ = [
-    "Algorithm",
-    "Wrapper",
-    "refuse_closures",
-    "require_mean_preserving",
-    "require_one_matrix",
-    "require_one_state",
-    "require_rounds",
-]
 
 
 class Algorithm(ABC):
@@ -50,6 +41,7 @@ class Algorithm(ABC):
     local_steps: int = 1
     idles: bool = False
     packs: bool = False
+    _notes: Sequence[str] = ()
 
     @classmethod
     def of(cls, config: TrainConfig) -> Algorithm:
@@ -73,7 +65,7 @@ class Algorithm(ABC):
 
     def notes(self) -> list[str]:
         """Return, after `prepare`, what a user should know of how the algorithm treats this schedule."""
-        return []
+        return list(self._notes)
 
     def figures(self) -> dict[str, float]:
         """Return figures of its own for the line of an evaluation in ``metrics.jsonl``."""
@@ -110,14 +102,25 @@ class Algorithm(ABC):
         """Settle which node or model is in which row (`Nodes.keys`), before anything is put there."""
 
 
-class Wrapper:
-    """An algorithm around another one, which does whatever is not done here."""
+class LocalUpdates(Algorithm):
+    """An algorithm whose nodes descend on their own, and communicate after every `local_steps` steps."""
 
-    def __init__(self, base: Algorithm) -> None:
-        self.base = base
+    options: ClassVar[tuple[str, ...]] = ("local_steps",)
 
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self.base, name)
+    def __init__(self, local_steps: int = 1) -> None:
+        self.local_steps = local_steps
+
+    def step(self, nodes: Nodes, step: int) -> None:
+        """Descend; communicate when the local steps are done."""
+        self._descend(nodes, step)
+        if (step + 1) % self.local_steps == 0:
+            self._communicate(nodes, step // self.local_steps)
+
+    def _descend(self, nodes: Nodes, step: int) -> None:
+        nodes.descend(step)
+
+    @abstractmethod
+    def _communicate(self, nodes: Nodes, round_number: int) -> None: ...
 
 
 def require_rounds(schedule: Schedule, algorithm: str) -> None:

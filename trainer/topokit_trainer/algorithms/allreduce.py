@@ -22,13 +22,11 @@ from topokit_trainer.local.gradients import LoopGradients
 from topokit_trainer.local.optimizers import NodeOptimizer
 from topokit_trainer.nodes import Nodes
 
-__all__ = ["AllReduce"]
-
 DECLARED = {
     "allreduce": {
         "summary": "the baseline: gradients averaged exactly at every step, by DistributedDataParallel between ranks",
         "needs": "any schedule: it gives the number of nodes alone",
-        "memory": "no model more",
+        "memory": "none",
         "traffic": "2 (n - 1)/n models a step (as a ring all-reduce)",
         "source": "Li et al. 2020 (DDP)",
     },
@@ -83,15 +81,15 @@ class ReducedGradients(LoopGradients):
         parameters = dict(model.named_parameters())
         trained = [parameters[slot.name] for slot in self.stacks.slots]
         with torch.random.fork_rng(devices=[x.device] if x.is_cuda else []):
-            if not _is_always_the_same(model):
+            if not _has_static_graph(model):
                 return False
             with torch.enable_grad():
                 gradients = torch.autograd.grad(self.loss(model(x), y), trained, allow_unused=True)
         return all(gradient is not None for gradient in gradients)
 
 
-def _is_always_the_same(model: nn.Module) -> bool:
-    """Whether the way through the model is the same for all data, and not drawn."""
+def _has_static_graph(model: nn.Module) -> bool:
+    """Whether the control flow depends neither on the data nor on random draws."""
     drawn = torch.get_rng_state(), random.getstate()
     try:
         with warnings.catch_warnings(action="ignore"):
@@ -112,15 +110,10 @@ def reducible(nodes: Nodes) -> bool:
 
 
 class AllReduce(Algorithm):
-    """Synchronous data-parallel SGD; the schedule gives the number of nodes only.
-
-    With one node on each rank the gradients go through DistributedDataParallel.
-    """
+    """Synchronous data-parallel SGD; with one node on each rank, through DistributedDataParallel."""
 
     name = "all-reduce"
-
-    def __init__(self) -> None:
-        self.reduced: ReducedGradients | None = None
+    reduced: ReducedGradients | None = None
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Accept every schedule, and every optimizer that takes gradients as they are."""
@@ -136,7 +129,9 @@ class AllReduce(Algorithm):
             self._reduce(nodes, step)
         else:
             nodes.compute_gradients(step)
-            nodes.average_gradients()
+            for gradient in nodes.stacks.gradients:
+                gradient.copy_(nodes.world.sum(gradient.sum(0)) / nodes.living)
+        nodes.count_all_reduce()
         nodes.apply_gradients()
 
     def _reduce(self, nodes: Nodes, step: int) -> None:
@@ -145,4 +140,3 @@ class AllReduce(Algorithm):
             assert isinstance(nodes.engine, LoopGradients)  # else it would not be reducible
             self.reduced = ReducedGradients(nodes.engine, nodes, inputs, targets, step)
         nodes.losses.add(self.reduced(inputs, targets, step))
-        nodes.count_all_reduce()

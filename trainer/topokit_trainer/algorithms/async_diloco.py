@@ -14,16 +14,13 @@ from topokit_trainer.gossip.outer import OuterStep
 from topokit_trainer.nodes import Nodes
 from topokit_trainer.specs import parse_outer_step
 
-__all__ = ["AsyncDiloco"]
-
 DECLARED = {
     "async-diloco": {
         "summary": "gossip-diloco without rounds: nodes go at their own pace, pairs average when both are free",
         "needs": "a pairwise schedule: topology pairwise",
         "options": ["local_steps", "outer_step", "acid", "clock"],
         "kept": 1,
-        "memory": "one model more, the outer momentum; one with --acid; two more with a real clock, and two while an "
-        "averaging is under way",
+        "memory": "one model more: outer momentum; --acid adds one; a real clock adds two, and two during an averaging",
         "traffic": "one model to the partner of each averaging; the schedule's rates say how many for each outer step",
         "source": "Douillard et al. 2023 (DiLoCo), with the clocks of async-gossip",
     },

@@ -7,10 +7,8 @@ direction of the node's optimizer and gamma the learning rate,
     gradient of i       x_i <- x_i - gamma u(x_i)
     averaging of i, j   x_i, x_j <- (x_i + x_j) / 2
 
-With acceleration (A²CiD²) every node has a second copy of its parameters, which mixes with the first in between, and
-averagings move the two by different shares: `topokit_trainer.algorithms.pairwise.dynamics` has the equations. Both
-copies move by the same step of the optimizer, whose momentum, averages and step counter are the node's own and are
-never averaged.
+With acceleration (A²CiD²) every node has a second copy of its parameters: `pairwise.dynamics` has the equations. The
+optimizer's momentum, averages and step counter are the node's own, and are never averaged.
 
 A step of the trainer is one unit of time. Learning rates follow time: they are the same for all nodes, and are changed
 after each unit. A node goes through its own data in the order of its own gradients. At whole units both copies are
@@ -19,8 +17,6 @@ mixed up to that moment; what is evaluated and saved is that. The averaged model
 Events of disjoint nodes commute: they are worked off in waves (`topokit_trainer.algorithms.pairwise.events`), gradients
 many at a time. What is drawn depends neither on waves nor on ranks. Pairs on different ranks exchange their parameters.
 
-References
-----------
 S. Boyd, A. Ghosh, B. Prabhakar, D. Shah, Randomized gossip algorithms, IEEE Transactions on Information Theory 52(6),
 2006.
 A. Nabli, E. Belilovsky, E. Oyallon, A²CiD²: Accelerating asynchronous communication in decentralized deep learning,
@@ -42,7 +38,7 @@ from topokit.kinds import Pairwise
 from topokit.matrix import IntArray
 from topokit.schedule import Schedule
 from topokit_trainer.algorithms.algorithm import Algorithm
-from topokit_trainer.algorithms.pairwise.dynamics import Dynamics, Pair, dynamics_of
+from topokit_trainer.algorithms.pairwise.dynamics import Pair, dynamics_of
 from topokit_trainer.algorithms.pairwise.events import Clocks, Events, waves
 from topokit_trainer.algorithms.pairwise.row_optimizer import RowOptimizer, advance, row_optimizer
 from topokit_trainer.config import TrainConfig
@@ -51,14 +47,12 @@ from topokit_trainer.local.optimizers import NodeOptimizer
 from topokit_trainer.local.pace import speeds_of
 from topokit_trainer.nodes import Nodes
 
-__all__ = ["AsyncGossip"]
-
 DECLARED = {
     "async-gossip": {
         "summary": "no rounds: nodes step at their own pace, pairs average when both are free; A2CiD2 with --acid",
         "needs": "a pairwise schedule: topology pairwise",
         "options": ["acid", "clock"],
-        "memory": "no model more; one with --acid; one more with a real clock, and two while an averaging is under way",
+        "memory": "none; --acid adds one model; a real clock adds one, and two during an averaging",
         "traffic": "one model to the partner of each averaging; the schedule's rates say how many for each gradient",
         "source": "Boyd et al. 2006; Nabli et al. 2023 (A2CiD2)",
     },
@@ -70,7 +64,6 @@ GRADIENTS, AVERAGINGS = 0, 1  # columns of the tally
 class AsyncGossip(Algorithm):
     """Asynchronous gossip on a pairwise schedule.
 
-    config: its seed, speeds and acceleration
     pairs: the parameters of each local node, which are rows of the stacks, and its second copy
     tally: shape (rows, 2); gradients that each local node has taken, and averagings that it has been part of
     """
@@ -80,9 +73,6 @@ class AsyncGossip(Algorithm):
 
     def __init__(self, config: TrainConfig) -> None:
         self.config = config
-        self.dynamics = Dynamics()
-        self.pairs: list[Pair] = []
-        self.tally: IntArray = np.zeros((0, 2), dtype=np.int64)
 
     @classmethod
     def of(cls, config: TrainConfig) -> Algorithm:
@@ -178,15 +168,11 @@ class AsyncGossip(Algorithm):
         totals: IntArray = np.stack(of_ranks).sum(axis=0)
         return totals
 
-    # Between events
-
     def _mix(self, rows: Sequence[int], times: Sequence[float]) -> None:
         """Bring the pairs of some nodes from when they were last mixed to a later time of the unit."""
         for row, time in zip(rows, times, strict=True):
             self.pairs[row].mix(time - float(self.mixed[row]))
             self.mixed[row] = time
-
-    # Gradients
 
     def _gradients(self, nodes: Nodes, wave: Events) -> None:
         """Let the local nodes of a wave take their gradients."""
@@ -207,15 +193,13 @@ class AsyncGossip(Algorithm):
         numbers = self.tally[rows, GRADIENTS].tolist()
         inputs, targets = nodes.batches.of([nodes.batches.local[row] for row in rows], numbers)
         nodes.losses.add(nodes.engine.some(rows, inputs, targets, numbers))
-        if nodes.clip is not None:
-            _clip(nodes.stacks.gradients, rows, nodes.clip)
+        for row in rows:
+            nodes.clip_gradients(slice(row, row + 1))
 
     def _apply(self, nodes: Nodes, rows: list[int]) -> None:
         """Take the optimizer's step with the gradients in the stacks; the second copy keeps its lead."""
         cast(RowOptimizer, nodes.optimizer).step_rows(rows)
         self.tally[rows, GRADIENTS] += 1
-
-    # Averagings
 
     @torch.no_grad()
     def _average(self, nodes: Nodes, wave: Events) -> None:
@@ -245,13 +229,3 @@ class AsyncGossip(Algorithm):
             received = cast(list[Tensor], messages.wait())
             for k, row in enumerate(row for _, pairs in sorted(across.items()) for row, _ in pairs):
                 self.pairs[row].average([x - rows[k] for x, rows in zip(self.pairs[row].x, received, strict=True)])
-
-
-def _clip(gradients: Sequence[Tensor], rows: Sequence[int], largest: float) -> None:
-    for row in rows:
-        # Half-precision squares overflow and lose digits.
-        wide = [torch.promote_types(gradient.dtype, torch.float32) for gradient in gradients]
-        norms = [torch.linalg.vector_norm(g[row], dtype=kind) for g, kind in zip(gradients, wide, strict=True)]
-        scale = (largest / (torch.linalg.vector_norm(torch.stack(norms)) + 1e-6)).clamp(max=1.0)
-        for gradient in gradients:
-            gradient[row].mul_(scale.to(gradient.dtype))

@@ -12,8 +12,6 @@ Rows of W sum to one, columns need not: what is kept is the mean over the nodes 
 every step, and move by the mean of the changes -eta u alone. Without gradients, copy 0 of every node is the mean of the
 start after every period.
 
-References
-----------
 L. Ding, K. Jin, B. Ying, K. Yuan, W. Yin, DSGD-CECA: Decentralized SGD with communication-optimal exact consensus
 algorithm, ICML 2023.
 """
@@ -22,7 +20,6 @@ from __future__ import annotations
 
 import numpy as np
 import torch
-from torch import Tensor
 
 from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
@@ -30,8 +27,6 @@ from topokit.schedule import Schedule
 from topokit_trainer.algorithms.algorithm import Algorithm
 from topokit_trainer.local.optimizers import NodeOptimizer
 from topokit_trainer.nodes import Nodes
-
-__all__ = ["Ceca", "sent_copy"]
 
 DECLARED = {
     "ceca": {
@@ -51,10 +46,6 @@ class Ceca(Algorithm):
 
     name = "DSGD-CECA"
 
-    def __init__(self) -> None:
-        self._below: list[Tensor] = []
-        self._sent: list[int] = []
-
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Refuse schedules of another kind, and those that would move the mean of a copy."""
         found = (schedule.kind, schedule.copies, schedule.mixing)
@@ -67,7 +58,7 @@ class Ceca(Algorithm):
         for t, matrix in enumerate(schedule.rounds):
             if (fault := _uneven(matrix)) is not None:
                 raise InputError(
-                    f"{self.name} needs rounds in which all nodes count alike; in round {t} of {schedule.name}, {fault}"
+                    f"{self.name} needs rounds that weight all nodes equally; in round {t} of {schedule.name}, {fault}"
                 )
 
     def copies(self, schedule: Schedule) -> int:

@@ -12,11 +12,8 @@ SQuARM-SGD is all of this with Nesterov momentum; SPARQ-SGD has no momentum; CHO
 here brings replicas up to date before they are mixed, as SPARQ-SGD does. The mean of the x_i is what gradients make it,
 whatever the compressor. Replicas begin at the model that all nodes start from.
 
-On rounds that change, a node keeps one replica for each set of neighbours that it talks to in the same rounds
-(`topokit_trainer.gossip.channels`), and says nothing to those whom a round does not join.
+On rounds that change, a node keeps one replica for each channel (`topokit_trainer.gossip.channels`).
 
-References
-----------
 A. Koloskova, S. Stich, M. Jaggi, Decentralized stochastic optimization and gossip algorithms with compressed
 communication, ICML 2019 (CHOCO-SGD).
 N. Singh, D. Data, J. George, S. Diggavi, SPARQ-SGD: event-triggered and compressed communication in decentralized
@@ -36,7 +33,7 @@ from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.algorithms.algorithm import Algorithm, require_mean_preserving
 from topokit_trainer.config import TrainConfig
-from topokit_trainer.gossip.channels import ChannelPlans, Channels, require_channels
+from topokit_trainer.gossip.channels import ChannelPlans, require_channels
 from topokit_trainer.gossip.compressed import theoretical_step, tuned_step
 from topokit_trainer.gossip.compression import Codec, make_compressor
 from topokit_trainer.gossip.replicas import Replicas
@@ -44,36 +41,26 @@ from topokit_trainer.local.optimizers import NodeOptimizer, StackedOptimizer
 from topokit_trainer.nodes import Nodes
 from topokit_trainer.specs import parse_compressor, parse_consensus_step, parse_trigger
 
-__all__ = ["CompressedGossip"]
-
 DECLARED = {
     "choco-sgd": {
-        "summary": "compressed D-SGD: nodes send, packed, what has changed since they last spoke, and mix what all "
-        "know",
+        "summary": "compressed D-SGD: nodes send the compressed difference from their replica, and mix the replicas",
         "needs": "symmetric doubly stochastic rounds: cyclic, sampled from a list or matchings",
         "options": ["compressor", "compress_by", "consensus_step"],
         "kept": 1,
-        "memory": "one model more, and one of each neighbour on another rank: what listeners know of a node; more on "
-        "rounds that change, where a node says different things to different neighbours",
+        "memory": "one model more, and one for a neighbour on another rank: replicas; several where rounds change",
         "traffic": "one packed model a message, as --compressor makes it",
         "source": "Koloskova et al. 2019, 2020",
     },
     "sparq-sgd": {
+        "like": "choco-sgd",
         "summary": "choco-sgd with local steps, and nodes that keep silent while they have changed little",
-        "needs": "symmetric doubly stochastic rounds: cyclic, sampled from a list or matchings",
         "options": ["local_steps", "compressor", "compress_by", "consensus_step", "trigger"],
-        "kept": 1,
-        "memory": "one model more, or several, as choco-sgd",
         "traffic": "one packed model a message after every --local-steps; one byte where the --trigger does not fire",
         "source": "Singh et al. 2019",
     },
     "squarm-sgd": {
+        "like": "sparq-sgd",
         "summary": "sparq-sgd with Nesterov momentum of each node",
-        "needs": "symmetric doubly stochastic rounds: cyclic, sampled from a list or matchings",
-        "options": ["local_steps", "compressor", "compress_by", "consensus_step", "trigger"],
-        "kept": 1,
-        "memory": "one model more, or several, as choco-sgd",
-        "traffic": "one packed model a message after every --local-steps; one byte where the --trigger does not fire",
         "source": "Singh et al. 2021",
     },
 }
@@ -102,7 +89,11 @@ class CompressedGossip(Algorithm):
         """Refuse schedules that are not symmetric, and settings that do not go together."""
         require_mean_preserving(schedule, self.name)
         require_channels(schedule, self.name)
-        if self.config.algorithm == "squarm-sgd" and not _has_nesterov_momentum(optimizer):
+        groups = optimizer.optimizer.param_groups
+        nesterov = isinstance(optimizer, StackedOptimizer) and all(
+            g.get("momentum") and g.get("nesterov") for g in groups
+        )
+        if self.config.algorithm == "squarm-sgd" and not nesterov:
             raise InputError(
                 "squarm-sgd needs Nesterov momentum: --momentum (0.9 is usual) or, from Python, an SGD with momentum "
                 "and nesterov=True; sparq-sgd takes any optimizer"
@@ -119,8 +110,7 @@ class CompressedGossip(Algorithm):
         """Set up replicas, and settle the consensus step size."""
         schedule, config = nodes.schedule, self.config
         make = make_compressor(self.compressor)
-        channels = Channels(schedule)
-        plans = ChannelPlans(channels, schedule, nodes.world)
+        plans = ChannelPlans(schedule, nodes.world)
         codec = Codec.of(nodes.stacks, make, config.compress_by, config.seed)
         self.replicas = Replicas(plans, codec, nodes, nodes.stacks.start(), self.trigger.needed)
         share = len(plans.local)
@@ -132,7 +122,7 @@ class CompressedGossip(Algorithm):
         elif config.consensus_step == "theory":
             self.gamma = theoretical_step(schedule.round(0), codec.contraction)
         elif not self.resumed and nodes.world.rank == 0:  # the others are told before the first round
-            self.gamma = tuned_step(schedule, channels, codec, make, config.seed)
+            self.gamma = tuned_step(schedule, codec, make, config.seed)
         (self.kept_gamma,) = nodes.keep("consensus step", [torch.full((share, 1), self.gamma, dtype=torch.float64)])
 
     def notes(self) -> list[str]:
@@ -140,12 +130,12 @@ class CompressedGossip(Algorithm):
         how = self.config.consensus_step
         if how not in ("tuned", "theory") or not self.gamma:
             return []
-        small = "; it hardly mixes" if self.gamma < 1e-3 else ""  # a consensus step below this hardly mixes
+        small = "; it hardly mixes" if self.gamma < 1e-3 else ""
         small += ", --consensus-step tuned may find a larger one" if small and how == "theory" else ""
         return [f"the consensus step size is {self.gamma:.3g} ({how}){small}"]
 
     def step(self, nodes: Nodes, step: int) -> None:
-        """Descend; when the local steps are done, speak, listen and mix."""
+        """Descend; when the local steps are done, update the replicas and mix."""
         eta = nodes.optimizer.lr  # of this step: after it, a schedule may have set the next one's
         nodes.descend(step)
         if (step + 1) % self.local_steps == 0:
@@ -157,33 +147,25 @@ class CompressedGossip(Algorithm):
             for x, change in zip(nodes.parameters, changes, strict=True):
                 x.add_(change, alpha=self.gamma)
 
-    @torch.no_grad()
     def exchange(
         self, nodes: Nodes, round_number: int, tensors: Sequence[Tensor], threshold: float = 0.0
     ) -> Sequence[Tensor]:
-        """Speak and listen; return sum_j w_ij (hat x_j - hat x_i), of which nodes take the part gamma."""
+        """Update the replicas; return sum_j w_ij (hat x_j - hat x_i), of which nodes take the part gamma."""
         if not self.settled:
             self._settle(nodes)
-        self.replicas.update(tensors, round_number, threshold)
-        return self.replicas.change(round_number)
+        return self.replicas.exchange(tensors, round_number, threshold)
 
     def _settle(self, nodes: Nodes) -> None:
-        """Have all ranks take rank 0's step size and, where a run goes on, tell one another their replicas."""
+        """Have all ranks take rank 0's step size and, in a resumed run, send one another their replicas."""
         # Rank 0 alone has tuned it, or has it from a checkpoint, which is read after `prepare`.
         self.gamma = nodes.world.first(float(self.kept_gamma[0, 0]))
         self.kept_gamma.fill_(self.gamma)
         if self.resumed:
             sent = nodes.exchange.bytes_sent
             self.replicas.fetch()
-            nodes.exchange.bytes_sent = sent  # a run that goes on tells the same as one that was never interrupted
+            nodes.exchange.bytes_sent = sent  # a resumed run reports the same as an uninterrupted one
         self.settled = True
 
     def figures(self) -> dict[str, float]:
         """Tell the consensus step size."""
         return {"consensus_step": float(self.kept_gamma[0, 0])}
-
-
-def _has_nesterov_momentum(optimizer: NodeOptimizer) -> bool:
-    if not isinstance(optimizer, StackedOptimizer):
-        return False
-    return all(group.get("momentum") and group.get("nesterov") for group in optimizer.optimizer.param_groups)

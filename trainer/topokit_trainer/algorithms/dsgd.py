@@ -18,8 +18,6 @@ and as CTA the step starts from W m as it does from W x. The parameters move alo
 SGD; in another form of the method, x+ = W (x - eta m), they move along the old one, a step later. Quasi-global momentum
 is in `topokit_trainer.algorithms.momentum`.
 
-References
-----------
 X. Lian et al., Can decentralized algorithms outperform centralized algorithms? NeurIPS 2017 (D-PSGD).
 B. Ying et al., Exponential graph is provably efficient for decentralized deep training, NeurIPS 2021 (one-peer rounds,
 DmSGD).
@@ -40,8 +38,6 @@ from topokit_trainer.config import TrainConfig
 from topokit_trainer.local.optimizers import NodeOptimizer
 from topokit_trainer.nodes import Nodes, Overlap
 
-__all__ = ["Dsgd"]
-
 DECLARED = {
     "dsgd": {
         "summary": "decentralized SGD: nodes take their own steps and average with their neighbours",
@@ -55,8 +51,7 @@ DECLARED = {
             "outer_lr",
             "on_failure",
         ],
-        "memory": "no model more; one with quasi-global momentum, two with outer steps, one while a round of awc is "
-        "under way",
+        "memory": "none; one model with quasi-global momentum or during a round of awc, two with outer steps",
         "sent": 1,
         "traffic": "one model a message; two with mixed momentum; each outer step is an all-reduce besides",
         "source": "Lian et al. 2017; Ying et al. 2021 (mixed momentum); Lin et al. 2021 (quasi-global); Wang et al. "

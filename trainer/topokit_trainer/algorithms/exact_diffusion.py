@@ -12,8 +12,6 @@ updates, not gradients.)
 Disagreement along an eigenvector of V with eigenvalue l follows z^2 = 2 l z - l, whose roots are inside of the unit
 circle for -1/3 < l < 1 only. Where W has an eigenvalue that is not above -1/3, V is (I + W)/2.
 
-References
-----------
 H. Tang et al., D2: decentralized training over decentralized data, ICML 2018.
 K. Yuan, B. Ying, X. Zhao, A. Sayed, Exact diffusion for distributed optimization and learning, Part I, IEEE TSP 67(3),
 2019.
@@ -24,7 +22,6 @@ from __future__ import annotations
 from contextlib import nullcontext
 
 from scipy import sparse
-from torch import Tensor
 
 from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
@@ -34,8 +31,6 @@ from topokit_trainer.algorithms.algorithm import Algorithm, require_one_matrix
 from topokit_trainer.gossip.rounds import Plans
 from topokit_trainer.local.optimizers import NodeOptimizer
 from topokit_trainer.nodes import Nodes
-
-__all__ = ["ExactDiffusion", "damped", "least_eigenvalue"]
 
 DECLARED = {
     "exact-diffusion": {
@@ -61,10 +56,6 @@ class ExactDiffusion(Algorithm):
 
     name = "exact diffusion (D2)"
 
-    def __init__(self) -> None:
-        self.correction: list[Tensor] = []
-        self._notes: list[str] = []
-
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Refuse all but one symmetric doubly stochastic matrix, used in every round."""
         require_one_matrix(schedule, self.name)
@@ -77,21 +68,16 @@ class ExactDiffusion(Algorithm):
     def prepare(self, nodes: Nodes, step: int) -> None:
         """Start from d = 0, that is phi_0 = psi_0; choose V."""
         self.correction = nodes.keep_zeros("correction", wide=True)
-        W, self._notes = nodes.schedule.round(0), []
+        W = nodes.schedule.round(0)
         least = least_eigenvalue(W)
         self.damped = least <= -1 / 3
         self.plans = nodes.plans
         if self.damped:
-            V = damped(W)
-            self.plans = Plans(lambda t: V, 1, nodes.world)
+            self.plans = Plans(lambda t: damped(W), 1, nodes.world)
             self._notes = [
                 f"the least eigenvalue of {nodes.schedule.name} is {least:.4f}, and {self.name} needs one above -1/3: "
                 "it mixes with (I + W)/2"
             ]
-
-    def notes(self) -> list[str]:
-        """Say whether (I + W)/2 is in use, and why."""
-        return self._notes
 
     def step(self, nodes: Nodes, step: int) -> None:
         """Descend, correct by what the last step left over, mix."""
@@ -102,9 +88,8 @@ class ExactDiffusion(Algorithm):
 
         # What a round of (I + W)/2 leaves is not to be compared with the prediction for W.
         with nullcontext() if self.damped else nodes.measured():
-            for x, d, change in zip(
-                parameters, self.correction, nodes.changes(self.plans(step), parameters), strict=True
-            ):
+            changes = nodes.changes(self.plans(step), parameters)
+            for x, d, change in zip(parameters, self.correction, changes, strict=True):
                 x.add_(change)
                 d.add_(change)
 

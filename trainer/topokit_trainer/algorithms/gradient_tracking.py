@@ -8,8 +8,6 @@ place of the gradient (eta y for SGD), W the round's matrix. At step t, with y_0
 W keeps sums, so the mean of the trackers is the mean of the gradients at every step, and no node rests before that mean
 is zero: non-i.i.d. data does not move the point that constant steps lead to, as it does with D-SGD.
 
-References
-----------
 P. Di Lorenzo, G. Scutari, NEXT: in-network nonconvex optimization, IEEE TSIPN 2(2), 2016.
 S. Pu, A. Nedic, Distributed stochastic gradient tracking methods, Mathematical Programming 187, 2021.
 """
@@ -17,14 +15,11 @@ S. Pu, A. Nedic, Distributed stochastic gradient tracking methods, Mathematical 
 from __future__ import annotations
 
 import torch
-from torch import Tensor
 
 from topokit.schedule import Schedule
 from topokit_trainer.algorithms.algorithm import Algorithm, refuse_closures, require_mean_preserving
 from topokit_trainer.local.optimizers import NodeOptimizer
 from topokit_trainer.nodes import Nodes
-
-__all__ = ["GradientTracking"]
 
 DECLARED = {
     "gradient-tracking": {
@@ -51,10 +46,6 @@ class GradientTracking(Algorithm):
 
     name = "gradient tracking"
 
-    def __init__(self) -> None:
-        self.correction: list[Tensor] = []
-        self.tracker: list[Tensor] = []
-
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Refuse schedules that would move the mean, and optimizers that compute gradients themselves."""
         require_mean_preserving(schedule, self.name)
@@ -74,7 +65,6 @@ class GradientTracking(Algorithm):
         nodes.apply_gradients()
 
         with nodes.measured():
-            mixed = [*nodes.parameters, *self.tracker]
-            changes = iter(nodes.changes(nodes.plans(step), mixed))
-            for kept in (*nodes.parameters, *self.correction):
-                kept.add_(next(changes))
+            changes = nodes.changes(nodes.plans(step), [*nodes.parameters, *self.tracker])
+            for kept, change in zip([*nodes.parameters, *self.correction], changes, strict=True):
+                kept.add_(change)

@@ -10,14 +10,22 @@ from torch import Tensor, nn
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit_trainer.algorithms.algorithm import Algorithm, Wrapper
-from topokit_trainer.gossip.consensus import node_mean
+from topokit_trainer.algorithms.algorithm import Algorithm
+from topokit_trainer.gossip.consensus import node_mean, sum_type
 from topokit_trainer.local.optimizers import NodeOptimizer, StackedOptimizer
 from topokit_trainer.nodes import Nodes
 
-__all__ = ["OuterMomentum", "QuasiGlobalMomentum", "momentum_buffers", "require_momentum"]
-
 BUFFER = "momentum_buffer"  # what torch's optimizers call it
+
+
+class Wrapper:
+    """An algorithm around another one, which does whatever is not done here."""
+
+    def __init__(self, base: Algorithm) -> None:
+        self.base = base
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.base, name)
 
 
 class QuasiGlobalMomentum(Wrapper):
@@ -32,18 +40,10 @@ class QuasiGlobalMomentum(Wrapper):
     the step (Nesterov's) is the optimizer's. With H local steps it is the same m before each of them, x - x+ is the way
     over them all, and eta the sum of their learning rates; where that is zero, m stays as it was.
 
-    base: takes the steps
-
-    References
-    ----------
     T. Lin et al., Quasi-global momentum: accelerating decentralized deep learning on heterogeneous data, ICML 2021.
     """
 
-    def __init__(self, base: Algorithm) -> None:
-        super().__init__(base)
-        self.momentum: list[Tensor] = []
-        self.start: list[Tensor] | None = None
-        self.rates: list[float] = []
+    start: list[Tensor] | None = None  # of the round under way
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Refuse optimizers without momentum."""
@@ -97,19 +97,12 @@ class OuterMomentum(Wrapper):
     x_0 begins as the exact mean of the starting points. The nodes' own optimizers keep their states. With beta = 0 and
     alpha = 1 these are exact averages at times. Where gamma is zero, u stays as it was and x+ is xbar.
 
-    every: steps from one outer step to the next
-    momentum, lr: beta and alpha
-
-    References
-    ----------
     J. Wang et al., SlowMo: improving communication-efficient distributed SGD with slow momentum, ICLR 2020.
     """
 
-    def __init__(self, base: Algorithm, every: int, momentum: float, lr: float) -> None:
+    def __init__(self, base: Algorithm, every: int, beta: float, alpha: float) -> None:
         super().__init__(base)
-        self.every, self.momentum, self.lr = every, momentum, lr
-        self.anchor: list[Tensor] = []
-        self.slow: list[Tensor] = []
+        self.every, self.beta, self.alpha = every, beta, alpha
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Refuse outer steps within the local steps of a round, whose messages may be under way."""
@@ -131,8 +124,8 @@ class OuterMomentum(Wrapper):
         if step == 0:
             means = node_mean(nodes.parameters, self.averages(nodes)[""], nodes.world)
             for x0, mean in zip(self.anchor, means, strict=True):
-                x0.copy_(mean.expand_as(x0))
-            nodes.count_all_reduce(sum(mean.numel() * mean.element_size() for mean in means))
+                x0.copy_(mean)
+            nodes.count_all_reduce(sum(mean.nbytes for mean in means))
         rates = _learning_rates(nodes)  # a schedule changes them within the step
         self.base.step(nodes, step)
         if (step + 1) % self.every == 0:
@@ -142,16 +135,16 @@ class OuterMomentum(Wrapper):
         weights = self.averages(nodes)[""].unsqueeze(1)
         for x0, u, x, gamma in zip(self.anchor, self.slow, nodes.parameters, rates, strict=True):
             # As differences from what all nodes have in common: these are small, and little is lost in rounding.
-            apart = (x0 - x).to(torch.promote_types(x.dtype, torch.float32))
+            apart = (x0 - x).to(sum_type(x.dtype))
             way = nodes.world.sum(apart.mul_(weights).sum(0).to(x.dtype))
             # One row for all: kernels may round the same operation differently from place to place.
             if gamma > 0:
-                momentum = u[0].mul(self.momentum).add_(way, alpha=1 / gamma)
-                model = x0[0].sub(momentum, alpha=self.lr * gamma)
+                momentum = u[0].mul(self.beta).add_(way, alpha=1 / gamma)
+                model = x0[0].sub(momentum, alpha=self.alpha * gamma)
             else:
                 momentum, model = u[0].clone(), x0[0] - way
             for rows, one in ((u, momentum), (x0, model), (x, model)):
-                rows.copy_(one.expand_as(rows))
+                rows.copy_(one)
         nodes.count_all_reduce()
 
 

@@ -25,44 +25,188 @@ machines. Matrix products and sums would not, and in directions in which the end
 (What a node sends may differ in its last bits with the number of threads; it is what was sent that both ends go by.
 Gossip keeps the largest singular values of differences equal, and which direction comes first may hang on such bits.)
 
-References
-----------
 T. Vogels, S. P. Karimireddy, M. Jaggi, Practical low-rank communication compression in decentralized deep learning,
 NeurIPS 2020.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import reduce
+from itertools import pairwise
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor
 
 from topokit.errors import InputError
+from topokit.matrix import FloatArray, IntArray
 from topokit.schedule import Schedule
-from topokit_trainer.algorithms.algorithm import Algorithm, require_mean_preserving
+from topokit_trainer.algorithms.algorithm import LocalUpdates, require_mean_preserving
 from topokit_trainer.gossip.channels import LinkEnds, require_channels
 from topokit_trainer.gossip.compression.low_rank import as_matrix
-from topokit_trainer.gossip.half_steps import LEFT, RIGHT, Blocks, HalfStep, half_steps
+from topokit_trainer.gossip.consensus import sum_type
 from topokit_trainer.local.optimizers import NodeOptimizer
 from topokit_trainer.local.seeding import keyed_generator
 from topokit_trainer.nodes import Nodes
-
-__all__ = ["Blocks", "HalfStep", "PowerGossip"]
 
 DECLARED = {
     "power-gossip": {
         "summary": "neighbours find the low-rank part of their difference by power iterations: no step size to tune",
         "needs": "symmetric doubly stochastic rounds with no weight below 0: cyclic, sampled from a list or matchings",
         "options": ["local_steps", "low_rank", "power_iterations"],
-        "memory": "no model more; for every neighbour --low-rank rows and columns of each parameter matrix",
+        "memory": "none; for every neighbour --low-rank rows and columns of each parameter matrix",
         "traffic": "vectors as long as a side of each matrix, --low-rank x --power-iterations of them, biases whole",
         "source": "Vogels et al. 2020",
     },
 }
+
+RIGHT, LEFT = 0, 1  # the side of X on which a block stands: X V, X^T U
+NOISE = 64  # units in the last place of what is sent: what differences of it do not tell from rounding
+
+
+class Blocks:
+    """Blocks of r directions for several matrices, in one row for each link; `columns` has the place of each."""
+
+    def __init__(self, rank: int, lengths: Sequence[int]) -> None:
+        ends = np.concatenate(([0], np.cumsum([rank * n for n in lengths]))).tolist()
+        self.width = ends[-1]
+        self.columns = [slice(start, end) for start, end in pairwise(ends)]
+        # Matrices of similar length are worked on together, padded with zeros to a power of two.
+        self._groups: list[tuple[Tensor, Tensor]] = []
+        padded = [1 << (n - 1).bit_length() for n in lengths]
+        for length in sorted(set(padded)):
+            members = [k for k, other in enumerate(padded) if other == length]
+            index = torch.full((len(members), rank, length), self.width)
+            for place, k in enumerate(members):
+                index[place, :, : lengths[k]] = torch.arange(ends[k], ends[k + 1]).view(rank, -1)
+            self._groups.append((index, index < self.width))
+
+    def turned(self, first: Tensor, second: Tensor, old: Tensor) -> Tensor:
+        """Return orthonormal vectors that span what two ends differ in, by Gram-Schmidt; all shapes are (links, width).
+
+        first, second: what the ends of each link sent, that with the lower number first
+        old: orthonormal vectors, which stand in for directions in which the ends differ by rounding only
+        """
+        result = torch.empty_like(first)
+        zero = first.new_zeros((len(first), 1), dtype=torch.float64)
+        sides = [torch.cat((rows.double(), zero), dim=1) for rows in (first, second, old)]
+        for place, (index, used) in enumerate(self._groups):
+            if index.device != first.device:
+                index, used = index.to(first.device), used.to(first.device)
+                self._groups[place] = index, used
+            a, b, kept = (rows[:, index] for rows in sides)  # (rows, matrices, r, length)
+            size = reduce(torch.add, _norm(a).unbind(-2)) + reduce(torch.add, _norm(b).unbind(-2))
+            noise = size * (NOISE * torch.finfo(first.dtype).eps)
+            result[:, index[used]] = _basis(b - a, kept, noise)[:, used].to(first.dtype)
+        return result
+
+
+def _basis(vectors: Tensor, old: Tensor, noise: Tensor) -> Tensor:
+    """Make vectors orthonormal, shape (..., r, length), and take old ones where only noise (..., 1) is left of them.
+
+    The one in the same place, unless another has more than twice as much to add: of r orthonormal vectors, one is at
+    least sqrt(1 / r) away from the span of fewer others.
+    """
+    found: list[Tensor] = []
+    for k in range(vectors.shape[-2]):
+        v = _orthogonalized(vectors[..., k, :], found)
+        size = _norm(v)
+        weak = size <= noise
+        if k == 0 or bool(weak.any()):
+            best = _orthogonalized(old[..., k, :], found)
+            most = _norm(best)
+            for m in range(old.shape[-2] if k else 0):
+                other = _orthogonalized(old[..., m, :], found)
+                adds = _norm(other)
+                best, most = torch.where(adds > 2 * most, other, best), torch.where(adds > 2 * most, adds, most)
+            v, size = torch.where(weak, best, v), torch.where(weak, most, size)
+        found.append(v / size)
+    return torch.stack(found, dim=-2)
+
+
+def _orthogonalized(v: Tensor, found: Sequence[Tensor]) -> Tensor:
+    """Take from vectors what they have in common with orthonormal ones; a second time, as rounding left some of it."""
+    for _ in range(2 if found else 0):
+        shares = [_sum(q * v) for q in found]
+        for q, share in zip(found, shares, strict=True):
+            v = v - q * share
+    return v
+
+
+def _sum(values: Tensor) -> Tensor:
+    """Sum over the last dimension, a power of two, by halves: in the same order everywhere."""
+    while (half := values.shape[-1] // 2) > 0:
+        values = values[..., :half] + values[..., half:]
+    return values
+
+
+def _norm(values: Tensor) -> Tensor:
+    """Return correctly rounded norms: on a CPU PyTorch's roots are MKL's, whose last bits depend on the processor."""
+    squares = _sum(values * values)
+    return torch.from_numpy(np.sqrt(squares.numpy())) if squares.is_cpu else squares.sqrt()
+
+
+class HalfStep:
+    """The ends that this rank holds of the open links that stand on one side.
+
+    spans: for each local node with such ends, its row in the stacks and which of the ends are its own
+    route, partner: as `LinkEnds.route` gives them
+    weight, lower: shape (ends, 1); w_ij, and whether an end is that with the lower number
+    """
+
+    def __init__(self, side: int, links: LinkEnds, ends: IntArray, weights: FloatArray, device: torch.device) -> None:
+        self.side = side
+        self.route, partner = links.route(ends)
+        self.ends, self.partner = torch.from_numpy(ends).to(device), torch.from_numpy(partner).to(device)
+        owner, start = np.unique(links.owner[ends] - links.local.start, return_index=True)
+        bounds = pairwise([*start.tolist(), ends.size])
+        self.spans = [(row, slice(*own)) for row, own in zip(owner.tolist(), bounds, strict=True)]
+        lower = links.owner < links.neighbour
+        self.weight, self.lower = (torch.from_numpy(x[ends]).unsqueeze(1).to(device) for x in (weights, lower))
+
+    def look(self, models: Tensor, directions: Tensor, seen: Tensor) -> None:
+        """Multiply models, (nodes, n, m), with directions, (ends, r * n), of their ends, into `seen`, (ends, r * m)."""
+        n, m = models.shape[1:]
+        kind = _product_type(directions.dtype)
+        for nodes, ends in self._batches(models):
+            vectors = directions[ends].reshape(models[nodes].shape[0], -1, n).to(kind)
+            product = vectors.new_empty((*vectors.shape[:2], m))
+            # With out= because autocast would otherwise do the product in half precision.
+            torch.bmm(vectors, models[nodes].to(kind), out=product)
+            seen[ends] = product.view(ends.stop - ends.start, -1)
+
+    def add(self, models: Tensor, left: Tensor, right: Tensor) -> None:
+        """Add to models, shape (nodes, a, b), the products of r a numbers to their left and r b to their right."""
+        a, b = models.shape[1:]
+        kind = _product_type(left.dtype)
+        for nodes, ends in self._batches(models):
+            several = models[nodes]
+            u, v = (rows[ends].reshape(len(several), -1, n).to(kind) for rows, n in ((left, a), (right, b)))
+            if several.dtype == kind:
+                several.baddbmm_(u.mT, v)
+            else:
+                several.add_(torch.bmm(u.mT, v, out=u.new_empty((len(several), a, b))))
+
+    def _batches(self, models: Tensor) -> Iterator[tuple[slice, slice]]:
+        """Yield nodes with the ends they have here: one by one or, on a GPU, all at once if they have equally many.
+
+        One by one because what a product of several gives depends, in its last bits, on how many they are.
+        """
+        sizes = {ends.stop - ends.start for _, ends in self.spans}
+        if models.is_cpu or len(sizes) > 1 or len(self.spans) < len(models):
+            yield from ((slice(row, row + 1), ends) for row, ends in self.spans)
+        else:
+            yield slice(0, len(models)), slice(0, len(self.ends))
+
+
+def _product_type(dtype: torch.dtype) -> torch.dtype:
+    """Return float64 where float32 products are not exact: TensorFloat-32 would leave nothing of small differences."""
+    try:
+        return dtype if torch.get_float32_matmul_precision() == "highest" else torch.float64
+    except RuntimeError:  # the setting was made in a newer way that this function cannot express
+        return torch.float64
 
 
 @dataclass(frozen=True)
@@ -79,7 +223,7 @@ class Matrix:
         return stacks[self.stack][:, self.columns].view(-1, a, b)
 
 
-class PowerGossip(Algorithm):
+class PowerGossip(LocalUpdates):
     """Descend; then, in half steps, X_i <- X_i + sum_j w_ij (X_j - X_i) V V^T with V of rank r, kept for each link."""
 
     name = "PowerGossip"
@@ -104,13 +248,13 @@ class PowerGossip(Algorithm):
 
     def prepare(self, nodes: Nodes, step: int) -> None:
         """Give every link its first blocks, the same at both ends, and keep them with the half steps it has done."""
-        self._ends = LinkEnds.of(nodes.schedule, nodes.world.nodes_of(nodes.world.rank, nodes.schedule.nodes))
+        self._ends = LinkEnds(nodes.schedule, nodes.world)
         # What is compressed, by number type, and which columns of each stack travel whole.
         self._matrices: dict[torch.dtype, list[Matrix]] = {}
         whole: list[list[Tensor]] = [[] for _ in nodes.stacks.stacks]
         for slot in nodes.stacks.slots:
             a, b = as_matrix(slot.shape)
-            if len(slot.shape) < 2 or min(a, b) <= self.rank:
+            if min(a, b) <= self.rank:
                 whole[slot.stack].append(torch.arange(slot.columns.start, slot.columns.stop))
             else:
                 dtype = nodes.stacks.stacks[slot.stack].dtype
@@ -127,13 +271,13 @@ class PowerGossip(Algorithm):
             for side, drawn in enumerate(self._drawn(number, matrices)):
                 start = torch.from_numpy(drawn).to(nodes.world.device)
                 turned = self._sides[dtype][side].turned(torch.zeros_like(start), start, start)
-                first[side].append(turned.to(torch.promote_types(dtype, torch.float32)))
+                first[side].append(turned.to(sum_type(dtype)))
             number += len(matrices)
         rows = self._ends.of_nodes
         self._blocks = nodes.keep("right", first[RIGHT], rows), nodes.keep("left", first[LEFT], rows)
         (self._turns,) = nodes.keep("half steps", [torch.zeros((len(self._ends.owner), 1), dtype=torch.int64)], rows)
 
-    def _drawn(self, number: int, matrices: Sequence[Matrix]) -> list[NDArray[np.float64]]:
+    def _drawn(self, number: int, matrices: Sequence[Matrix]) -> list[FloatArray]:
         """Draw the first blocks of all ends, to the right and to the left; `number` is that of the first matrix."""
         widths = [self.rank * sum(m.sides[side] for m in matrices) for side in (RIGHT, LEFT)]
         drawn = [np.empty((len(self._ends.owner), width)) for width in widths]
@@ -145,13 +289,10 @@ class PowerGossip(Algorithm):
                 drawn[side][row] = np.concatenate(parts)
         return drawn
 
-    def step(self, nodes: Nodes, step: int) -> None:
-        """Descend; take a round of half steps when the local steps are done."""
-        nodes.descend(step)
-        if (step + 1) % self.local_steps == 0:
-            with nodes.measured():
-                for half in range(self.iterations):
-                    self._half_step(nodes, step // self.local_steps, first=half == 0)
+    def _communicate(self, nodes: Nodes, round_number: int) -> None:
+        with nodes.measured():
+            for half in range(self.iterations):
+                self._half_step(nodes, round_number, first=half == 0)
 
     @torch.no_grad()
     def _half_step(self, nodes: Nodes, number: int, first: bool) -> None:
@@ -181,7 +322,7 @@ class PowerGossip(Algorithm):
             x[stack][:, self._whole[stack]] = values
         # A message for each end, with a row of what it sees and, if any, of what travels whole.
         count = sum(len(half.ends) for half in parts)
-        size = sum(values.numel() * values.element_size() for *_, values in sent)
+        size = sum(values.nbytes for *_, values in sent)
         size += count * sum(values.shape[1] * values.element_size() for values in whole.values())
         nodes.counts.bytes += size
         nodes.counts.packed += size
@@ -190,14 +331,18 @@ class PowerGossip(Algorithm):
             self._turns[half.ends.cpu()] += 1
 
     def _open(self, nodes: Nodes, number: int) -> list[HalfStep]:
-        """Return the open links of a round by the side on which they stand."""
-        period = nodes.schedule.period
-        key = (number if period is None else number % period, (self._turns % 2).numpy().tobytes())
+        """Return the open links of a round by their side, as they have not all been open equally often."""
+        period, sides, links = nodes.schedule.period, self._turns.numpy()[:, 0] % 2, self._ends
+        key = (number if period is None else number % period, sides.tobytes())
         if key not in self._made:
             if period is None or len(self._made) >= 1024:  # half steps that may come back
                 self._made.clear()
-            matrix, turns = nodes.schedule.round(key[0]), self._turns.numpy()[:, 0]
-            self._made[key] = half_steps(self._ends, matrix, turns, nodes.world.device)
+            W = nodes.schedule.round(key[0]).to_csr()
+            weights = W[links.owner, links.neighbour] if sides.size else np.zeros(0)
+            chosen = [(side, np.flatnonzero((weights != 0) & (sides == side))) for side in (RIGHT, LEFT)]
+            self._made[key] = [
+                HalfStep(side, links, ends, weights, nodes.world.device) for side, ends in chosen if ends.size
+            ]
         return self._made[key]
 
     def _seen(self, x: Sequence[Tensor], half: HalfStep, block: Tensor, dtype: torch.dtype) -> Tensor:

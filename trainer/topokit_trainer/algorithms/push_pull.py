@@ -14,8 +14,6 @@ it belongs into the loss.
 At every step, sum_i y_i = sum_i g_i. What R leaves alone is u^T x, with u^T R = u^T (of the tree: the model of node 0);
 it is what the method optimizes, and what is evaluated as the averaged model.
 
-References
-----------
 S. Pu, W. Shi, J. Xu, A. Nedic, Push-pull gradient methods for distributed optimization in networks, IEEE Transactions
 on Automatic Control 66, 2021.
 R. You, S. Pu, B-ary tree push-pull method is provably efficient for distributed learning on heterogeneous data, 2024.
@@ -38,8 +36,6 @@ from topokit_trainer.local.optimizers import NodeOptimizer
 from topokit_trainer.nodes import Nodes
 from topokit_trainer.record.evaluation import Averages
 
-__all__ = ["PushPull", "lasting_shares"]
-
 DECLARED = {
     "push-pull": {
         "summary": "on a tree: gradients are summed up to the root, models handed down from it",
@@ -53,17 +49,13 @@ DECLARED = {
 }
 
 MOST_NODES = 2000  # whose period is multiplied out
-SETTLED = 1e-12
+TOLERANCE = 1e-12
 
 
 class PushPull(Algorithm):
     """y = C y + g - g_before; x = R (x - eta u(y / n))."""
 
     name = "push-pull"
-
-    def __init__(self) -> None:
-        self._pulled: list[FloatArray] = []
-        self._gain = 1.0
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Refuse schedules without pull and push rounds, and those in which the sum of gradients is not what counts."""
@@ -75,29 +67,34 @@ class PushPull(Algorithm):
             )
         if schedule.nodes > MOST_NODES:
             raise InputError(
-                f"{self.name} finds out who is listened to from a dense matrix, for at most {MOST_NODES:,} nodes; "
+                f"{self.name} computes the Perron vector from a dense matrix, for at most {MOST_NODES:,} nodes; "
                 f"{schedule.name} has {schedule.nodes:,}"
             )
         pulls, pushes = zip(*(_parts(matrix) for matrix in schedule.rounds), strict=True)
-        pulled = lasting_shares([pull.to_csr() for pull in pulls])
+        pulled = perron_vectors([pull.to_csr() for pull in pulls])
         if pulled is None:
             raise InputError(
                 f"{self.name} needs pull rounds that bring all nodes to one model, whatever the start; "
                 f"those of {schedule.name} never do"
             )
         # What columns are to pushing, rows are to pulling, backwards in time.
-        pushed = lasting_shares([push.to_csr().T.tocsr() for push in reversed(pushes)])
+        pushed = perron_vectors([push.to_csr().T.tocsr() for push in reversed(pushes)])
         if pushed is None:
             raise InputError(
                 f"{self.name} needs push rounds that share out the sum of all gradients in one way, wherever they come "
                 f"from; those of {schedule.name} never do"
             )
-        self._gain = float(np.mean([u @ pushed[-t % len(pushed)] for t, u in enumerate(pulled)]))
-        if self._gain < SETTLED:
+        gain = float(np.mean([u @ pushed[-t % len(pushed)] for t, u in enumerate(pulled)]))
+        if gain < TOLERANCE:
             raise InputError(
                 f"{self.name} needs nodes to which gradients are pushed and from which models are pulled; "
                 f"{schedule.name} has none"
             )
+        if abs(gain - 1) >= 1e-9:  # of sums of weights, as for schedules
+            self._notes = [
+                f"push-pull on this schedule steps as SGD does with {gain:.3g} times the learning rate: so much of "
+                "the gradients arrives where models are pulled from"
+            ]
         self._pulled = pulled
 
     def prepare(self, nodes: Nodes, step: int) -> None:
@@ -109,15 +106,6 @@ class PushPull(Algorithm):
         self._tracker = nodes.keep_zeros("tracker", wide=True)
         self._before = nodes.keep_zeros("gradient before", wide=True)
         self._next = step
-
-    def notes(self) -> list[str]:
-        """Say where eta is not what it is for SGD."""
-        if abs(self._gain - 1) < 1e-9:  # of sums of weights, as for schedules
-            return []
-        return [
-            f"push-pull on this schedule steps as SGD does with {self._gain:.3g} times the learning rate: so much of "
-            "the gradients arrives where models are pulled from"
-        ]
 
     def step(self, nodes: Nodes, step: int) -> None:
         """Track, step along the tracker, pull models and push trackers in one phase of messages."""
@@ -131,7 +119,7 @@ class PushPull(Algorithm):
         self._next = step + 1
 
     def averages(self, nodes: Nodes) -> Averages:
-        """Return u^T x: the nodes count as much as they are listened to."""
+        """Return u^T x, with u the Perron vector of the pull rounds."""
         shares = self._pulled[self._next % len(self._pulled)][list(nodes.keys)]
         return {"": torch.from_numpy(shares).to(nodes.world.device)}
 
@@ -147,24 +135,20 @@ def _parts(matrix: MixingMatrix) -> tuple[MixingMatrix, MixingMatrix]:
     return R, C
 
 
-def lasting_shares(rounds: Sequence[sparse.csr_array]) -> list[FloatArray] | None:
-    """Find what is left, after many rounds of weighted means, of the values before each round of a period.
-
-    These are the shares of the nodes in the value at which all arrive in the end: the left Perron vector of the period
-    that begins with this round. None if they need not arrive at one value.
-    """
+def perron_vectors(rounds: Sequence[sparse.csr_array]) -> list[FloatArray] | None:
+    """Return the left Perron vector of the period that begins with each round; None if it reaches no consensus."""
     period = np.eye(rounds[0].shape[0])
     for matrix in rounds:
         period = matrix @ period
     for _ in range(40):  # of the period: what has not settled after a trillion rounds counts as never settling
         largest = np.abs(period).max()
-        if np.ptp(period, axis=0).max() < SETTLED or largest > 1 / SETTLED:  # negative weights may let it grow
+        if np.ptp(period, axis=0).max() < TOLERANCE or largest > 1 / TOLERANCE:  # negative weights may let it grow
             break
         period = period @ period
         period /= period.sum(axis=1, keepdims=True)
-    if np.ptp(period, axis=0).max() >= SETTLED:
+    if np.ptp(period, axis=0).max() >= TOLERANCE:
         return None
-    last = np.where(np.abs(period[0]) < SETTLED, 0.0, period[0])
+    last = np.where(np.abs(period[0]) < TOLERANCE, 0.0, period[0])
     start = shares = last / last.sum()
     later = []
     for matrix in rounds[:0:-1]:  # back from the end of the period, where the shares are those of its start

@@ -12,32 +12,27 @@ The stacks hold z. The weights of all nodes follow from the schedule alone, so e
 travel: w+ z+ = A (w z_half) is z+ = P z_half, where P_ij = a_ij w_j / w+_i has row sums one, and z_half = z + (z' - z)
 / w. Steps of a node whose weight is small are long ones; weights stay positive where self weights are.
 
-References
-----------
 M. Assran, N. Loizou, N. Ballas, M. Rabbat, Stochastic gradient push for distributed deep learning, ICML 2019.
 D. Kempe, A. Dobra, J. Gehrke, Gossip-based computation of aggregate information, FOCS 2003.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import lru_cache
+from functools import lru_cache, partial
 
 import numpy as np
 import torch
-from torch import Tensor
 
 from topokit.errors import InputError
 from topokit.matrix import FloatArray, MixingMatrix
 from topokit.schedule import Schedule
-from topokit_trainer.algorithms.algorithm import Algorithm, require_one_state
+from topokit_trainer.algorithms.algorithm import LocalUpdates, require_one_state
+from topokit_trainer.gossip.consensus import sum_type
 from topokit_trainer.gossip.rounds import RoundPlan, plan_round
 from topokit_trainer.local.optimizers import NodeOptimizer
 from topokit_trainer.nodes import Nodes
 from topokit_trainer.ranks.world import World
 from topokit_trainer.record.evaluation import Averages
-
-__all__ = ["PushSum"]
 
 DECLARED = {
     "push-sum": {
@@ -56,22 +51,11 @@ DECLARED = {
 AHEAD = 300  # rounds in which the weights are looked at before training; on graphs that mix they settle in fewer
 
 
-class PushSum(Algorithm):
-    """Push-sum, the stack holding the ratios z; with doubly stochastic rounds all weights stay 1, and it is D-SGD.
-
-    weights: shape (n,); w of all nodes; None before the first round
-    own: shape (rows, 1); w of this rank's nodes
-    """
+class PushSum(LocalUpdates):
+    """Push-sum, the stack holding the ratios z; with doubly stochastic rounds all weights stay 1, and it is D-SGD."""
 
     name = "push-sum"
-    options = ("local_steps",)
-
-    def __init__(self, local_steps: int = 1) -> None:
-        self.local_steps = local_steps
-        self.uneven = False
-        self.weights: FloatArray | None = None
-        self.start: list[Tensor] = []
-        self._notes: list[str] = []
+    weights: FloatArray | None = None  # w of all nodes, from the first round on; `own` has those of this rank
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Refuse schedules that do not keep sums, or leave a node without weight."""
@@ -86,7 +70,7 @@ class PushSum(Algorithm):
             w = _pushed(schedule.round(t), w, t)
             lowest = np.minimum(lowest, w)
         node = int(lowest.argmin())
-        if lowest[node] < 0.1:  # weights below this are worth a word
+        if lowest[node] < 0.1:
             self._notes = [
                 f"the weight of node {node} falls to {lowest[node]:.2g}, which makes its steps up to "
                 f"{1 / lowest[node]:.0f} times as long; should it diverge, lower --lr or take doubly stochastic weights"
@@ -99,31 +83,21 @@ class PushSum(Algorithm):
             ones = torch.ones((nodes.stacks.rows, 1), dtype=torch.float64, device=nodes.world.device)
             (self.own,) = nodes.keep("weight", [ones])
             self.start = [torch.empty_like(x) for x in nodes.parameters]
-            self.plan = _plans(nodes.schedule, nodes.world)
-
-    def notes(self) -> list[str]:
-        """Warn of small weights."""
-        return self._notes
-
-    def step(self, nodes: Nodes, step: int) -> None:
-        """Descend; mix when the local steps are done."""
-        if self.uneven:
-            self._descend(nodes, step)
-        else:
-            nodes.descend(step)
-        if (step + 1) % self.local_steps == 0:
-            self._mix(nodes, step // self.local_steps)
+            # Weights settle: then they repeat to the bit, and so do plans.
+            self.plan = lru_cache(4 * (nodes.schedule.period or 1))(partial(_plan, nodes.schedule, nodes.world))
 
     def _descend(self, nodes: Nodes, step: int) -> None:
         """Take the step of the biased x: z_half = z + (z' - z) / w."""
+        if not self.uneven:
+            nodes.descend(step)
+            return
         for start, z in zip(self.start, nodes.parameters, strict=True):
             start.copy_(z)
         nodes.descend(step)
         for start, z in zip(self.start, nodes.parameters, strict=True):
-            w = self.own.to(torch.promote_types(z.dtype, torch.float32))
-            z.sub_(start).div_(w).add_(start)
+            z.sub_(start).div_(self.own.to(sum_type(z.dtype))).add_(start)
 
-    def _mix(self, nodes: Nodes, round_number: int) -> None:
+    def _communicate(self, nodes: Nodes, round_number: int) -> None:
         if not self.uneven:
             nodes.mix(round_number)
             return
@@ -143,21 +117,15 @@ class PushSum(Algorithm):
         return {"": self.own.flatten() / nodes.schedule.nodes}
 
 
-def _plans(schedule: Schedule, world: World) -> Callable[[int, bytes], tuple[RoundPlan, FloatArray]]:
-    """Return what gives the plan of a round from the weights before it, and those after it."""
-
-    @lru_cache(maxsize=4 * (schedule.period or 1))  # weights settle: then they repeat to the bit, and so do rounds
-    def plan(round_number: int, weights: bytes) -> tuple[RoundPlan, FloatArray]:
-        A, before = schedule.round(round_number), np.frombuffer(weights)
-        after = _pushed(A, before, round_number)
-        # w+ z+ = A (w z) is z+ = P z, with P_ij = a_ij w_j / w+_i.
-        share = A.weight * before[A.source] / after[A.target]
-        return plan_round(MixingMatrix.from_entries(A.nodes, A.target, A.source, share), world.rank, world.size), after
-
-    return plan
+def _plan(schedule: Schedule, world: World, round_number: int, weights: bytes) -> tuple[RoundPlan, FloatArray]:
+    """Return the plan of P from the weights before a round, and the weights after it."""
+    A, before = schedule.round(round_number), np.frombuffer(weights)
+    after = _pushed(A, before, round_number)
+    P = MixingMatrix.from_entries(A.nodes, A.target, A.source, A.weight * before[A.source] / after[A.target])
+    return plan_round(P, world.rank, world.size), after
 
 
-def _pushed(matrix: MixingMatrix, weights: FloatArray, round_number: int = 0) -> FloatArray:
+def _pushed(matrix: MixingMatrix, weights: FloatArray, round_number: int) -> FloatArray:
     """Return the weights after a round, A w."""
     sent = matrix.weight * weights[matrix.source]
     after = np.bincount(matrix.target, weights=sent, minlength=matrix.nodes).astype(np.float64)

@@ -20,15 +20,11 @@ Here a message carries m_ij divided by the number of nodes on i's side, a mean, 
 differences from x_i: nodes that agree stay as they are to the last bit, and rounding errors are as small as
 disagreements.
 
-References
-----------
 T. Vogels, L. He, A. Koloskova, T. Lin, S. P. Karimireddy, S. U. Stich, M. Jaggi, RelaySum for decentralized deep
 learning on heterogeneous data, NeurIPS 2021.
 """
 
 from __future__ import annotations
-
-from dataclasses import dataclass
 
 import numpy as np
 import torch
@@ -39,13 +35,12 @@ from torch import Tensor
 from topokit.errors import InputError
 from topokit.matrix import IntArray, MixingMatrix
 from topokit.schedule import Schedule
-from topokit_trainer.algorithms.algorithm import Algorithm, require_one_matrix
+from topokit.spectral import is_symmetric
+from topokit_trainer.algorithms.algorithm import LocalUpdates, require_one_matrix
 from topokit_trainer.gossip.channels import LinkEnds
 from topokit_trainer.gossip.mixing import MixingOperator
 from topokit_trainer.local.optimizers import NodeOptimizer
 from topokit_trainer.nodes import Nodes
-
-__all__ = ["Edges", "Relay", "tree_edges"]
 
 DECLARED = {
     "relay-sgd": {
@@ -62,91 +57,54 @@ DECLARED = {
 }
 
 
-@dataclass(frozen=True)
-class Edges:
-    """The edges of a tree, each in both directions, sorted by owner and then by neighbour.
-
-    owner, neighbour: the owner receives from the neighbour
-    behind: number of nodes on the neighbour's side of the edge
-    back: place of the same edge as the neighbour owns it
-    """
-
-    owner: IntArray
-    neighbour: IntArray
-    behind: IntArray
-    back: IntArray
-
-
-def tree_edges(matrix: MixingMatrix, name: str) -> Edges:
-    """Read the tree off a matrix; ``name`` names it in messages."""
-    n = matrix.nodes
-    apart = (matrix.target != matrix.source) & (matrix.weight != 0)
-    owner, neighbour, weight = matrix.target[apart], matrix.source[apart], matrix.weight[apart]
-    there = neighbour * n + owner
-    back = np.searchsorted(owner * n + neighbour, there)
-    found = np.append(owner * n + neighbour, -1)[back] == there
-    if not found.all() or np.abs(weight - weight[back]).max(initial=0.0) > 1e-9:  # of weights, as for schedules
+def rooted_tree(matrix: MixingMatrix, name: str) -> tuple[IntArray, IntArray]:
+    """Read the tree off a named matrix: the parent of each node, with the root 0, and the size of its subtree."""
+    n, adjacency = matrix.nodes, abs(matrix.to_csr()).sign()
+    if not is_symmetric(adjacency) or not is_symmetric(matrix, tolerance=1e-9):
         raise InputError(f"RelaySGD needs symmetric weights, because messages go both ways; those of {name} are not")
-    if owner.size != 2 * (n - 1):
-        raise InputError(f"RelaySGD needs a tree: {name} has {owner.size // 2} edges, a tree on {n} nodes has {n - 1}")
-    adjacency = sparse.csr_array((np.ones(owner.size), (owner, neighbour)), shape=(n, n))
+    edges = sparse.triu(adjacency, 1).count_nonzero()
+    if edges != n - 1:
+        raise InputError(f"RelaySGD needs a tree: {name} has {edges} edges, a tree on {n} nodes has {n - 1}")
+    adjacency.eliminate_zeros()
     order, parent = csgraph.breadth_first_order(adjacency, 0, directed=False)
     if order.size != n:
         raise InputError(f"RelaySGD needs a tree: in the graph of {name}, node 0 does not reach {n - order.size} nodes")
-    size = np.ones(n, dtype=np.int64)  # of the subtree that hangs on each node
+    size = np.ones(n, dtype=np.int64)
     for node in order[:0:-1].tolist():
         size[parent[node]] += size[node]
-    behind = np.where(parent[neighbour] == owner, size[neighbour], n - size[owner])
-    return Edges(owner, neighbour, behind, back)
+    return parent.astype(np.int64), size
 
 
-class Relay(Algorithm):
-    """x_i+ = 1/n sum_j x_j(t + 1/2 - delay of j at i), by messages along the edges of a tree.
-
-    local_steps: optimizer steps between two rounds
-    """
+class Relay(LocalUpdates):
+    """x_i+ = 1/n sum_j x_j(t + 1/2 - delay of j at i), by messages along the edges of a tree."""
 
     name = "RelaySGD"
-    options = ("local_steps",)
-
-    def __init__(self, local_steps: int = 1) -> None:
-        self.local_steps = local_steps
-        self._graph = ""
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Refuse schedules that are not one symmetric matrix on a tree."""
         require_one_matrix(schedule, self.name)
-        tree_edges(schedule.round(0), schedule.name)
+        rooted_tree(schedule.round(0), schedule.name)
 
     def prepare(self, nodes: Nodes, step: int) -> None:
         """Keep what was last received along each edge, at first the node's own start."""
-        schedule, world, device = nodes.schedule, nodes.world, nodes.world.device
-        edges = tree_edges(schedule.round(0), schedule.name)
-        ends = LinkEnds(edges.owner, edges.back, world.nodes_of(world.rank, schedule.nodes))
-        owner, behind, rows = ends.owner - ends.local.start, edges.behind[ends.here], len(ends.local)
+        schedule, device, ends = nodes.schedule, nodes.world.device, LinkEnds(nodes.schedule, nodes.world)
+        parent, size = rooted_tree(schedule.round(0), schedule.name)
+        # The number of nodes on the neighbour's side of each edge.
+        behind = np.where(parent[ends.neighbour] == ends.owner, size[ends.neighbour], schedule.nodes - size[ends.owner])
+        owner, rows = ends.owner - ends.local.start, len(ends.local)
         share, scale = behind / schedule.nodes, schedule.nodes / (schedule.nodes - behind)
         indptr = np.searchsorted(owner, np.arange(rows + 1))
         self._operator = MixingOperator(rows, indptr, rows + np.arange(owner.size), share)
         self._owner = torch.from_numpy(owner).to(device)
         self._share = torch.from_numpy(share).unsqueeze(1).to(device)
         self._scale = torch.from_numpy(scale).unsqueeze(1).to(device)
-        self._route, partner = ends.meet(np.arange(owner.size))
+        self._route, partner = ends.route(np.arange(owner.size))
         self._partner = torch.from_numpy(partner).to(device)
         start = [x.index_select(0, self._owner) for x in nodes.parameters]
         self._received = nodes.keep("received", start, ends.of_nodes)
-        self._graph = schedule.name
+        self._notes = [f"RelaySGD uses the tree of {schedule.name}, not its weights: all nodes count equally"]
 
-    def notes(self) -> list[str]:
-        """Say that weights play no part."""
-        return [f"RelaySGD uses the tree of {self._graph}, not its weights: all nodes count alike"]
-
-    def step(self, nodes: Nodes, step: int) -> None:
-        """Descend; relay when the local steps are done."""
-        nodes.descend(step)
-        if (step + 1) % self.local_steps == 0:
-            self._relay(nodes)
-
-    def _relay(self, nodes: Nodes) -> None:
+    def _communicate(self, nodes: Nodes, round_number: int) -> None:
         sent = [self._outgoing(x, old) for x, old in zip(nodes.parameters, self._received, strict=True)]
         arrived = nodes.exchange.start([(self._route, sent)]).wait()
         for x, received, own, others in zip(nodes.parameters, self._received, sent, arrived, strict=True):

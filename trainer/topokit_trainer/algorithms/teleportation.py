@@ -14,16 +14,15 @@ The state of the optimizer (momentum, Adam's averages) travels with the token, u
 A node goes through its own data in the order in which it is visited, and nodes that hold no token do nothing: a rank
 without tokens sleeps in the run's store until a model is on its way to it.
 
-References
-----------
 Y. Takezawa, S. U. Stich, Scalable decentralized learning with teleportation, ICLR 2025. (How nodes agree on the
 sample, and what becomes of momentum, is left open there.)
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Literal, cast
+from functools import cache
+from math import lcm
+from typing import Literal, NamedTuple, cast
 
 import numpy as np
 import torch
@@ -34,21 +33,19 @@ from topokit.errors import InputError
 from topokit.kinds import Teleport
 from topokit.matrix import IntArray, MixingMatrix
 from topokit.schedule import Schedule
-from topokit_trainer.algorithms.algorithm import Algorithm
+from topokit_trainer.algorithms.algorithm import LocalUpdates
 from topokit_trainer.gossip.mixing import MixingOperator
-from topokit_trainer.gossip.rounds import RoundPlan, Route, plan_round, route_rows
+from topokit_trainer.gossip.rounds import Plans, Route, off_diagonal, route_rows
 from topokit_trainer.local.optimizers import NodeOptimizer, StackedOptimizer
 from topokit_trainer.nodes import Nodes
 from topokit_trainer.record.evaluation import Averages
-
-__all__ = ["Teleportation"]
 
 DECLARED = {
     "teleportation": {
         "summary": "k models travel among n nodes and mix by a small topology: rate and traffic are free of n",
         "needs": "a teleport schedule: topology teleportation",
         "options": ["local_steps", "handover", "search_active"],
-        "memory": "no model more; ranks have room for those that can be on them at once, not for all nodes",
+        "memory": "none; ranks have room for those that can be on them at once, not for all nodes",
         "sent": 1,
         "traffic": "one model a message, straight to the next holders; momentum (or Adam's averages) besides, unless "
         "--handover reset",
@@ -57,15 +54,12 @@ DECLARED = {
 }
 
 
-@dataclass(frozen=True)
-class Relocation:
+class Relocation(NamedTuple):
     """What one rank does when tokens move.
 
     tokens: those on this rank afterwards, in the order of their rows
-    mixed, moved: what travels of the values that are mixed, and of those that only move with their token
-    own, carried: shape (len(tokens),); where a token's own values are: among the local rows, followed by the received
-        ones
-    operator: mixes the tokens' own values with the rest of them
+    mixed, moved: the routes of values that are mixed, and of those that only move with their token
+    own, carried: where each token's own values are, by these routes: among the local rows, then the received ones
     """
 
     tokens: IntArray
@@ -75,19 +69,6 @@ class Relocation:
     carried: IntArray
     operator: MixingOperator
 
-    @torch.no_grad()
-    def mix(self, rows: Tensor, received: Tensor | None) -> Tensor:
-        """Return the mixed rows of this rank's new tokens."""
-        values = _joined(rows, received)
-        result = values[torch.from_numpy(self.own).to(values.device)]
-        return self.operator.mix_(result, values)
-
-    @torch.no_grad()
-    def carry(self, rows: Tensor, received: Tensor | None) -> Tensor:
-        """Return the rows of this rank's new tokens, as they were."""
-        values = _joined(rows, received)
-        return values[torch.from_numpy(self.carried).to(values.device)]
-
 
 def _joined(rows: Tensor, received: Tensor | None) -> Tensor:
     if received is None:
@@ -96,14 +77,8 @@ def _joined(rows: Tensor, received: Tensor | None) -> Tensor:
 
 
 def _plan_relocation(matrix: MixingMatrix, before: IntArray, after: IntArray, rank: int) -> Relocation:
-    """Work out what a rank sends, receives and computes when tokens mix and move.
-
-    matrix: mixes the tokens, k x k
-    before, after: shape (k,); the rank on which each token is before and afterwards; on a rank, tokens are rows in
-        order of their number
-    """
-    apart = matrix.target != matrix.source
-    target, source, weight = matrix.target[apart], matrix.source[apart], matrix.weight[apart]
+    """Plan a round from the rank of each token before and after it; a rank keeps its tokens in ascending order."""
+    target, source, weight = off_diagonal(matrix)
     every = np.arange(before.size)
     row = np.empty_like(before)  # the row of each token on the rank where it is now
     for holder in np.unique(before).tolist():
@@ -120,14 +95,7 @@ def _plan_relocation(matrix: MixingMatrix, before: IntArray, after: IntArray, ra
     return Relocation(tokens, mixed, moved, own, carried, operator)
 
 
-def _messages_between(matrix: MixingMatrix, before: IntArray, after: IntArray) -> int:
-    """Count the models that one node sends to another when tokens mix and move, whatever ranks the nodes are on."""
-    apart = matrix.target != matrix.source
-    crossing = np.count_nonzero(before[matrix.source[apart]] != after[matrix.target[apart]])
-    return int(crossing + np.count_nonzero(before != after))
-
-
-class Teleportation(Algorithm):
+class Teleportation(LocalUpdates):
     """TELEPORTATION on a teleport schedule; several teams train side by side on disjoint nodes.
 
     holders: shape (k,); who holds each token now, all teams one after the other
@@ -140,10 +108,11 @@ class Teleportation(Algorithm):
 
     def __init__(self, local_steps: int = 1, handover: Literal["travel", "reset"] = "travel") -> None:
         self.local_steps, self.handover = local_steps, handover
-        self.holders: IntArray = np.empty(0, dtype=np.int64)
-        self.visits: IntArray = np.empty(0, dtype=np.int64)
-        self._mixing: dict[tuple[int, ...], MixingMatrix] = {}
-        self._plans: dict[tuple[int, ...], RoundPlan] = {}
+        if handover == "reset" and local_steps == 1:
+            self._notes = [
+                "with --handover reset the optimizer starts anew in every round, and a round is one step: momentum has "
+                "no effect; take --local-steps above 1, or --handover travel"
+            ]
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Accept optimizers whose state is a row for each token."""
@@ -177,23 +146,21 @@ class Teleportation(Algorithm):
         nodes.draw = lambda now: nodes.batches.of(*self._work(nodes, now))
         self._settle(nodes, np.flatnonzero(self._ranks(nodes, self.holders) == nodes.world.rank))
 
-    def notes(self) -> list[str]:
-        """Say where the optimizer has no time to use what it keeps."""
-        if self.handover == "travel" or self.local_steps > 1:
-            return []
-        return [
-            "with --handover reset the optimizer starts anew in every round, and a round is one step: momentum has no "
-            "effect; take --local-steps above 1, or --handover travel"
-        ]
+    def prepare(self, nodes: Nodes, step: int) -> None:
+        """Cache the matrices among all tokens over their period."""
+        self._period = lcm(*(len(team.rounds) for team in self.kind.teams))
+        self._matrix = cache(self._token_matrix)
+        self._plans = Plans(self._matrix, self._period, nodes.world)
 
-    def step(self, nodes: Nodes, step: int) -> None:
-        """Descend where there are tokens; mix and move when the local steps are done."""
+    def _token_matrix(self, t: int) -> MixingMatrix:
+        teams = sparse.block_diag([team.round(t).to_csr() for team in self.kind.teams])
+        return MixingMatrix.from_matrix(sparse.csr_array(teams))
+
+    def _descend(self, nodes: Nodes, step: int) -> None:
         if nodes.stacks.rows:
             nodes.descend(step)
         else:
             nodes.optimizer.step()  # of no rows: learning rates and counters go on
-        if (step + 1) % self.local_steps == 0:
-            self._move_on(nodes, step // self.local_steps)
 
     def averages(self, nodes: Nodes) -> Averages:
         """Return the mean over the tokens of each team."""
@@ -223,16 +190,9 @@ class Teleportation(Algorithm):
         nodes.keys = tokens.tolist()
         nodes.stacks.occupy(len(tokens))
 
-    def _matrix(self, t: int) -> tuple[tuple[int, ...], MixingMatrix]:
-        """Return the mixing among all tokens in round t, and what it is known by."""
-        key = tuple(t % len(team.rounds) for team in self.kind.teams)
-        if key not in self._mixing:
-            teams = sparse.block_diag([team.round(t).to_csr() for team in self.kind.teams])
-            self._mixing[key] = MixingMatrix.from_matrix(sparse.csr_array(teams))
-        return key, self._mixing[key]
-
-    def _move_on(self, nodes: Nodes, t: int) -> None:
-        key, matrix = self._matrix(t)
+    def _communicate(self, nodes: Nodes, t: int) -> None:
+        """Mix the tokens, and move them to their next holders."""
+        matrix = self._matrix(t % self._period)
         before, after = self.holders, self._drawn(t + 1)
         self.visits[before] += self.local_steps
         self.holders = after
@@ -240,13 +200,12 @@ class Teleportation(Algorithm):
         if self.handover == "reset":
             optimizer.forget()
         carried = [*optimizer.rows, *(b[: nodes.stacks.rows] for b in nodes.stacks.buffers.values())]
-        nodes.count_messages(_messages_between(matrix, before, after), nodes.parameters)
-        nodes.count_messages(int(np.count_nonzero(before != after)), carried)
+        target, source, _ = off_diagonal(matrix)
+        nodes.count_messages(int(np.count_nonzero(before[source] != after[target])), nodes.parameters)
+        nodes.count_messages(int(np.count_nonzero(before != after)), [*nodes.parameters, *carried])
         if nodes.world.size == 1:  # every token stays in its row
-            if key not in self._plans:
-                self._plans[key] = plan_round(matrix, 0, 1)
             for stack in nodes.parameters:
-                self._plans[key].mix_(stack)
+                self._plans(t).mix_(stack)
             return
         ranks = self._ranks(nodes, before), self._ranks(nodes, after)
         self._relocate(nodes, _plan_relocation(matrix, *ranks, nodes.world.rank), ranks[0], carried, t)
@@ -261,11 +220,12 @@ class Teleportation(Algorithm):
         if world.rank not in holding:
             for peer in plan.mixed.receives:
                 world.await_word(f"round {t}, {peer} to {world.rank}")
-        parameters = nodes.parameters
-        parts = [(plan.mixed, parameters), (plan.moved, carried)]
-        received = nodes.exchange.start(parts).wait()
-        mixed = [plan.mix(x, rows) for x, rows in zip(parameters, received, strict=False)]
-        moved = [plan.carry(x, rows) for x, rows in zip(carried, received[len(parameters) :], strict=True)]
+        parameters, mixed = nodes.parameters, []
+        received = nodes.exchange.start([(plan.mixed, parameters), (plan.moved, carried)]).wait()
+        for x, arrived in zip(parameters, received, strict=False):
+            values = _joined(x, arrived)
+            mixed.append(plan.operator.mix_(values[plan.own], values))
+        moved = [_joined(x, rows)[plan.carried] for x, rows in zip(carried, received[len(parameters) :], strict=True)]
         self._settle(nodes, plan.tokens)
         for stack, rows in zip(nodes.parameters, mixed, strict=True):
             stack.copy_(rows)

@@ -18,25 +18,22 @@ from topokit_trainer.gossip.finite import finite_rows
 from topokit_trainer.gossip.parameters import ParameterRows
 from topokit_trainer.ranks.world import World
 
-__all__ = ["averaged", "full_state_dict", "share", "write_state_dict"]
 
-
-def share(world: World, stacks: Sequence[Tensor] = ()) -> Tensor:
-    """Return the part of this rank in the mean: none if its values are not finite, and those of another rank are."""
+def _weight(world: World, stacks: Sequence[Tensor]) -> Tensor:
+    """Return the weight of this rank in the mean: zero if its values are not finite, and those of another rank are."""
     fine = finite_rows(stacks)[0].double() if stacks else torch.ones(1, dtype=torch.float64, device=world.device)
-    ranks = float(world.sum(fine.clone())) if stacks else world.size
-    return fine / ranks if ranks else torch.full_like(fine, 1 / world.size)
+    ranks = float(world.sum(fine.clone()))
+    return (fine / ranks if ranks else torch.full_like(fine, 1 / world.size)).cpu()
 
 
 @contextmanager
 def averaged(rows: ParameterRows, buffers: Sequence[Tensor], world: World) -> Iterator[None]:
-    """Inside, parameters and buffers are the means over all ranks, which enter together.
+    """Inside, parameters and buffers are the means over all ranks, as `GossipMixer.averaged` describes them.
 
-    Floating-point buffers (BatchNorm's statistics) are averaged; of others, those of rank 0 are taken. A rank whose
-    values are not finite has no part in the mean, and keeps it afterwards.
+    A rank whose values are not finite has no part in the mean, and keeps the mean afterwards.
     """
-    tensors, part = [*rows.gather(), *buffers], share(world, rows.stacks).cpu()
-    part_of_buffers = share(world, [x.reshape(1, -1) for x in buffers if x.is_floating_point()]).cpu()
+    tensors, part = [*rows.gather(), *buffers], _weight(world, rows.stacks)
+    part_of_buffers = _weight(world, [x.reshape(1, -1) for x in buffers if x.is_floating_point()])
     parts = [part] * len(rows.stacks) + [part_of_buffers] * len(buffers)
     own = [tensor.clone() for tensor in tensors]
     try:
@@ -45,7 +42,10 @@ def averaged(rows: ParameterRows, buffers: Sequence[Tensor], world: World) -> It
                 for columns in blocks(stack.shape[1]):
                     stack[:, columns] = node_mean([stack[:, columns]], part, world)[0]
             for buffer in buffers:
-                buffer.copy_(_mean(buffer, part_of_buffers, world))
+                if buffer.is_floating_point():
+                    buffer.copy_(node_mean([buffer.reshape(1, -1)], part_of_buffers, world)[0].view(buffer.shape))
+                else:
+                    buffer.copy_(world.first(buffer.cpu()))
             rows.scatter()
             for tensor, value, has_part in zip(tensors, own, parts, strict=True):
                 if not has_part:
@@ -56,13 +56,6 @@ def averaged(rows: ParameterRows, buffers: Sequence[Tensor], world: World) -> It
             for tensor, value in zip(tensors, own, strict=True):
                 tensor.copy_(value)
             rows.scatter()
-
-
-def _mean(buffer: Tensor, part: Tensor, world: World) -> Tensor:
-    if not buffer.is_floating_point():
-        first: Tensor = world.first(buffer.cpu())
-        return first
-    return node_mean([buffer.reshape(1, -1)], part, world)[0].view(buffer.shape)
 
 
 def full_state_dict(model: nn.Module) -> dict[str, Any]:
@@ -77,10 +70,7 @@ def full_state_dict(model: nn.Module) -> dict[str, Any]:
 
 
 def write_state_dict(path: str | Path, state: dict[str, Any]) -> None:
-    """Write a state dict: as safetensors by that suffix, else as ``torch.save`` does.
-
-    Where safetensors is missing, the model is kept all the same, in a file whose name ends in ``.pt``.
-    """
+    """Write safetensors by that suffix, else as ``torch.save`` does; without safetensors, fall back to ``.pt``."""
     safe = Path(path).suffix == ".safetensors"
     if safe and find_spec("safetensors") is None:
         needing, path, safe = path, f"{path}.pt", False

@@ -1,4 +1,4 @@
-"""The mixer of a training that a library runs: it goes on at any step, and can stand the averaged model in."""
+"""The mixer of a training that a library runs: it resumes at any step, and can swap the averaged model in."""
 
 from __future__ import annotations
 
@@ -15,16 +15,12 @@ from torch.distributed.device_mesh import DeviceMesh
 from topokit.schedule import Schedule
 from topokit_trainer.gossip.mixer import GossipMixer, Round
 
-__all__ = ["CallbackMixer", "ranks_beside"]
-
 
 class CallbackMixer(GossipMixer):
     """A `GossipMixer` whose model is now this rank's own, now the average, as callbacks ask for it.
 
-    steps: steps that were done before. Outer momentum and what compression remembers begin anew.
-    optimizers: gives those of the training, which begin anew where the model was not finite and has taken its peers'
-        values
-    **options: as for `GossipMixer`
+    steps: done before. Outer momentum and replicas are not restored.
+    optimizers: gives those whose state is cleared when the model was not finite, and has been replaced
     """
 
     model: nn.Module
@@ -49,7 +45,7 @@ class CallbackMixer(GossipMixer):
         self._waited, self._sent = 0.0, 0
 
     def mix(self, *, measure: bool = False) -> Round:
-        """Average as `GossipMixer.mix` does, and count for `figures`."""
+        """Average as `GossipMixer.mix` does, and count for `metrics`."""
         done = super().mix(measure=measure)
         self._waited += done.waited
         self._sent += done.bytes_sent
@@ -58,7 +54,7 @@ class CallbackMixer(GossipMixer):
                 optimizer.state.clear()
         return done
 
-    def figures(self) -> dict[str, float]:
+    def metrics(self) -> dict[str, float]:
         """Return what logs say of the rounds since the last call; all ranks call this together."""
         found = {
             "gossip_waited": self._waited,
@@ -82,10 +78,7 @@ class CallbackMixer(GossipMixer):
 
     @torch.no_grad()
     def keep_average(self) -> None:
-        """Make the model the mean of all ranks' models for good; all ranks call this together.
-
-        What was loaded into it since `show_average` stays.
-        """
+        """Keep the averaged model for good, or what was loaded since `show_average`; all ranks call this together."""
         self.show_average()
         tensors = [*(p for p in self.model.parameters() if p.requires_grad), *self.model.buffers()]
         average = [tensor.clone() for tensor in tensors]
@@ -95,10 +88,7 @@ class CallbackMixer(GossipMixer):
 
 
 def ranks_beside(mesh: DeviceMesh) -> dist.ProcessGroup:
-    """Return the group of ranks at this rank's place on the axis that gossips, whose gradients are averaged.
-
-    All ranks call this together.
-    """
+    """Return the group at this rank's place on the gossip axis, which averages gradients; all call this together."""
     teams: list[list[int]] = [[]] * dist.get_world_size()
     dist.all_gather_object(teams, dist.get_process_group_ranks(mesh.get_group()))
     beside = zip(*sorted(set(map(tuple, teams))), strict=True)

@@ -1,9 +1,8 @@
-"""Who hears what of whom, for methods in which listeners keep track of a speaker.
+"""Channels and links, for methods in which a receiver keeps state about each sender.
 
-A node says the same to all that listen to it in the same rounds: they are one channel. On a graph that stays the same a
-node has one channel, and a message goes to all of its neighbours; in one-peer rounds it has one for each partner. What
-is kept of a channel, by the node and by its listeners, changes only in rounds in which the channel is open, so that
-nothing has to be sent to those who are not concerned.
+The neighbours that receive from a node in the same rounds get the same messages: they are one channel. On a static
+graph a node has one channel; in one-peer rounds it has one for each partner. The state of a channel changes only in
+rounds in which the channel is open, so that other neighbours need no update.
 """
 
 from __future__ import annotations
@@ -14,48 +13,41 @@ from functools import lru_cache
 from itertools import pairwise
 
 import numpy as np
-from numpy.typing import NDArray
 
 from topokit.errors import InputError
 from topokit.kinds import Matchings
 from topokit.kinds.kind import pair_averages
-from topokit.matrix import IntArray, MixingMatrix
+from topokit.matrix import FloatArray, IntArray, MixingMatrix
 from topokit.schedule import Schedule
 from topokit.spectral import is_symmetric
 from topokit_trainer.gossip.mixing import MixingOperator
 from topokit_trainer.gossip.rounds import Route, route_rows
 from topokit_trainer.ranks.world import World
 
-__all__ = ["ChannelPlans", "ChannelRound", "Channels", "LinkEnds", "require_channels"]
-
 
 class Channels:
-    """The channels of all nodes.
-
-    edges: listener * n + speaker, ascending
-    count: channels of a node, at most
-    """
+    """The channels of all nodes, at most `count` of each; `edges` are receiver * n + sender, ascending."""
 
     def __init__(self, schedule: Schedule) -> None:
         self.nodes = n = schedule.nodes
-        parts = [_edges(W) for W in _occasions(schedule)]
-        self.edges = np.unique(np.concatenate([np.zeros(0, dtype=np.int64), *parts]))
+        parts = _numbered_edges(schedule)
+        self.edges = np.unique(np.concatenate(parts))
         open_in = np.stack([np.isin(self.edges, part) for part in parts])
         when = np.unique(np.packbits(open_in, axis=0), axis=1, return_inverse=True)[1].reshape(-1)
-        # Channels of a speaker are numbered in the order in which they first open.
+        # Channels of a sender are numbered in the order in which they first open.
         first = open_in.argmax(axis=0)
-        speaker = self.edges % n
-        order = np.lexsort((when, first, speaker))
-        new_speaker = np.diff(speaker[order], prepend=-1) != 0
-        new_channel = new_speaker | (np.diff(when[order], prepend=-1) != 0)
+        sender = self.edges % n
+        order = np.lexsort((when, first, sender))
+        new_sender = np.diff(sender[order], prepend=-1) != 0
+        new_channel = new_sender | (np.diff(when[order], prepend=-1) != 0)
         opened = np.cumsum(new_channel) - 1
         self._channel = np.empty_like(self.edges)
-        self._channel[order] = opened - np.maximum.accumulate(np.where(new_speaker, opened, 0))
+        self._channel[order] = opened - np.maximum.accumulate(np.where(new_sender, opened, 0))
         self.count = int(self._channel.max(initial=0)) + 1
 
-    def of(self, listener: IntArray, speaker: IntArray) -> IntArray:
-        """Return the channel by which each speaker is heard by its listener."""
-        return self._channel[np.searchsorted(self.edges, listener * self.nodes + speaker)]
+    def of(self, receiver: IntArray, sender: IntArray) -> IntArray:
+        """Return the channel from each sender to its receiver."""
+        return self._channel[np.searchsorted(self.edges, receiver * self.nodes + sender)]
 
 
 @dataclass(frozen=True)
@@ -64,7 +56,7 @@ class ChannelRound:
 
     route: of all rows (channel, local node)
     operator: mixes the rows that are open
-    rows, owners, listeners: the open rows, the local node of each, and how many nodes hear it
+    rows, owners, fan_out: the open rows, the local node of each, and its number of receivers
     kept: for each row that arrives, its place among the `ChannelPlans.arriving` of all rounds
     """
 
@@ -72,7 +64,7 @@ class ChannelRound:
     operator: MixingOperator
     rows: IntArray
     owners: IntArray
-    listeners: IntArray
+    fan_out: IntArray
     kept: IntArray
 
 
@@ -85,14 +77,15 @@ class ChannelPlans:
     arriving: node and channel of each row that ever arrives, in order
     """
 
-    def __init__(self, channels: Channels, schedule: Schedule, world: World, kept: int = 1) -> None:
-        self.channels, self._schedule, self._world = channels, schedule, world
+    def __init__(self, schedule: Schedule, world: World, kept: int = 1) -> None:
+        self.channels = channels = Channels(schedule)
+        self._schedule, self._world = schedule, world
         self.local = world.nodes_of(world.rank, schedule.nodes)
         self._share = len(self.local)
         self.rows = channels.count * self._share
-        listener, speaker = np.divmod(channels.edges, channels.nodes)
-        leaves, row = self._place_of(speaker, listener)
-        self.everything, _ = route_rows(world.rank, leaves, row, listener // self._share, self.rows)
+        receiver, sender = np.divmod(channels.edges, channels.nodes)
+        leaves, row = self._place_of(sender, receiver)
+        self.everything, _ = route_rows(world.rank, leaves, row, receiver // self._share, self.rows)
         self._arriving = _arrivals(self.everything, self.rows)
         rank, row = self._arriving // self.rows, self._arriving % self.rows
         nodes, numbers = rank * self._share + row % self._share, row // self._share
@@ -108,65 +101,52 @@ class ChannelPlans:
         period = self._schedule.period
         return self._kept(round_number if period is None else round_number % period)
 
-    def _place_of(self, node: IntArray, listener: IntArray) -> tuple[IntArray, IntArray]:
-        """Return the rank of nodes, and their rows there of the channels by which listeners hear them."""
-        return node // self._share, self.channels.of(listener, node) * self._share + node % self._share
+    def _place_of(self, node: IntArray, receiver: IntArray) -> tuple[IntArray, IntArray]:
+        """Return the ranks of nodes, and the rows there of their channels to some receivers."""
+        return node // self._share, self.channels.of(receiver, node) * self._share + node % self._share
 
     def _round(self, place: int) -> ChannelRound:
-        listener, speaker, weight = _apart(self._schedule.round(place))
-        (arrives, own), (leaves, row) = self._place_of(listener, speaker), self._place_of(speaker, listener)
-        order = np.lexsort((speaker, row // self._share, own))  # neighbours by channel and then by node
+        receiver, sender, weight = _nonzero_edges(self._schedule.round(place))
+        (arrives, own), (leaves, row) = self._place_of(receiver, sender), self._place_of(sender, receiver)
+        order = np.lexsort((sender, row // self._share, own))  # neighbours by channel and then by node
         arrives, own, leaves, row = (part[order] for part in (arrives, own, leaves, row))
         route, index = route_rows(self._world.rank, leaves, row, arrives, self.rows)
-        listeners = np.bincount(row[leaves == self._world.rank], minlength=self.rows)
-        rows, mine = np.flatnonzero(listeners), arrives == self._world.rank
+        fan_out = np.bincount(row[leaves == self._world.rank], minlength=self.rows)
+        rows, mine = np.flatnonzero(fan_out), arrives == self._world.rank
         index = np.where(index < self.rows, np.searchsorted(rows, index), index - self.rows + rows.size)
         operator = MixingOperator(rows.size, np.searchsorted(own[mine], [*rows, self.rows]), index, weight[order][mine])
         kept = np.searchsorted(self._arriving, _arrivals(route, self.rows))
-        return ChannelRound(route, operator, rows, rows % self._share, listeners[rows], kept)
+        return ChannelRound(route, operator, rows, rows % self._share, fan_out[rows], kept)
 
 
 class LinkEnds:
-    """The ends that the nodes of one rank hold.
+    """The ends of links that the nodes of one rank hold, by node and then in the order in which they first open.
 
-    here: which of all ends these are
     owner, neighbour: the node itself, and the one at the other end
     of_nodes: the ends of each node
     """
 
-    def __init__(self, owner: IntArray, back: IntArray, local: range) -> None:
-        """Pick out the ends of some nodes.
-
-        owner: of each end of the graph, in ascending order
-        back: number of the other end of the same link
-        local: nodes of this rank; all ranks have equally many
-        """
-        bounds = np.searchsorted(owner, np.arange(local.start, local.stop + 1)).tolist()
-        self.here, self.local = slice(bounds[0], bounds[-1]), local
-        self.owner, self._back = owner[self.here], back[self.here]
-        self.neighbour = owner[self._back]
+    def __init__(self, schedule: Schedule, world: World) -> None:
+        n, self.local = schedule.nodes, world.nodes_of(world.rank, schedule.nodes)
+        edges, opened = np.unique(np.concatenate(_numbered_edges(schedule)), return_index=True)
+        edges = edges[np.lexsort((opened, edges % n))]
+        neighbour, owner = np.divmod(edges, n)
+        ascending = np.argsort(edges)
+        back = ascending[np.searchsorted(edges, owner * n + neighbour, sorter=ascending)]  # the other end of each link
+        bounds = np.searchsorted(owner, np.arange(self.local.start, self.local.stop + 1)).tolist()
+        self._here = slice(bounds[0], bounds[-1])
+        self.owner, self.neighbour, self._back = owner[self._here], neighbour[self._here], back[self._here]
         self.of_nodes = [slice(first - bounds[0], last - bounds[0]) for first, last in pairwise(bounds)]
 
-    @classmethod
-    def of(cls, schedule: Schedule, local: range) -> LinkEnds:
-        """Return the ends of all links of a schedule; those of a node are in the order in which they first open."""
-        n, parts = schedule.nodes, [_edges(W) for W in _occasions(schedule)]
-        edges, opened = np.unique(np.concatenate([np.zeros(0, dtype=np.int64), *parts]), return_index=True)
-        edges = edges[np.lexsort((opened, edges % n))]
-        ends = edges % n * n + edges // n
-        ascending = np.argsort(ends)
-        return cls(ends // n, ascending[np.searchsorted(ends, edges, sorter=ascending)], local)
+    def route(self, ends: IntArray) -> tuple[Route, IntArray]:
+        """Return the route by which some ends, ascending, swap a row with their other ends, and where that row is then.
 
-    def meet(self, ends: IntArray) -> tuple[Route, IntArray]:
-        """Return how some ends, in ascending order, show each other a row.
-
-        returned: the route of these rows; and for each end the place of the row of its other end, among the rows here,
-            followed by those that arrive
+        Its place counts the rows here first, and then those that arrive.
         """
         back, peer = self._back[ends], self.neighbour[ends] // len(self.local)
         away = peer != self.local.start // len(self.local)
         arriving = np.sort(back[away])
-        place = np.searchsorted(ends, back - self.here.start)
+        place = np.searchsorted(ends, back - self._here.start)
         place[away] = ends.size + np.searchsorted(arriving, back[away])
         peers = np.unique(peer[away]).tolist()
         sends = {other: np.flatnonzero(peer == other) for other in peers}
@@ -177,18 +157,18 @@ def require_channels(schedule: Schedule, algorithm: str) -> None:
     """Refuse schedules whose rounds are not symmetric, or may connect any two nodes."""
     if schedule.rule.connections() is None:
         raise InputError(
-            f"{algorithm}: every node keeps track of those it may hear, in {schedule.name} all others; "
+            f"{algorithm}: every node keeps track of those that may send to it, in {schedule.name} all others; "
             "take a schedule of given graphs (cyclic, sampled from a list, or matchings)"
         )
-    if not all(map(is_symmetric, _occasions(schedule))):
+    if not all(map(is_symmetric, _edge_groups(schedule))):
         raise InputError(
             f"{algorithm} needs symmetric mixing matrices, and those of {schedule.name} are not; "
-            "take a schedule whose nodes hear those that they tell, such as ring or base-2"
+            "take an undirected schedule, such as ring or base-2"
         )
 
 
-def _occasions(schedule: Schedule) -> Sequence[MixingMatrix]:
-    """Return matrices of whose edges all are open together or not at all."""
+def _edge_groups(schedule: Schedule) -> Sequence[MixingMatrix]:
+    """Return matrices whose edges are all open in the same rounds."""
     rule = schedule.rule
     if isinstance(rule, Matchings):
         chances = list(zip(rule.matchings, rule.probabilities, strict=True))
@@ -199,14 +179,15 @@ def _occasions(schedule: Schedule) -> Sequence[MixingMatrix]:
     return rule.connections() or ()
 
 
-def _apart(matrix: MixingMatrix) -> tuple[IntArray, IntArray, NDArray[np.float64]]:
+def _nonzero_edges(matrix: MixingMatrix) -> tuple[IntArray, IntArray, FloatArray]:
     apart = (matrix.target != matrix.source) & (matrix.weight != 0)
     return matrix.target[apart], matrix.source[apart], matrix.weight[apart]
 
 
-def _edges(matrix: MixingMatrix) -> IntArray:
-    target, source, _ = _apart(matrix)
-    return target * matrix.nodes + source
+def _numbered_edges(schedule: Schedule) -> list[IntArray]:
+    """Return the edges of each group, as receiver * n + sender."""
+    groups = map(_nonzero_edges, _edge_groups(schedule))
+    return [target * schedule.nodes + source for target, source, _ in groups]
 
 
 def _arrivals(route: Route, rows: int) -> IntArray:

@@ -9,8 +9,6 @@ from torch import Tensor
 
 from topokit_trainer.ranks.world import World
 
-__all__ = ["blocks", "consensus_distance", "node_mean"]
-
 BLOCK = 1 << 21  # columns at a time: whole models in float64, one for each step of a formula, have no room on a GPU
 
 
@@ -18,6 +16,16 @@ def blocks(columns: int) -> Iterator[slice]:
     """Yield columns in parts, the same on all ranks."""
     for first in range(0, columns, BLOCK):
         yield slice(first, min(first + BLOCK, columns))
+
+
+def sum_type(dtype: torch.dtype) -> torch.dtype:
+    """Return the type for sums: float32 for half precision, which overflows and loses digits."""
+    return torch.promote_types(dtype, torch.float32)
+
+
+def row_norms(stacks: Sequence[Tensor]) -> Tensor:
+    """Return the norm of each row of each stack, shape (stacks, rows)."""
+    return torch.stack([torch.linalg.vector_norm(x, dim=1, dtype=sum_type(x.dtype)) for x in stacks])
 
 
 @torch.no_grad()

@@ -14,11 +14,9 @@ from torch import Tensor
 
 from topokit.schedule import Schedule
 from topokit.schedule.survivors import Survivors
-from topokit_trainer.gossip.consensus import blocks
+from topokit_trainer.gossip.consensus import blocks, sum_type
 from topokit_trainer.gossip.exchange import Exchange, Messages, ring_bytes
 from topokit_trainer.gossip.rounds import Plans, RoundPlan
-
-__all__ = ["Changes", "Counts", "RoundEngine", "RoundUnderWay"]
 
 Mix: TypeAlias = Callable[[RoundPlan, Tensor, Tensor | None, Tensor], None]  # as `RoundPlan.mix_`
 
@@ -51,11 +49,7 @@ class Changes:
 
 
 class RoundUnderWay(Changes):
-    """A round whose messages are under way.
-
-    start: the tensors as they were sent
-    fine: which rows are finite, if they were to be marked
-    """
+    """A round whose messages are under way; `start` and `fine` are those of `Messages`."""
 
     def __init__(self, plans: Sequence[RoundPlan], tensors: Sequence[Tensor], messages: Messages) -> None:
         self.plans, self.start, self.fine = plans, messages.start, messages.fine
@@ -93,7 +87,7 @@ class Mean(Changes):
 
     def __init__(self, exchange: Exchange, sent: Sequence[Tensor], nodes: int) -> None:
         self._sent, self._nodes = sent, nodes
-        totals = [torch.empty_like(x[:1]) for x in sent]
+        totals = [torch.empty_like(x[:1], dtype=sum_type(x.dtype)) for x in sent]
         for total, x in zip(totals, sent, strict=True):
             for columns in blocks(x.shape[1]):
                 total[:, columns] = x[:, columns].sum(0, dtype=torch.float64)
@@ -111,7 +105,7 @@ class Mean(Changes):
     def apply_(self, sent: Sequence[Tensor]) -> None:
         """Replace the tensors that were sent by the mean, the same to the bit on all nodes."""
         for x, total in zip(sent, self._known, strict=True):
-            x.copy_(total).div_(self._nodes)
+            x.copy_(total.div_(self._nodes))
 
 
 @dataclass
@@ -120,7 +114,7 @@ class Counts:
 
     bytes: bytes sent, a message as often as there are nodes that it goes to
     packed: the same with each message counted once
-    messages, silent: messages to a node that carried something, and those that only said that there is nothing to say
+    messages, silent: messages with a payload, and those of a trigger that did not fire
     """
 
     bytes: int = 0
@@ -132,11 +126,8 @@ class Counts:
 class RoundEngine:
     """Takes the rounds of a schedule on the rows of this rank.
 
-    exchange: carries the messages, and counts the bytes that this rank has sent to others
     living: how many nodes take part
-    bytes_per_node: bytes that an average node has sent so far, also to nodes of the same rank, where it follows from
-        the schedule
-    counts: what this rank's nodes have sent, where it depends on the data
+    bytes_per_node: what an average node has sent, also within a rank, where it follows from the schedule
     """
 
     def __init__(self, schedule: Schedule, exchange: Exchange) -> None:
@@ -149,18 +140,12 @@ class RoundEngine:
         self.exchange, self.world = exchange, exchange.world
         self.plans = Plans(rounds.round, rounds.period, exchange.world, copies)
 
-    @property
-    def alone(self) -> bool:
-        """Whether every rank has one node."""
-        return self.world.size == self.living > 1
-
     def start(
         self, *parts: tuple[RoundPlan, Sequence[Tensor]], keep: bool = False, mark: bool = False, half: bool = False
     ) -> RoundUnderWay:
         """Send what rounds need of some tensors, each by its own plan, in one phase of messages.
 
-        keep: whether to keep the values of now; else tensors stay as they are until the round is waited for
-        mark: as for `Exchange.start`
+        keep, mark: as for `Exchange.start`
         half: whether to send bfloat16. Changes are computed from that on both ends, so that the mean stays.
         """
         plans = [plan for plan, tensors in parts for _ in tensors]
@@ -170,7 +155,8 @@ class RoundEngine:
         for plan, tensors in parts:
             self.count_messages(plan.messages, tensors)
         routes = [(plan.route, tensors) for plan, tensors in parts]
-        return RoundUnderWay(plans, whole, self.exchange.start(routes, alike=self.alone, keep=keep, mark=mark))
+        lockstep = self.world.size == self.living > 1  # one node on each rank
+        return RoundUnderWay(plans, whole, self.exchange.start(routes, lockstep=lockstep, keep=keep, mark=mark))
 
     def start_mean(self, tensors: Sequence[Tensor]) -> Changes:
         """Begin an all-reduce."""

@@ -16,8 +16,6 @@ from topokit_trainer.gossip.shared_memory import SharedMemory
 from topokit_trainer.local.timing import copied
 from topokit_trainer.ranks.world import World, collective
 
-__all__ = ["CROWDED", "Exchange", "Messages", "ring_bytes"]
-
 CROWDED = (
     "start() waits for the messages of gossip, because NCCL also carries those of the model's shards, and may do one "
     "thing at a time: take mix(), which takes as long"
@@ -25,11 +23,9 @@ CROWDED = (
 
 
 class Exchange:
-    """Sends and receives rows of tensors, one round at a time.
+    """Sends and receives rows of tensors, one round at a time, and counts the bytes sent.
 
-    timeout: share memory with the ranks of this host, and wait so many seconds for one of them. Default: all travels in
-        messages.
-    bytes_sent: what this rank has sent to others so far
+    timeout: seconds to wait for a rank of this host in shared memory; None sends everything in messages
     """
 
     def __init__(self, world: World, timeout: float | None = None) -> None:
@@ -43,22 +39,20 @@ class Exchange:
         self,
         parts: Sequence[tuple[Route, Sequence[Tensor]]],
         *,
-        alike: bool = False,
+        lockstep: bool = False,
         keep: bool = False,
         mark: bool = False,
     ) -> Messages:
-        """Start one round of messages.
+        """Start one round of messages, which carry the rows of some tensors, each along its route.
 
-        parts: tensors whose rows travel, and by which route; all of them in one phase
-        alike: whether all ranks call this together, with tensors of the same shapes: they can go through shared memory,
-            and `Messages.done` has to be called before the next round
-        keep: whether to keep the values of now, as `Messages.start`. Without that, rows that travel must stay as they
-            are until the messages have been waited for.
-        mark: whether to put a NaN in front of rows that are not finite, and to say which are, as `Messages.fine`
+        lockstep: all ranks call this together, with tensors of the same shapes. This allows shared memory.
+            `Messages.done` has to be called before the next round.
+        keep: copy the values of now, as `Messages.start`. Otherwise they must not change before `Messages.wait`.
+        mark: put a NaN in front of rows that are not finite; `Messages.fine`, shape (rows, 1), says which are
         """
         routes = [route for route, several in parts for _ in several]
         values = [tensor.detach() for _, several in parts for tensor in several]
-        shared = self._memory_for(values) if alike else None
+        shared = self._memory_for(values) if lockstep else None
         near = frozenset() if shared is None else shared.peers
         copies = []
         if shared is not None:
@@ -102,11 +96,7 @@ class Exchange:
 
 
 class Messages:
-    """Messages of one round under way; `wait` gives the received rows of each tensor.
-
-    start: the values when the messages were started, where they are kept
-    fine: which rows are finite, shape (rows, 1), if they were to be marked
-    """
+    """Messages of one round under way; `wait` gives the received rows of each tensor."""
 
     def __init__(
         self,
@@ -161,8 +151,8 @@ class Messages:
             with collective("a round of gossip", peer):
                 work.wait()
         self._works, self._posts = [], []
-        speakers = {peer for route in self._routes for peer in route.receives} & self._near
-        shared = {peer: self._shared.get(peer, self.start) for peer in speakers} if self._shared is not None else {}
+        senders = {peer for route in self._routes for peer in route.receives} & self._near
+        shared = {peer: self._shared.get(peer, self.start) for peer in senders} if self._shared is not None else {}
         return [self._received(number, shared) for number in range(len(self._routes))]
 
     def _received(self, number: int, shared: dict[int, list[Tensor]]) -> Tensor | None:

@@ -20,9 +20,7 @@ from torch import Tensor
 from topokit_trainer.gossip.mixing import cpu_kernels
 from topokit_trainer.gossip.rounds import RoundPlan
 
-__all__ = ["FiniteOnly", "copy_finite_", "finite_rows", "mark_", "rows_or"]
-
-LASTING = 10  # rounds in a row after which a second warning comes
+REPEATED = 10  # rounds in a row after which a second warning comes
 
 
 def finite_rows(stacks: Sequence[Tensor]) -> Tensor:
@@ -52,10 +50,7 @@ def copy_finite_(copy: Tensor, tensor: Tensor) -> bool:
 
 
 def mark_(stacks: Sequence[Tensor], copies: Sequence[Tensor], *, known: bool) -> Tensor:
-    """Put a NaN in front of rows that are not finite, and of their copies; return which are finite.
-
-    known: whether all are known to be
-    """
+    """Put a NaN in front of rows that are not finite, and of their copies; return which are finite (`known`: all)."""
     if known:
         return torch.ones((len(stacks[0]), 1), dtype=torch.bool)
     fine = finite_rows(stacks)
@@ -79,15 +74,15 @@ class FiniteOnly:
 
     def __init__(self, rank: int) -> None:
         self.rank, self.replaced = rank, False
-        self._asked: deque[tuple[int, Tensor, torch.cuda.Event | None]] = deque()
-        self._ill = False
+        self._pending: deque[tuple[int, Tensor, torch.cuda.Event | None]] = deque()
+        self._needs_peers = False
         self._in_a_row = 0  # rounds in which it was not finite
 
     def begin(self, fine: Tensor | None, round_number: int) -> None:
         """Begin a round (from 1), in which this rank was finite or not, as `Messages.fine` says."""
         assert fine is not None, "the rows were not marked"
         self.note(fine, round_number)
-        self._ill, self.replaced = self.replaced, False
+        self._needs_peers, self.replaced = self.replaced, False
 
     def note(self, fine: Tensor, round_number: int) -> None:
         """Note whether this rank was finite before a round, in which it was given other values if not."""
@@ -95,14 +90,14 @@ class FiniteOnly:
         if fine.is_cuda:
             fine, event = fine.to("cpu", non_blocking=True), torch.cuda.Event()
             event.record()
-        self._asked.append((round_number, fine, event))
+        self._pending.append((round_number, fine, event))
         self.replaced = False
-        while self._asked and ((event := self._asked[0][2]) is None or event.query()):
-            number, fine, _ = self._asked.popleft()
+        while self._pending and ((event := self._pending[0][2]) is None or event.query()):
+            number, fine, _ = self._pending.popleft()
             self.replaced = not bool(fine)
             self._in_a_row = self._in_a_row + 1 if self.replaced else 0
-            if self._in_a_row in (1, LASTING):
-                again = f", for the {LASTING}th time in a row" if self._in_a_row == LASTING else ""
+            if self._in_a_row in (1, REPEATED):
+                again = f", for the {REPEATED}th time in a row" if self._in_a_row == REPEATED else ""
                 state = "its steps are lost: its optimizer's state is" if again else "its optimizer's state may be"
                 warnings.warn(
                     f"the parameters of rank {self.rank} are not finite in round {number} of gossip{again}; they are "
@@ -119,7 +114,7 @@ class FiniteOnly:
             operator.mix_(target, received, start)
             return
         fine = received[:, :1].isfinite()
-        if not self._ill:
+        if not self._needs_peers:
             operator.mix_(target, rows_or(received, fine, start), start)
             return
         weight = operator.correction(start.new_zeros(1, 1), fine.to(start.dtype))
@@ -127,4 +122,4 @@ class FiniteOnly:
             total = operator.correction(torch.zeros_like(start), torch.where(fine, received, 0))
             target.copy_(total / weight)
             self.replaced = True
-            self._asked.clear()  # what was asked of the values that are gone
+            self._pending.clear()  # those checks were of values that are gone

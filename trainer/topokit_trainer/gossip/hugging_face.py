@@ -13,8 +13,6 @@ from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.gossip.callback_mixer import CallbackMixer, ranks_beside
 
-__all__ = ["GossipCallback"]
-
 
 class GossipCallback(TrainerCallback):
     """Has `Trainer` train by gossip, not by all-reduce: ``trainer.add_callback(GossipCallback(trainer, "ring"))``.
@@ -72,7 +70,7 @@ class GossipCallback(TrainerCallback):
         """Average with the peers, also where gradient scaling has skipped the optimizer's step."""
         self.mixer.mix()
         if control.should_log:
-            self.trainer.log(self.mixer.figures())
+            self.trainer.log(self.mixer.metrics())
             control.should_log = True  # of the loss, after this
         self._show_average_if_asked(control)
 

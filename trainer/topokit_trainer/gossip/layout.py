@@ -16,8 +16,6 @@ from topokit_trainer.gossip.parameters import ParameterRows
 from topokit_trainer.local.muon import embeddings_of
 from topokit_trainer.local.stacks import NodeStacks
 
-__all__ = ["Layout"]
-
 
 @dataclass(frozen=True, eq=False)
 class Entry:

@@ -12,8 +12,6 @@ from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.gossip.callback_mixer import CallbackMixer, ranks_beside
 
-__all__ = ["GossipCallback"]
-
 
 class GossipCallback(Callback):
     """Has `Trainer` train by gossip, not by all-reduce: ``Trainer(callbacks=GossipCallback("ring"), strategy="ddp")``.
@@ -72,9 +70,9 @@ class GossipCallback(Callback):
             self.mixer.mix()
             every = trainer.log_every_n_steps  # type: ignore[attr-defined]
             if trainer.loggers and every and self.steps % every == 0:
-                figures = self.mixer.figures()
+                metrics = self.mixer.metrics()
                 for logger in trainer.loggers:
-                    logger.log_metrics(figures, self.steps - 1)  # as the trainer counts
+                    logger.log_metrics(metrics, self.steps - 1)  # as the trainer counts
 
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Have the averaged model validated."""

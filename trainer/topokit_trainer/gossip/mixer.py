@@ -21,23 +21,21 @@ from torch.distributed.device_mesh import DeviceMesh
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit_trainer.gossip.alike import agree, begin_as_first, buffers_beside, warn_of_own
-from topokit_trainer.gossip.averaged import averaged, full_state_dict, share, write_state_dict
+from topokit_trainer.gossip import initial_sync
+from topokit_trainer.gossip.averaged import averaged, full_state_dict, write_state_dict
 from topokit_trainer.gossip.compressed import CompressedRounds
 from topokit_trainer.gossip.consensus import consensus_distance
+from topokit_trainer.gossip.coordinator import AVERAGE, JOIN, UNFREEZE, Coordinator
 from topokit_trainer.gossip.engine import Changes, RoundEngine, RoundUnderWay
 from topokit_trainer.gossip.exchange import CROWDED
 from topokit_trainer.gossip.finite import FiniteOnly
 from topokit_trainer.gossip.layout import Layout
-from topokit_trainer.gossip.meeting import AVERAGE, JOIN, UNFREEZE, Meeting
 from topokit_trainer.gossip.mixer_state import check_state, state_of
 from topokit_trainer.gossip.outer import OuterStep, OuterSteps
 from topokit_trainer.gossip.parameters import ParameterRows, given_parameters, local_part, require_same, writable
 from topokit_trainer.gossip.ranks import ranks_of, require_whole, schedule_for
 from topokit_trainer.gossip.sites import SiteExchange
 from topokit_trainer.ranks.raw_bytes import fingerprint
-
-__all__ = ["GossipMixer", "Round"]
 
 LOCAL_STEPS = 30  # between two outer steps
 TIMEOUT = 1800.0  # seconds, as PyTorch's process groups have it by default
@@ -110,7 +108,7 @@ class GossipMixer:
     Raises
     ------
     InputError
-        On all ranks alike, if the schedule does not fit the ranks, or they do not agree on what to do.
+        On all ranks, if the schedule does not fit the ranks, or they do not agree on what to do.
 
     Notes
     -----
@@ -141,7 +139,7 @@ class GossipMixer:
         consensus_step: float | None = None,
     ) -> None:
         self.model = model if isinstance(model, nn.Module) else None
-        beside, parameters = buffers_beside(model), given_parameters(model)
+        buffers, parameters = initial_sync.buffers_of_parameters(model), given_parameters(model)
         every = every if every is not None else 1 if outer is None else LOCAL_STEPS
         if every < 1 or int(every) != every:
             raise InputError(f"every is {every!r}; it is a number of steps, at least 1")
@@ -153,10 +151,10 @@ class GossipMixer:
         self._world = ranks_of(mesh, parameters)
         self.rank, self.size = self._world.rank, self._world.size
         self.schedule = schedule_for(schedule, self.size)
-        self._paused = self._following = False
-        self._shown = False  # whether the model is the averaged one now
+        self._paused = self._shadowing = False
+        self._averaged = False  # whether the model is the averaged one now
         self._frozen: list[nn.Parameter] = []
-        self._replaced: list[bytes] = []  # fingerprints of the values that took the place of this rank's own
+        self._overwritten: list[bytes] = []  # fingerprints of the values that took the place of this rank's own
         self._under_way: RoundUnderWay | None = None
         self._started = (-1, -1)  # steps at the last start, and the version of a parameter then
         self._compressed: CompressedRounds | None = None
@@ -167,20 +165,20 @@ class GossipMixer:
         self._rows = ParameterRows(parameters)
         self._frozen = [parameter for parameter in parameters if not parameter.requires_grad]
         settings = {"every": every, "outer": outer, "compressor": compressor}
-        agree(self._world, self.schedule, self._rows, settings, self.model)
-        self._meeting = Meeting(self._world)
-        weakref.finalize(self, self._meeting.close)
-        self._exchange, self._told = SiteExchange(self._world, TIMEOUT, parameters), 0
+        initial_sync.verify_across_ranks(self._world, self.schedule, self._rows, settings, self.model)
+        self._coordinator = Coordinator(self._world)
+        weakref.finalize(self, self._coordinator.close)
+        self._exchange, self._reported_bytes = SiteExchange(self._world, TIMEOUT, parameters), 0
         self._engine = RoundEngine(self.schedule, self._exchange)
         self._finite = FiniteOnly(self.rank)
         if broadcast:
-            self._replaced = begin_as_first(self._world, self._rows, [*self._frozen, *self._buffers()])
+            self._overwritten = initial_sync.broadcast_model(self._world, self._rows, [*self._frozen, *self._buffers()])
             if self.model is None:
-                warn_of_own(self._world, beside)
+                initial_sync.warn_of_unequal_buffers(self._world, buffers)
         self._half = outer is not None and compressor == "bf16"
         if compressor is not None and (outer is None or outer.packs_weights(compressor)):
             self._compressed = CompressedRounds(
-                self.schedule, self._engine, self._rows, compressor, consensus_step, alike=broadcast
+                self.schedule, self._engine, self._rows, compressor, consensus_step, in_sync=broadcast
             )
         if outer is not None:
             stacks, layout = self._rows.gather(), Layout.of_rows(self._rows, self.model)
@@ -207,25 +205,26 @@ class GossipMixer:
         """
         if self.under_way:
             raise InputError("a round is under way, which finish() ends; use mix() alone, or start() with finish()")
-        self._take_in_unfrozen()
+        self._add_unfrozen()
         if not self._is_due():
             return Round(self.rounds)
         stacks, number = self._stacks(), self.rounds + 1
         if self._outer is not None:
             self._finite.note(self._outer.mend(stacks), number)
-            with self._meeting.waiting(number):
+            with self._coordinator.waiting(number):
                 self._outer.after(self._steps, stacks)
             if self._outer.rounds == self.rounds:  # an exchange has begun, and none is complete
-                return Round(self.rounds, self._meeting.waited(), replaced=self._finite.replaced)
+                return Round(self.rounds, self._coordinator.waited(), replaced=self._finite.replaced)
         elif self._compressed is not None:
-            with self._meeting.waiting(number):
+            with self._coordinator.waiting(number):
                 self._finite.note(self._compressed.mix(stacks, self.rounds), number)
         else:
-            with self._meeting.waiting(number):
+            with self._coordinator.waiting(number):
                 under_way = self._engine.start((self._engine.plans(self.rounds), stacks), mark=True)
                 under_way.wait()
             self._finite.begin(under_way.fine, number)
-            self._add(under_way, stacks)
+            with under_way:
+                under_way.add_to(stacks, self._finite.mix_)
         return self._done(measure)
 
     def _start_round(self, number: int, sent: list[torch.Tensor]) -> Changes:
@@ -266,9 +265,9 @@ class GossipMixer:
             raise InputError("compressed rounds are made by mix() alone; leave compressor out, or start() and finish()")
         if self._world.crowded:
             warnings.warn(CROWDED, RuntimeWarning, stacklevel=3)
-        self._take_in_unfrozen()
-        self._meeting.begin(self._steps - self._steps % self.every + self.every)  # those who have left take part
-        with self._meeting.waiting(self.rounds + 1):
+        self._add_unfrozen()
+        self._coordinator.begin(self._steps - self._steps % self.every + self.every)  # those who have left take part
+        with self._coordinator.waiting(self.rounds + 1):
             plan = self._engine.plans(self.rounds)
             self._under_way = self._engine.start((plan, self._stacks()), keep=True, mark=True)
         self._finite.begin(self._under_way.fine, self.rounds + 1)
@@ -285,18 +284,14 @@ class GossipMixer:
         if self._under_way is None:
             raise InputError("no round is under way; call start() before the forward pass, or use mix() alone")
         stacks, under_way, self._under_way = self._stacks(), self._under_way, None
-        with self._meeting.waiting(self.rounds + 1):
+        with self._coordinator.waiting(self.rounds + 1):
             under_way.wait()
-        self._add(under_way, stacks)
+        with under_way:
+            under_way.add_to(stacks, self._finite.mix_)
         for parameter in self._parameters if self._finite.replaced else ():
             if parameter.grad is not None:  # it is that of values that are gone
                 parameter.grad.zero_()
         return self._done(measure)
-
-    def _add(self, under_way: RoundUnderWay, stacks: list[torch.Tensor]) -> None:
-        """Add what a round changes, as far as it is finite."""
-        with under_way:
-            under_way.add_to(stacks, self._finite.mix_)
 
     @contextmanager
     def paused(self) -> Iterator[None]:
@@ -316,7 +311,7 @@ class GossipMixer:
         if self.schedule is None:
             self.rounds += self._steps % self.every == 0  # alone, a round is done at once
             return False
-        self._meeting.begin(self._steps)
+        self._coordinator.begin(self._steps)
         return self._steps % self.every == 0 if self._outer is None else self._outer.is_due(self._steps)
 
     @property
@@ -325,7 +320,7 @@ class GossipMixer:
         return self._under_way is not None
 
     def _require_own(self) -> None:
-        if self._shown:
+        if self._averaged:
             raise InputError("inside averaged() the model is the mean of all ranks; leave it before the next round")
 
     def _stacks(self) -> list[torch.Tensor]:
@@ -333,9 +328,9 @@ class GossipMixer:
             require_same(self.model, self._parameters)
         return self._rows.gather()
 
-    def _take_in_unfrozen(self) -> None:
+    def _add_unfrozen(self) -> None:
         """Average layers from now on that were frozen until now, as soon as all ranks train them."""
-        if self._following or self._paused or not any(parameter.requires_grad for parameter in self._frozen):
+        if self._shadowing or self._paused or not any(parameter.requires_grad for parameter in self._frozen):
             return
         assert self.schedule is not None
         if self._compressed is not None or self._outer is not None:
@@ -343,25 +338,26 @@ class GossipMixer:
                 "a layer was unfrozen after the mixer was made, and compressed rounds and outer steps keep a memory of "
                 "each parameter; make the mixer anew, with broadcast=False"
             )
-        self._meet(UNFREEZE)
+        self._join(UNFREEZE)
         self._rows = ParameterRows(self._parameters, {slot.parameter for slot in self._rows.slots})
         self._frozen = [parameter for parameter in self._frozen if not parameter.requires_grad]
-        agree(self._world, self.schedule, self._rows, {}, self.model)
+        initial_sync.verify_across_ranks(self._world, self.schedule, self._rows, {}, self.model)
 
     def _done(self, measure: bool) -> Round:
         self._rows.scatter()
         self.rounds += 1
-        sent, self._told = self._exchange.bytes_sent - self._told, self._exchange.bytes_sent
+        sent, self._reported_bytes = self._exchange.bytes_sent - self._reported_bytes, self._exchange.bytes_sent
         distance = self.consensus_distance() if measure else None
-        return Round(self.rounds, self._meeting.waited(), sent, distance, self._finite.replaced)
+        return Round(self.rounds, self._coordinator.waited(), sent, distance, self._finite.replaced)
 
     def consensus_distance(self) -> float:
         """Measure how far the ranks' parameters are from their mean; all ranks call this together."""
         if self.schedule is None:
             return 0.0
-        self._meeting.measure()
-        with self._meeting.waiting(self.rounds):
-            return consensus_distance(self._rows.gather(), share(self._world), self._world)
+        self._coordinator.measure()
+        weight = torch.tensor([1 / self.size], dtype=torch.float64)
+        with self._coordinator.waiting(self.rounds):
+            return consensus_distance(self._rows.gather(), weight, self._world)
 
     # The averaged model
 
@@ -395,13 +391,13 @@ class GossipMixer:
                         stacklevel=3,
                     )
                 self._stacks()
-                self._meet(AVERAGE)
+                self._join(AVERAGE)
                 stack.enter_context(averaged(self._rows, self._buffers(), self._world))
-            self._shown = True
+            self._averaged = True
             try:
                 yield
             finally:
-                self._shown = False
+                self._averaged = False
 
     def average_state_dict(self) -> dict[str, Any]:
         """Return the state dict of the averaged model, on the CPU; all ranks call this together.
@@ -438,37 +434,34 @@ class GossipMixer:
         """
         yield
         while self.under_way:
-            self._take_step()
-        while self.schedule is not None and self._meet(JOIN):
+            self._shadow_step()
+        while self.schedule is not None and self._join(JOIN):
             with averaged(self._rows, self._buffers(), self._world):
                 pass
 
-    def _meet(self, what: str) -> bool:
-        return self._meeting.meet(what, self.rounds, self._take_step, self.consensus_distance)
+    def _join(self, what: str) -> bool:
+        return self._coordinator.join(what, self.rounds, self._shadow_step, self.consensus_distance)
 
-    def _take_step(self) -> int:
+    def _shadow_step(self) -> int:
         """Take a step without a batch, also while paused; return the number of rounds."""
-        before, self._paused, self._following = self._paused, False, True
+        before, self._paused, self._shadowing = self._paused, False, True
         (self.finish if self.under_way else self.mix)()
-        self._paused, self._following = before, False
+        self._paused, self._shadowing = before, False
         return self.rounds
 
     def _require_rest(self, what: str) -> None:
         if self.under_way:
             raise InputError(f"a round is under way; call finish() before {what}")
 
-    # Stopping and going on
+    # Checkpoints
 
     def state_dict(self) -> dict[str, Any]:
-        """Return what a run needs to go on where it stopped, besides the model and the optimizer of each rank.
-
-        Each rank saves its own.
-        """
+        """Return what a run needs to resume, besides the model and the optimizer; each rank saves its own."""
         self._require_rest("the state is saved")
         return state_of(self._steps, self.rounds, self.schedule, self._compressed, self._outer)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Go on from a saved state; load model and optimizer after the mixer was made, which gives all ranks one model.
+        """Resume from a saved state; load model and optimizer after the mixer was made, as that broadcasts the model.
 
         Raises
         ------
@@ -476,14 +469,14 @@ class GossipMixer:
             If it is not a mixer's, or was saved with another schedule, or with compression where there is none now.
         """
         check_state(state, self.schedule, self._compressed, self._outer)
-        if state["rounds"] and self._replaced and self._replaced == [fingerprint(x) for x in self._rows.gather()]:
+        if state["rounds"] and self._overwritten and self._overwritten == [fingerprint(x) for x in self._rows.gather()]:
             raise InputError(
                 "the model that was loaded was replaced by that of rank 0 when the mixer was made; make the mixer "
                 "first, and load the model, the optimizer and the mixer's state then"
             )
         self._steps, self.rounds = state["steps"], state["rounds"]
         if self.schedule is not None:
-            self._meeting.go_on(self._steps)
+            self._coordinator.resume(self._steps)
         if self._outer is not None:
             self._outer.load_state_dict(state["outer"])
         if self._compressed is not None:

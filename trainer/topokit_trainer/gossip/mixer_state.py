@@ -9,8 +9,6 @@ from topokit.schedule import Schedule
 from topokit_trainer.gossip.compressed import CompressedRounds
 from topokit_trainer.gossip.outer import OuterSteps
 
-__all__ = ["check_state", "state_of"]
-
 
 def state_of(
     steps: int, rounds: int, schedule: Schedule | None, compressed: CompressedRounds | None, outer: OuterSteps | None

@@ -4,12 +4,8 @@ The difference form keeps the mean where it is: what i takes from j is, up to th
 rounding errors shrink together with the disagreement. The plain product W x rounds the values themselves in every
 round, and the mean drifts.
 
-There are three ways to compute it:
-
-- a compiled kernel for float32 and float64 in main memory (`topokit_trainer.gossip.mixing_kernel`);
-- a compiled kernel on a GPU (`topokit_trainer.gossip.mixing_triton`);
-- PyTorch operations, one neighbour of every row at a time, for everything else. On values of one type it gives the
-  same bits as the kernel in main memory.
+Kernels compute it for float32 and float64 in main memory (`mixing_kernel`), and on GPUs (`mixing_triton`). Everything
+else takes PyTorch's operations, one neighbour of every row at a time, which give the same bits as `mixing_kernel`.
 
 A row's result depends on that row, its neighbours and their order alone, so it is the same bit for bit however rows are
 spread over ranks.
@@ -28,7 +24,7 @@ import torch
 from numpy.typing import ArrayLike
 from torch import Tensor
 
-__all__ = ["MixingOperator", "cpu_kernels", "load_kernel"]
+from topokit_trainer.gossip.consensus import sum_type
 
 # Values in a scratch tensor of PyTorch's operations: in main memory what caches hold, else enough to keep a GPU busy.
 SCRATCH, DEVICE_SCRATCH = 1 << 18, 1 << 24
@@ -38,13 +34,8 @@ GPU_SCRATCH = 1 << 22  # of the GPU's kernel: 16 MB of changes, still in its cac
 class MixingOperator:
     """One round of gossip for the rows on this rank, in compressed sparse row form without the diagonal.
 
-    Self weights are implied: rows of a mixing matrix sum to one.
-
-    indptr: shape (rows + 1,); neighbours of row i are entries ``indptr[i]`` to ``indptr[i + 1] - 1``
-    index: shape (nnz,); neighbours: below `rows` a local row, else row ``index - rows`` of what is received from other
-        ranks. Sorted by node within a row, they make results independent of how nodes are spread over ranks.
-    weight: shape (nnz,); their weights
-    rows, received_rows: numbers of local rows, and of received ones that are needed
+    An index below `rows` is a local row, any other is row ``index - rows`` of those that are received. Indices that are
+    sorted by node within a row make results independent of how nodes are spread over ranks.
     """
 
     def __init__(self, rows: int, indptr: ArrayLike, index: ArrayLike, weight: ArrayLike) -> None:
@@ -56,22 +47,14 @@ class MixingOperator:
 
     @torch.no_grad()
     def mix_(self, x: Tensor, received: Tensor | None = None, start: Tensor | None = None) -> Tensor:
-        """Mix in place, and return `x`; with a start, add ``sum_j w_ij (start_j - start_i)`` to what it has become.
-
-        x: shape (rows, columns); rows of the local nodes. Sums are kept in float32 where the rows are narrower than
-            that.
-        received: shape (received_rows, columns); rows of other nodes, of the same type
-        """
+        """Mix in place, and return `x`; with a start, add ``sum_j w_ij (start_j - start_i)`` to what it has become."""
         self._apply((x if start is None else start).detach(), received, x.detach(), add=True)
         return x
 
     @torch.no_grad()
     def correction(self, x: Tensor, received: Tensor | None = None) -> Tensor:
-        """Compute ``sum_j w_ij (x_j - x_i)`` for each row and leave `x` alone.
-
-        Adding it with ``x.add_`` gives the same bits as `mix_`.
-        """
-        out = torch.empty(x.shape, dtype=_sum_type(x.dtype), device=x.device)
+        """Return ``sum_j w_ij (x_j - x_i)``, at least in float32; adding it gives the same bits as `mix_`."""
+        out = torch.empty(x.shape, dtype=sum_type(x.dtype), device=x.device)
         self._apply(x.detach(), received, out, add=False)
         return out
 
@@ -92,20 +75,16 @@ class MixingOperator:
             )
             if not out.is_inference():
                 torch.autograd.graph.increment_version(out)  # PyTorch has not seen the change
-        elif x.is_cuda and self._on_gpu(x, received, out, add=add):
-            pass
-        else:
+        elif not (x.is_cuda and self._on_gpu(x, received, out, add=add)):
             self._in_blocks(x, received, out, add=add)
 
     def _on_gpu(self, x: Tensor, received: Tensor, out: Tensor, *, add: bool) -> bool:
         """Mix with the GPU's kernel, a block of columns at a time; say whether it could be done."""
-        if (
-            x.stride(1) != 1
-            or (len(received) and received.stride(1) != 1)
-            or (mix_columns := _gpu_kernel(x.device)) is None
-        ):
+        contiguous = x.stride(1) == 1 and (not len(received) or received.stride(1) == 1)
+        mix_columns = _gpu_kernel(x.device) if contiguous else None
+        if mix_columns is None:
             return False
-        kind = _sum_type(x.dtype)
+        kind = sum_type(x.dtype)
         key = ("gpu", kind, x.device)
         if key not in self._kept:
             arrays = self._indptr, self._index, self._weight
@@ -116,32 +95,27 @@ class MixingOperator:
             return True
         block = max(GPU_SCRATCH // self.rows, 1 << 12)
         scratch = torch.empty((self.rows, min(block, x.shape[1])), dtype=kind, device=x.device)
+        store = Tensor.add_ if add else Tensor.copy_
         for first in range(0, x.shape[1], block):
             columns = slice(first, min(first + block, x.shape[1]))
             change = scratch[:, : columns.stop - first]
             mix_columns(x[:, columns], received[:, columns], change, self._kept[key])
-            if add:
-                out[:, columns].add_(change)
-            else:
-                out[:, columns].copy_(change)
+            store(out[:, columns], change)
         return True
 
     def _in_blocks(self, x: Tensor, received: Tensor, out: Tensor, *, add: bool) -> None:
         """Mix with PyTorch operations, a block of columns at a time."""
-        sources, kind = self.rows + len(received), _sum_type(x.dtype)
+        sources, kind = self.rows + len(received), sum_type(x.dtype)
         block = max((SCRATCH if x.device.type == "cpu" else DEVICE_SCRATCH) // sources, 256)
         scratch = torch.empty(sources * min(block, x.shape[1]), dtype=kind, device=x.device)
+        store = Tensor.add_ if add else Tensor.copy_
         for first in range(0, x.shape[1], block):
             columns = slice(first, min(first + block, x.shape[1]))
             rows, others = x[:, columns], received[:, columns]
             values = scratch[: sources * rows.shape[1]].view(sources, -1)
             values[: self.rows].copy_(rows)
             values[self.rows :].copy_(others)
-            change = self._change(values)
-            if add:
-                out[:, columns].add_(change)
-            else:
-                out[:, columns].copy_(change)
+            store(out[:, columns], self._change(values))
 
     def _change(self, values: Tensor) -> Tensor:
         """Sum over the first neighbours of all rows, then the second ones, and so on: the order of the kernel."""
@@ -186,10 +160,6 @@ def load_kernel(dtype: torch.dtype, device: torch.device | str = "cpu") -> None:
     MixingOperator(2, [0, 1, 2], [1, 0], [0.5, 0.5]).mix_(x)
     if _flat(x) and (kernels := cpu_kernels()):
         kernels.copy_finite(x[:, 0].numpy(), x[:, 0].numpy())
-
-
-def _sum_type(dtype: torch.dtype) -> torch.dtype:
-    return torch.float32 if dtype.itemsize < 4 else dtype
 
 
 def _flat(tensor: Tensor) -> bool:

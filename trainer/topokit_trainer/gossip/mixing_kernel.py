@@ -27,8 +27,6 @@ import numpy as np
 from llvmlite import binding as llvm
 from numpy.typing import NDArray
 
-__all__ = ["Rows", "Unsigned", "add_levels", "block_columns", "copy_finite", "mix_rows", "pack_levels"]
-
 Values = NDArray[Any]
 Unsigned = NDArray[np.uint64]
 Rows = tuple[Values, int]  # a one-dimensional array, and how far apart in it two rows start
@@ -51,8 +49,6 @@ ONE, TWO, THREE, FOUR = np.uint64(1), np.uint64(2), np.uint64(3), np.uint64(4)
 # Neighbours are added strictly one after the other and without fast-math: with reassociation and fused multiply-adds
 # results would depend on the processor and on where blocks begin, and would differ from those of PyTorch's operations.
 # Taking four neighbours at a time only saves loads and stores of the sum.
-
-
 # The first of them begin the sum. Negative zero is what changes nothing when it is added, a zero's sign included.
 
 
@@ -200,13 +196,7 @@ def _compile(function: Callable[..., Any], signature: str, name: str) -> Callabl
 
 
 def block_columns(sources: int, itemsize: int) -> int:
-    """Columns of a block, for which all source rows fit into the scratch buffer: a multiple of 64 from 128 to 1024.
-
-    Examples
-    --------
-    >>> block_columns(64, 4), block_columns(10_000, 8)
-    (1024, 128)
-    """
+    """Columns of a block, for which all source rows fit into the scratch buffer: a multiple of 64 from 128 to 1024."""
     return min(1024, max(128, SCRATCH_BYTES // (max(sources, 1) * itemsize) // 64 * 64))
 
 
@@ -239,12 +229,8 @@ def mix_rows(
 ) -> None:
     """Compute ``sum_j w_ij (x_j - x_i)`` into `out`, or add it there, where `out` may also be `x` itself.
 
-    x, received, out: local rows, rows of other ranks, and where the results go: all float32 or all float64
     shape: numbers of local rows, of received rows, and of columns
-    edges: row pointers, neighbours and weights in compressed sparse row form; neighbours from the number of local rows
-        on are received rows
-    add: whether to add to what `out` holds
-    threads: how many threads to use at most
+    edges: row pointers, neighbours and weights, as `MixingOperator` has them
     """
     rows, others, columns = shape
     sources = rows + others

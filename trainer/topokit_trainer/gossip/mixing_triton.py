@@ -13,8 +13,6 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
-__all__ = ["mix_columns"]
-
 BLOCK = 1024  # columns of a row in one program
 
 
@@ -51,12 +49,9 @@ def _change_of_rows(  # type: ignore[no-untyped-def]
 
 
 def mix_columns(x: Tensor, received: Tensor, out: Tensor, edges: tuple[Tensor, Tensor, Tensor]) -> None:
-    """Compute ``out_i = sum_j w_ij (x_j - x_i)``.
+    """Compute ``out_i = sum_j w_ij (x_j - x_i)``, summed in the type of `out`, which overlaps no input.
 
-    x, received: local rows, and those of other ranks, if any
-    out: where the results go, in the type in which they are summed up; no part of the others
-    edges: row pointers (int64), neighbours (int64) and weights (of the type of `out`) in compressed sparse row form;
-        neighbours from the number of local rows on are received rows
+    edges: row pointers (int64), neighbours (int64) and weights (of the type of `out`), as `MixingOperator` has them
     """
     rows, columns = x.shape
     grid = (rows * triton.cdiv(columns, BLOCK),)  # along one axis: CUDA's others end at 65,535

@@ -20,8 +20,6 @@ from torch.nn.parameter import is_lazy
 
 from topokit.errors import InputError
 
-__all__ = ["ParameterRows", "given_parameters", "local_part", "require_same", "writable"]
-
 
 @dataclass(frozen=True)
 class Slot:
@@ -35,10 +33,8 @@ class Slot:
 
 
 class ParameterRows:
-    """The trained parameters of this rank, each once.
+    """The trained parameters of this rank, and the frozen ones in `kept`, each once.
 
-    parameters: frozen ones are left out
-    kept: those that are not left out although they are frozen
     stacks: shape (1, columns); one for each number type and device. Columns between parameters hold zeros.
     """
 
@@ -69,7 +65,8 @@ class ParameterRows:
             for parameter, start in zip(members, starts, strict=True):
                 tensor = local[parameter]
                 columns = slice(start, start + tensor.numel())
-                place = _like(_alone(stack[0, columns]), tensor)
+                strides = torch.empty_like(tensor, device="meta").stride()  # its own, where it has no gaps
+                place = _own_storage(stack[0, columns]).as_strided(tensor.shape, strides)
                 self.slots.append(Slot(parameter, number, columns, place, place.data_ptr()))
                 place.copy_(tensor)
                 if _can_move(parameter) and storages[tensor.untyped_storage().data_ptr()] == 1:
@@ -123,18 +120,12 @@ def _can_move(parameter: nn.Parameter) -> bool:
     return type(parameter) is nn.Parameter and type(tensor) is Tensor and tensor.device.type == "cpu" and whole
 
 
-def _alone(row: Tensor) -> Tensor:
+def _own_storage(row: Tensor) -> Tensor:
     """Return the same memory as a storage of its own, where that can be had."""
     if row.device.type != "cpu" or not row.numel():
         return row
     bits = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}[row.element_size()]
     return torch.from_numpy(row.view(bits).numpy()).view(row.dtype)
-
-
-def _like(row: Tensor, tensor: Tensor) -> Tensor:
-    """Return a row in the shape of a tensor, and with its strides where it fills its memory without gaps."""
-    strides = torch.empty_like(tensor, device="meta").stride()
-    return row.as_strided(tensor.shape, strides)
 
 
 def require_same(model: nn.Module, parameters: list[nn.Parameter]) -> None:

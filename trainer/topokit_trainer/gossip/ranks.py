@@ -21,8 +21,6 @@ from topokit_trainer.ranks.error_file import record_errors
 from topokit_trainer.ranks.process_group import make_group
 from topokit_trainer.ranks.world import World
 
-__all__ = ["ranks_of", "require_whole", "schedule_for", "world_of"]
-
 TIMEOUTS = {"cpu": 1800.0, "cuda": 600.0}  # seconds, as PyTorch has them for gloo and NCCL
 
 

@@ -1,7 +1,7 @@
-"""Replicas: what listeners know of a node, the same bits at the node itself and at all who hear it.
+"""Replicas: what receivers know of a node, with the same bits at the node itself and at all of them.
 
-Speakers tell, packed, how far they have moved away from their replica; everybody, the speaker included, adds what the
-packed bytes stand for. What is not said yet stays in the difference, and is said later.
+A node sends the compressed difference between its values and its replica. Sender and receivers add the decoded message
+to the replica. What compression drops stays in the difference, and is sent later.
 """
 
 from __future__ import annotations
@@ -14,17 +14,16 @@ from torch import Tensor
 
 from topokit_trainer.gossip.channels import ChannelPlans, ChannelRound
 from topokit_trainer.gossip.compression.codec import Codec, Key
+from topokit_trainer.gossip.consensus import row_norms
 from topokit_trainer.gossip.engine import RoundEngine
 from topokit_trainer.gossip.exchange import Messages
 
-__all__ = ["Replicas"]
-
 
 class Replicas:
-    """The replicas of this rank's nodes, one for each channel, and of those they hear.
+    """The replicas of this rank's nodes, one for each channel, and of those that send to them.
 
-    triggered: whether nodes may stay silent: then every message begins with a byte that says so
-    own, heard: rows as in `ChannelPlans.rows`, and in `ChannelPlans.arriving`
+    triggered: whether nodes may stay silent; a byte in front of every message says so
+    own, remote: rows as in `ChannelPlans.rows`, and in `ChannelPlans.arriving`
     """
 
     def __init__(
@@ -32,87 +31,80 @@ class Replicas:
     ) -> None:
         self.plans, self.codec, self.engine, self.triggered = plans, codec, engine, triggered
         self.own = [row.repeat(plans.rows, 1) for row in start]
-        self.heard = [row.repeat(len(plans.arriving), 1) for row in start]
+        self.remote = [row.repeat(len(plans.arriving), 1) for row in start]
 
     def fetch(self) -> None:
-        """Take over the replicas of those who are heard as they have them themselves."""
+        """Overwrite the remote replicas with those that their owners hold."""
         received = self.engine.exchange.start([(self.plans.everything, self.own)]).wait()
-        for heard, rows in zip(self.heard, received, strict=True):
+        for remote, rows in zip(self.remote, received, strict=True):
             if rows is not None:
-                heard.copy_(rows)
+                remote.copy_(rows)
 
     @torch.no_grad()
-    def update(self, values: Sequence[Tensor], round_number: int, threshold: float = 0.0) -> None:
-        """Say what has changed, and hear what others say.
+    def exchange(self, values: Sequence[Tensor], round_number: int, threshold: float = 0.0) -> list[Tensor]:
+        """Update the replicas, and return sum_j w_ij (hat x_j - hat x_i), in the shapes of the values.
 
-        threshold: with a trigger: channels whose squared difference is not above it stay silent
+        threshold: with a trigger, channels whose squared difference is not above it stay silent
         """
-        turn = self.plans(round_number)
-        differences = [self._difference(turn, x, own) for x, own in zip(values, self.own, strict=True)]
-        speaks = np.ones(turn.rows.size, dtype=bool)
+        plan = self.plans(round_number)
+        self._update(plan, values, round_number, threshold)
+        return [
+            _change(plan, own, remote, len(x)) for x, own, remote in zip(values, self.own, self.remote, strict=True)
+        ]
+
+    def _update(self, plan: ChannelRound, values: Sequence[Tensor], round_number: int, threshold: float) -> None:
+        differences = [_difference(plan, x, own) for x, own in zip(values, self.own, strict=True)]
+        fires = np.ones(plan.rows.size, dtype=bool)
         if self.triggered:
-            squares = torch.stack([_squares(d) for d in differences]).sum(0)
-            # What is not a number must be told as well: silence would hide that the run has diverged.
-            speaks = (~(squares <= threshold)).cpu().numpy()
-            if not speaks.all():
-                chosen = torch.from_numpy(np.flatnonzero(speaks)).to(differences[0].device)
+            # A NaN fires as well: silence would hide that the run has diverged.
+            fires = (~(row_norms(differences).double().square().sum(0) <= threshold)).cpu().numpy()
+            if not fires.all():
+                chosen = torch.from_numpy(np.flatnonzero(fires)).to(differences[0].device)
                 differences = [d[chosen] for d in differences]
-        keys: list[Key] = [(*self.plans.node_of(row), round_number) for row in turn.rows[speaks].tolist()]
+        keys: list[Key] = [(*self.plans.node_of(row), round_number) for row in plan.rows[fires].tolist()]
         packed = self.codec.encode(differences, keys)
-        messages, kept = self._send(turn, packed, speaks)
-        self.codec.add_(self.own, _rows(turn.rows[speaks], self.plans.rows, packed), packed, keys)
+        messages, kept = self._send(plan, packed, fires)
+        self.codec.add_(self.own, _rows(plan.rows[fires], self.plans.rows, packed), packed, keys)
         (received,) = messages.wait()
         if received is not None:
             keys = [(*self.plans.arriving[place], round_number) for place in kept.tolist()]
-            self.codec.add_(self.heard, _rows(kept, len(self.plans.arriving), packed), received, keys)
-        self._count(speaks, turn.listeners)
+            self.codec.add_(self.remote, _rows(kept, len(self.plans.arriving), packed), received, keys)
+        counts, sizes = self.engine.counts, self.triggered + fires * self.codec.size
+        counts.messages += int(plan.fan_out[fires].sum())
+        counts.silent += int(plan.fan_out[~fires].sum())
+        counts.bytes += int(plan.fan_out @ sizes)
+        counts.packed += int(sizes.sum())
 
-    def _count(self, speaks: np.ndarray, listeners: np.ndarray) -> None:
-        counts, header = self.engine.counts, int(self.triggered)
-        counts.messages += int(listeners[speaks].sum())
-        counts.silent += int(listeners[~speaks].sum())
-        counts.bytes += int((listeners * (header + speaks * self.codec.size)).sum())
-        counts.packed += int((header + speaks * self.codec.size).sum())
-
-    def change(self, round_number: int) -> list[Tensor]:
-        """Return sum_j w_ij (hat x_j - hat x_i) of the round, shape (local nodes, columns) for each stack."""
-        turn, share = self.plans(round_number), len(self.plans.local)
-        changes = []
-        for own, heard in zip(self.own, self.heard, strict=True):
-            rows, owners, kept = (torch.from_numpy(part).to(own.device) for part in (turn.rows, turn.owners, turn.kept))
-            speakers = own if len(rows) == len(own) else own[rows]
-            others = heard if len(kept) == len(heard) else heard[kept]
-            change = turn.operator.correction(speakers, others if len(kept) else None)
-            if not np.array_equal(turn.owners, np.arange(share)):  # several channels of a node, or none
-                change = change.new_zeros((share, change.shape[1])).index_add_(0, owners, change)
-            changes.append(change)
-        return changes
-
-    def _difference(self, turn: ChannelRound, x: Tensor, own: Tensor) -> Tensor:
-        if turn.rows.size == len(own) == len(x):
-            return x - own
-        rows, owners = (torch.from_numpy(part).to(x.device) for part in (turn.rows, turn.owners))
-        return x[owners] - own[rows]
-
-    def _send(self, turn: ChannelRound, packed: Tensor, speaks: np.ndarray) -> tuple[Messages, np.ndarray]:
+    def _send(self, plan: ChannelRound, packed: Tensor, fires: np.ndarray) -> tuple[Messages, np.ndarray]:
         """Start to send packed rows; give the messages, and the places of the rows that will arrive."""
-        route = turn.route
-        spoken = turn.rows[speaks]
+        route = plan.route
+        fired = plan.rows[fires]
         place = np.full(self.plans.rows, -1)
-        place[spoken] = np.arange(spoken.size)
-        hears = np.ones(turn.kept.size, dtype=bool)
+        place[fired] = np.arange(fired.size)
+        arrives = np.ones(plan.kept.size, dtype=bool)
         if self.triggered:
             flags = torch.from_numpy((place >= 0).astype(np.uint8)).unsqueeze(1).to(packed.device)
-            (told,) = self.engine.exchange.start([(route, [flags])]).wait()
-            if told is not None:
-                hears = told[:, 0].cpu().numpy().astype(bool)
-        return self.engine.exchange.start([(route.narrowed(place, hears), [packed])]), turn.kept[hears]
+            (remote_flags,) = self.engine.exchange.start([(route, [flags])]).wait()
+            if remote_flags is not None:
+                arrives = remote_flags[:, 0].cpu().numpy().astype(bool)
+        return self.engine.exchange.start([(route.narrowed(place, arrives), [packed])]), plan.kept[arrives]
 
 
-def _squares(rows: Tensor) -> Tensor:
-    """Half-precision squares overflow and lose digits: sum them in float32."""
-    norms: Tensor = torch.linalg.vector_norm(rows, dim=1, dtype=torch.promote_types(rows.dtype, torch.float32))
-    return norms.double().square()
+def _difference(plan: ChannelRound, x: Tensor, own: Tensor) -> Tensor:
+    if plan.rows.size == len(own) == len(x):
+        return x - own
+    rows, owners = (torch.from_numpy(part).to(x.device) for part in (plan.rows, plan.owners))
+    return x[owners] - own[rows]
+
+
+def _change(plan: ChannelRound, own: Tensor, remote: Tensor, nodes: int) -> Tensor:
+    rows, owners, kept = (torch.from_numpy(part).to(own.device) for part in (plan.rows, plan.owners, plan.kept))
+    senders = own if len(rows) == len(own) else own[rows]
+    others = remote if len(kept) == len(remote) else remote[kept]
+    change = plan.operator.correction(senders, others if len(kept) else None)
+    if np.array_equal(plan.owners, np.arange(nodes)):  # one open channel of each node
+        return change
+    return change.new_zeros((nodes, change.shape[1])).index_add_(0, owners, change)
 
 
 def _rows(chosen: np.ndarray, count: int, like: Tensor) -> Tensor | None:

@@ -12,40 +12,31 @@ from functools import lru_cache
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor
 
-from topokit.matrix import IntArray, MixingMatrix
+from topokit.matrix import FloatArray, IntArray, MixingMatrix
 from topokit.matrix.traffic import traffic
 from topokit_trainer.gossip.mixing import MixingOperator
 from topokit_trainer.ranks.world import World
 
-BoolArray = NDArray[np.bool_]
-
-__all__ = ["Plans", "RoundPlan", "Route", "plan_round", "route_rows"]
-
 
 @dataclass(frozen=True)
 class Route:
-    """Which rows one rank sends where, and how many it gets from whom.
-
-    sends: for each rank to send to, the local rows it needs
-    receives: for each rank to receive from, the rows there that it will send
-    """
+    """For each peer, the local rows that this rank sends to it, and the rows there that it receives."""
 
     sends: dict[int, IntArray]
     receives: dict[int, IntArray]
 
-    def narrowed(self, place: IntArray, heard: BoolArray) -> Route:
+    def narrowed(self, place: IntArray, arrives: np.ndarray) -> Route:
         """Leave out rows that stay silent.
 
         place: for each local row, its number among those that travel; -1 where it stays silent
-        heard: for each row that would arrive, by rank and in its order, whether it does
+        arrives: for each row that would arrive, by rank and in its order, whether it does
         """
         sends = {peer: place[rows][place[rows] >= 0] for peer, rows in self.sends.items()}
         receives, start = {}, 0
         for peer, rows in sorted(self.receives.items()):
-            receives[peer] = rows[heard[start : start + len(rows)]]
+            receives[peer] = rows[arrives[start : start + len(rows)]]
             start += len(rows)
         return Route(
             {peer: rows for peer, rows in sends.items() if len(rows)},
@@ -57,8 +48,6 @@ class Route:
 class RoundPlan:
     """What one rank does in one round.
 
-    operator: mixes local rows with received ones
-    route: rows that have to travel, in order of node
     messages: messages of the whole round, of all nodes on all ranks
     gain: shape (rows, 1); sums of the rows of the matrix less one; None where all are one
     """
@@ -97,14 +86,21 @@ def plan_round(matrix: MixingMatrix, rank: int, size: int, copies: int = 1) -> R
     share = nodes // size
     numbers = np.arange(matrix.nodes)
     rank_of, row_of = numbers % nodes // share, numbers // nodes * share + numbers % nodes % share
-    apart = matrix.target != matrix.source
-    target, source, weight = matrix.target[apart], matrix.source[apart], matrix.weight[apart]
+    target, source, weight = off_diagonal(matrix)
     route, index = route_rows(rank, rank_of[source], row_of[source], rank_of[target], copies * share)
     mine = rank_of[target] == rank
     indptr = np.searchsorted(row_of[target[mine]], np.arange(copies * share + 1))
     operator = MixingOperator(copies * share, indptr, index, weight[mine])
-    local = np.flatnonzero(rank_of == rank)  # by copy and then by node, as rows are
-    return RoundPlan(operator, route, traffic(matrix, copies).messages, _gain(matrix, local))
+    gain = np.bincount(matrix.target, weights=matrix.weight, minlength=matrix.nodes) - 1
+    stochastic = np.abs(gain).max() < 1e-9  # rounding, and the tolerance of schedules
+    local_gain = None if stochastic else torch.from_numpy(gain[rank_of == rank]).unsqueeze(1)
+    return RoundPlan(operator, route, traffic(matrix, copies).messages, local_gain)
+
+
+def off_diagonal(matrix: MixingMatrix) -> tuple[IntArray, IntArray, FloatArray]:
+    """Return targets, sources and weights of the entries between different nodes."""
+    apart = matrix.target != matrix.source
+    return matrix.target[apart], matrix.source[apart], matrix.weight[apart]
 
 
 def route_rows(rank: int, leaves: IntArray, row: IntArray, arrives: IntArray, rows: int) -> tuple[Route, IntArray]:
@@ -128,19 +124,8 @@ def route_rows(rank: int, leaves: IntArray, row: IntArray, arrives: IntArray, ro
     return route, place[arrives == rank]
 
 
-def _gain(matrix: MixingMatrix, local: IntArray) -> Tensor | None:
-    """Return the sums of some rows, less one, unless all sums are one."""
-    sums = np.bincount(matrix.target, weights=matrix.weight, minlength=matrix.nodes) - 1
-    if np.abs(sums).max() < 1e-9:  # rounding, and the tolerance of schedules
-        return None
-    return torch.from_numpy(sums[local]).unsqueeze(1)
-
-
 class Plans:
-    """The plans of a sequence of matrices on this rank, each worked out when it is first needed.
-
-    period: rounds after which they repeat; None where they do not
-    """
+    """The plans of a sequence of matrices on this rank, computed on demand and cached over a period."""
 
     def __init__(
         self, matrix: Callable[[int], MixingMatrix], period: int | None, world: World, copies: int = 1

@@ -37,15 +37,13 @@ try:
 except ImportError:  # Windows
     fcntl = None  # type: ignore[assignment]
 
-__all__ = ["SharedMemory"]
-
 FOLDER = Path("/proc")  # where Linux shows the open files of processes; without it, all travels in messages
 BOOT = Path("/proc/sys/kernel/random/boot_id")
 SLOTS = 3  # with two, a rank that is late now and then holds up the others for longer
 LINE = 64  # bytes in a cache line, on which rows start
 SHARE = 0.5  # of the free memory that may be taken
 CLOSE_ON_EXEC = 1
-SLEEP = 5e-5, 1e-3  # seconds between two looks, at first and at most
+BACKOFF = 5e-5, 1e-3  # seconds between two polls, at first and at most
 PUT, READ = 0, LINE // 8  # where the two numbers stand, each in a cache line of its own
 
 
@@ -145,14 +143,14 @@ class SharedMemory:
         block = self._blocks[peer]
         if block.counts[which] >= count:
             return
-        pause, started = SLEEP[0], time.monotonic()
-        looked = started
+        pause, started = BACKOFF[0], time.monotonic()
+        probed = started
         while block.counts[which] < count:
             time.sleep(pause)
-            pause = min(2 * pause, SLEEP[1])
+            pause = min(2 * pause, BACKOFF[1])
             now = time.monotonic()
-            if now - looked > 0.1:  # seconds after which it is looked whether a rank lives
-                looked = now
+            if now - probed > 0.1:  # seconds between two liveness probes
+                probed = now
                 if _has_ended(block) and block.counts[which] < count:
                     raise PeerLostError("a round of gossip", RuntimeError("its process has ended"), peer)
                 if now - started > self.timeout:

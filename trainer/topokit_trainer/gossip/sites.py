@@ -23,13 +23,11 @@ from topokit_trainer.gossip.rounds import Route
 from topokit_trainer.ranks.raw_bytes import fingerprint
 from topokit_trainer.ranks.world import World
 
-__all__ = ["SiteExchange"]
-
-BOTH = (
+SAME_AXIS = (
     "DistributedDataParallel averages the gradients of the ranks that gossip in every step, so that gossip saves "
     "nothing; train the bare model, or give DistributedDataParallel the ranks along another axis of a mesh"
 )
-UNLIKE = (
+OUT_OF_SYNC = (
     "ranks of one DistributedDataParallel hold different models, so that each sends all of its own to other sites; "
     "call the wrapper in the forward pass, not the bare model"
 )
@@ -38,7 +36,7 @@ UNLIKE = (
 class SiteExchange(Exchange):
     """An `Exchange` whose ranks send a share each where all ranks of their sites are about to send the same.
 
-    That is looked at in every round, so that the result never depends on how models came to be equal. All ranks start
+    That is checked in every round, so that the result never depends on how models came to be equal. All ranks start
     every exchange together, with tensors of the same shapes.
     """
 
@@ -46,26 +44,26 @@ class SiteExchange(Exchange):
         super().__init__(world, timeout)
         self._parameters = parameters
         self._site: World | None = None
-        self._looked = self._warned = False
+        self._searched = self._warned = False
 
     def start(
         self,
         parts: Sequence[tuple[Route, Sequence[Tensor]]],
         *,
-        alike: bool = False,
+        lockstep: bool = False,
         keep: bool = False,
         mark: bool = False,
     ) -> Messages:
         """Start one round of messages, as `Exchange.start` does."""
         site = self._site_that_sends([x for _, several in parts for x in several])
         if site is None:
-            return super().start(parts, alike=alike, keep=keep, mark=mark)
+            return super().start(parts, lockstep=lockstep, keep=keep, mark=mark)
         if keep:
             parts = [(route, [tensor.clone() for tensor in several]) for route, several in parts]
         shares = [(route, _shares(several, site)) for route, several in parts]
         whole = [tensor for _, several in parts for tensor in several]
         fine = mark_(whole, (), known=False) if mark else None
-        return SiteMessages(super().start(shares, alike=alike), whole, site, fine)
+        return SiteMessages(super().start(shares, lockstep=lockstep), whole, site, fine)
 
     def start_sum(self, tensors: Sequence[Tensor]) -> Callable[[], list[Tensor]]:
         """Begin to sum tensors over the ranks, as `Exchange.start_sum` does."""
@@ -77,8 +75,8 @@ class SiteExchange(Exchange):
 
     def _site_that_sends(self, values: Sequence[Tensor]) -> World | None:
         """Return the ranks of this site if in each site all are about to send the same."""
-        if not self._looked:  # now, as the model may have been wrapped after the mixer was made
-            self._looked, self._site = True, self._find_site()
+        if not self._searched:  # now, as the model may have been wrapped after the mixer was made
+            self._searched, self._site = True, self._find_site()
         return self._site if self._site is not None and self._is_same(self._site, values) else None
 
     def _find_site(self) -> World | None:
@@ -89,7 +87,7 @@ class SiteExchange(Exchange):
         for ranks, (group, synchronized) in _synchronized(trained).items():
             if len(gossiping & set(ranks)) > 1:
                 if world.rank == 0:
-                    warnings.warn(BOTH, RuntimeWarning, stacklevel=5)
+                    warnings.warn(SAME_AXIS, RuntimeWarning, stacklevel=5)
             elif len(ranks) > 1 and synchronized == trained:
                 site = world_of(group, world.device)
         places = world.gather(None if site is None else (site.size, site.rank))
@@ -102,7 +100,7 @@ class SiteExchange(Exchange):
         same = all(theirs == mine for theirs in site.gather(mine))
         if not same and site.rank == 0 and not self._warned:
             self._warned = True
-            warnings.warn(UNLIKE, RuntimeWarning, stacklevel=5)
+            warnings.warn(OUT_OF_SYNC, RuntimeWarning, stacklevel=5)
         sites = self.world.sum(torch.tensor(float(same), device=self.world.device))
         return int(sites) == self.world.size
 

@@ -1,4 +1,4 @@
-"""A²CiD²'s equations: what happens to a node between events, at an averaging, and at a gradient.
+"""A²CiD² (Nabli et al. 2023): what happens to a node between events, at an averaging, and at a gradient.
 
 Each node has its parameters x and a second copy x~ that runs ahead of them. With time in units of one gradient,
 
@@ -11,11 +11,6 @@ acceleration (eta = 0, alpha = alpha~ = 1/2) x~ plays no part, and is not kept.
 
 An averaging conserves the sum of x + x~ over all nodes, because both partners see the same m: each lets its own values
 mix up to the moment before it shows them to the other. (Showing them unmixed, and mixing afterwards, moves the mean.)
-
-References
-----------
-A. Nabli, E. Belilovsky, E. Oyallon, A²CiD²: Accelerating asynchronous communication in decentralized deep learning,
-NeurIPS 2023.
 """
 
 from __future__ import annotations
@@ -31,16 +26,10 @@ from topokit.convergence.acid import acid_constants_of
 from topokit.matrix import FloatArray
 from topokit.schedule import Schedule
 
-__all__ = ["Dynamics", "Pair", "dynamics_of"]
-
 
 @dataclass(frozen=True)
 class Dynamics:
-    """Constants of the equations.
-
-    eta: rate at which x and x~ mix, for each unit of time (one gradient)
-    alpha, alpha_tilde: how far an averaging moves x and x~
-    """
+    """The constants of the equations above."""
 
     eta: float = 0.0
     alpha: float = 0.5
@@ -98,10 +87,9 @@ class Pair:
 
     @torch.no_grad()
     def average(self, differences: Sequence[Tensor], sign: int = 1) -> None:
-        """Do one's part of an averaging.
+        """Do one's part of an averaging, given one's own x less the partner's (with sign -1, the reverse).
 
-        differences: one's own x less the partner's, as they were shown; gradients that came since stay
-        sign: -1 for differences that are the partner's
+        The differences are of the values that were sent: gradients that came since stay.
         """
         alpha, ahead = self.dynamics.alpha, self.dynamics.alpha_tilde - self.dynamics.alpha
         for x, m in zip(self.x, differences, strict=True):

@@ -4,13 +4,9 @@ Clocks tick as Poisson processes: that of node i with its speed, that of an edge
 of the time of one gradient. What happens in [t, t + 1) is drawn by key, number and times of the ticks together, so that
 it is the same on every rank, on any number of ranks, and for a run that goes on:
 
-==========================  ==================================================  =======================================
-what                        key                                                 drawn
-==========================  ==================================================  =======================================
-gradients                   the run's seed, "gradient clocks", t                ticks of every node, then times by node
-averagings                  the schedule's seed, "edge clocks", t               ticks of every edge, then times by edge
-partners (AD-PSGD)          the schedule's seed, "partners", t                  a word for each gradient, in its order
-==========================  ==================================================  =======================================
+- gradients, by (the run's seed, "gradient clocks", t): the ticks of every node, then their times by node;
+- averagings, by (the schedule's seed, "edge clocks", t): the ticks of every edge, then their times by edge;
+- partners of AD-PSGD, by (the schedule's seed, "partners", t): a word for each gradient, in its order.
 
 Given their number, the ticks of a Poisson process are independent and uniform, and what happens in different units is
 independent: cutting time into units changes nothing.
@@ -26,8 +22,6 @@ import numpy as np
 from topokit.kinds import Pairwise
 from topokit.matrix import FloatArray, IntArray
 from topokit_trainer.local.seeding import keyed_generator
-
-__all__ = ["Clocks", "Events", "waves"]
 
 
 @dataclass(frozen=True)
@@ -45,11 +39,8 @@ class Events:
 
 
 class Clocks:
-    """The clocks of a run.
+    """The clocks of a run; speeds are the gradients of each node in a unit of time.
 
-    kind: edges, rates and a seed
-    speeds: shape (n,); gradients of each node in a unit of time
-    seed: of the run
     partners: whether edges have no clocks of their own: with each of its gradients a node averages with a neighbour,
         drawn in proportion to the rates of their edges (AD-PSGD)
     local_steps: gradients that a node takes at each tick of its clock. All clocks tick so many times more slowly.

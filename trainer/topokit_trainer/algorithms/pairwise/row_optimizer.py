@@ -16,14 +16,9 @@ from torch import Tensor, nn
 from topokit_trainer.local.optimizers import Closure, NodeOptimizer, PerNodeOptimizer, StackedOptimizer, settings_of
 from topokit_trainer.local.stacks import NodeStacks
 
-__all__ = ["RowOptimizer", "advance", "row_optimizer"]
-
 
 class ElementwiseRows(NodeOptimizer):
-    """One elementwise optimizer, whose parameters are rows.
-
-    stacked: before its first step; it is taken apart
-    """
+    """One elementwise optimizer whose parameters are rows, made by taking a fresh stacked one apart."""
 
     def __init__(self, stacks: NodeStacks, stacked: StackedOptimizer) -> None:
         self.optimizers, self.schedulers, self.made_with = stacked.optimizers, stacked.schedulers, stacked.made_with

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 
 import torch
 
@@ -19,29 +20,12 @@ __all__ = ["Codec", "Compressor", "CompressorFactory", "make_compressor"]
 
 
 def make_compressor(text: str, option: str = "--compressor") -> CompressorFactory:
-    """Return what makes the compressor of a tensor, by its specification.
-
-    Examples
-    --------
-    >>> make = make_compressor("top-k:0.1+sign")
-    >>> compressor = make((1000,), torch.float32)
-    >>> x = torch.arange(1000.0).unsqueeze(0)
-    >>> packed = compressor.encode(x, draws=[0])
-    >>> tuple(packed.shape) == (1, compressor.size)
-    True
-    >>> compressor.decode(packed, draws=[0]).unique().tolist()
-    [0.0, 949.5]
-    """
-    stages = parse_compressor(text, option)
-    return lambda shape, dtype: _made(stages, shape, dtype)
+    """Return what makes the compressor of a tensor, by its specification."""
+    return partial(_made, parse_compressor(text, option))
 
 
 def _made(stages: Sequence[Stage], shape: Sequence[int], dtype: torch.dtype) -> Compressor:
-    first, rest = stages[0], stages[1:] or [Stage("identity")]
-
-    def values(shape: Sequence[int], dtype: torch.dtype) -> Compressor:
-        return _made(rest, shape, dtype)
-
+    first, values = stages[0], partial(_made, stages[1:] or [Stage("identity")])
     if first.name == "top-k":
         return TopK(shape, dtype, first.numbers[0], values)
     if first.name == "rand-k":

@@ -14,20 +14,6 @@ from torch import Tensor
 
 from topokit_trainer.gossip.compression.compressor import on_cpu
 
-__all__ = [
-    "bytes_of",
-    "numbers_of",
-    "pack_bits",
-    "pack_integers",
-    "pack_places",
-    "pack_signs",
-    "places_bits",
-    "unpack_bits",
-    "unpack_integers",
-    "unpack_places",
-    "unpack_signs",
-]
-
 
 def bytes_of(x: Tensor) -> Tensor:
     """Return the bytes of rows of numbers, as a copy."""
@@ -81,7 +67,7 @@ def pack_integers(values: Tensor, width: int) -> Tensor:
 
 
 def unpack_integers(packed: Tensor, count: int) -> Tensor:
-    """Return back what `pack_integers` packed."""
+    """Return what `pack_integers` packed."""
     rows, width, _ = packed.shape
     return _from_planes(unpack_bits(packed.flatten(0, 1), count).view(rows, width * count), width)
 
@@ -126,8 +112,6 @@ def pack_places(places: Tensor, d: int) -> Tensor:
     The low bits of each place are written as they are. The high ones do not decrease, and become bits: a one for each
     place, and before it a zero for each step up from the place before.
 
-    References
-    ----------
     P. Elias, Efficient storage and retrieval by content and address of static files, Journal of the ACM 21, 1974.
     """
     (rows, k), device = places.shape, places.device
@@ -142,7 +126,7 @@ def pack_places(places: Tensor, d: int) -> Tensor:
 
 
 def unpack_places(packed: Tensor, k: int, d: int) -> Tensor:
-    """Return back the places that `pack_places` packed, shape (rows, k)."""
+    """Return the places that `pack_places` packed, shape (rows, k)."""
     size, low = _coding(k, d)
     bits = unpack_bits(packed, size)
     if low is None:

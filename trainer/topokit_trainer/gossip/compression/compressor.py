@@ -14,19 +14,13 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor
 
-__all__ = ["Compressor", "CompressorFactory", "on_cpu"]
-
 
 class Compressor(ABC):
-    """Compresses each row of a matrix by itself.
+    """Compresses each row of a matrix by itself; a row is a tensor of some shape, flattened to `columns` numbers.
 
-    shape: shape of the tensor that a row is, flattened
-    dtype: type of the rows
-    columns: numbers in a row, d
     size: bytes of a packed row: always the same, so that no message has to say how long it is
-    contraction: omega of E ||x - C(x)||^2 <= (1 - omega) ||x||^2, as it holds for every x (but for rounding in its
-        type)
-    random: whether `draws` are needed
+    contraction: omega of E ||x - C(x)||^2 <= (1 - omega) ||x||^2 for every x, but for rounding in its type
+    random: whether `draws`, a seed for each row, are used; nothing else is random
     """
 
     size: int
@@ -39,24 +33,14 @@ class Compressor(ABC):
 
     @abstractmethod
     def encode(self, x: Tensor, draws: Sequence[int]) -> Tensor:
-        """Compress rows.
-
-        x: shape (rows, columns); it need not be contiguous
-        draws: a seed for each row; what is drawn at random follows from it alone
-        returned: shape (rows, size)
-        """
+        """Compress rows, which need not be contiguous, into bytes of shape (rows, size)."""
 
     @abstractmethod
     def decode(self, packed: Tensor, draws: Sequence[int]) -> Tensor:
         """Return the rows that packed ones stand for, C(x), shape (rows, columns)."""
 
     def add_(self, target: Tensor, rows: Tensor | None, packed: Tensor, draws: Sequence[int]) -> None:
-        """Add C(x) to some rows of a matrix.
-
-        target: shape (some, columns); it need not be contiguous
-        rows: shape (packed rows,); the rows to add to, each once; None for all in their order
-        packed, draws: as for `decode`
-        """
+        """Add C(x) to distinct rows of a matrix (None: all, in their order), which need not be contiguous."""
         values = self.decode(packed, draws)
         if rows is None:
             target.add_(values)

@@ -21,8 +21,6 @@ from torch import Tensor
 
 from topokit_trainer.gossip.compression.compressor import Compressor, CompressorFactory
 
-__all__ = ["LowRank", "as_matrix", "orthonormal"]
-
 
 def as_matrix(shape: Sequence[int]) -> tuple[int, int]:
     """Return rows and columns of a tensor as a matrix; one with fewer than two dimensions is a single row."""
@@ -43,13 +41,8 @@ def orthonormal(block: Tensor) -> Tensor:
 
 
 class LowRank(Compressor):
-    """C(X) = P Q^T with r columns each; what is no smaller that way travels whole.
+    """C(X) = P Q^T with r columns each; vectors, and matrices whose factors would be no smaller, travel whole.
 
-    Whole are tensors with fewer than two dimensions, and those whose matrix has at most r rows or columns, or so few
-    that the factors would be as large.
-
-    References
-    ----------
     T. Vogels, S. P. Karimireddy, M. Jaggi, PowerSGD: Practical low-rank gradient compression for distributed
     optimization, NeurIPS 2019.
     """

@@ -10,8 +10,6 @@ from torch import Tensor
 from topokit_trainer.gossip.compression.bits import bytes_of, numbers_of
 from topokit_trainer.gossip.compression.compressor import Compressor
 
-__all__ = ["Halved", "Identity"]
-
 
 class Identity(Compressor):
     """C(x) = x."""

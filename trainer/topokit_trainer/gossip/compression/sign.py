@@ -10,16 +10,12 @@ from torch import Tensor
 from topokit_trainer.gossip.compression.bits import bytes_of, numbers_of, pack_signs, unpack_signs
 from topokit_trainer.gossip.compression.compressor import Compressor, on_cpu
 
-__all__ = ["Sign"]
-
 
 class Sign(Compressor):
     """C(x) = (||x||_1 / d) sign(x), where sign(0) = 1.
 
     Then ||x - C(x)||^2 = ||x||^2 - ||x||_1^2 / d for every x, and ||x||_1^2 is at least ||x||^2.
 
-    References
-    ----------
     S. P. Karimireddy, Q. Rebjock, S. U. Stich, M. Jaggi, Error feedback fixes SignSGD and other gradient compression
     schemes, ICML 2019.
     """

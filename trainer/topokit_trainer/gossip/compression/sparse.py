@@ -17,8 +17,6 @@ from topokit_trainer.gossip.compression.compressor import Compressor, Compressor
 from topokit_trainer.gossip.compression.sign import Sign
 from topokit_trainer.local.seeding import keyed_generator
 
-__all__ = ["RandK", "Sparse", "TopK", "drawn_places", "largest_places"]
-
 INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 SAMPLE = 1 << 16  # numbers whose order tells about that of all
 
@@ -62,8 +60,6 @@ class Sparse(Compressor):
 class TopK(Sparse):
     """The k numbers of largest absolute value; of equal ones, the first.
 
-    The places go in front of the numbers.
-
     With their signs (SignTopK) omega is min(1 / k, k / d), which is more than (k / d) (1 / k). Let the least of T be 1
     (if it is 0, nothing is lost beside T, and omega is that of signs), and s = ||T||_1 - k. Then ||x||^2 is at most
     d + 2 s + s^2: what is left out is at most 1 each, and the squares of what T has above 1 add up to at most s^2.
@@ -104,7 +100,7 @@ class RandK(Sparse):
         return self.values.encode(x.gather(1, self._places([self._known[draw] for draw in draws], x.device)), draws)
 
     def _decode(self, packed: Tensor, draws: Sequence[int]) -> tuple[Tensor, Tensor]:
-        # Who sends decodes next, with the same draws.
+        # The sender decodes next, with the same draws.
         known, self._known = self._known, {}
         drawn = [known[draw] if draw in known else drawn_places(draw, self.kept, self.columns) for draw in draws]
         return self._places(drawn, packed.device), self.values.decode(packed, draws)

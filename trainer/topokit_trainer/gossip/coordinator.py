@@ -1,11 +1,10 @@
-"""What ranks know of one another besides their messages: who is waited for, who has left its loop, who has ended.
+"""Coordination through the launcher's store: joining loops of unequal lengths, and a watchdog for ranks that ended.
 
-Loops may have unlike numbers of steps. Who leaves says so in the launcher's store, where the others look from time to
-time. From then on they write down there each step that they begin, and who has left takes it, too, without a batch of
-its own, until all have come.
+A rank that leaves its loop sets a key, which the watchdogs of the others poll. From then on these publish each step
+that they begin. The rank that has left shadows it without a batch, until all have arrived.
 
-With NCCL it is the GPU that waits; the program goes on, until it asks for a value. Where the GPU waits for a rank that
-has ended, its messages are given up, so that the program can go on to say so.
+With NCCL the GPU waits, and the program goes on until it asks for a value. Where the GPU waits for a rank that has
+ended, the watchdog aborts the process group, so that the program can report it.
 """
 
 from __future__ import annotations
@@ -28,57 +27,55 @@ from topokit.errors import InputError, TopokitError
 from topokit_trainer.local.timing import Span
 from topokit_trainer.ranks.world import PeerLostError, World, name_ranks
 
-__all__ = ["AVERAGE", "JOIN", "UNFREEZE", "Meeting"]
-
-LONG = 1.0  # seconds that a GPU waits for a message before it is asked whether the other rank has ended
-AVERAGE, JOIN, UNFREEZE = "average", "join", "unfreeze"  # what ranks come together for
-MOST = 10  # rounds that a rank takes part in after its loop, where it was not told that loops are uneven
-TOGETHER = "averaged(), average_state_dict() and save_average() are for all ranks together, not for rank 0 alone"
-SLEEP = 1e-3, 0.1  # seconds between two looks at the store, at first and at most
+STALL = 1.0  # seconds that a GPU waits for a message before the watchdog checks whether the peer has ended
+AVERAGE, JOIN, UNFREEZE = "average", "join", "unfreeze"  # what ranks join for
+CATCH_UP = 10  # most rounds that a rank shadows outside of `GossipMixer.join`
+COLLECTIVE = "averaged(), average_state_dict() and save_average() are for all ranks together, not for rank 0 alone"
+BACKOFF = 1e-3, 0.1  # seconds between two polls of the store, at first and at most
 
 
-class Begun(NamedTuple):
-    """What a rank has begun: steps, and measurements of the consensus distance."""
+class Counters(NamedTuple):
+    """The steps and the measurements of the consensus distance that a rank has begun."""
 
     steps: int = 0
     measured: int = 0
 
 
-class Here(NamedTuple):
-    """A rank that has left its loop: what it has begun by now, what it has come for, and after how many steps."""
+class Arrival(NamedTuple):
+    """A rank that has left its loop: its counters now, what it joins for, and its steps when it left."""
 
-    begun: Begun
+    begun: Counters
     what: str
     came: int
 
 
-class Meeting:
-    """The place of some ranks in the launcher's store, and a look at it from time to time."""
+class Coordinator:
+    """The keys of one mixer in the launcher's store, and the thread that polls them."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         # The store may hold keys of other mixers, and of an earlier attempt.
         self._store = PrefixStore(f"topokit gossip {world.first(uuid4().hex)}", _get_default_store())
-        self._own = Begun()
-        self._meetings = 0
-        self._awaited = False  # whether another rank has left its loop, and follows what this one tells
+        self._own = Counters()
+        self._joins = 0
+        self._shadowed = False  # whether another rank has left its loop, and follows this one's counters
         self._compared = False
-        self._order = Lock()  # of what two threads write
-        self._tell()
+        self._lock = Lock()  # both threads publish
+        self._publish()
         self._waits: deque[tuple[int, Span]] = deque()  # with the numbers of their rounds, from 1
         self._round = 0
         self._lost: PeerLostError | None = None
         self._closed = Event()
-        self._watch: Thread | None = None
+        self._watchdog: Thread | None = None
 
     # Waiting for messages
 
     @contextmanager
     def waiting(self, round_number: int) -> Iterator[None]:
-        """Around a wait for peers in a round (from 1): say who is to blame if it breaks off."""
-        if self._watch is None:
-            self._watch = Thread(target=self._look, name="topokit gossip: looks", daemon=True)
-            self._watch.start()
+        """Around a wait for peers in a round (from 1): time it, and name the lost rank if it fails."""
+        if self._watchdog is None:
+            self._watchdog = Thread(target=self._watch, name="topokit gossip: watchdog", daemon=True)
+            self._watchdog.start()
         self._round = round_number
         try:
             if self._lost is not None:
@@ -102,29 +99,29 @@ class Meeting:
             seconds += self._waits.popleft()[1].seconds
         return seconds
 
-    def _look(self) -> None:
-        """From time to time, see whether another rank has left its loop, and whether a GPU waits for one that ended."""
-        while not self._closed.wait(LONG / 2):
+    def _watch(self) -> None:
+        """Poll whether another rank has left its loop, and whether a GPU waits for one that has ended."""
+        while not self._closed.wait(STALL / 2):
             with suppress(dist.DistError, RuntimeError):  # whoever held the store has ended
-                if not self._awaited and self._store.check([f"left {self._meetings + 1}"]):
-                    self._awaited = True
-                    self._tell()
+                if not self._shadowed and self._store.check([f"left {self._joins + 1}"]):
+                    self._shadowed = True
+                    self._publish()
                 waits = [(number, span) for number, span in tuple(self._waits) if not span.over]
-                if waits and waits[0][1].lasted() > LONG and waits[0][1].left and self._lost is None:
-                    self._give_up(waits[0][0])
+                if waits and waits[0][1].lasted() > STALL and waits[0][1].left and self._lost is None:
+                    self._abort_if_ended(waits[0][0])
 
-    def _give_up(self, round_number: int) -> None:
-        """End the messages for which the GPU waits, if a rank has ended before that round."""
+    def _abort_if_ended(self, round_number: int) -> None:
+        """Abort the messages for which the GPU waits, if a rank has ended before that round."""
         for rank in range(self.world.size):
             if self._store.check([f"ended {rank}"]) and int(self._store.get(f"ended {rank}")) < round_number:
                 self._lost = PeerLostError("a round of gossip", RuntimeError("its mixer is gone"), rank)
                 _abort_process_group(self.world.group)
 
     def close(self) -> None:
-        """Stop looking, and let the others know."""
+        """Stop the watchdog, and publish the last round of this rank."""
         self._closed.set()
-        if self._watch is not None and self._watch is not current_thread():
-            self._watch.join(LONG)  # a thread that is still at the store when Python ends would abort the process
+        if self._watchdog is not None and self._watchdog is not current_thread():
+            self._watchdog.join(STALL)  # a thread that is still at the store when Python ends would abort the process
         with suppress(dist.DistError, RuntimeError):  # whoever held the store has ended
             self._store.set(f"ended {self.world.rank}", str(self._round))
 
@@ -132,55 +129,54 @@ class Meeting:
 
     def begin(self, steps: int) -> None:
         """Note that this rank begins a step of this number."""
-        self._compare()
         self._note(self._own._replace(steps=steps))
 
     def measure(self) -> None:
         """Note that this rank is about to measure the consensus distance."""
-        self._compare()
         self._note(self._own._replace(measured=self._own.measured + 1))
 
-    def go_on(self, steps: int) -> None:
-        """Go on from a saved number of steps, which is compared with that of the others before the next one."""
+    def resume(self, steps: int) -> None:
+        """Resume from a saved number of steps, which is compared with the others' before the next step."""
         self._own, self._compared = self._own._replace(steps=steps), False
-        self._tell()
+        self._publish()
 
-    def meet(self, what: str, rounds: int, take_step: Callable[[], int], measure: Callable[[], object]) -> bool:
-        """Wait until all ranks have left their loops, and do until then what the others do there.
+    def join(self, what: str, rounds: int, take_step: Callable[[], int], measure: Callable[[], object]) -> bool:
+        """Shadow the other ranks until all have left their loops; return whether one asks for the averaged model.
 
         take_step: takes a step without a batch, and returns the number of rounds that are done
-        returned: whether one of them has come for the averaged model, which all have to make together
         """
-        self._meetings += 1
-        name, came, first = f"here {self._meetings}", self._own.steps, rounds
+        self._joins += 1
+        name, came, first = f"arrived {self._joins}", self._own.steps, rounds
         try:
-            self._compare()
+            self._require_same_step()
         except PeerLostError:
             for rank in range(self.world.size):
                 self._require_alive(rank, name)
             raise
-        self._awaited = True
-        self._store.set(f"left {self._meetings}", "")
-        missing, pause = deque(range(self.world.size)), SLEEP[0]
-        self._write(name, Here(self._own, what, came))
+        self._shadowed = True
+        self._store.set(f"left {self._joins}", "")
+        missing, pause = deque(range(self.world.size)), BACKOFF[0]
+        self._write(name, Arrival(self._own, what, came))
         while True:
-            begun = [Begun(*each) for each in self._read("begun")]  # before the others: who has met them goes on
+            begun = [
+                Counters(*each) for each in self._read("begun")
+            ]  # read first: a rank that has seen all arrive goes on
             while missing and self._store.check([f"{name} {missing[0]}"]):
                 missing.popleft()
-            here = [] if missing else [Here(Begun(*own), *rest) for own, *rest in self._read(name)]
-            if len({each.begun for each in here}) == 1:
+            arrivals = [] if missing else [Arrival(Counters(*own), *rest) for own, *rest in self._read(name)]
+            if len({each.begun for each in arrivals}) == 1:
                 break
-            done = [each.begun for each in here] or begun
+            done = [each.begun for each in arrivals] or begun
             steps = [max(one.steps, other.steps) for one, other in zip(begun, done, strict=True)]
             if max(steps) > self._own.steps:
-                if what != JOIN and rounds - first >= MOST:
+                if what != JOIN and rounds - first >= CATCH_UP:
                     rank = steps.index(max(steps))
                     if what == UNFREEZE:
                         raise InputError(_unfrozen(self.world.rank, came, rank))
                     raise InputError(
                         f"rank {rank} waits for a message in a round of gossip that rank {self.world.rank} has not "
                         f"taken: after {first} rounds it has left its training loop, or asked for the averaged model; "
-                        f"give all ranks equally many steps, or put the loop into `with mixer.join():`; {TOGETHER}"
+                        f"give all ranks equally many steps, or put the loop into `with mixer.join():`; {COLLECTIVE}"
                     )
                 rounds = take_step()
             elif any(each.measured > self._own.measured for each in (*begun, *done)):
@@ -188,33 +184,33 @@ class Meeting:
             else:
                 self._require_alive(missing[0] if missing else steps.index(min(steps)), name)
                 time.sleep(pause)
-                pause = min(2 * pause, SLEEP[1])
+                pause = min(2 * pause, BACKOFF[1])
                 continue
-            pause = SLEEP[0]
-            self._write(name, Here(self._own, what, came))
-        self._awaited = False
-        whats = [each.what for each in here]
+            pause = BACKOFF[0]
+            self._write(name, Arrival(self._own, what, came))
+        self._shadowed = False
+        whats = [each.what for each in arrivals]
         if UNFREEZE in whats and (others := [rank for rank, each in enumerate(whats) if each != UNFREEZE]):
             rank = whats.index(UNFREEZE)
-            raise InputError(_unfrozen(rank, here[rank].came, others[0]))
-        if len({each.came for each in here}) > 1 and JOIN not in whats:
+            raise InputError(_unfrozen(rank, arrivals[rank].came, others[0]))
+        steps = [each.came for each in arrivals]
+        if len(set(steps)) > 1 and JOIN not in whats:
             warnings.warn(
-                f"ranks have taken different numbers of steps ({_by_steps([each.came for each in here])}); those with "
-                "fewer have taken part in the last rounds without a batch; where loops are uneven, put them into "
-                "`with mixer.join():`",
+                f"ranks have taken different numbers of steps ({_by_steps(steps)}); those with fewer have taken part "
+                "in the last rounds without a batch; where loops are uneven, put them into `with mixer.join():`",
                 RuntimeWarning,
                 stacklevel=5,
             )
-        return any(each.what == AVERAGE for each in here)
+        return any(each.what == AVERAGE for each in arrivals)
 
     def _require_alive(self, rank: int, name: str) -> None:
         if not self._store.check([f"ended {rank}"]):
             return
-        key = f"{name} {rank}"  # looked at after that: who has ended may have been here before
+        key = f"{name} {rank}"  # read second: the rank may have arrived before it ended
         if not self._store.check([key]) or json.loads(self._store.get(key))[0][0] < self._own.steps:
-            raise InputError(f"rank {rank} has ended, and rank {self.world.rank} waits for it: {TOGETHER}")
+            raise InputError(f"rank {rank} has ended, and rank {self.world.rank} waits for it: {COLLECTIVE}")
 
-    def _compare(self) -> None:
+    def _require_same_step(self) -> None:
         """Before the first step, make sure that all ranks go on from the same one."""
         if self._compared:
             return
@@ -226,13 +222,14 @@ class Meeting:
                 "optimizer and mixer as they were after the same step"
             )
 
-    def _note(self, own: Begun) -> None:
+    def _note(self, own: Counters) -> None:
+        self._require_same_step()
         self._own = own
-        if self._awaited:
-            self._tell()
+        if self._shadowed:
+            self._publish()
 
-    def _tell(self) -> None:
-        with self._order:
+    def _publish(self) -> None:
+        with self._lock:
             self._write("begun", self._own)
 
     def _write(self, name: str, value: Sequence[object]) -> None:

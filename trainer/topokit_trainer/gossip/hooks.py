@@ -1,4 +1,4 @@
-"""Gossip for a loop that is not to be changed: rounds follow the user's own optimizer."""
+"""Gossip by hooks of the optimizer, for a loop that is not to be changed."""
 
 from __future__ import annotations
 
@@ -16,8 +16,6 @@ from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.gossip.mixer import GossipMixer
 
-__all__ = ["gossip"]
-
 
 @contextmanager
 def gossip(
@@ -30,13 +28,11 @@ def gossip(
     model : Module
     optimizer : Optimizer
         Of several, the one that steps last.
-    schedule : str, Path or Schedule
+    schedule, **options
         As for `GossipMixer`.
     overlap : bool
         Whether messages travel while the gradient is computed, as with `GossipMixer.start` and `GossipMixer.finish`;
         else as with `GossipMixer.mix`.
-    **options
-        As for `GossipMixer`.
 
     Yields
     ------
@@ -45,7 +41,7 @@ def gossip(
 
     Notes
     -----
-    A step that `torch.amp.GradScaler` leaves out on this rank, because its gradients are not finite, counts like any
+    A step that `torch.amp.GradScaler` skips on this rank, because its gradients are not finite, counts like any
     other: the peers wait for it all the same. The one that `torch.distributed.checkpoint` takes to make the optimizer's
     state does not count.
 
@@ -79,7 +75,7 @@ def gossip(
         else:
             handle = optimizer.register_step_post_hook(around_step)
         hooks.callback(handle.remove)
-        hooks.enter_context(_left_out_steps(optimizer, around_step))
+        hooks.enter_context(_on_skipped_steps(optimizer, around_step))
         yield mixer
 
 
@@ -107,8 +103,8 @@ def _is_step(optimizer: Optimizer) -> bool:
 
 
 @contextmanager
-def _left_out_steps(optimizer: Optimizer, act: Callable[[], None]) -> Iterator[None]:
-    """Act also where a `GradScaler` is asked for a step and takes none: it has no hooks, and calls none."""
+def _on_skipped_steps(optimizer: Optimizer, act: Callable[[], None]) -> Iterator[None]:
+    """Act also where a `GradScaler` skips a step: it calls no hooks then."""
     taken: list[bool] = []
     noted = optimizer.register_step_pre_hook(lambda *_: taken.append(True))
     original = GradScaler.step

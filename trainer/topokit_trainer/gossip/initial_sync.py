@@ -1,7 +1,6 @@
-"""Ranks that are to gossip begin alike.
+"""Before the first round: check that ranks agree on schedule, settings and model, and broadcast rank 0's values.
 
-They have to mean the same thing: schedule, settings, and the form of the parameters. All take the parameters, trained
-or frozen, and the buffers of rank 0.
+All ranks call these functions together.
 """
 
 from __future__ import annotations
@@ -25,10 +24,8 @@ from topokit_trainer.gossip.parameters import ParameterRows, writable
 from topokit_trainer.ranks.raw_bytes import as_bytes, fingerprint
 from topokit_trainer.ranks.world import World
 
-__all__ = ["agree", "begin_as_first", "buffers_beside", "warn_of_own"]
 
-
-class Form(NamedTuple):
+class TensorSpec(NamedTuple):
     """What a parameter has to have in common on all ranks."""
 
     dtype: str
@@ -36,17 +33,16 @@ class Form(NamedTuple):
     strides: tuple[int, ...]
 
     def __str__(self) -> str:
-        """Say it in a message."""
         return f"{self.dtype} of shape {self.shape}"
 
 
-def agree(
+def verify_across_ranks(
     world: World, schedule: Schedule, rows: ParameterRows, settings: dict[str, Any], model: nn.Module | None = None
 ) -> None:
-    """Make sure that all ranks are about to do the same thing; all call this together."""
+    """Refuse ranks whose schedules, settings or parameter shapes differ."""
     names = {} if model is None else {parameter: name for name, parameter in model.named_parameters()}
     forms = {
-        names.get(slot.parameter, f"number {number}"): Form(
+        names.get(slot.parameter, f"number {number}"): TensorSpec(
             str(slot.place.dtype).removeprefix("torch."), tuple(slot.place.shape), slot.place.stride()
         )
         for number, slot in enumerate(rows.slots)
@@ -77,7 +73,7 @@ def agree(
         raise InputError(f"{_difference(models[rank], models[0], rank)}; all ranks need a model of the same form")
 
 
-def _difference(own: Sequence[tuple[str, Form]], first: Sequence[tuple[str, Form]], rank: int) -> str:
+def _difference(own: Sequence[tuple[str, TensorSpec]], first: Sequence[tuple[str, TensorSpec]], rank: int) -> str:
     """Name the first parameter that differs between a rank and rank 0."""
     here, there = dict(own), dict(first)
     for name in [*there, *here]:
@@ -93,12 +89,9 @@ def _difference(own: Sequence[tuple[str, Form]], first: Sequence[tuple[str, Form
 
 
 @torch.no_grad()
-def begin_as_first(world: World, rows: ParameterRows, others: Iterable[Tensor]) -> list[bytes]:
-    """Give trained parameters and other tensors the values of rank 0; all ranks call this together.
-
-    returned: fingerprints of the values that took the place of this rank's own; empty if it had the same
-    """
-    before, written = [fingerprint(stack) for stack in rows.gather()], _written(others)
+def broadcast_model(world: World, rows: ParameterRows, others: Iterable[Tensor]) -> list[bytes]:
+    """Give all tensors the values of rank 0; return the new rows' fingerprints if this rank's have changed."""
+    before, written = [fingerprint(stack) for stack in rows.gather()], _storages(others)
     forms = world.gather([f"{tensor.dtype} of shape {tuple(tensor.shape)}" for tensor in written])
     for rank, own in enumerate(forms):
         for here, there in zip_longest(own, forms[0]):
@@ -117,29 +110,29 @@ def begin_as_first(world: World, rows: ParameterRows, others: Iterable[Tensor]) 
     return after if after != before else []
 
 
-def _written(tensors: Iterable[Tensor]) -> list[Tensor]:
+def _storages(tensors: Iterable[Tensor]) -> list[Tensor]:
     """Return the memory of tensors that have any."""
-    found = [part for tensor in tensors if not is_lazy(tensor) for part in _plain(tensor.detach())]
+    found = [part for tensor in tensors if not is_lazy(tensor) for part in _inner_tensors(tensor.detach())]
     return [writable(tensor) for tensor in found if tensor.numel() and not tensor.is_meta]
 
 
-def _plain(tensor: Tensor) -> list[Tensor]:
+def _inner_tensors(tensor: Tensor) -> list[Tensor]:
     """Return the tensors that a quantized or distributed one consists of."""
     if not hasattr(tensor, "__tensor_flatten__"):
         return [tensor]
-    return [part for name in tensor.__tensor_flatten__()[0] for part in _plain(getattr(tensor, name))]
+    return [part for name in tensor.__tensor_flatten__()[0] for part in _inner_tensors(getattr(tensor, name))]
 
 
-def buffers_beside(given: Any) -> list[Tensor]:
+def buffers_of_parameters(given: Any) -> list[Tensor]:
     """Return the buffers of the module whose ``parameters()`` these are, before the first of them is taken."""
     if isgenerator(given) and given.gi_code is nn.Module.parameters.__code__:
         return [buffer for buffer in getgeneratorlocals(given)["self"].buffers() if buffer.layout == torch.strided]
     return []
 
 
-def warn_of_own(world: World, buffers: Sequence[Tensor]) -> None:
-    """Say so where buffers that are left out differ between ranks; all call this together."""
-    everyone = world.gather([fingerprint(part) for part in _written(buffers)])
+def warn_of_unequal_buffers(world: World, buffers: Sequence[Tensor]) -> None:
+    """Warn where buffers that are not broadcast differ between ranks."""
+    everyone = world.gather([fingerprint(part) for part in _storages(buffers)])
     if world.rank == 0 and any(theirs != everyone[0] for theirs in everyone):
         warnings.warn(
             "the ranks' models have different buffers, and keep them, as the mixer was given parameters alone; "
