@@ -26,7 +26,7 @@ def lighthouse(
 
     This is torchft's lighthouse. It holds no model, and can be restarted during a run.
     """
-    from topokit_trainer.elastic.membership import coordination, host_and_port
+    from topokit_trainer.elastic.lighthouse import coordination, host_and_port
 
     host, start = host_and_port(bind)[0], coordination().LighthouseServer
     try:

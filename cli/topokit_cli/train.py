@@ -160,8 +160,8 @@ def _train_all(runs: list[Run], train: Callable[[Run], dict[str, Any]], json: bo
 
 def _result(run: Run, processes: int, survive: bool, restarts: int | None) -> dict[str, Any]:
     """Train, and return the last evaluation, or what a search for active nodes has found."""
-    from topokit_trainer.launch.command import run_schedule, start_ranks
-    from topokit_trainer.launch.survive import start_survivors
+    from topokit_trainer.launch.command import run_schedule
+    from topokit_trainer.launch.forked import start_server
     from topokit_trainer.record.telemetry import read_metrics
 
     config, say = run.config, None if out.quiet else out.note
@@ -172,10 +172,11 @@ def _result(run: Run, processes: int, survive: bool, restarts: int | None) -> di
         folder = config.out or Path(scratch, "run")
         config = config if config.out else replace(config, out=folder, checkpoint_every=0)
         status = 0
-        if survive:
-            status = start_survivors(run.schedule, config, processes, out.note, restarts=restarts, quiet=out.quiet)
-        elif processes > 1:
-            status = start_ranks(run.schedule, config, processes, quiet=out.quiet)
+        if survive or processes > 1:
+            start_server()  # which loads PyTorch while this process does
+            from topokit_trainer.launch.launcher import start_ranks
+
+            status = start_ranks(run.schedule, config, processes, say, survive=survive, restarts=restarts)
         else:
             run_schedule(run.schedule, config, say)
         if status:

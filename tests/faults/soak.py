@@ -19,7 +19,7 @@ from tempfile import TemporaryDirectory
 ROOT = Path(__file__).parents[2]
 sys.path[:0] = [str(ROOT / part) for part in (".", "trainer", "tests/support")]
 
-from fault_runs import OPTIONS, last_step, newest_snapshots  # noqa: E402
+from async_workers import OPTIONS, last_step, snapshots  # noqa: E402
 from launched import Launched, launched  # noqa: E402
 
 from topokit.designer import design  # noqa: E402
@@ -52,13 +52,13 @@ def soak(run: Launched, seconds: float, peaceful: list[int], draw: random.Random
         if now > harm and victims and len(pids) - len(asleep) > run.size / 2 + 1:
             rank, harm = draw.choice(victims), now + draw.uniform(3, 15)
             if draw.random() < 0.6:
-                run.kill(rank)
+                run.send(rank, signal.SIGKILL)
                 killed[rank] += 1
             else:
                 run.send(rank, signal.SIGSTOP)
                 asleep[rank] = now + draw.choice([1.0, 5.0, 12.0])
         if now > look:
-            look, saved = now + LOOK, newest_snapshots(run.folder)
+            look, saved = now + LOOK, snapshots(run.folder)
             for rank in peaceful:
                 seen[rank].append(figures(pids[rank]))
                 since, before = progress[rank]

@@ -8,10 +8,9 @@ import subprocess
 import sys
 import time
 from contextlib import ExitStack, contextmanager, suppress
-from pathlib import Path
 
 import pytest
-from launched import rank_pids
+from launched import environment, options_of, rank_pids
 
 from topokit.designer import design
 from topokit_trainer.config import TrainConfig
@@ -20,15 +19,7 @@ from topokit_trainer.record.telemetry import read_metrics
 
 pytestmark = [pytest.mark.dist, pytest.mark.slow, pytest.mark.timeout(900)]
 
-ROOT = Path(__file__).parents[2]
-SETTINGS = {
-    "steps": 1500,
-    "eval_every": 500,
-    "checkpoint_every": 50,
-    "batch_size": 8,
-    "dtype": "float64",
-    "device": "cpu",
-}
+SETTINGS = {"steps": 1500, "eval_every": 500, "batch_size": 8, "dtype": "float64", "device": "cpu"}
 KILLS = 10
 
 
@@ -40,10 +31,8 @@ def kill(pid):
 @contextmanager
 def agent(words, log):
     """Run one torchrun; in the end neither it nor its ranks are left."""
-    environment = dict(os.environ, OMP_NUM_THREADS="1", GLOO_SOCKET_IFNAME="lo")
-    environment["PYTHONPATH"] = os.pathsep.join(str(ROOT / part) for part in (".", "trainer"))
     command = [sys.executable, "-m", "torch.distributed.run", *map(str, words)]
-    with log.open("w") as file, subprocess.Popen(command, env=environment, stdout=file, stderr=file) as process:
+    with log.open("w") as file, subprocess.Popen(command, env=environment(), stdout=file, stderr=file) as process:
         try:
             yield process
         finally:
@@ -62,9 +51,8 @@ def test_a_run_under_several_agents_goes_on_after_every_death(tmp_path, agents, 
         port = free.getsockname()[1]
     rendezvous = ("--rdzv-backend", "c10d", "--rdzv-endpoint", f"127.0.0.1:{port}", "--rdzv-id", "run")
     restarts = ("--max-restarts", KILLS + 1, "--monitor-interval", 0.2, "--local-addr", "127.0.0.1")
-    options = [word for name, value in SETTINGS.items() for word in (f"--{name.replace('_', '-')}", value)]
     words = ("--nnodes", agents, "--nproc-per-node", each, *rendezvous, *restarts)
-    run = ("-m", "topokit_trainer", tmp_path / "ring.json", *options, "--out", tmp_path / "run")
+    run = ("-m", "topokit_trainer", tmp_path / "ring.json", *options_of(SETTINGS), "--out", tmp_path / "run")
     killed = 0
     with ExitStack() as stack:
         logs = [tmp_path / f"agent-{k}.log" for k in range(agents)]

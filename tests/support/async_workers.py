@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import os
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -15,11 +17,16 @@ from torch.nn.functional import cross_entropy
 from topokit.errors import TopokitError
 from topokit.schedule import Schedule
 from topokit_trainer import TrainConfig, train
-from topokit_trainer.ranks.peers import Peers
+from topokit_trainer.asynchronous.gossip import Gossip
+from topokit_trainer.ranks.liveness import Peers
 from topokit_trainer.ranks.run_store import open_store
-from topokit_trainer.record.telemetry import read_metrics
 
-__all__ = ["Drowsy", "at_step", "eventually", "snapshots", "train_here", "watch"]
+# For runs with faults. Nodes sleep most of the time, so that ranks share few cores, and a run outlasts its faults.
+OPTIONS = (
+    *("--algorithm", "async-gossip", "--batch-size", 16, "--speeds", 0.05, "--gradients", "loop"),
+    *("--eval-every", 100, "--lost-after", 2.5, "--device", "cpu"),
+)
+TARGET = 0.85  # accuracy on digits, far below what a run without faults reaches
 
 
 @dataclass(frozen=True)
@@ -48,10 +55,28 @@ def train_here(schedule: Schedule, config: TrainConfig, parts: dict[str, Any] | 
     return {"lines": lines, "error": None, "metrics": result.metrics, "average": average}
 
 
-def snapshots(out: Path, step: int) -> dict[int, dict[str, Any]]:
-    """Read the snapshots of a step, by rank."""
-    files = sorted((out / "marks" / f"{step:08d}").glob("rank-*.pt"))
-    return {int(file.stem.removeprefix("rank-")): torch.load(file, weights_only=True) for file in files}
+def train_in_lockstep(*arguments: Any) -> dict[str, Any]:
+    """Train, but let each gradient wait until its averagings are done: their number then follows from no clock."""
+    credit = Gossip.credit
+
+    def credit_and_wait(gossip: Gossip, averagings: float) -> None:
+        credit(gossip, averagings)
+        eventually(lambda: gossip._credit <= 0 or len(training(gossip.peers)) < gossip.peers.size - 1)
+
+    def training(peers: Peers) -> list[int]:
+        return [rank for rank in peers.living() if peers.status_of(rank).get("phase", "training") == "training"]
+
+    Gossip.credit = credit_and_wait  # the process is this test's own
+    return train_here(*arguments)
+
+
+def snapshots(out: Path, step: int | None = None) -> dict[int, dict[str, Any]]:
+    """Read the snapshots of a step, or the newest ones, by rank."""
+    found = {}
+    for path in sorted((out / "marks").glob(f"{'0*' if step is None else format(step, '08d')}/rank-*.pt")):
+        with suppress(FileNotFoundError):  # the run has just removed an old one
+            found[int(path.stem.removeprefix("rank-"))] = torch.load(path, weights_only=True)
+    return found
 
 
 def eventually(condition: Callable[[], Any], timeout: float = 60.0) -> Any:
@@ -63,11 +88,25 @@ def eventually(condition: Callable[[], Any], timeout: float = 60.0) -> Any:
     return found
 
 
-def at_step(out: Path, step: int) -> bool:
-    """Say whether a run has been evaluated at a step, or later."""
-    path = out / "metrics.jsonl"
-    rows = read_metrics(out) if path.exists() else []
-    return bool(rows) and rows[-1]["step"] >= step
+def whole_lines(path: Path) -> list[Any]:
+    """Read JSON lines, without one that is being written."""
+    text = path.read_text() if path.exists() else ""
+    return [json.loads(line) for line in text.splitlines(keepends=True) if line.endswith("\n")]
+
+
+def last_step(out: Path) -> int:
+    """Give the step that was evaluated last, -1 before the first."""
+    return max((row["step"] for row in whole_lines(out / "metrics.jsonl")), default=-1)
+
+
+def entries(out: Path, kind: str, rank: int) -> list[dict[str, Any]]:
+    """Give what other ranks saw happen to one of them."""
+    every = [entry for path in (out / "ranks").glob("*.jsonl") for entry in whole_lines(path)]
+    return [entry for entry in every if (entry["kind"], entry["rank"]) == (kind, rank) and entry["by"] != rank]
+
+
+def summary_of(out: Path) -> dict[str, Any]:
+    return json.loads((out / "summary.json").read_text())
 
 
 def watch(lost_after: float, busy: tuple[int, ...]) -> list[tuple[str, int]]:
@@ -80,6 +119,6 @@ def watch(lost_after: float, busy: tuple[int, ...]) -> list[tuple[str, int]]:
             sum(range(200_000))
         else:
             time.sleep(0.01)
-    seen = [(event.kind, event.rank) for event in peers.events if event.kind != "left"]
+    seen = [(kind, other) for kind, other in peers.events if kind != "left"]
     peers.close()
     return seen

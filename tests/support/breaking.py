@@ -7,8 +7,6 @@ from contextlib import suppress
 from topokit_trainer import Trainer
 from topokit_trainer.nodes import Nodes
 
-__all__ = ["break_off"]
-
 
 class KilledError(Exception):
     """Stands for a kill."""
@@ -29,3 +27,8 @@ def break_off(trainer: Trainer, before: int) -> None:
     with suppress(KilledError):
         trainer.run()
     assert reached, f"the run was over before step {before}"
+
+
+def without_time(rows, *others):
+    """Give evaluations without their seconds, and without other figures that differ between two runs."""
+    return [{name: value for name, value in row.items() if name not in ("seconds", *others)} for row in rows]

@@ -18,9 +18,6 @@ def note(folder: Path, line: object) -> None:
 
 
 def rank(folder: Path) -> int:
-    from topokit_trainer.launch.rank_processes import LAUNCHER, REFUSED, end_with, leave_reason
-
-    end_with(int(os.environ[LAUNCHER]))
     for name, number in (("deaf", signal.SIGINT), ("deaf", signal.SIGTERM), ("hard-of-hearing", signal.SIGINT)):
         if (folder / f"{name}-{os.environ['RANK']}").exists():
             signal.signal(number, lambda number, frame: note(folder, signal.Signals(number).name))
@@ -28,8 +25,10 @@ def rank(folder: Path) -> int:
     try:
         while not (folder / "finish").exists():
             if (folder / "refuse").exists():
-                leave_reason("--lr must be modest")
-                return REFUSED
+                from topokit_trainer.ranks.error_file import record_reason
+
+                record_reason("--lr must be modest")
+                return 2
             if not (folder / f"burn-{os.environ['RANK']}").exists():  # else busy all the time
                 time.sleep(0.01)
     except KeyboardInterrupt:
@@ -40,13 +39,13 @@ def rank(folder: Path) -> int:
 
 
 def launch(folder: Path, size: int) -> int:
+    from topokit_trainer import TrainConfig
     from topokit_trainer.launch import forked, rank_processes
-    from topokit_trainer.launch.survive import Launcher, Survival
+    from topokit_trainer.launch.launcher import Launcher, Survival
 
-    forked.PRELOADED = [forked.PRELOADED[0], rank_processes.__name__]  # these ranks do not need PyTorch
-    rank_processes.PATIENCE = dict.fromkeys(rank_processes.PATIENCE, 0.5)
-    command = [sys.executable, __file__, str(folder)]
-    return Launcher(command, size, Survival(restarts=1), folder, print).run()
+    forked.PRELOADED = forked.PRELOADED[:1]  # these ranks do not need PyTorch
+    rank_processes.GRACE = dict.fromkeys(rank_processes.GRACE, 0.5)
+    return Launcher([__file__, str(folder)], size, TrainConfig(out=folder), Survival(restarts=1), print).run()
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ from torch import nn
 
 from topokit import design
 from topokit_trainer.elastic import ElasticMixer
-from topokit_trainer.elastic.membership import coordination
+from topokit_trainer.elastic.lighthouse import coordination
 
 X, Y = np.random.default_rng(0).normal(size=(400, 4)), np.random.default_rng(1).normal(size=(400, 3))
 FOREVER = {"join_timeout_ms": 10**6, "heartbeat_timeout_ms": 10**6}  # only the number of sites makes a quorum

@@ -3,20 +3,35 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import os
-import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from subprocess import PIPE
 from typing import Any
 
-__all__ = ["Launched", "launched", "rank_pids"]
+from async_workers import eventually, whole_lines
 
 ROOT = Path(__file__).parents[2]
+TORCHRUN = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", 2)
+
+
+def environment(**more: str) -> dict[str, str]:
+    """Give the environment in which a new process finds this checkout."""
+    path = os.pathsep.join(str(ROOT / part) for part in (".", "trainer", "cli", "tests/support"))
+    return dict(os.environ, PYTHONPATH=path, OMP_NUM_THREADS="1", TERM="dumb", GLOO_SOCKET_IFNAME="lo", **more)
+
+
+def python(*words: object, cwd: Path | None = None, **variables: str) -> subprocess.CompletedProcess[str]:
+    """Run a new interpreter to its end."""
+    command = [sys.executable, *map(str, words)]
+    return subprocess.run(command, cwd=cwd, env=environment(**variables), capture_output=True, text=True, timeout=100)
+
+
+def options_of(settings: dict[str, Any]) -> list[str]:
+    return [str(word) for name, value in settings.items() for word in (f"--{name.replace('_', '-')}", value)]
 
 
 def rank_pids(launcher: int) -> dict[int, int]:
@@ -45,17 +60,7 @@ def descendants(process: int) -> Iterator[int]:
 
 
 class Launched:
-    """A run under way.
-
-    Attributes
-    ----------
-    process : Popen
-        The launcher.
-    folder : Path
-        The run's ``--out``.
-    size : int
-        Number of ranks.
-    """
+    """A run under way: its launcher, its ``--out`` and its number of ranks."""
 
     def __init__(self, process: subprocess.Popen[str], folder: Path, size: int) -> None:
         self.process, self.folder, self.size = process, folder, size
@@ -64,20 +69,12 @@ class Launched:
         """Give the processes of the living ranks."""
         return rank_pids(self.process.pid)
 
-    def send(self, rank: int, number: int) -> int:
-        """Send a signal to a rank; give its process."""
-        pid = self.pids()[rank]
-        os.kill(pid, number)
-        return pid
-
-    def kill(self, rank: int) -> int:
-        """Kill a rank with SIGKILL; give its process."""
-        return self.send(rank, signal.SIGKILL)
+    def send(self, rank: int, number: int) -> None:
+        os.kill(self.pids()[rank], number)
 
     def events(self) -> list[dict[str, Any]]:
         """Give the launcher's events so far (runs with ``--survive``)."""
-        path = self.folder / "launcher.jsonl"
-        return [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
+        return whole_lines(self.folder / "launcher.jsonl")
 
     def kinds(self, rank: int) -> list[str]:
         """Give the kinds of the launcher's events about one rank, in order."""
@@ -85,55 +82,23 @@ class Launched:
 
     def until(self, condition: Callable[[], Any], timeout: float = 60.0) -> None:
         """Wait for a condition while the run goes on."""
-        limit = time.monotonic() + timeout
-        while not condition():
-            assert self.process.poll() is None, f"the run has ended:\n{self.process.communicate()[1]}"
-            if time.monotonic() > limit:
-                raise AssertionError(f"nothing within {timeout} s")
-            time.sleep(0.02)
-
-    def until_step(self, step: int, timeout: float = 60.0) -> None:
-        """Wait for the evaluation after a step."""
-        self.until(lambda: self.steps() and self.steps()[-1] >= step, timeout)
-
-    def steps(self) -> list[int]:
-        """Give the steps that have been evaluated."""
-        path = self.folder / "metrics.jsonl"
-        lines = path.read_text().splitlines(keepends=True) if path.exists() else []
-        return [json.loads(line)["step"] for line in lines if line.endswith("\n")]
+        eventually(lambda: condition() or self.process.poll() is not None, timeout)
+        assert self.process.poll() is None, f"the run has ended:\n{self.process.communicate()[1]}"
 
     def end(self, timeout: float = 60.0) -> tuple[int, str]:
         """Wait for the end; give the exit status and what was said on standard error."""
         _, errors = self.process.communicate(timeout=timeout)
         return self.process.returncode, errors
 
-    def summary(self) -> dict[str, Any]:
-        """Give the run's summary."""
-        summary: dict[str, Any] = json.loads((self.folder / "summary.json").read_text())
-        return summary
-
 
 @contextmanager
 def launched(folder: Path, schedule: Path, processes: int, *options: object) -> Iterator[Launched]:
     """Start ``topokit train SCHEDULE --out FOLDER --processes P OPTIONS``; in the end nothing of it is left."""
-    environment = dict(os.environ, OMP_NUM_THREADS="1", TERM="dumb", GLOO_SOCKET_IFNAME="lo")
-    environment["PYTHONPATH"] = os.pathsep.join(str(ROOT / part) for part in (".", "trainer", "cli", "tests/support"))
     words = [sys.executable, "-m", "topokit_cli", "train", schedule, "--out", folder, "--processes", processes]
-    process = subprocess.Popen(
-        [str(word) for word in (*words, "--device", "cpu", *options)],
-        env=environment,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-        start_new_session=True,
-    )
-    ranks: dict[int, int] = {}
+    command = [str(word) for word in (*words, "--device", "cpu", *options)]
+    process = subprocess.Popen(command, env=environment(), stdout=PIPE, stderr=PIPE, text=True, start_new_session=True)
     try:
         yield Launched(process, folder, processes)
-        ranks = rank_pids(process.pid)
     finally:
-        ranks |= rank_pids(process.pid)
-        for pid in (process.pid, *ranks.values()):
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
+        process.kill()  # its ranks end with it
         process.communicate()

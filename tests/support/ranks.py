@@ -136,7 +136,7 @@ def run_ranks(
 
 
 def _load_and_part(modules: Sequence[str], size: int, *common: Any) -> None:
-    from topokit_trainer.launch.rank_processes import end_with
+    from topokit_trainer.launch.forked import end_with
 
     for module in modules:
         import_module(module)

@@ -16,26 +16,14 @@ from topokit_trainer.loop import Trainer
 from topokit_trainer.ranks.process_group import open_world
 from topokit_trainer.ranks.run_store import open_store
 
-__all__ = ["check_rounds", "end_of", "train_and_note"]
-
 SENT = 0.05  # seconds for messages to leave
 
 
-def train_and_note(topology, nodes, settings, end=None, rounds_noted=3, pause=0.0):
-    """Train; give what rounds after a loss started from and came to, and what else there is to know.
+def train_and_note(topology, nodes, settings, end=None):
+    """Train; give what three rounds after a loss started from and came to, and what else there is to know.
 
-    Parameters
-    ----------
-    topology, nodes : str, int
-    settings : dict
-        Of the run.
-    end : list of (rank, round, when, signal), optional
-        Ranks that send themselves a signal in a round, ``before`` its messages or after they are ``sent``.
-    rounds_noted : int
-    pause : float
-        Seconds before each round.
+    end: (rank, round, when, signal) of ranks that signal themselves, ``before`` messages or once these are ``sent``
     """
-    torch.set_num_threads(1)
     config = TrainConfig(**settings)
     with open_world(config) as world:
         trainer = Trainer(design(topology, nodes), config, world)
@@ -66,7 +54,6 @@ def train_and_note(topology, nodes, settings, end=None, rounds_noted=3, pause=0.
                             here.exchange.start([(here.plans(number).route, tensors)])
                             time.sleep(SENT)
                         os.kill(os.getpid(), what)
-                time.sleep(pause)
                 act()
                 if here.lost:
                     start = before
@@ -81,7 +68,7 @@ def train_and_note(topology, nodes, settings, end=None, rounds_noted=3, pause=0.
         here.mix, here.start_mixing, here.run_round = numbered_mix, numbered_start, noting
         result = trainer.run()
         return {
-            "noted": [note for note in noted if note[1] == here.lost][:rounds_noted],
+            "noted": [note for note in noted if note[1] == here.lost][:3],
             "lost": trainer.lost,
             "rows": result.metrics,
             "rank": trainer.world.rank,

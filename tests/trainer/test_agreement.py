@@ -53,7 +53,7 @@ class Heard:
         with self.beats.changed:
             return dict(self.beats.status[rank])
 
-    def say(self, **status):
+    def publish(self, **status):
         with self.beats.changed:
             self.beats.status[self.rank] = self.beats.status[self.rank] | status
             self.beats.changed.notify_all()
@@ -133,7 +133,7 @@ def test_views_that_differ_are_settled_in_the_next_generation():
 
 def test_who_has_seen_the_end_of_the_run_need_not_come_back():
     beats = Heartbeats(3)
-    beats.peers[0].say(finished=True, done=12)
+    beats.peers[0].publish(finished=True, done=12)
     first, second = reach(beats, (1, 2), done=(12, 11, 11))
     assert first.finished
     assert second.finished

@@ -1,6 +1,5 @@
 """Asynchronous training on real ranks: what it reaches and leaves, and what it survives."""
 
-import json
 import signal
 import time
 from dataclasses import replace
@@ -8,33 +7,25 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
-from async_workers import Drowsy, at_step, eventually, snapshots, train_here
+from async_workers import Drowsy, entries, eventually, last_step, snapshots, summary_of, train_here, train_in_lockstep
 from ranks import mortal_ranks, run_ranks
 
 from topokit.designer import design
 from topokit.errors import InputError
 from topokit_trainer import TrainConfig
-from topokit_trainer.asynchronous.start import check
-from topokit_trainer.ranks.world import World
+from topokit_trainer.asynchronous.worker import check_real_clock
 from topokit_trainer.record.telemetry import read_metrics
 
 RING = design("pairwise", 4)
 UNIT = 0.01  # seconds of a gradient: long beside what a gradient costs, so that averagings find their time
 SOON, LATER = ({"loss": Drowsy(seconds)} for seconds in (UNIT, 3 * UNIT))
 QUICK = {"batch_size": 64, "lr": 0.8, "lr_schedule": "cosine"}  # to the accuracy, in a third of the steps
-FILES = {"averaged-model.pt", "config.json", "marks", "metrics.csv", "metrics.jsonl", "run.toml"} | {
-    "schedule.json",
-    "summary.json",
-}
+FILES = "averaged-model.pt config.json marks metrics.csv metrics.jsonl run.toml schedule.json summary.json"
 
 
 def settings(out, **others):
     given = {"steps": 120, "eval_every": 30, "lr": 0.4, "batch_size": 16, "lost_after": 1.5, "device": "cpu"}
     return TrainConfig(**({"algorithm": "async-gossip", "out": out, "timeout": 60} | given | others))
-
-
-def summary_of(out):
-    return json.loads((out / "summary.json").read_text())
 
 
 @pytest.mark.dist
@@ -54,9 +45,9 @@ def summary_of(out):
 )
 def test_runs_reach_their_accuracy_and_say_how(tmp_path, options, averagings):
     config = settings(tmp_path / "run", **options)
-    results = run_ranks(train_here, 4, RING, config, SOON)
+    results = run_ranks(train_in_lockstep, 4, RING, config, SOON)
     assert [result["error"] for result in results] == [None] * 4
-    assert {path.name for path in config.out.iterdir()} == FILES
+    assert {path.name for path in config.out.iterdir()} == set(FILES.split())
     rows, summary = read_metrics(config.out), summary_of(config.out)
     assert [row["step"] for row in rows] == [0, 30, 60, 90, 120]
     assert all(result["metrics"] == rows for result in results)
@@ -64,7 +55,7 @@ def test_runs_reach_their_accuracy_and_say_how(tmp_path, options, averagings):
     assert rows[-1]["node_accuracy_worst"] > 0.7
     assert rows[-1]["living"] == 4
     assert rows[0]["consensus_distance"] == 0
-    assert 0 < rows[-1]["averagings_per_gradient"] < 1.2 * averagings  # how many fewer depends on the machine's load
+    assert rows[-1]["averagings_per_gradient"] == pytest.approx(averagings, rel=0.25 if averagings < 2 else 0.1)
     assert 0 < rows[-1]["gradients_per_second"] < 4 / UNIT
     assert (rows[-1]["lr"] < 0.01) == (config.lr_schedule == "cosine")
     assert sum(summary["gradients"]) >= 4 * config.steps
@@ -90,7 +81,7 @@ def test_runs_reach_their_accuracy_and_say_how(tmp_path, options, averagings):
 def test_an_interrupted_run_goes_on_and_a_finished_one_says_so(tmp_path):
     config = settings(tmp_path / "run", steps=150, momentum=0.5, lr=0.2, lr_schedule="cosine")
     with mortal_ranks(train_here, 4, RING, config, SOON) as ranks:
-        eventually(lambda: at_step(config.out, 60))
+        eventually(lambda: last_step(config.out) >= 60)
         for rank in range(4):
             ranks.signal(rank, signal.SIGINT if rank % 2 else signal.SIGTERM)
         first = ranks.results()
@@ -121,7 +112,7 @@ def test_a_lost_rank_is_done_without_and_one_that_is_started_again_catches_up(tm
     """Rank 0, which speaks for all, is killed, and so is rank 3, a neighbour, which comes back."""
     config = settings(tmp_path / "run", steps=120, eval_every=20, acid=True, lost_after=3.0, **QUICK)
     with mortal_ranks(train_here, 4, RING, config, LATER) as ranks:
-        eventually(lambda: at_step(config.out, 20))
+        eventually(lambda: last_step(config.out) >= 20)
         ranks.signal(0, signal.SIGKILL)
         ranks.signal(3, signal.SIGKILL)
         ranks.start(3)
@@ -146,9 +137,9 @@ def test_a_lost_rank_is_done_without_and_one_that_is_started_again_catches_up(tm
 def test_a_rank_that_was_stopped_catches_up(tmp_path):
     config = settings(tmp_path / "run", steps=420, lost_after=1.0)
     with mortal_ranks(train_here, 4, RING, config, SOON) as ranks:
-        eventually(lambda: at_step(config.out, 30))
+        eventually(lambda: last_step(config.out) >= 30)
         ranks.signal(1, signal.SIGSTOP)
-        eventually(lambda: sum('"lost"' in path.read_text() for path in (config.out / "ranks").glob("*")) == 3)
+        eventually(lambda: len(entries(config.out, "lost", 1)) == 3)
         time.sleep(0.3)
         ranks.signal(1, signal.SIGCONT)
         results = ranks.results()
@@ -186,4 +177,4 @@ def test_a_slow_rank_slows_nobody_down(tmp_path, by):
 )
 def test_what_cannot_be_run_in_real_time_is_refused(tmp_path, size, options, message):
     with pytest.raises(InputError, match=message):
-        check(RING, settings(**({"out": tmp_path} | options)), World(size=size))
+        check_real_clock(RING, settings(**({"out": tmp_path} | options)), size)

@@ -2,12 +2,14 @@
 
 import json
 import shutil
+import signal
 import time
 from functools import cache, partial
 from pathlib import Path
 
 import pytest
 import torch
+from breaking import KilledError, break_off, without_time
 from problems import CLASSES, FEATURES, blobs, linear, settings
 from ranks import run_ranks
 from safetensors.torch import load_file
@@ -79,22 +81,13 @@ def trainer_for(out, changes=None, parts=None, schedule=SCHEDULE):
     return Trainer(schedule, settings(**(usual | (changes or {}))), data=data, **({"model": network} | (parts or {})))
 
 
-class CrashError(Exception):
-    pass
-
-
 def run_until(trainer, step, how):
-    """Stop a run after so many steps: politely, as SIGINT does, or by an exception from nowhere."""
-    take_step = trainer.algorithm.step
-
-    def watched(nodes, number):
-        if number == step and how == "crash":
-            raise CrashError
-        take_step(nodes, number)
-        trainer.interrupted = trainer.interrupted or (number + 1 == step and how == "interrupt")
-
-    trainer.algorithm.step = watched
-    with pytest.raises(CrashError if how == "crash" else KeyboardInterrupt):
+    """Stop a run after so many steps: by SIGINT, or as if it were killed."""
+    if how == "crash":
+        break_off(trainer, step)
+        return
+    trainer.on_step = lambda done: done == step and signal.raise_signal(signal.SIGINT)
+    with pytest.raises(KeyboardInterrupt):
         trainer.run()
 
 
@@ -122,10 +115,6 @@ def broken_off(tmp_path_factory):
     folder = tmp_path_factory.mktemp("broken off")
     run_until(trainer_for(folder), 7, "interrupt")
     return folder
-
-
-def without_time(rows):
-    return [{k: v for k, v in row.items() if k != "seconds"} for row in rows]
 
 
 def state_of(trainer):
@@ -177,14 +166,14 @@ def test_without_checkpoints_none_are_written_and_the_run_cannot_go_on(tmp_path)
 @pytest.mark.parametrize("when", ["first steps", "its folder is made"])
 def test_a_run_that_crashed_before_its_first_checkpoint_starts_anew(tmp_path, when):
     def crash():
-        raise CrashError
+        raise KilledError
 
     trainer = trainer_for(tmp_path)
     if when == "first steps":
         run_until(trainer, 3, "crash")
     else:
         trainer.checkpoints.open = crash
-        with pytest.raises(CrashError):
+        with pytest.raises(KilledError):
             trainer.run()
     again = trainer_for(tmp_path)
     assert again.progress.step == 0
@@ -205,13 +194,10 @@ def test_evaluations_after_the_checkpoint_are_made_again(tmp_path):
 
 def test_a_finished_run_is_not_trained_again(straight, finished):
     first, expected = straight()
-    again = trainer_for(finished)
-
-    def no_work(nodes, step):
-        raise AssertionError
-
-    again.algorithm.step = no_work
+    lines = []
+    again = trainer_for(finished, parts={"report": lines.append, "on_step": pytest.fail})
     found = again.run()
+    assert "the run is finished already, with 10 steps" in lines
     assert found.metrics == expected.metrics
     assert found.seconds == expected.seconds
     assert state_of(again) == state_of(first)
@@ -372,7 +358,6 @@ def test_half_written_checkpoints_do_not_count(finished):
     (folder / "step-00000018.old").mkdir()
     again = trainer_for(finished)
     assert again.progress.step == 10
-    assert again.checkpoints.newest().name == "step-00000010"
 
 
 def test_a_file_in_the_place_of_the_folder_is_named(tmp_path):

@@ -3,8 +3,6 @@
 import argparse
 import json
 import re
-import subprocess
-import sys
 from dataclasses import fields, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -15,6 +13,7 @@ import pytest
 from hypothesis import given
 from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
+from launched import python
 
 from topokit.designer import design
 from topokit.errors import InputError
@@ -229,6 +228,4 @@ def test_options_are_listed_without_loading_pytorch():
         "import sys, argparse, topokit_trainer.config as c; c.add_arguments(argparse.ArgumentParser());"
         "sys.exit(any(m in sys.modules for m in ('torch', 'matplotlib', 'cvxpy', 'sklearn', 'numba')))"
     )
-    root = Path(__file__).parents[2]
-    environment = {"PYTHONPATH": f"{root}:{root / 'trainer'}"}
-    assert subprocess.run([sys.executable, "-c", code], env=environment, check=False).returncode == 0
+    assert python("-c", code).returncode == 0

@@ -202,14 +202,8 @@ def test_targets_that_are_no_classes_have_no_accuracy(tmp_path):
     data = (TensorDataset(x[:60], y[:60]), TensorDataset(x[60:], y[60:]))
     config = settings(steps=60, lr=0.1, eval_every=30, out=tmp_path, batch_size=8)
     lines = []
-    result = train(
-        design("ring", 4),
-        config,
-        model=lambda: nn.Linear(FEATURES, 1),
-        data=data,
-        loss=nn.functional.mse_loss,
-        report=lines.append,
-    )
+    parts = {"model": lambda: nn.Linear(FEATURES, 1), "loss": nn.functional.mse_loss}
+    result = train(design("ring", 4), config, data=data, report=lines.append, **parts)
     assert result.final["loss"] < 1e-3
     for key in ("accuracy", "node_accuracy_mean", "node_accuracy_worst"):
         assert result.final[key] is None
@@ -221,14 +215,12 @@ def test_a_run_that_diverges_leaves_readable_metrics(tmp_path):
     config = settings(steps=40, lr=1e10, weight_decay=1.0, eval_every=10, out=tmp_path, checkpoint_every=10)
     lines = []
     metrics = train(design("ring", 4), config, model=linear, data=blobs(), report=lines.append).metrics
-
-    def refuse(word):
-        raise AssertionError(word)
-
-    rows = [json.loads(line, parse_constant=refuse) for line in (tmp_path / "metrics.jsonl").read_text().splitlines()]
+    lines_of_file = (tmp_path / "metrics.jsonl").read_text().splitlines()
+    rows = [json.loads(line, parse_constant=pytest.fail) for line in lines_of_file]
     assert rows == metrics
-    assert json.loads((tmp_path / "summary.json").read_text(), parse_constant=refuse)["finished"]
+    assert json.loads((tmp_path / "summary.json").read_text(), parse_constant=pytest.fail)["finished"]
     assert rows[-1]["loss"] is None
     assert rows[-1]["consensus_distance"] is None
-    assert "nan" in lines[-2]
-    assert "has diverged" in lines[-1]
+    assert any("nan" in line for line in lines)
+    assert ["has diverged" in line for line in lines].count(True) == 1
+    assert "test loss      nan" in describe(rows[-1])

@@ -9,13 +9,14 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
+from async_workers import eventually
 from lifted import Lifted
 
 from topokit_trainer.algorithms.pairwise.dynamics import Dynamics
 from topokit_trainer.asynchronous import gossip as module
 from topokit_trainer.asynchronous.gossip import Gossip
 from topokit_trainer.asynchronous.state import NodeState
-from topokit_trainer.ranks.peers import Peers
+from topokit_trainer.ranks.liveness import Peers
 
 ACID = Dynamics(0.3, 0.5, 1.0)
 RING = nx.cycle_graph(4)
@@ -110,13 +111,6 @@ def test_no_deadlock_whatever_the_graph(seed):
 def pair():
     with nodes_of(nx.complete_graph(2), dynamics=Dynamics()) as nodes:
         yield nodes
-
-
-def eventually(condition):
-    limit = time.monotonic() + 20
-    while not condition():
-        assert time.monotonic() < limit
-        time.sleep(0.002)
 
 
 def test_one_averaging_is_lent_and_credits_expire(pair):

@@ -1,5 +1,7 @@
 """All nodes on one CUDA device: the same run as on the CPU, up to rounding."""
 
+import signal
+
 import numpy as np
 import pytest
 import torch
@@ -168,13 +170,7 @@ def test_interrupted_runs_go_on(tmp_path, gradients, optimizer):
         data=blobs(),
         **parts,
     )
-    take_step = broken.algorithm.step
-
-    def watched(nodes, step):
-        take_step(nodes, step)
-        broken.interrupted = step == 12
-
-    broken.algorithm.step = watched
+    broken.on_step = lambda step: step == 13 and signal.raise_signal(signal.SIGINT)
     with pytest.raises(KeyboardInterrupt):
         broken.run()
     again, found = run("cuda", straight.schedule, *MODELS["mlp"], out=tmp_path / "broken", **parts, **changes)

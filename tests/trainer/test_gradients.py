@@ -123,7 +123,7 @@ def separate_models(stacks):
 
 def choose(wanted, stacks, batch, loss=cross_entropy, **options):
     traits = model_traits(stacks.template, batch[0][0])
-    return choose_engine(wanted, stacks, loss, traits, batch, seed=0, keys=lambda: range(100), **options)
+    return choose_engine(wanted, stacks, loss, traits, batch, lambda row, step: 0, **options)
 
 
 @pytest.mark.parametrize(

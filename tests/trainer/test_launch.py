@@ -4,16 +4,14 @@ import json
 import os
 import signal
 import socket
-import subprocess
 import sys
-import time
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 import torch
+from async_workers import eventually, last_step, summary_of
 from forked_commands import said_by
-from launched import launched
+from launched import TORCHRUN, launched, options_of, python
 from ranks import run_ranks, start_server
 from workers import train_on
 
@@ -23,24 +21,15 @@ from topokit_cli.main import main
 from topokit_trainer.config import TrainConfig
 from topokit_trainer.gossip import GossipMixer
 from topokit_trainer.launch.command import main as run_rank
-from topokit_trainer.launch.command import way_on
 from topokit_trainer.launch.rank_processes import RankProcesses
 from topokit_trainer.loop import train
 from topokit_trainer.ranks.error_file import record_errors
 from topokit_trainer.ranks.run_store import launcher_store
 from topokit_trainer.ranks.world import BrokenOffError
+from topokit_trainer.record.telemetry import way_on
 
-ROOT = Path(__file__).parents[2]
-TORCHRUN = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", 2)
 SETTINGS = {"steps": 200, "eval_every": 100, "batch_size": 4, "dtype": "float64", "gradients": "loop", "device": "cpu"}
-OPTIONS = [str(word) for name, value in SETTINGS.items() for word in (f"--{name.replace('_', '-')}", value)]
-
-
-def run(*words):
-    environment = dict(os.environ, OMP_NUM_THREADS="1", TERM="dumb")
-    environment["PYTHONPATH"] = os.pathsep.join(str(ROOT / part) for part in (".", "trainer", "cli"))
-    command = [sys.executable, *(str(word) for word in words)]
-    return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=100)
+OPTIONS = options_of(SETTINGS)
 
 
 @pytest.fixture
@@ -51,7 +40,7 @@ def schedule(tmp_path):
 
 def check_result(folder):
     """Compare what a run has left with one in this process."""
-    summary = json.loads((folder / "summary.json").read_text())
+    summary = summary_of(folder)
     whole = train(design("ring", 4), TrainConfig(**SETTINGS)).final
     assert summary["loss"] == pytest.approx(whole["loss"], rel=1e-9)
     assert summary["consensus_distance"] == pytest.approx(whole["consensus_distance"], rel=1e-6)
@@ -60,7 +49,7 @@ def check_result(folder):
 @pytest.mark.slow
 @pytest.mark.dist
 def test_torchrun_starts_the_same_run(schedule, tmp_path):
-    ranks = run(*TORCHRUN, "-m", "topokit_trainer", schedule, *OPTIONS, "--out", tmp_path / "ranks")
+    ranks = python(*TORCHRUN, "-m", "topokit_trainer", schedule, *OPTIONS, "--out", tmp_path / "ranks")
     assert ranks.returncode == 0, ranks.stderr
     check_result(tmp_path / "ranks")
     assert {path.name for path in (tmp_path / "ranks").iterdir()} >= {"config.json", "schedule.json", "plot.png"}
@@ -78,9 +67,7 @@ def test_a_rank_that_is_killed_is_named_and_the_run_goes_on(schedule, tmp_path, 
     words = ["train", schedule, "--processes", 2, "--out", out, "--checkpoint-every", 20, *OPTIONS]
     with ThreadPoolExecutor(1) as pool:
         status = pool.submit(main, [str(word) for word in words])
-        while not list((out / "checkpoints").glob("step-*")):
-            assert not status.done()
-            time.sleep(0.01)
+        eventually(lambda: list((out / "checkpoints").glob("step-*")) or status.done())
         os.kill(started[0], signal.SIGKILL)
         assert status.result(timeout=60) == 1
     errors = capsys.readouterr().err
@@ -97,7 +84,7 @@ def test_a_rank_that_is_killed_is_named_and_the_run_goes_on(schedule, tmp_path, 
 @pytest.mark.slow
 def test_a_rank_that_is_stopped_is_named_when_the_others_have_waited_long_enough(schedule, tmp_path):
     with launched(tmp_path / "run", schedule, 4, "--steps", 100000, "--timeout", 3, "--checkpoint-every", 0) as ranks:
-        ranks.until_step(50)
+        ranks.until(lambda: last_step(ranks.folder) >= 50)
         ranks.send(2, signal.SIGSTOP)
         status, errors = ranks.end(timeout=20)
     assert status == 1
@@ -111,6 +98,7 @@ def test_the_way_on_is_what_there_is(tmp_path):
     assert way_on(config) == "there was no checkpoint yet; the same command starts the run anew"
     unfinished.rename(tmp_path / "checkpoints" / "step-00000050")
     assert way_on(config) == "give the same command again to go on from the last checkpoint"
+    assert "command without --overwrite again" in way_on(TrainConfig(out=tmp_path, overwrite=True))
 
 
 # Errors are said once
@@ -131,7 +119,7 @@ def test_ranks_say_an_error_once(schedule):
 @pytest.mark.parametrize("start", [(*TORCHRUN, "-m", "topokit_trainer"), ("-m", "topokit_cli", "train")])
 def test_launched_ranks_say_an_error_once(schedule, tmp_path, start):
     processes = () if start[:2] == TORCHRUN[:2] else ("--processes", 2)
-    done = run(*start, schedule, *processes, "--data", "mnist", "--data-path", tmp_path / "no")
+    done = python(*start, schedule, *processes, "--data", "mnist", "--data-path", tmp_path / "no")
     assert done.returncode == 1
     errors = [line for line in done.stderr.splitlines() if line.startswith("error: ")]
     assert errors == [f"error: --data-path {tmp_path / 'no'} is not a folder"]
@@ -150,7 +138,7 @@ def test_the_last_line_is_the_reason_of_a_script_that_fails(tmp_path):
         "    return outputs.square().mean()\n"
         "t.train(design('ring', 2), t.TrainConfig(steps=5, device='cpu', gradients='loop'), loss=loss)\n"
     )
-    done = run(*TORCHRUN, script)
+    done = python(*TORCHRUN, script)
     assert done.returncode != 0
     *_, last, _ = done.stderr.splitlines()
     assert last.split(":", 1)[1].strip() == "ValueError: my loss became negative"

@@ -13,9 +13,9 @@ from topokit_trainer.asynchronous.links import Link
 def ends():
     """Both ends of a connection; waits end after a second."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        here = Link.to(listener.getsockname(), timeout=1.0)
+        here = Link(socket.create_connection(listener.getsockname(), 1.0))
         there = Link(listener.accept()[0])
-    there.wait_for(1.0)
+    there.connection.settimeout(1.0)
     yield here, there
     here.close()
     there.close()
@@ -37,11 +37,11 @@ def test_both_get_the_other_s_tensors(ends):
 
 def test_questions_answers_and_a_state_that_is_given(ends):
     here, there = ends
-    here.say({"purpose": "fetch"})
-    assert there.hear() == {"purpose": "fetch"}
+    here.send_json({"purpose": "fetch"})
+    assert there.receive_json() == {"purpose": "fetch"}
     with ThreadPoolExecutor(1) as pool:
-        given = pool.submit(there.give, values(5))
-        assert all(map(torch.equal, here.take(values(6)), values(5)))
+        given = pool.submit(there.send, values(5))
+        assert all(map(torch.equal, here.receive(values(6)), values(5)))
         given.result()
 
 
@@ -49,8 +49,8 @@ def test_questions_answers_and_a_state_that_is_given(ends):
 def test_neither_takes_what_the_other_end_did_not_confirm(ends, received):
     here, there = ends
     small = [torch.ones(3)]
-    if received:  # all but the last byte
-        there.give(small)
+    if received:  # all but the acknowledgement
+        there.send(small)
     there.close()
     with pytest.raises(OSError, match=r"closed|reset|[Pp]ipe"):
         here.exchange(small)
@@ -62,6 +62,6 @@ def test_silence_ends_the_wait(ends):
 
 
 def test_strangers_are_not_understood(ends):
-    ends[0]._send(b"GET / HTTP/1.1\r\n")
+    ends[0]._write(b"GET / HTTP/1.1\r\n")
     with pytest.raises(ConnectionError, match="no rank of this run"):
-        ends[1].hear()
+        ends[1].receive_json()

@@ -1,11 +1,7 @@
 """Measuring: what order pairs are taken in, real ranks on this machine, and hosts with links of a known rate."""
 
 import json
-import os
 import re
-import subprocess
-import sys
-from pathlib import Path
 from statistics import median
 
 import pytest
@@ -14,6 +10,7 @@ from bench_network import Case, compare, link_errors
 from hosts import namespaces_allowed
 from hypothesis import given
 from hypothesis import strategies as st
+from launched import TORCHRUN, python
 from ranks import in_turn, run_ranks
 from tuned_steps import ALONE
 from workers import lose_a_rank, measure_here
@@ -25,8 +22,6 @@ from topokit_trainer import TrainConfig, Trainer
 from topokit_trainer.launch.step_cost import noise_scale
 from topokit_trainer.ranks.measure import MeasureSettings, _hosts, _Place, pair_steps
 from topokit_trainer.ranks.probes import rate
-
-ROOT = Path(__file__).parents[2]
 
 
 @given(st.lists(st.integers(1, 3), min_size=1, max_size=7), st.booleans())
@@ -149,11 +144,8 @@ def test_a_lost_rank_is_said_in_a_sentence():
 @pytest.mark.slow
 @pytest.mark.dist
 def test_the_command_under_torchrun(tmp_path):
-    environment = dict(os.environ, OMP_NUM_THREADS="1", TERM="dumb", COLUMNS="100")
-    environment["PYTHONPATH"] = os.pathsep.join(str(ROOT / part) for part in (".", "trainer", "cli"))
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
-    command = [*torchrun, "-m", "topokit_cli", "measure", "--time-limit", "2s", "--out", "links.csv", "--model", "mlp"]
-    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=100)
+    options = "--time-limit", "2s", "--out", "links.csv", "--model", "mlp"
+    done = python(*TORCHRUN, "-m", "topokit_cli", "measure", *options, cwd=tmp_path, COLUMNS="100")
     assert done.returncode == 0, done.stderr
     assert Network.load(tmp_path / "links.csv").nodes == 2
     assert "wrote links.csv" in done.stderr

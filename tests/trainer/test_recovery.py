@@ -10,7 +10,7 @@ from recovery_workers import check_rounds, end_of, train_and_note
 from topokit import design
 from topokit.errors import InputError
 from topokit_trainer.config import TrainConfig
-from topokit_trainer.launch.command import start_ranks
+from topokit_trainer.launch.launcher import start_ranks
 from topokit_trainer.loop import Trainer
 from topokit_trainer.ranks.recovery import require_recoverable
 from topokit_trainer.ranks.world import World

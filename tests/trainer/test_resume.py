@@ -5,28 +5,24 @@ import json
 import os
 import random
 import signal
-import sys
 import time
 import tomllib
 from pathlib import Path
 
 import pytest
 import torch
+from breaking import without_time
 from ranks import start_server
 from safetensors.torch import load_file
 
 from topokit.designer import design
-from topokit_trainer.launch.forked import ForkedProcess
+from topokit_trainer.launch.forked import start_program
 from topokit_trainer.record.telemetry import read_metrics
 
 OPTIONS = (
     *("--partition", "dirichlet", "--momentum", 0.9, "--lr-schedule", "cosine", "--batch-size", 8),
     *("--steps", 300, "--eval-every", 20, "--gradients", "loop"),
 )
-
-
-def trajectory(folder):
-    return [{k: v for k, v in row.items() if k != "seconds"} for row in read_metrics(folder)]
 
 
 def check_files(folder):
@@ -53,19 +49,22 @@ def test_a_run_that_is_killed_and_interrupted_ends_as_if_nothing_had_been(tmp_pa
 
     def command(folder, *more):
         words = ["train", tmp_path / "schedule.json", "--out", folder, "--device", "cpu", *OPTIONS, *more]
-        return ForkedProcess([sys.executable, "-m", "topokit_cli", "--quiet", *map(str, words)], os.environ)
+        return start_program(["-m", "topokit_cli", "--quiet", *map(str, words)], os.environ)
 
     for turn in range(20):
         before, process = time.time_ns(), command(killed, "--checkpoint-every", "1")
         while not (killed / "checkpoints").exists() or (killed / "checkpoints").stat().st_mtime_ns < before:
-            assert process.poll() is None
+            assert process.is_alive()
             time.sleep(0.001)
         time.sleep(0.4 * moments.random() ** 2)
-        assert process.poll() is None, "the run ended before it could be killed"
-        process.send_signal(signal.SIGKILL if turn % 4 else signal.SIGINT)
-        assert process.wait() == (-signal.SIGKILL if turn % 4 else 130)
+        assert process.is_alive(), "the run ended before it could be killed"
+        os.kill(process.pid, signal.SIGKILL if turn % 4 else signal.SIGINT)
+        process.join()
+        assert process.exitcode == (-signal.SIGKILL if turn % 4 else 130)
         check_files(killed)
-    assert [command(killed, "--checkpoint-every", "1").wait(), command(straight).wait()] == [0, 0]
-    assert trajectory(killed) == trajectory(straight)
+    for process in (command(killed, "--checkpoint-every", "1"), command(straight)):
+        process.join()
+        assert process.exitcode == 0
+    assert without_time(read_metrics(killed)) == without_time(read_metrics(straight))
     assert (killed / "averaged-model.pt").read_bytes() == (straight / "averaged-model.pt").read_bytes()
     assert not list((killed / "checkpoints").glob(".*")), "what was half written is still there"

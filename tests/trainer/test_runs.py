@@ -6,6 +6,7 @@ from unittest.mock import ANY
 import numpy as np
 import pytest
 import torch
+from breaking import without_time
 from problems import CLASSES, FEATURES, blobs, linear, settings
 from ranks import run_ranks
 from torch import nn
@@ -18,10 +19,6 @@ from topokit_trainer.ranks.process_group import open_world
 from topokit_trainer.ranks.world import World
 
 RING = design("ring", 4)
-
-
-def without_time(rows):
-    return [{k: v for k, v in row.items() if k != "seconds"} for row in rows]
 
 
 @pytest.mark.parametrize("changes", [{"model": "cnn"}, {"partition": "dirichlet", "gradients": "vmap"}])
@@ -75,17 +72,8 @@ def test_noise_of_a_node_is_the_same_wherever_it_lives():
 
 @pytest.mark.parametrize(("algorithm", "model"), [("dsgd", "cnn"), ("allreduce", "mlp")])
 def test_built_in_models_learn_digits(model, algorithm):
-    steps = 60
-    config = TrainConfig(
-        steps=steps,
-        model=model,
-        algorithm=algorithm,
-        lr=0.2,
-        momentum=0.8,
-        batch_size=16,
-        eval_every=steps,
-        device="cpu",
-    )
+    options = {"lr": 0.2, "momentum": 0.8, "batch_size": 16, "device": "cpu"}
+    config = TrainConfig(steps=60, eval_every=60, model=model, algorithm=algorithm, **options)
     metrics = train(design("one-peer-exponential", 4), config).metrics
     assert metrics[0]["accuracy"] < 0.3
     assert metrics[-1]["accuracy"] > 0.85
@@ -176,21 +164,6 @@ def test_own_parts_that_do_not_fit_are_explained(own_module, data, model, messag
     config = TrainConfig(batch_size=4, data=f"own_parts:{data}", model=f"own_parts:{model}", device="cpu")
     with pytest.raises(InputError, match=message):
         Trainer(RING, config)
-
-
-def test_a_diverged_run_says_so():
-    lines = []
-    config = settings(steps=20, eval_every=10, lr=1e308)
-    train(RING, config, data=blobs(), model=linear, report=lines.append)
-    assert sum("has diverged" in line for line in lines) == 1
-
-
-def test_a_finished_run_says_so(tmp_path):
-    config = settings(steps=4, out=tmp_path / "run", checkpoint_every=2)
-    train(RING, config, data=blobs(), model=linear)
-    lines = []
-    train(RING, config, data=blobs(), model=linear, report=lines.append)
-    assert "the run is finished already, with 4 steps" in lines
 
 
 def test_a_schedule_may_be_given_as_a_path(tmp_path):

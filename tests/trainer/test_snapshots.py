@@ -10,7 +10,7 @@ from topokit.errors import InputError
 from topokit_trainer import TrainConfig
 from topokit_trainer.algorithms import make_algorithm
 from topokit_trainer.assembly import Overrides, assemble
-from topokit_trainer.asynchronous.membership import merged_log
+from topokit_trainer.asynchronous.event_log import merged_log
 from topokit_trainer.asynchronous.recorder import Recorder
 from topokit_trainer.asynchronous.snapshots import Snapshots
 from topokit_trainer.ranks.world import World
@@ -113,7 +113,7 @@ def recorder(tmp_path):
     config = TrainConfig(algorithm="async-gossip", batch_size=8, steps=40, keep_checkpoints=1, dtype="float64")
     schedule, snapshots = design("pairwise", 4), Snapshots(tmp_path)
     assembly = assemble(schedule, config, World(), Overrides(), make_algorithm(config))
-    recorder = Recorder(schedule, config, tmp_path, snapshots, assembly.evaluator, epoch=10)
+    recorder = Recorder(schedule, config, tmp_path, assembly.evaluator, epoch=10)
     size = assembly.nodes.stacks.stacks[0].shape[1]
     snapshots.begin({}, overwrite=False)
     generator = torch.Generator().manual_seed(0)
@@ -126,7 +126,7 @@ def recorder(tmp_path):
 
 
 def test_a_mark_is_evaluated_as_the_definitions_have_it(recorder):
-    row = recorder.evaluate(20, [0, 1, 3], size=4)
+    row = recorder.evaluate(20, [0, 1, 3])
     x = torch.stack([recorder.snapshots.at(rank, 20)["x"][0] for rank in (0, 1, 3)])
     assert row["consensus_distance"] == pytest.approx(float((x - x.mean(0)).square().sum(1).mean().sqrt()), rel=1e-12)
     flat = torch.cat([p.detach().reshape(-1) for p in recorder.evaluator.average.parameters()])
@@ -134,27 +134,27 @@ def test_a_mark_is_evaluated_as_the_definitions_have_it(recorder):
     assert (row["node_loss_worst"], row["node_accuracy_worst"], row["living"], row["ranks"]) == (3, 0, 3, 4)
     assert (row["train_loss"], row["epoch"], row["averagings_per_gradient"]) == (0.5, 2.0, 0.2)
     assert row["bytes_on_the_wire"] == 32
-    assert recorder.evaluate(20, [0, 1, 3], size=4) is None, "another rank has done it"
+    assert recorder.evaluate(20, [0, 1, 3]) is None, "another rank has done it"
 
 
 def test_a_line_cut_off_is_replaced(recorder):
-    recorder.evaluate(20, range(4), size=4)
+    recorder.evaluate(20, range(4))
     path = recorder.out / "metrics.jsonl"
     path.write_text(path.read_text() + '{"step": 30, "lo')
-    recorder.evaluate(40, range(4), size=4)
+    recorder.evaluate(40, range(4))
     assert [json.loads(line)["step"] for line in path.read_text().splitlines()] == [20, 40]
     table = (recorder.out / "metrics.csv").read_text().splitlines()
     assert [line.split(",")[0] for line in table] == ["step", "20", "40"]
 
 
 def test_who_takes_over_can_finish(recorder):
-    recorder.evaluate(20, range(4), size=4)
-    recorder.evaluate(40, range(4), size=4)
-    other = Recorder(recorder.schedule, recorder.config, recorder.out, recorder.snapshots, recorder.evaluator, epoch=10)
+    recorder.evaluate(20, range(4))
+    recorder.evaluate(40, range(4))
+    other = Recorder(recorder.schedule, recorder.config, recorder.out, recorder.evaluator, epoch=10)
     with torch.no_grad():
         next(other.evaluator.average.parameters()).zero_()
     assert other.last() == 40
-    other.finish(range(4), "loop", {0: 3, 1: 4}, 4, window=1.0)
+    other.finish(range(4), "loop", [3, 4, 0, 0])
     summary = json.loads((other.out / "summary.json").read_text())
     assert other.finished
     assert summary["gradients"] == [3, 4, 0, 0]
@@ -168,4 +168,4 @@ def test_who_takes_over_can_finish(recorder):
 def test_time_does_not_go_back_with_a_rank_that_was_started_again(recorder):
     late = recorder.snapshots.at(0, 20) | {"seconds": 0.5}
     recorder.snapshots.write(0, 20, late)
-    assert recorder.evaluate(20, range(4), size=4)["seconds"] == 1.5
+    assert recorder.evaluate(20, range(4))["seconds"] == 1.5

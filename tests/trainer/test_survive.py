@@ -1,6 +1,5 @@
 """A launcher whose ranks may die: they are started again, told to end, or given up, and never left behind."""
 
-import json
 import os
 import signal
 import sys
@@ -11,7 +10,7 @@ from types import SimpleNamespace
 
 import dummy_rank
 import pytest
-from async_workers import eventually
+from async_workers import eventually, summary_of, whole_lines
 from launched import rank_pids
 from ranks import start_server
 
@@ -19,24 +18,18 @@ from topokit.designer import design
 from topokit.errors import InputError, TopokitError
 from topokit_cli.main import main
 from topokit_trainer.config import TrainConfig
-from topokit_trainer.launch import survive
-from topokit_trainer.launch.forked import ForkedProcess
-from topokit_trainer.launch.survive import Launcher, Survival, start_survivors, survival_of
+from topokit_trainer.launch import forked, launcher
+from topokit_trainer.launch.forked import start_program
+from topokit_trainer.launch.launcher import Launcher, Survival, survival_of
 
-ROOT = Path(__file__).parents[2]
 LINUX = pytest.mark.skipif(sys.platform != "linux", reason="the states of processes are read from /proc")
 pytestmark = pytest.mark.dist
 
 
-@pytest.fixture(autouse=True, scope="module")
-def server():
-    start_server()
-
-
 @pytest.fixture(autouse=True)
-def environment(monkeypatch):
-    monkeypatch.setenv("PYTHONPATH", os.pathsep.join(str(ROOT / part) for part in (".", "trainer")))
-    monkeypatch.setattr(survive, "FIRST_PAUSE", 0.05)
+def quick_restarts(monkeypatch):
+    start_server()
+    monkeypatch.setattr(launcher, "FIRST_BACKOFF", 0.05)
 
 
 def lines(folder, rank):
@@ -49,8 +42,8 @@ class Run:
 
     def __init__(self, folder, size, **survival):
         self.folder, self.size, self.said, self.outcome = folder, size, [], None
-        command = [sys.executable, dummy_rank.__file__, str(folder)]
-        self.launcher = Launcher(command, size, Survival(**survival), folder, self.said.append)
+        words = [dummy_rank.__file__, str(folder)]
+        self.launcher = Launcher(words, size, TrainConfig(out=folder), Survival(**survival), self.said.append)
         self.thread = threading.Thread(target=self.run)
 
     def run(self):
@@ -94,8 +87,8 @@ def test_a_rank_that_dies_is_started_again_so_many_times(tmp_path):
         "rank 0 was killed by SIGKILL; it is started again in 0 s (1 of 1)",
         "rank 0 was killed by SIGTERM and has used all its restarts (1); the others go on without it",
     ]
-    assert [json.loads(line) for line in (tmp_path / "launcher.jsonl").read_text().splitlines()] == run.launcher.events
-    summary = json.loads((tmp_path / "summary.json").read_text())
+    assert whole_lines(tmp_path / "launcher.jsonl") == run.launcher.events
+    summary = summary_of(tmp_path)
     assert summary["step"] == 10
     assert [event["kind"] for event in summary["launcher"]] == ["lost", "restarted", "lost"]
 
@@ -141,12 +134,14 @@ def test_a_stopped_rank_may_come_back_but_does_not_hold_up_the_end(tmp_path):
 
 
 @LINUX
-def test_a_script_that_starts_ranks_is_not_run_by_them(tmp_path, monkeypatch):
+@pytest.mark.parametrize("linux", [True, False])
+def test_a_script_that_starts_ranks_is_not_run_by_them(tmp_path, monkeypatch, linux):
+    monkeypatch.setattr(forked, "LINUX", linux)
     main, program = tmp_path / "main.py", tmp_path / "program.py"
     for script in (main, program):
         script.write_text(f"open({str(script.with_suffix('.ran'))!r}, 'w').close()")
     monkeypatch.setitem(sys.modules, "__main__", SimpleNamespace(__file__=str(main), __spec__=None))
-    assert ForkedProcess([sys.executable, str(program)], os.environ).wait(timeout=30) == 0
+    start_program([str(program)], os.environ).join(30)
     assert [path.name for path in tmp_path.glob("*.ran")] == ["program.ran"]
 
 
@@ -156,16 +151,16 @@ def test_ranks_end_with_their_launcher(tmp_path, number):
     """One is deaf to SIGINT, one to SIGTERM, too, and one is stopped."""
     for name in ("hard-of-hearing-1", "deaf-2"):
         (tmp_path / name).touch()
-    launcher = ForkedProcess([sys.executable, dummy_rank.__file__, str(tmp_path), "4"], os.environ)
+    parent = start_program([dummy_rank.__file__, str(tmp_path), "4"], os.environ)
     eventually(lambda: all("started" in lines(tmp_path, rank) for rank in range(4)))
-    ranks = rank_pids(launcher.pid)
+    ranks = rank_pids(parent.pid)
     assert set(ranks) == {0, 1, 2, 3}
     os.kill(ranks[3], signal.SIGSTOP)
-    launcher.send_signal(number)
-    status = launcher.wait(timeout=20)
+    os.kill(parent.pid, number)
+    parent.join(20)
     eventually(lambda: not any(lives(pid) for pid in ranks.values()))
     if number == signal.SIGINT:
-        assert status == 130
+        assert parent.exitcode == 130
         heard = [["started", "SIGINT"], ["started", "SIGINT"], ["started", "SIGINT", "SIGTERM"]]
         assert [lines(tmp_path, rank) for rank in range(3)] == heard
 
@@ -178,9 +173,9 @@ def lives(pid):
 
 
 def test_what_becomes_of_ranks_in_trouble():
-    assert survival_of("async-gossip", TrainConfig(), 4) == Survival(3, None, 60)
+    assert survival_of("async-gossip", TrainConfig(), 4) == Survival(3, None)
     config = TrainConfig(on_failure="reweight", lost_after=2)
-    assert survival_of("dsgd", config, 4) == Survival(0, 3, 60)
+    assert survival_of("dsgd", config, 4) == Survival(0, 3)
 
 
 @pytest.mark.parametrize(
@@ -198,19 +193,10 @@ def test_runs_that_cannot_survive_a_rank_are_refused(algorithm, options, process
         survival_of(algorithm, TrainConfig(**options), processes, restarts)
 
 
-def test_what_does_not_fit_is_refused_before_anything_is_started(tmp_path):
-    design("ring", 4).save(tmp_path / "ring.json")
-    config = TrainConfig(on_failure="reweight", out=tmp_path / "run")
-    with pytest.raises(InputError, match="which 3 ranks cannot share evenly"):
-        start_survivors(str(tmp_path / "ring.json"), config, 3, print)
-    with pytest.raises(InputError, match="give --out"):
-        start_survivors(str(tmp_path / "ring.json"), TrainConfig(on_failure="reweight"), 2, print)
-    assert not (tmp_path / "run").exists()
-
-
 @pytest.mark.parametrize(
     ("options", "message"),
     [
+        (["--survive", "--on-failure", "reweight", "--processes", "3"], "which 3 ranks cannot share evenly"),
         (["--restarts", "2"], "--restarts belongs to --survive"),
         (["--survive", "--search-active", "--algorithm", "teleportation"], "--search-active is several"),
     ],

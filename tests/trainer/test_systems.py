@@ -1,18 +1,15 @@
 """What works without the names that only some systems have: here they are hidden, as Windows does not have them."""
 
-import os
-import subprocess
 import sys
-from pathlib import Path
 
 import pytest
+from launched import python
 
 from topokit.designer import design
 from topokit.errors import InputError
 from topokit_trainer.config import TrainConfig
-from topokit_trainer.launch.command import start_ranks
+from topokit_trainer.launch.launcher import start_ranks
 
-ROOT = Path(__file__).parents[2]
 HIDDEN = """
 import os, signal, socket, sys
 import matplotlib.pyplot, torch  # whose own way to other systems is not what is tried here
@@ -40,10 +37,7 @@ for line in (
 
 @pytest.mark.slow  # a new process that loads everything
 def test_analysis_and_training_in_one_process_need_nothing_of_one_system(tmp_path):
-    environment = dict(os.environ, OMP_NUM_THREADS="1", PYTHONIOENCODING="cp1252", MPLBACKEND="agg")
-    environment["PYTHONPATH"] = os.pathsep.join(str(ROOT / part) for part in (".", "trainer", "cli"))
-    words = [sys.executable, "-c", HIDDEN + COMMANDS]
-    done = subprocess.run(words, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=100)
+    done = python("-c", HIDDEN + COMMANDS, cwd=tmp_path, PYTHONIOENCODING="cp1252", MPLBACKEND="agg")
     assert done.returncode == 0, done.stderr
 
 

@@ -11,9 +11,9 @@ from script_workers import end_of_sum
 from workers import LATE, PATIENCE, wait_for_the_late
 
 from topokit.errors import TopokitError
+from topokit_trainer.ranks import liveness
 from topokit_trainer.ranks import world as worlds
-from topokit_trainer.ranks.connections import is_lost_contact, reason_of
-from topokit_trainer.ranks.world import PeerLostError, World
+from topokit_trainer.ranks.world import BrokenOffError, PeerLostError, World, is_lost_contact, reason_of
 
 
 @pytest.mark.slow  # it waits
@@ -84,12 +84,13 @@ def test_a_rank_that_hangs_is_named_as_one_that_does_not_answer():
     ],
 )
 def test_no_more_is_said_than_is_known(monkeypatch, here, reason, cause):
-    monkeypatch.setattr(worlds, "ROLL_CALL", 0.1)
+    monkeypatch.setattr(liveness, "ROLL_CALL", 0.1)
     server = open_store()
     for rank in here:
         server.set(f"here {rank}", "")
-    message = World(0, 3, store=client(server)).blame(PeerLostError("a round", RuntimeError(reason), peer=1))
-    assert message.startswith(f"a round broke off: {cause} ({reason}); start the same command again")
+    with pytest.raises(BrokenOffError) as raised, liveness.explain_failures(World(0, 3, store=client(server))):
+        raise PeerLostError("a round", RuntimeError(reason), peer=1)
+    assert str(raised.value).startswith(f"a round broke off: {cause} ({reason}); start the same command again")
 
 
 def nccl(what, advice, cause):

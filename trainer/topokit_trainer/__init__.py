@@ -8,13 +8,14 @@ from topokit_trainer.config import TrainConfig
 
 if TYPE_CHECKING:
     from topokit_trainer.local.data import Data
-    from topokit_trainer.loop import RunResult, Trainer, train
+    from topokit_trainer.loop import Trainer, train
     from topokit_trainer.record.plots import plot_runs
     from topokit_trainer.record.runs import Runs, compare_runs
+    from topokit_trainer.record.telemetry import RunResult
 
 __all__ = ["Data", "RunResult", "Runs", "TrainConfig", "Trainer", "compare_runs", "plot_runs", "train"]
 
-_HOMES = {"Data": "local.data", "RunResult": "record.result", "Trainer": "loop", "train": "loop"}
+_HOMES = {"Data": "local.data", "RunResult": "record.telemetry", "Trainer": "loop", "train": "loop"}
 _HOMES |= {"Runs": "record.runs", "compare_runs": "record.runs", "plot_runs": "record.plots"}
 
 

@@ -34,8 +34,6 @@ from topokit_trainer.ranks.world import World
 from topokit_trainer.record.evaluation import EvaluationFunction, Evaluator
 from topokit_trainer.record.telemetry import Observer
 
-__all__ = ["Assembly", "Overrides", "assemble", "misplaced", "perturb"]
-
 
 @dataclass(frozen=True)
 class Overrides:
@@ -98,17 +96,9 @@ def misplaced(schedule: Schedule, world: World) -> str | None:
 
 
 def assemble(
-    schedule: Schedule,
-    config: TrainConfig,
-    world: World,
-    given: Overrides,
-    algorithm: Algorithm,
-    engine: str | None = None,
+    schedule: Schedule, config: TrainConfig, world: World, given: Overrides, algorithm: Algorithm, engine: str = ""
 ) -> Assembly:
-    """Put together what the nodes of this rank need; waits for no other rank.
-
-    A run that goes on names the gradient engine that it has used.
-    """
+    """Put together what the nodes of this rank need; waits for no other rank. A resumed run names its engine."""
     data = load_data(config) if given.data is None else given_data(given.data)
     make_optimizer = given.optimizer or configured_optimizer(config, schedule.nodes)
     make_scheduler = given.scheduler or configured_scheduler(config)
@@ -131,12 +121,13 @@ def assemble(
 
     inputs = first_batch[0][0]
     model = _fresh(given.model or _named_model(config.model, data, inputs), config, world.device, dtype)
-    if isinstance(inputs, NamedTensors):
+    if named := isinstance(inputs, NamedTensors):
         take_by_name(model)
     try:
         traits = model_traits(model, inputs)
     except (RuntimeError, TypeError, ValueError) as error:
-        raise InputError(f"the model cannot take a batch {_in_words(inputs)}: {str(error).splitlines()[0]}") from error
+        batch = f"with {', '.join(inputs.tensors)}" if named else f"of shape {tuple(inputs.shape)}"
+        raise InputError(f"the model cannot take a batch {batch}: {str(error).splitlines()[0]}") from error
     loss = loss_of_logits(given.loss)
     template = make_optimizer(model)
     groups, copies = group_names(model, template), algorithm.copies(schedule)
@@ -144,17 +135,11 @@ def assemble(
     optimizer = node_optimizer(stacks, make_optimizer, template, make_scheduler)
     algorithm.check(schedule, optimizer)
 
+    def random_key(row: int, step: int) -> int:
+        return keyed_seed(config.seed, "forward", nodes.keys[row], step)
+
     def engine_for(name: str) -> tuple[GradientEngine, str]:
-        return choose_engine(
-            name,
-            stacks,
-            loss,
-            traits,
-            first_batch,
-            seed=config.seed,
-            keys=lambda: nodes.keys,
-            closures=optimizer.needs_closure,
-        )
+        return choose_engine(name, stacks, loss, traits, first_batch, random_key, optimizer.needs_closure)
 
     chosen, reason = engine_for(engine or config.gradients)
     # Ranks that may go on without others break connections, which shared memory has none of.
@@ -166,13 +151,7 @@ def assemble(
     if traits.changing_buffers:
         buffer = traits.changing_buffers[0]
         notes.append(f"each node keeps its own {buffer} (BatchNorm); the averaged model takes the mean")
-    used = {
-        "data": data.train,
-        "model": model,
-        "optimizer": template,
-        "scheduler": given.scheduler,
-        "loss": given.loss,
-    }
+    used = {"data": data.train, "model": model, "optimizer": template, "scheduler": given.scheduler, "loss": given.loss}
     names = {what: _name(part) for what, part in used.items() if getattr(given, what) is not getattr(Overrides, what)}
     return Assembly(data, nodes, evaluator, engine_for, reason, tuple(notes), names)
 
@@ -192,12 +171,6 @@ def _named_model(name: str, data: Data, inputs: Any) -> ModelFactory:
         found = "several inputs" if isinstance(inputs, NamedTensors) else other
         raise InputError(f"--model {name} takes {wanted}, and the data has {found}")
     return model_factory(name, data.sample_shape, data.classes)
-
-
-def _in_words(inputs: Any) -> str:
-    if isinstance(inputs, NamedTensors):
-        return f"with {', '.join(inputs.tensors)}"
-    return f"of shape {tuple(inputs.shape)}"
 
 
 def _fresh(make: ModelFactory, config: TrainConfig, device: torch.device, dtype: torch.dtype) -> nn.Module:

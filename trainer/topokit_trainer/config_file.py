@@ -13,8 +13,6 @@ from topokit.errors import InputError
 from topokit.files import read_bytes, write_bytes
 from topokit_trainer.config import TrainConfig, flag
 
-__all__ = ["read_run", "read_settings", "write_run"]
-
 LAUNCH = {"schedule": str, "processes": int, "survive": bool, "restarts": int}  # which `topokit train` takes as well
 WORDS = {bool: "true or false", int: "a whole number", float: "a number", str: "text in quotes"}
 

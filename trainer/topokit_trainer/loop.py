@@ -5,27 +5,25 @@ Reading order: `Trainer.run` is the whole story; `Trainer._set_up` shows how the
 
 from __future__ import annotations
 
-import json
 import shutil
 import signal
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, replace
-from math import inf, isfinite
+from math import inf, isfinite, sqrt
 from pathlib import Path
 from typing import Any, TypeVar
 
 from torch import nn
 
 from topokit.errors import InputError, TopokitError
-from topokit.files import write_text
 from topokit.schedule import Schedule
 from topokit.schedule.survivors import Survivors
 from topokit.spectral import beta
 from topokit_trainer.algorithms import algorithm_for, make_algorithm
 from topokit_trainer.assembly import Overrides, assemble, perturb
-from topokit_trainer.asynchronous.start import on_real_clock
+from topokit_trainer.asynchronous.worker import Worker, on_real_clock
 from topokit_trainer.config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.gossip.averaged import full_state_dict, write_state_dict
 from topokit_trainer.gossip.mixing import load_kernel
@@ -38,14 +36,12 @@ from topokit_trainer.local.stacks import LossFunction
 from topokit_trainer.local.timing import seconds_when_done
 from topokit_trainer.ranks.process_group import count_ranks, open_world
 from topokit_trainer.ranks.recovery import Recovery, require_recoverable
-from topokit_trainer.ranks.signals import on_signals
+from topokit_trainer.ranks.signals import stop_request
 from topokit_trainer.ranks.world import World
+from topokit_trainer.record import telemetry
 from topokit_trainer.record.checkpoint import Checkpoints, Progress, notes_on_more_steps
 from topokit_trainer.record.evaluation import EvaluationFunction
-from topokit_trainer.record.result import RunResult, root_mean_square_contraction
-from topokit_trainer.record.telemetry import Metrics, Observer, Reporter, RunFolder, describe, interruption, observers
-
-__all__ = ["RunResult", "Trainer", "train"]
+from topokit_trainer.record.telemetry import Metrics, Observer, Reporter, RunFolder, RunResult
 
 Result = TypeVar("Result")
 
@@ -83,11 +79,9 @@ def train(schedule: Schedule | str | Path, config: TrainConfig | None = None, **
         schedule = Schedule.load(schedule)
     try:
         if on_real_clock(schedule, config, count_ranks()):
-            from topokit_trainer.asynchronous.worker import train_asynchronously  # gives its results as a RunResult
-
             report = parts.pop("report", None)
             with open_world(config, grouped=False) as world:
-                return train_asynchronously(schedule, config, world, Overrides(**parts), report)
+                return Worker(schedule, config, world, Overrides(**parts), report).run()
         with open_world(config) as world:
             return Trainer(schedule, config, world, **parts).run()
     except TopokitError as error:
@@ -154,13 +148,12 @@ class Trainer:
         self.on_step = on_step
         self.recovery: Recovery | None = None
         self.lost: list[dict[str, Any]] = []
-        self.interrupted = False
         self.progress = Progress()
         self.folder = RunFolder(config.out if self.world.rank == 0 else None)
         with self.world.agreed():
             if config.on_failure == "reweight":
                 require_recoverable(config, self.world)
-            self.observers = observers(config, on_evaluation)
+            self.observers = telemetry.observers(config, on_evaluation)
             self._set_up(Overrides(data, model, optimizer, scheduler, loss, evaluate))
         with self.world.agreed():
             self._agree()
@@ -171,7 +164,7 @@ class Trainer:
         self.algorithm = make_algorithm(config)
         self.checkpoints = self._checkpoints()
         saved = self.checkpoints.progress() if self.checkpoints and not config.overwrite else None
-        assembly = assemble(schedule, config, world, given, self.algorithm, saved.engine if saved else None)
+        assembly = assemble(schedule, config, world, given, self.algorithm, saved.engine if saved else "")
         self.data, self.nodes, self.evaluator = assembly.data, assembly.nodes, assembly.evaluator
         self._engine_for, self.given = assembly.engine_for, assembly.given
         if config.algorithm not in ASYNCHRONOUS:  # others draw when gradients happen from the speeds
@@ -200,8 +193,7 @@ class Trainer:
         out = self.config.out
         if out is None:
             return None
-        if (out / "search.json").exists() or (out / "together").exists():
-            raise InputError(f"{out} holds a search for active nodes; give this run another --out")
+        telemetry.refuse_search(out)
         found = (out / "checkpoints").exists()
         if not found and (out / "metrics.jsonl").exists() and not self.config.overwrite:
             raise InputError(
@@ -239,7 +231,10 @@ class Trainer:
         KeyboardInterrupt
             On SIGINT; alone, after the step under way (with AWC the round) is done and saved.
         """
-        with self._recovering():
+        if self.config.on_failure != "reweight" or self.world.size == 1:
+            return self._run()
+        self.recovery = self.nodes.recovery = Recovery(self.schedule, self.config, self.world, self._go_on_without)
+        with self.recovery:
             return self._run()
 
     def _run(self) -> RunResult:
@@ -261,7 +256,7 @@ class Trainer:
         if self.schedule.nodes > 1 and self.algorithm.rounds(config.steps):
             load_kernel(self.nodes.parameters[0].dtype, self.world.device)
         # Alone, the step (or round) under way is done and saved; several ranks stop at once.
-        with on_signals(self._interrupt, *([signal.SIGINT] if self.world.size == 1 else [])):
+        with stop_request(*([signal.SIGINT] if self.world.size == 1 else [])) as stop:
             self._since, due = time.perf_counter(), False
             while self.progress.step < config.steps:
                 self.nodes.measure = self._measures(self.progress.step)
@@ -275,21 +270,16 @@ class Trainer:
                     with self._untimed():
                         self._evaluate()
                 due = due or self._is_checkpoint(self.progress.step)
-                if (due or self.interrupted) and self.algorithm.at_rest(self.progress.step):
+                if (due or stop.is_set()) and self.algorithm.at_rest(self.progress.step):
                     with self._untimed():
-                        self._together(self._save)
+                        self._collectively(self._save)
                     due = False
-                    if self.interrupted:
-                        saved = interruption(config) if self.checkpoints else "nothing saved"
+                    if stop.is_set():
+                        saved = telemetry.interruption(config) if self.checkpoints else "nothing saved"
                         self.report(f"interrupted after step {self.progress.step}: {saved}")
                         raise KeyboardInterrupt
-        self._together(self._finish)
+        self._collectively(self._finish)
         return RunResult(self.folder.rows, self.evaluator.average, self.progress.seconds, self.engine_reason)
-
-    def _interrupt(self) -> None:
-        if self.interrupted:  # a second Ctrl-C ends the run at once
-            raise KeyboardInterrupt
-        self.interrupted = True
 
     @contextmanager
     def _untimed(self) -> Iterator[None]:
@@ -310,16 +300,16 @@ class Trainer:
         local = self.algorithm.local_steps
         return self._is_evaluation(min((step // local + 1) * local, self.config.steps))
 
-    def _together(self, act: Callable[[], Result]) -> Result:
-        """Do what all ranks do together, again where some are lost meanwhile and the others can go on."""
+    def _collectively(self, act: Callable[[], Result]) -> Result:
+        """Run a collective operation; again without the ranks that are lost meanwhile, where the run goes on."""
         return act() if self.recovery is None else self.recovery.run(act)
 
     def _evaluate(self) -> None:
-        row = self._together(self._add_evaluation)
+        row = self._collectively(self._add_evaluation)
         self.nodes.losses.reset()
         self.nodes.contraction = None
         if self.world.rank == 0:
-            self.report(describe(row))
+            self.report(telemetry.describe(row))
             said = len(self.folder.rows) > 1 and self.folder.rows[-2]["loss"] is None
             if not isfinite(row["loss"]) and not said:
                 self.report("note: the loss is not finite, the run has diverged; a lower --lr or --clip may help")
@@ -364,7 +354,7 @@ class Trainer:
                 self.evaluator.load_average(averages[best])
         if self.recovery is not None:
             row["living"] = nodes.living
-            self.folder.take_back(step)
+            self.folder.truncate(step - 1)  # an evaluation may be repeated after a loss
         row |= self.evaluator.own_figures(row)
         # Any rank may come to be the one that writes, where others may be lost.
         if self.world.rank == 0 or self.recovery is not None:
@@ -381,7 +371,10 @@ class Trainer:
         if round_number is None or self.world.rank or self.algorithm.packs:
             return {"contraction_bound": None, "contraction_expected": None}
         matrix = self.nodes.rounds.round(round_number)
-        return {"contraction_bound": beta(matrix), "contraction_expected": root_mean_square_contraction(matrix)}
+        n = matrix.nodes
+        squares = float((matrix.weight**2).sum()) - 2 * float(matrix.weight.sum()) / n + 1  # ||W - J||_F^2
+        expected = sqrt(max(squares, 0.0) / (n - 1)) if n > 1 else 0.0
+        return {"contraction_bound": beta(matrix), "contraction_expected": expected}
 
     def _save(self) -> None:
         if self.checkpoints:
@@ -408,39 +401,24 @@ class Trainer:
         summary = {"finished": True, "engine": self.engine_reason, "ranks": self.world.size, **self.folder.rows[-1]}
         if self.recovery is not None:
             summary["lost"] = self.lost
-        write_text(out / "summary.json", json.dumps(summary, indent=1, sort_keys=True) + "\n")
+        telemetry.write_json(out / "summary.json", summary)
 
-    @contextmanager
-    def _recovering(self) -> Iterator[None]:
-        """Go on when ranks are lost, where that is asked for."""
-        if self.config.on_failure != "reweight" or self.world.size == 1:
-            yield
-            return
-        recovery = Recovery(self.schedule, self.config, self.world, self._go_on_without)
-        self.recovery = self.nodes.recovery = recovery
-        finished = False
-        try:
-            yield
-            finished = True
-        finally:
-            recovery.close(finished)
-
-    def _go_on_without(self, world: World, left: Survivors) -> None:
+    def _go_on_without(self, world: World, left: Survivors, seconds: float) -> None:
         """Take over the ranks and rounds that are left; rank 0's work, where this one is the lowest now."""
-        assert self.recovery is not None
-        step, first = self.progress.step, world.rank == 0 and self.world.rank > 0
+        if world.rank == 0 and self.world.rank > 0:
+            self.report = self._say
+            self.folder.take_over(self.config.out)
+        nodes = tuple(node for node in left.lost if node not in self.nodes.lost)
         self.world = self.evaluator.world = world
         if self.checkpoints:
             self.checkpoints.world = world
         self.nodes.go_on_without(world, left)
-        if world.rank == 0:
-            self.report = self._say
-        if first:
-            self.folder.take_over(self.config.out)
-        for loss in self.recovery.losses[len(self.lost) :]:
-            self.lost.append({"step": step, **asdict(loss)})
-            who = " and ".join(f"rank {rank}" for rank in loss.ranks)
+        if nodes:
+            step, sentence = self.progress.step, left.sentence()
+            ranks = tuple(sorted({node // len(self.nodes.keys) for node in nodes}))
+            self.lost.append({"step": step, "ranks": ranks, "nodes": nodes, "seconds": seconds, "sentence": sentence})
+            who = " and ".join(f"rank {rank}" for rank in ranks)
             self.report(
-                f"note: {who} {'is' if len(loss.ranks) == 1 else 'are'} lost in step {step}, the others went on after "
-                f"{loss.seconds:.2f} s; {loss.sentence}"
+                f"note: {who} {'is' if len(ranks) == 1 else 'are'} lost in step {step}, the others went on after "
+                f"{seconds:.2f} s; {sentence}"
             )

@@ -11,7 +11,6 @@ Y. Takezawa, S. U. Stich, Scalable decentralized learning with teleportation, IC
 
 from __future__ import annotations
 
-import json
 import shutil
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
@@ -21,13 +20,13 @@ from typing import Any
 
 from topokit.designer import design
 from topokit.errors import InputError, TopokitError
-from topokit.files import write_text
 from topokit.registry import TOPOLOGIES
 from topokit.schedule import Schedule
 from topokit.topologies.teleportation import search_plan
 from topokit_trainer.config import TrainConfig
+from topokit_trainer.loop import Trainer
 from topokit_trainer.ranks.world import World
-from topokit_trainer.record.telemetry import Metrics
+from topokit_trainer.record.telemetry import Metrics, write_json
 
 __all__ = ["Candidate", "SearchPlan", "SearchResult", "plan_search", "search_active"]
 
@@ -142,8 +141,6 @@ def search_active(
     The best candidate is the one whose averaged model has the least loss on the test set; that set is then no longer
     an independent test of the model.
     """
-    from topokit_trainer.loop import Trainer
-
     world, say = world or World(), report or (lambda line: None)
     with world.agreed():
         if config.algorithm not in ("auto", "teleportation"):
@@ -194,4 +191,4 @@ def _write(out: Path, plan: SearchPlan, result: SearchResult, came_from: str) ->
         "best": result.best.active,
         "candidates": [asdict(candidate) for candidate in result.candidates],
     }
-    write_text(out / "search.json", json.dumps(content, indent=1, sort_keys=True, allow_nan=False) + "\n")
+    write_json(out / "search.json", content)

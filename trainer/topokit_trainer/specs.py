@@ -14,18 +14,6 @@ from math import inf, isfinite
 from topokit.errors import InputError
 from topokit_trainer.catalog import COMPRESSORS
 
-__all__ = [
-    "parse_outer_step",
-    "Stage",
-    "Trigger",
-    "parse_algorithm",
-    "parse_compressor",
-    "parse_consensus_step",
-    "parse_speeds",
-    "parse_trigger",
-    "text_length",
-]
-
 
 @dataclass(frozen=True)
 class Stage:
@@ -40,16 +28,12 @@ class Number:
     """A number of a stage: what it has to be, in words and as a condition."""
 
     words: str
-    fits: Callable[[float], bool]
+    fits: Callable[[float], bool] = lambda value: value >= 0
     optional: bool = False
 
 
 def _whole(value: float) -> bool:
     return 1 <= value <= 2**24 and value == int(value)
-
-
-def _at_least_zero(value: float) -> bool:
-    return value >= 0
 
 
 FRACTION = Number("a fraction above 0, at most 1", lambda value: 0 < value <= 1)
@@ -110,15 +94,15 @@ class Trigger:
 
 TRIGGERS: Mapping[str, tuple[Number, ...]] = {
     "none": (),
-    "constant": (Number("a finite threshold of at least 0", _at_least_zero),),
+    "constant": (Number("a finite threshold of at least 0"),),
     "step": (
-        Number("a first threshold of at least 0", _at_least_zero),
-        Number("an increment of at least 0", _at_least_zero),
+        Number("a first threshold of at least 0"),
+        Number("an increment of at least 0"),
         Number("a number of steps (at least 1) between increments", lambda value: value >= 1),
-        Number("a step after which it stays", _at_least_zero, optional=True),
+        Number("a step after which it stays", optional=True),
     ),
     "power": (
-        Number("a first threshold of at least 0", _at_least_zero),
+        Number("a first threshold of at least 0"),
         Number("an exponent from 0 to below 1", lambda value: 0 <= value < 1),
     ),
 }

@@ -23,13 +23,11 @@ import torch
 
 from topokit_trainer.asynchronous.links import Link
 from topokit_trainer.asynchronous.state import NodeState
-from topokit_trainer.ranks.peers import Peers
-
-__all__ = ["Gossip"]
+from topokit_trainer.ranks.liveness import Peers
 
 ANSWER = 1.0  # seconds that a neighbour has to answer
 SILENCE = 4.0  # seconds without a byte after which an exchange is given up
-FIRST_PAUSE, LONGEST_PAUSE = 0.001, 0.05  # seconds, after a pass over all neighbours in vain
+FIRST_BACKOFF, LONGEST_BACKOFF = 0.001, 0.05  # seconds, after a pass over all neighbours in vain
 AVOIDED = 1.0  # seconds in which a neighbour whose connection has broken is not asked
 
 
@@ -38,7 +36,6 @@ class Gossip:
 
     neighbours: ranks, and the rates of the edges to them: averagings in the time of one gradient
     late: whether only who asks pays for an averaging, as in AD-PSGD
-    averagings: how many there were
     error: what ended the threads, if it was not ``stop``
     """
 
@@ -54,14 +51,13 @@ class Gossip:
         self.rates = dict(neighbours)
         self.averagings = 0
         self.error: Exception | None = None
-        device = state.x[0].device
-        self._stream = torch.cuda.Stream(device) if device.type == "cuda" else None
+        self._stream = torch.cuda.Stream(state.device) if state.device.type == "cuda" else None
         self._turn = Condition()
         self._credit = 0.0
         self._engaged = self._stopping = False
         self._refused: set[int] = set()
         self._avoided: dict[int, float] = {}
-        self._pause, self._resume_at = FIRST_PAUSE, 0.0
+        self._backoff, self._resume_at = FIRST_BACKOFF, 0.0
 
     def start(self) -> None:
         """Begin to average, and to answer others."""
@@ -88,8 +84,7 @@ class Gossip:
             self._engaged = True
         with self._engagement(), self._ask(rank, "fetch") as (_, link):
             x, tilde = self.state.pair()
-            found = link.take([*x, *tilde])
-            self.state.adopt(found[: len(x)], found[len(x) :])
+            self.state.adopt(link.receive(x), link.receive(tilde))
 
     # Threads
 
@@ -121,7 +116,7 @@ class Gossip:
             self.averagings += 1
             self._credit -= pays
             self._refused.clear()
-            self._pause, self._resume_at = FIRST_PAUSE, 0.0
+            self._backoff, self._resume_at = FIRST_BACKOFF, 0.0
 
     # Asking
 
@@ -141,10 +136,10 @@ class Gossip:
     @contextmanager
     def _ask(self, rank: int, purpose: str) -> Iterator[tuple[bool, Link]]:
         """Connect to a rank and ask it for something; give whether it accepts."""
-        with closing(Link.to(self.peers.address_of(rank), ANSWER)) as link:
-            link.say({"token": self.peers.token, "rank": self.peers.rank, "purpose": purpose})
-            accepted = link.hear()["accepted"]
-            link.wait_for(SILENCE)
+        with closing(Link(socket.create_connection(self.peers.address_of(rank), ANSWER))) as link:
+            link.send_json({"token": self.peers.token, "rank": self.peers.rank, "purpose": purpose})
+            accepted = link.receive_json()["accepted"]
+            link.connection.settimeout(SILENCE)
             yield accepted, link
 
     def _next(self) -> int | None:
@@ -161,8 +156,8 @@ class Gossip:
                     return rank
                 else:  # a pass in vain
                     self._refused.clear()
-                    self._resume_at = time.monotonic() + self._pause * self.draw.uniform(0.5, 1.5)
-                    self._pause = min(2 * self._pause, LONGEST_PAUSE)
+                    self._resume_at = time.monotonic() + self._backoff * self.draw.uniform(0.5, 1.5)
+                    self._backoff = min(2 * self._backoff, LONGEST_BACKOFF)
         return None
 
     def _choose(self) -> int | None:
@@ -189,18 +184,18 @@ class Gossip:
 
     def _answer(self, connection: socket.socket) -> None:
         with suppress(OSError), closing(Link(connection)) as link:
-            question = link.hear()
+            question = link.receive_json()
             if question.get("token") != self.peers.token:
                 return
             if question["purpose"] == "fetch":
-                link.say({"accepted": True})
+                link.send_json({"accepted": True})
                 x, tilde = self.state.pair()
-                link.give([*x, *tilde])
+                link.send([*x, *tilde])
             elif not self._engage_with(question["rank"]):
-                link.say({"accepted": False})
+                link.send_json({"accepted": False})
             else:
                 with self._engagement():
-                    link.say({"accepted": True})
+                    link.send_json({"accepted": True})
                     self._average(link, pays=not self.late)
 
     def _engage_with(self, rank: int) -> bool:

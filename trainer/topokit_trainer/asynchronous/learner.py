@@ -19,17 +19,11 @@ from topokit_trainer.local.timing import seconds_when_done
 from topokit_trainer.record.checkpoint import load_node_states, state_of_node
 from topokit_trainer.record.evaluation import MEASURED
 
-__all__ = ["Learner"]
-
 
 class Learner:
-    """The node of this rank.
+    """The node of this rank. Without an outer step its state moves by every local step as it is.
 
-    assembly: of a single node
-    outer_step: what the state makes of several local steps; without one it moves by every step as it is
-    local_steps: in an outer step
-    state: what averagings change, too
-    count: gradients of this node, over all starts
+    count: gradients of this node, over all restarts
     """
 
     def __init__(
@@ -52,17 +46,13 @@ class Learner:
         return [stack[0] for stack in self.nodes.parameters]
 
     def gradient(self) -> None:
-        """Take one local step, and bring the state up to date after as many as there are to be.
-
-        The batch is that of the node's own count. What a GPU has still to do would hold up averagings once the state is
-        changed, and is waited for before.
-        """
+        """Take one local step, and move the state if that is due."""
         if not self._began:
             self._began = self.state.snapshot()
             self._show(self._began)
         self.nodes.compute_gradients(self.count)
         self.nodes.apply_gradients()
-        seconds_when_done()
+        seconds_when_done()  # work that a GPU has still to do would hold up averagings once the state is changed
         self.count += 1
         self._taken += 1
         if self._taken == self.local_steps:
@@ -99,10 +89,7 @@ class Learner:
             momentum.zero_()
 
     def snapshot(self) -> Snapshot:
-        """Return what is to be saved of the node, and how good it is; the losses since the last snapshot start anew.
-
-        This goes through the whole test set.
-        """
+        """Return what is to be saved of the node, and its figures on the test set; training losses start anew."""
         nodes, fast = self.nodes, [values.clone() for values in self._fast]
         x, tilde = self.state.pair()
         self._show(x)

@@ -12,89 +12,63 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from topokit_trainer.ranks.liveness import Address
 from topokit_trainer.ranks.raw_bytes import as_bytes
 
-__all__ = ["Link"]
-
-LONGEST = 4096  # bytes of a short message
+LONGEST = 4096  # bytes of a line of JSON
 
 
 class Link:
     """One end of a connection; an OSError tells that it is broken, or that the other end was silent for too long."""
 
     def __init__(self, connection: socket.socket) -> None:
-        self._connection = connection
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-
-    @classmethod
-    def to(cls, address: Address, timeout: float) -> Link:
-        """Connect to a rank that listens."""
-        return cls(socket.create_connection(address, timeout))
-
-    def wait_for(self, timeout: float) -> None:
-        """Set the seconds that each wait for the other end may take."""
-        self._connection.settimeout(timeout)
+        self.connection, self._reader = connection, connection.makefile("rb")
 
     def close(self) -> None:
-        """Close it; the other end comes to know at once."""
+        """Close it; the other end notices at once."""
         with suppress(OSError):  # the other end was faster
-            self._connection.shutdown(socket.SHUT_RDWR)
-        self._connection.close()
+            self.connection.shutdown(socket.SHUT_RDWR)
+        self._reader.close()
+        self.connection.close()
 
-    def say(self, message: dict[str, Any]) -> None:
+    def send_json(self, message: dict[str, Any]) -> None:
         """Send a short message."""
-        data = json.dumps(message).encode()
-        self._send(len(data).to_bytes(4, "big") + data)
+        self._write(json.dumps(message).encode() + b"\n")
 
-    def hear(self) -> dict[str, Any]:
+    def receive_json(self) -> dict[str, Any]:
         """Receive a short message."""
-        size = int.from_bytes(self._receive(4), "big")
-        if size < LONGEST:
-            with suppress(ValueError, TypeError):
-                return dict(json.loads(self._receive(size)))
-        raise ConnectionError("the other end is no rank of this run")
+        with suppress(ValueError, TypeError):
+            return dict(json.loads(self._reader.readline(LONGEST)))
+        raise ConnectionError("the other end is closed, or no rank of this run")
 
-    def give(self, tensors: Sequence[Tensor]) -> None:
+    def send(self, tensors: Sequence[Tensor]) -> None:
         """Send tensors."""
         for values in tensors:
-            self._send(as_bytes(values.detach().cpu().contiguous()).numpy())
+            self._write(as_bytes(values.detach().cpu().contiguous()).numpy())
 
-    def take(self, like: Sequence[Tensor]) -> list[Tensor]:
+    def receive(self, like: Sequence[Tensor]) -> list[Tensor]:
         """Receive tensors; ``like`` has their shapes, types and devices."""
         received = [torch.empty(values.shape, dtype=values.dtype) for values in like]
         for values in received:
-            self._receive_into(as_bytes(values).numpy())
+            if self._reader.readinto(as_bytes(values).numpy().data) < values.nbytes:
+                raise ConnectionError("the other rank has closed the connection")
         return [values.to(other.device) for values, other in zip(received, like, strict=True)]
 
     def exchange(self, tensors: Sequence[Tensor]) -> list[Tensor]:
         """Send tensors and receive the other end's, which have the same form, both ways at once.
 
-        Each end then tells the other that it has everything. So both get the tensors or neither does, unless the
-        connection breaks while that last byte is under way.
+        Each end then acknowledges. So both get the tensors or neither does, unless the connection breaks while an
+        acknowledgement is under way.
         """
         with ThreadPoolExecutor(1) as pool:
-            sending = pool.submit(self.give, tensors)
-            received = self.take(tensors)
+            sending = pool.submit(self.send, tensors)
+            received = self.receive(tensors)
             sending.result()
-        self._send(b"\0")
-        self._receive(1)
+        self.send_json({})
+        self.receive_json()
         return received
 
-    def _send(self, data: Any) -> None:
+    def _write(self, data: Any) -> None:
         left = memoryview(data)
-        while left:
-            left = left[self._connection.send(left) :]
-
-    def _receive(self, size: int) -> bytes:
-        data = bytearray(size)
-        self._receive_into(data)
-        return bytes(data)
-
-    def _receive_into(self, buffer: Any) -> None:
-        left = memoryview(buffer)
-        while left:
-            count = self._connection.recv_into(left)
-            if not count:
-                raise ConnectionError("the other rank has closed the connection")
-            left = left[count:]
+        while left:  # the time-out of `sendall` would be for the whole, not for silence
+            left = left[self.connection.send(left) :]

@@ -13,34 +13,54 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.distributed import Store  # type: ignore[attr-defined]
 
-from topokit.files import write_text
+from topokit.errors import InputError, TopokitError
 from topokit.schedule import Schedule
-from topokit_trainer.asynchronous.membership import merged_log
+from topokit_trainer.asynchronous.event_log import merged_log
 from topokit_trainer.asynchronous.snapshots import Snapshot, Snapshots
 from topokit_trainer.config import TrainConfig
 from topokit_trainer.gossip.averaged import full_state_dict, write_state_dict
+from topokit_trainer.ranks.world import reason_of
 from topokit_trainer.record.evaluation import MEASURED, Evaluator, figures
-from topokit_trainer.record.telemetry import Metrics, RunFolder, read_metrics
-
-__all__ = ["Recorder"]
+from topokit_trainer.record.telemetry import Metrics, RunFolder, read_metrics, write_json
 
 
 class Recorder:
-    """Evaluates snapshots; all its methods take time that the rank's own gradients then do not get.
+    """Evaluates the snapshots in a folder; ``epoch`` is the number of batches in an epoch of a node."""
 
-    out: folder of the run
-    evaluator: of this rank; its averaged model is where the mean of the nodes goes
-    epoch: batches in an epoch of a node
-    """
-
-    def __init__(
-        self, schedule: Schedule, config: TrainConfig, out: Path, snapshots: Snapshots, evaluator: Evaluator, epoch: int
-    ) -> None:
-        self.schedule, self.config, self.out = schedule, config, out
-        self.snapshots, self.evaluator, self.epoch = snapshots, evaluator, epoch
-        self.folder = RunFolder(out)
+    def __init__(self, schedule: Schedule, config: TrainConfig, out: Path, evaluator: Evaluator, epoch: int) -> None:
+        self.schedule, self.config, self.out, self.evaluator, self.epoch = schedule, config, out, evaluator, epoch
+        self.snapshots, self.folder = Snapshots(out), RunFolder(out)
         self._averaged = -1  # the step whose mean is in the averaged model
+
+    def open(self, store: Store, rank: int, engine: str, given: Mapping[str, str]) -> bool:
+        """Let rank 0 prepare the folder, once in a run however often ranks restart; say whether a run is resumed."""
+        try:
+            if rank == 0 and not store.check(["folder"]):
+                store.set("folder", json.dumps(self._prepare(engine, given)))
+            found = json.loads(store.get("folder"))
+        except RuntimeError as error:
+            raise TopokitError(f"rank 0 did not come to the start: {reason_of(error)}") from error
+        if "refused" in found:
+            raise InputError(found["refused"])
+        if found["schedule"] != self.schedule.content_hash:
+            raise InputError(
+                f"rank {rank} has schedule {self.schedule.content_hash}, rank 0 has {found['schedule']}; give all "
+                "ranks the same files, on a folder they share"
+            )
+        if not (self.out / "config.json").exists():
+            raise InputError(f"rank {rank} does not see what rank 0 wrote in --out {self.out}: share the folder")
+        return bool(found["resumed"])
+
+    def _prepare(self, engine: str, given: Mapping[str, str]) -> dict[str, Any]:
+        config, schedule = self.config, self.schedule
+        try:
+            resumed = self.snapshots.begin(config.trajectory() | {"schedule": schedule.content_hash}, config.overwrite)
+            self.folder.open(config, schedule, config.steps if resumed else 0, engine, given, schedule.nodes)
+        except TopokitError as error:
+            return {"refused": str(error)}
+        return {"schedule": schedule.content_hash, "resumed": resumed}
 
     @property
     def finished(self) -> bool:
@@ -56,12 +76,8 @@ class Recorder:
         rows = self.rows()
         return rows[-1]["step"] if rows else -1
 
-    def evaluate(self, step: int, ranks: Sequence[int], size: int) -> Metrics | None:
-        """Evaluate a step and append the row; None where another rank has done so, or there is no snapshot yet.
-
-        ranks: whose nodes count: the living. One without a snapshot at this step counts with its newest.
-        size: number of ranks that the run was started with
-        """
+    def evaluate(self, step: int, ranks: Sequence[int]) -> Metrics | None:
+        """Append the evaluation of a step, of the living ranks; None if another rank has, or none has a snapshot."""
         rows = self.rows()
         if rows and rows[-1]["step"] >= step:
             return None
@@ -69,7 +85,7 @@ class Recorder:
         if row is None or self.last() >= step:  # this process may have been stopped for any time meanwhile
             return None
         self.folder.take_over(self.out)
-        self.folder.add(row | {"ranks": size})
+        self.folder.add(row | {"ranks": self.schedule.nodes})
         self.snapshots.prune(self.config.keep_checkpoints, step)
         return self.folder.rows[-1]
 
@@ -108,62 +124,44 @@ class Recorder:
 
     @torch.no_grad()
     def _average(self, step: int, ranks: Sequence[int]) -> tuple[float, list[Snapshot]]:
-        """Put the mean of the nodes into the averaged model; give their distance, and the figures of the snapshots.
+        """Put the mean of the nodes into the averaged model; return their distance, and the figures of the snapshots.
 
-        Sums are those of differences from the first node: squares of the values themselves would cancel. Snapshots are
-        read one after the other, as there is room for a single model.
+        Mean and squares follow Welford's recurrence, as there is room for a single model.
         """
-        device = self.evaluator.world.device
-        first: list[Tensor] = []
-        sums: list[Tensor] = []
+        means: list[Tensor] = []
         squares = 0.0
-        buffers: dict[str, Tensor] = {}
-        figures: list[Snapshot] = []
-        for rank in sorted(ranks):
-            if (snapshot := self.snapshots.at(rank, step)) is None:
-                continue
-            figures.append({k: v for k, v in snapshot.items() if not isinstance(v, list | dict)})
-            values = [x.to(device, torch.float64) for x in snapshot["x"]]
-            first, sums = first or values, sums or [torch.zeros_like(x) for x in values]
-            for total, x, start in zip(sums, values, first, strict=True):
-                difference = x - start
-                total.add_(difference)
-                squares += float(difference.square().sum())
-            for name, value in snapshot["buffers"].items():
-                wide = value.to(device, torch.float64) if value.is_floating_point() else value.to(device)
-                known = buffers.get(name)
-                both = wide if known is None else known + wide if wide.is_floating_point() else known.maximum(wide)
-                buffers[name] = both
-        if not figures:
-            return 0.0, figures
-        count = len(figures)
-        shifts = [total / count for total in sums]
-        means = {name: value / count if value.is_floating_point() else value for name, value in buffers.items()}
-        mean = [start + shift for start, shift in zip(first, shifts, strict=True)]
-        self.evaluator.stacks.load_average(self.evaluator.average, mean, means)
+        found: list[Snapshot] = []
+        for snapshot in filter(None, (self.snapshots.at(rank, step) for rank in ranks)):
+            found.append({k: v for k, v in snapshot.items() if k == "buffers" or not isinstance(v, list | dict)})
+            values = [x.to(self.evaluator.world.device, torch.float64) for x in snapshot["x"]]
+            means = means or [torch.zeros_like(x) for x in values]
+            for mean, x in zip(means, values, strict=True):
+                difference = x - mean
+                mean.add_(difference / len(found))
+                squares += float((difference * (x - mean)).sum())
+        if not found:
+            return 0.0, found
+        stacked = {name: torch.stack([one["buffers"][name] for one in found]) for name in found[0]["buffers"]}
+        buffers = {name: x.double().mean(0) if x.is_floating_point() else x.amax(0) for name, x in stacked.items()}
+        self.evaluator.stacks.load_average(self.evaluator.average, means, buffers)
         self._averaged = step
-        return math.sqrt(max(0.0, squares / count - sum(float(s.square().sum()) for s in shifts))), figures
+        return math.sqrt(squares / len(found)), found
 
-    def finish(self, ranks: Sequence[int], engine: str, gradients: Mapping[int, int], size: int, window: float) -> None:
-        """Write the averaged model of some ranks' nodes and, as the last, the summary of all ranks.
-
-        window: seconds within which several ranks see the same entry
-        """
-        step = self.config.steps
+    def finish(self, ranks: Sequence[int], engine: str, gradients: Sequence[int]) -> None:
+        """Write the averaged model of some ranks' nodes and, as the last, the summary of all ranks."""
+        step, size = self.config.steps, self.schedule.nodes
         if self._averaged != step:
             self._average(step, ranks)
         write_state_dict(self.out / "averaged-model.pt", full_state_dict(self.evaluator.average))
-        newest = [self.snapshots.at(rank, step) for rank in range(size)]
-        summary: dict[str, Any] = {
-            **self.rows()[-1],
+        newest = (self.snapshots.at(rank, step) for rank in range(size))
+        summary = {
             "finished": True,
             "engine": engine,
-            "ranks": size,
-            "gradients": [gradients.get(rank, 0) for rank in range(size)],
+            "gradients": list(gradients),
             "averagings": [snapshot["averagings"] if snapshot else 0 for snapshot in newest],
-            "events": merged_log(self.out, window),
+            "events": merged_log(self.out, window=2 * self.config.lost_after),
         }
-        write_text(self.out / "summary.json", json.dumps(summary, indent=1, sort_keys=True) + "\n")
+        write_json(self.out / "summary.json", self.rows()[-1] | summary)
 
     def load_average(self) -> None:
         """Take the averaged model that the run left."""

@@ -7,7 +7,6 @@ that is slow may leave a step out.
 
 from __future__ import annotations
 
-import json
 import re
 import shutil
 from contextlib import suppress
@@ -17,11 +16,9 @@ from typing import Any
 import torch
 
 from topokit.errors import InputError
-from topokit.files import replacing, write_text
+from topokit.files import replacing
 from topokit_trainer.record.checkpoint import read_header, read_state, require_same_settings
-from topokit_trainer.record.telemetry import make_folder
-
-__all__ = ["Snapshots", "Snapshot"]
+from topokit_trainer.record.telemetry import make_folder, refuse_search, write_json
 
 VERSION = 1
 STOPPED = "stopped"
@@ -29,50 +26,34 @@ Snapshot = dict[str, Any]
 
 
 class Snapshots:
-    """The snapshots of a run, in ``out/marks``.
-
-    out: folder of the run, the same for all ranks
-    """
+    """The snapshots of a run, in ``out/marks``; ``planned`` are the steps that a resumed run was to have."""
 
     def __init__(self, out: Path) -> None:
         self.out, self.folder, self.planned = out, out / "marks", 0
 
-    @property
-    def _header(self) -> Path:
-        return self.folder / "run.json"
-
     def begin(self, trajectory: dict[str, Any], overwrite: bool) -> bool:
-        """Make the folder ready for a run with these settings, on one rank; say whether a run goes on that is in it.
-
-        `planned` are then the steps that it was to have.
-        """
+        """Prepare the folder for a run with these settings, on one rank; say whether a run in it is resumed."""
         make_folder(self.out)
-        if (self.out / "search.json").exists() or (self.out / "together").exists():
-            raise InputError(f"{self.out} holds a search for active nodes; give this run another --out")
+        refuse_search(self.out)
+        header, resumed = self.folder / "run.json", False
         if overwrite:
             for folder in (self.folder, self.out / "checkpoints", self.out / "ranks"):
                 shutil.rmtree(folder, ignore_errors=True)
             for name in ("summary.json", "averaged-model.pt", "plot.png"):
                 (self.out / name).unlink(missing_ok=True)
-        elif self._header.exists():
-            header = read_header(self._header, VERSION, ("trajectory",), "use another --out or --overwrite")
-            self.planned = require_same_settings(self.out, header["trajectory"], trajectory)
+        elif resumed := header.exists():
+            saved = read_header(header, VERSION, ("trajectory",), "use another --out or --overwrite")
+            self.planned = require_same_settings(self.out, saved["trajectory"], trajectory)
             if self.planned < trajectory["steps"]:
                 (self.out / "summary.json").unlink(missing_ok=True)
-                self._write_header(trajectory)
-            return True
         elif (self.out / "checkpoints").exists() or (self.out / "metrics.jsonl").exists():
             raise InputError(
                 f"{self.out} holds a run that was not asynchronous, with which this one cannot go on; use another "
                 "--out or --overwrite"
             )
         self.folder.mkdir(parents=True, exist_ok=True)
-        self._write_header(trajectory)
-        return False
-
-    def _write_header(self, trajectory: dict[str, Any]) -> None:
-        header = {"version": VERSION, "trajectory": trajectory}
-        write_text(self._header, json.dumps(header, indent=1, sort_keys=True) + "\n")
+        write_json(header, {"version": VERSION, "trajectory": trajectory})
+        return resumed
 
     def steps(self) -> list[int]:
         """Return all steps with snapshots, in order."""

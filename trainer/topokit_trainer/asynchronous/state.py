@@ -13,18 +13,13 @@ from torch import Tensor
 
 from topokit_trainer.algorithms.pairwise.dynamics import Dynamics, Pair
 
-__all__ = ["NodeState"]
-
 SMOOTHING = 0.5  # of the duration of a gradient, the unit of time
 
 
 class NodeState:
-    """The pair (x, x~) of one node on a real clock; every method is one action that nothing comes between.
+    """The pair (x, x~) of one node on a real clock; every method is atomic.
 
-    start: the starting point; it is copied
-    clock: gives the time in seconds
-    unit: seconds of one gradient, as last seen: the unit of time of the equations. Zero before the first; then nothing
-        mixes.
+    unit: seconds of one gradient, the unit of time of the equations; nothing mixes before the first gradient
     """
 
     def __init__(
@@ -33,6 +28,7 @@ class NodeState:
         x = [values.detach().clone() for values in start]
         lead = [torch.zeros_like(values) for values in x] if dynamics.accelerated else []
         self._pair, self._lock, self.clock = Pair(dynamics, x, lead, np.ones(1)), Lock(), clock
+        self.device = x[0].device
         self._last = torch.cuda.Event() if x[0].is_cuda else None
         if self._last is not None:
             self._last.record()
@@ -44,16 +40,15 @@ class NodeState:
     def _now(self) -> Iterator[Pair]:
         """Hold the pair, mixed up to now; a GPU works off what different threads give it in that order."""
         with self._lock:
-            device = self._pair.x[0].device
             if self._last is not None:
-                torch.cuda.current_stream(device).wait_event(self._last)
+                torch.cuda.current_stream(self.device).wait_event(self._last)
             now = self.clock()
             if self.unit > 0 and not self._paused:
                 self._pair.mix((now - self._mixed_at) / self.unit)
             self._mixed_at = now
             yield self._pair
             if self._last is not None:
-                self._last.record(torch.cuda.current_stream(device))
+                self._last.record(torch.cuda.current_stream(self.device))
 
     @contextmanager
     def paused(self) -> Iterator[None]:
@@ -65,11 +60,6 @@ class NodeState:
         finally:
             with self._now():
                 self._paused = False
-
-    @property
-    def x(self) -> list[Tensor]:
-        """The parameters themselves, for their shapes, types and devices."""
-        return list(self._pair.x)
 
     def snapshot(self) -> list[Tensor]:
         """Return a copy of x as it is now, mixed: what a partner is shown, and what a gradient is taken at."""

@@ -10,8 +10,6 @@ from topokit.errors import InputError
 from topokit.files import read_bytes
 from topokit_trainer.elastic.quorum import Report
 
-__all__ = ["Entry", "read_log"]
-
 
 class Entry(BaseModel):
     """A quorum, and the rounds and steps of the run after it."""

@@ -30,8 +30,8 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from topokit.errors import InputError, TopokitError, count
 from topokit.files import write_text
 from topokit.network import Network
+from topokit_trainer.elastic.lighthouse import HEARTBEAT, PATIENCE, Lighthouse, host_and_port
 from topokit_trainer.elastic.log import Entry
-from topokit_trainer.elastic.membership import HEARTBEAT, PATIENCE, Lighthouse, host_and_port
 from topokit_trainer.elastic.plans import Plans
 from topokit_trainer.elastic.quorum import FINISHED, NAME, Quorum, Report
 from topokit_trainer.elastic.replay import REPLAY, Replay
@@ -47,8 +47,6 @@ from topokit_trainer.gossip.outer import OuterStep, OuterSteps
 from topokit_trainer.gossip.parameters import ParameterRows, local_part, writable
 from topokit_trainer.ranks.interfaces import own_host
 from topokit_trainer.ranks.raw_bytes import fingerprint
-
-__all__ = ["ElasticMixer"]
 
 
 class ElasticMixer:

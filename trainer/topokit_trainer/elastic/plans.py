@@ -14,8 +14,6 @@ from topokit.registry import TOPOLOGIES
 from topokit.schedule import Schedule
 from topokit_trainer.gossip.ranks import schedule_for
 
-__all__ = ["Plans", "schedule_of"]
-
 PREPARED = 16  # sites up to which schedules are designed in advance
 
 

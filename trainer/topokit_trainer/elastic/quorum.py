@@ -8,8 +8,6 @@ from hashlib import sha256
 
 from pydantic import BaseModel, Field
 
-__all__ = ["FINISHED", "NAME", "Quorum", "Report"]
-
 FINISHED = "finished"
 NAME = r"^[A-Za-z0-9][A-Za-z0-9_.-]*$"  # of a site, and of its log
 

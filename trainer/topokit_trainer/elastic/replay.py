@@ -23,8 +23,6 @@ from topokit.errors import CheckError, TopokitError
 from topokit_trainer.elastic.log import Entry, read_log
 from topokit_trainer.elastic.quorum import FINISHED, Quorum, Report
 
-__all__ = ["REPLAY", "Replay", "replay"]
-
 REPLAY = "TOPOKIT_REPLAY"  # names a folder with the log, where the sites meet
 
 

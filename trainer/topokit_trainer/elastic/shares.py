@@ -10,8 +10,6 @@ import numpy as np
 from topokit.matrix import IntArray
 from topokit_trainer.elastic.quorum import Quorum
 
-__all__ = ["Shares", "samples_of"]
-
 
 @dataclass
 class Shares:

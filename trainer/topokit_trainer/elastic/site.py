@@ -16,8 +16,6 @@ from torch.utils._pytree import tree_map, tree_map_only
 
 from topokit_trainer.elastic.transport import Outbox, fetch
 
-__all__ = ["Site"]
-
 T = TypeVar("T")
 SHARD = "topokit shard"
 

@@ -15,9 +15,7 @@ from http.server import BaseHTTPRequestHandler
 from socketserver import ThreadingTCPServer
 from threading import Condition, Thread
 
-from topokit_trainer.elastic.membership import PATIENCE
-
-__all__ = ["Outbox", "fetch"]
+from topokit_trainer.elastic.lighthouse import PATIENCE
 
 POLL = 0.1  # seconds after which a request is answered with "not yet"
 

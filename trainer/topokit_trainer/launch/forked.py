@@ -8,68 +8,40 @@ import os
 import runpy
 import signal
 import sys
+import time
 from collections.abc import Mapping, Sequence
 from multiprocessing import forkserver
+from multiprocessing.process import BaseProcess
 from pathlib import Path
+from threading import Thread
 from types import ModuleType
-from typing import TYPE_CHECKING
 
 from threadpoolctl import threadpool_limits
 
-if TYPE_CHECKING:
-    from multiprocessing.context import ForkServerProcess
-
-__all__ = ["LAUNCHER", "ForkedProcess", "die_with_parent", "start_server"]
-
-LAUNCHER = "TOPOKIT_LAUNCHER"  # environment of a rank: the process that started it, and with which it ends
 PRELOADED = ["topokit_trainer.launch.lifeline", "topokit_trainer.launch.preloaded"]
 PR_SET_PDEATHSIG = 1  # Linux: the signal that a process gets when the one that started it dies
+LINUX = sys.platform == "linux"  # elsewhere there is no fork server, and each program loads PyTorch for itself
 
 
-class ForkedProcess:
-    """A Python program, ``python -m MODULE WORDS`` or ``python FILE WORDS``, with the methods of `subprocess.Popen`.
-
-    command: its first word is the interpreter of this process
-    env: environment of the program, which gets a session of its own
-    """
-
-    def __init__(self, command: Sequence[str], env: Mapping[str, str]) -> None:
-        start_server()
-        context = multiprocessing.get_context("forkserver")
-        self._process: ForkServerProcess = context.Process(target=_run, args=(command[1:], dict(env)))
-        # A new process runs the main script again, for what it defines; this one has a program of its own.
-        main, sys.modules["__main__"] = sys.modules["__main__"], ModuleType("__main__")
-        try:
-            self._process.start()
-        finally:
-            sys.modules["__main__"] = main
-        assert self._process.pid is not None
-        self.pid = self._process.pid
-
-    def poll(self) -> int | None:
-        """Return the exit status, below 0 the number of a signal; None while the process runs."""
-        return self._process.exitcode
-
-    def wait(self, timeout: float | None = None) -> int | None:
-        """Wait for the end, and return the exit status."""
-        self._process.join(timeout)
-        return self.poll()
-
-    def send_signal(self, number: int) -> None:
-        """Send a signal, if the process still runs."""
-        if self.poll() is None:
-            os.kill(self.pid, number)
+def start_program(words: Sequence[str], environment: Mapping[str, str]) -> BaseProcess:
+    """Start ``python WORDS``, a file or ``-m MODULE`` with its arguments; it ends with this process."""
+    start_server()
+    context = multiprocessing.get_context("forkserver") if LINUX else multiprocessing.get_context("spawn")
+    process = context.Process(target=_run, args=(words, dict(environment)))
+    # A new process runs the main script again, for what it defines; this one has a program of its own.
+    main, sys.modules["__main__"] = sys.modules["__main__"], ModuleType("__main__")
+    try:
+        process.start()
+    finally:
+        sys.modules["__main__"] = main
+    return process
 
 
 def start_server(*modules: str) -> None:
-    """Start the process that others are forked from, which loads PyTorch and more modules; do not wait for it.
-
-    It ends with the thread that starts it. Other systems than Linux have none.
-    """
-    if sys.platform != "linux":
-        return
-    multiprocessing.get_context("forkserver").set_forkserver_preload([*PRELOADED, *modules])
-    forkserver.ensure_running()
+    """Start the fork server, without waiting while it loads PyTorch and more modules; it ends with this thread."""
+    if LINUX:
+        multiprocessing.get_context("forkserver").set_forkserver_preload([*PRELOADED, *modules])
+        forkserver.ensure_running()
 
 
 def die_with_parent() -> None:
@@ -77,12 +49,26 @@ def die_with_parent() -> None:
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
-def _run(words: list[str], environment: dict[str, str]) -> None:
-    os.setsid()
+def end_with(parent: int) -> None:
+    """End this process when its parent is gone: orphans would go on writing where a restarted run writes."""
+
+    def watch() -> None:
+        while os.getppid() == parent:
+            time.sleep(0.2)
+        os._exit(1)
+
+    Thread(target=watch, daemon=True).start()
+
+
+def _run(words: Sequence[str], environment: dict[str, str]) -> None:
+    os.setsid()  # a terminal's Ctrl-C reaches the launcher alone, which tells the ranks
     os.environ.clear()
-    os.environ.update(environment | {LAUNCHER: str(os.getppid())})
-    if "RANK" in environment:
-        Path("/proc/self/comm").write_text(f"topokit rank {environment['RANK']}")  # as `top` and `ps` name it
+    os.environ.update(environment)
+    end_with(os.getppid())
+    if LINUX:
+        die_with_parent()
+        if "RANK" in environment:
+            Path("/proc/self/comm").write_text(f"topokit rank {environment['RANK']}")  # as `top` and `ps` name it
     if threads := environment.get("OMP_NUM_THREADS"):  # which libraries read when they are loaded
         threadpool_limits(int(threads))
         if "torch" in sys.modules:

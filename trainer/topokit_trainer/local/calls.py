@@ -12,8 +12,6 @@ from torch.utils.data import default_collate
 
 from topokit.errors import InputError
 
-__all__ = ["NamedTensors", "Outputs", "answer", "collate", "placed", "stacked", "take_by_name"]
-
 Outputs = Tensor | tuple[Tensor, ...]
 
 TARGETS = ("labels", "targets")  # their names in a dictionary

@@ -29,17 +29,6 @@ from topokit_trainer.local.text import read_texts
 from topokit_trainer.local.timing import copied
 from topokit_trainer.specs import text_length
 
-__all__ = [
-    "Data",
-    "NodeBatches",
-    "dirichlet_partition",
-    "given_data",
-    "iid_partition",
-    "load_data",
-    "read_mnist",
-    "sorted_partition",
-]
-
 
 @dataclass(frozen=True)
 class Data:
@@ -77,15 +66,12 @@ def load_data(config: TrainConfig) -> Data:
         return mnist(cast(Path, config.data_path))
     if (length := text_length(config.data)) is not None:
         return Data(*read_texts(cast(Path, config.data_path), length))
-    return _pair(import_object(config.data, "--data")(), f"--data {config.data} must return")
+    return given_data(import_object(config.data, "--data"), f"--data {config.data} must return")
 
 
-def given_data(data: Any) -> Data:
+def given_data(data: Any, wanted: str = "data must be a pair") -> Data:
     """Take what a caller gives for data: `Data`, a pair of map-style datasets, or a function that returns either."""
-    return _pair(data() if callable(data) and not isinstance(data, Data) else data, "data must be a pair")
-
-
-def _pair(made: Any, wanted: str) -> Data:
+    made = data() if callable(data) else data
     if isinstance(made, Data):
         return made
     if not isinstance(made, tuple | list) or len(made) != 2:
@@ -100,10 +86,7 @@ def digits() -> Data:
 
 
 def _digits_of_sklearn() -> tuple[NDArray[Any], NDArray[Any]]:
-    """Return images and labels as scikit-learn has them.
-
-    Read from its file, since importing scikit-learn costs every rank as much as half of PyTorch does.
-    """
+    """Read scikit-learn's file: importing the package costs every rank half as much as PyTorch does."""
     found = find_spec("sklearn")
     for folder in (found and found.submodule_search_locations) or ():
         path = Path(folder) / "datasets" / "data" / "digits.csv.gz"
@@ -121,16 +104,12 @@ def mnist(folder: Path) -> Data:
     if not folder.is_dir():
         raise InputError(f"--data-path {folder} is not a folder")
     folder = next((raw for raw in (folder / "MNIST" / "raw", folder / "raw") if raw.is_dir()), folder)  # torchvision's
-    parts = {
-        prefix: read_mnist(folder, prefix)
-        for prefix in ("train", "t10k")
-        if any(folder.glob(f"{prefix}-images*"))
-    }  # fmt: skip
+    parts = [read_mnist(folder, prefix) for prefix in ("train", "t10k") if any(folder.glob(f"{prefix}-images*"))]
     if not parts:
         raise InputError(f"{folder} holds no train-images-idx3-ubyte or t10k-images-idx3-ubyte file (plain or .gz)")
     if len(parts) == 2:
-        return Data(TensorDataset(*parts["train"]), TensorDataset(*parts["t10k"]))
-    return hold_out_fifth(*next(iter(parts.values())))
+        return Data(TensorDataset(*parts[0]), TensorDataset(*parts[1]))
+    return hold_out_fifth(*parts[0])
 
 
 def read_mnist(folder: Path, prefix: str) -> tuple[Tensor, Tensor]:
@@ -216,23 +195,13 @@ def labels_of(dataset: Dataset[Any]) -> IntArray:
 
 
 def iid_partition(samples: int, nodes: int, seed: int) -> IntArray:
-    """Deal shuffled samples out in equal shares; a remainder smaller than the number of nodes is left out.
-
-    returned: shape (nodes, samples // nodes)
-    """
-    order = keyed_generator(seed, "partition").permutation(samples)
-    share = samples // nodes
-    return order[: share * nodes].reshape(nodes, share)
+    """Deal shuffled samples out in equal shares."""
+    return _shares(keyed_generator(seed, "partition").permutation(samples), nodes)
 
 
 def sorted_partition(labels: IntArray, nodes: int) -> IntArray:
-    """Sort samples by label and cut them into equal parts, so that most nodes see one class: the hardest partition.
-
-    returned: shape (nodes, samples // nodes)
-    """
-    order = np.argsort(labels, kind="stable")
-    share = labels.size // nodes
-    return order[: share * nodes].reshape(nodes, share)
+    """Sort samples by label and cut them into equal parts, so that most nodes see one class: the hardest partition."""
+    return _shares(np.argsort(labels, kind="stable"), nodes)
 
 
 def dirichlet_partition(labels: IntArray, nodes: int, alpha: float, seed: int) -> IntArray:
@@ -254,9 +223,13 @@ def dirichlet_partition(labels: IntArray, nodes: int, alpha: float, seed: int) -
         cuts = np.round(np.cumsum(shares)[:-1] * members.size).astype(np.int64)
         for node, part in enumerate(np.split(members, cuts)):
             owned[node].append(part)
-    line = np.concatenate([rng.permutation(np.concatenate(parts)) for parts in owned])
-    share = labels.size // nodes
-    return line[: share * nodes].reshape(nodes, share)
+    return _shares(np.concatenate([rng.permutation(np.concatenate(parts)) for parts in owned]), nodes)
+
+
+def _shares(order: IntArray, nodes: int) -> IntArray:
+    """Cut samples into a row for each node; the remainder is left out."""
+    share = len(order) // nodes
+    return order[: share * nodes].reshape(nodes, share)
 
 
 class NodeBatches:
@@ -320,7 +293,7 @@ class NodeBatches:
         """Return batches of some local nodes, each of its own number: inputs and targets (len(nodes), batch, ...)."""
         chosen = np.stack([self.samples(node, number) for node, number in zip(nodes, numbers, strict=True)])
         if self.tensors is not None:
-            index = copied(torch.from_numpy(np.ascontiguousarray(chosen)), self.device)
+            index = copied(torch.from_numpy(chosen), self.device)
             return _rows(self.tensors[0], index), _rows(self.tensors[1], index)
         inputs, targets = [], []
         for node, number, row in zip(nodes, numbers, chosen, strict=True):

@@ -7,8 +7,6 @@ from math import sqrt
 from torch import Tensor, nn
 from torch.nn.functional import scaled_dot_product_attention
 
-__all__ = ["GPT"]
-
 
 class Block(nn.Module):
     """Causal self-attention, then an MLP; each is fed normalised and added to its input."""

@@ -22,17 +22,12 @@ from torch.overrides import TorchFunctionMode
 from topokit.errors import InputError
 from topokit_trainer.local.calls import NamedTensors
 from topokit_trainer.local.optimizers import Closure
-from topokit_trainer.local.seeding import keyed_seed
 from topokit_trainer.local.stacks import LossFunction, ModelTraits, NodeStacks
 from topokit_trainer.local.timing import seconds_when_done
-
-__all__ = ["GradientEngine", "LoopGradients", "VmapGradients", "choose_engine"]
 
 
 class LoopGradients:
     """One node after the other, each a module whose parameters are views of the stacks.
-
-    Inputs are a tensor, or `NamedTensors`, with a batch for each row; losses have shape (rows,).
 
     random_key: ``random_key(row, step)`` seeds the forward pass of a model that draws random numbers
     """
@@ -126,7 +121,7 @@ class VmapGradients:
     def _differentiate(self, rows: slice | Tensor, inputs: Any, targets: Tensor) -> Tensor:
         leaves = {name: x[rows].requires_grad_() for name, x in self.stacks.views(self.stacks.stacks).items()}
         with torch.enable_grad():
-            losses = self._forward(leaves, _for_vmap(inputs), targets)
+            losses = self._forward(leaves, inputs.tensors if isinstance(inputs, NamedTensors) else inputs, targets)
         # Nodes do not see one another's parameters, so the gradient of the sum is every node's own.
         gradients = torch.autograd.grad(losses.sum(), list(leaves.values()), allow_unused=True)
         for place, gradient in zip(self.stacks.views(self.stacks.gradients).values(), gradients, strict=True):
@@ -160,10 +155,6 @@ class CompiledGradients(VmapGradients):
             raise InputError(f"--gradients compiled failed ({str(error).splitlines()[0]}); use auto") from error
 
 
-def _for_vmap(inputs: Any) -> Any:
-    return inputs.tensors if isinstance(inputs, NamedTensors) else inputs
-
-
 GradientEngine = LoopGradients | VmapGradients
 
 
@@ -173,21 +164,10 @@ def choose_engine(
     loss: LossFunction,
     traits: ModelTraits,
     batch: tuple[Any, Tensor],
-    *,
-    seed: int,
-    keys: Callable[[], Sequence[int]],
+    random_key: Callable[[int, int], int],
     closures: bool = False,
 ) -> tuple[GradientEngine, str]:
-    """Return the gradient engine (``"auto"``, ``"vmap"``, ``"compiled"`` or ``"loop"``) and the reason for it.
-
-    Under ``auto`` a model that vmap cannot carry (changing buffers, random numbers, unsupported operations) is looped,
-    and so is one whose optimizer asks for losses itself (`closures`); otherwise both are timed on the batch given.
-    Random numbers are drawn by seed, key of the row (its node, from `keys`) and step.
-    """
-
-    def random_key(row: int, step: int) -> int:
-        return keyed_seed(seed, "forward", keys()[row], step)
-
+    """Return the engine that ``--gradients`` asks for, and the reason for it; ``closures`` are for LBFGS."""
     loop = LoopGradients(stacks, loss, random_key if traits.random else None)
     if wanted == "loop":
         return loop, "asked for"

@@ -12,8 +12,6 @@ from torch.nn import functional
 from topokit_trainer.local.calls import answer
 from topokit_trainer.local.stacks import LossFunction
 
-__all__ = ["Reading", "cross_entropy", "find_reading", "logits_of", "loss_of_logits"]
-
 Reading = Callable[[Tensor, Tensor], tuple[Tensor, Tensor]]
 
 

@@ -14,8 +14,6 @@ from torch import nn
 from topokit.errors import InputError
 from topokit_trainer.local.gpt import GPT
 
-__all__ = ["ModelFactory", "import_object", "model_factory"]
-
 ModelFactory = Callable[[], nn.Module]
 
 

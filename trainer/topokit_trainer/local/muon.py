@@ -10,8 +10,6 @@ from torch.optim import Optimizer
 
 from topokit.errors import InputError
 
-__all__ = ["MuonWithAdamW", "embeddings_of"]
-
 
 def embeddings_of(model: nn.Module) -> set[Tensor]:
     """Return the embedding tables of a model, and with them the output layers that are tied to one."""

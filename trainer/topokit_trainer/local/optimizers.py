@@ -22,19 +22,6 @@ from topokit_trainer.config import TrainConfig
 from topokit_trainer.local.muon import MuonWithAdamW
 from topokit_trainer.local.stacks import NodeStacks
 
-__all__ = [
-    "NodeOptimizer",
-    "OptimizerFactory",
-    "SchedulerFactory",
-    "StackedOptimizer",
-    "configured_optimizer",
-    "configured_scheduler",
-    "group_names",
-    "is_elementwise",
-    "node_optimizer",
-    "settings_of",
-]
-
 OptimizerFactory = Callable[[nn.Module], Optimizer]
 SchedulerFactory = Callable[[Optimizer], LRScheduler]
 Closure = Callable[[], Tensor]
@@ -44,7 +31,6 @@ class NodeOptimizer:
     """Torch optimizers of several nodes, all with the same settings.
 
     optimizers, schedulers: one for all nodes, or one for each
-    needs_closure: whether it evaluates the loss itself
     kind: what its states belong to
     made_with: the numbers in the settings of each group (learning rate, momentum ...), before a schedule changes them
     """
@@ -104,11 +90,7 @@ class NodeOptimizer:
 
 def configured_optimizer(config: TrainConfig, nodes: int = 1) -> OptimizerFactory:
     """Return what makes the optimizer that the configuration names."""
-    kinds: dict[str, Callable[..., Optimizer]] = {
-        "sgd": torch.optim.SGD,
-        "adam": torch.optim.Adam,
-        "adamw": torch.optim.AdamW,
-    }
+    kinds: dict[str, Any] = {"sgd": torch.optim.SGD, "adam": torch.optim.Adam, "adamw": torch.optim.AdamW}
     settings: dict[str, Any] = {"lr": config.lr, "weight_decay": config.weight_decay}
     if config.optimizer == "sgd":
         settings["momentum"] = config.momentum
@@ -147,10 +129,6 @@ def node_optimizer(
     return PerNodeOptimizer(stacks, factory, scheduler)
 
 
-def _needs_closure(optimizer: Optimizer) -> bool:
-    return "closure" in _required(optimizer.step)
-
-
 def _made(factory: SchedulerFactory, optimizer: Optimizer) -> LRScheduler:
     scheduler = factory(optimizer)
     if required := _required(scheduler.step):
@@ -167,12 +145,12 @@ def _required(function: Callable[..., Any]) -> list[str]:
     return [p.name for p in named if p.default is inspect.Parameter.empty]
 
 
-def is_elementwise(stacks: NodeStacks, factory: OptimizerFactory, steps: int = 3) -> bool:
+def is_elementwise(stacks: NodeStacks, factory: OptimizerFactory) -> bool:
     """Try whether one optimizer on a stack of two nodes does what two separate optimizers do."""
     model = copy.deepcopy(stacks.template).double()  # half precision would differ by its rounding alone
     template = factory(model)
     # State made at construction has the shapes of single models and cannot be stacked afterwards.
-    if _needs_closure(template) or template.state:
+    if "closure" in _required(template.step) or template.state:
         return False
     groups = group_names(model, template)
     together, apart = NodeStacks(model, 2, groups), NodeStacks(model, 2, groups)
@@ -186,7 +164,7 @@ def is_elementwise(stacks: NodeStacks, factory: OptimizerFactory, steps: int = 3
         start = [stack.detach().clone() for stack in together.stacks]
         one = StackedOptimizer(together, template, None)
         two = PerNodeOptimizer(apart, factory, None)
-        for _ in range(steps):
+        for _ in range(3):
             for mine, theirs in zip(apart.gradients, together.gradients, strict=True):
                 # Nodes of unlike scale: an optimizer that couples rows by a norm gives itself away.
                 theirs.normal_().mul_(torch.tensor([[1.0], [100.0]], dtype=theirs.dtype, device=theirs.device))
@@ -269,7 +247,7 @@ class PerNodeOptimizer(NodeOptimizer):
 
     def __init__(self, stacks: NodeStacks, factory: OptimizerFactory, scheduler: SchedulerFactory | None) -> None:
         super().__init__([factory(module) for module in stacks.modules], scheduler)
-        self.needs_closure = _needs_closure(self.optimizer)
+        self.needs_closure = "closure" in _required(self.optimizer.step)
         self.kind = f"{type(self.optimizer).__name__} for each node"
 
     def step_rows(self, rows: Sequence[int]) -> None:

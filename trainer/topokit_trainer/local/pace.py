@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from math import inf
-from types import TracebackType
 from typing import Literal
 
 import numpy as np
@@ -16,8 +15,6 @@ from topokit_trainer.config import TrainConfig
 from topokit_trainer.local.timing import seconds_when_done
 from topokit_trainer.ranks.world import World
 from topokit_trainer.specs import parse_speeds
-
-__all__ = ["Pace", "pace_of", "speeds_of"]
 
 HELD_UP = 10  # times the last gradient: what takes longer did something else, too
 SIDE = 96  # of the matrices that burning multiplies: some ten microseconds a product, in one thread
@@ -35,19 +32,9 @@ def speeds_of(text: str, nodes: int) -> FloatArray:
 
 
 class Pace:
-    """A context around a gradient, which then takes 1 / speed times as long.
-
-    speed: at most 1, which changes nothing
-    by: how the time is lost: asleep, as one who waits for data, or with computing, as one whose processor is busy with
-        other things
-    """
+    """A context around a gradient, which then takes 1 / speed times as long, asleep or computing."""
 
     def __init__(self, speed: float = 1.0, by: Literal["sleep", "burn"] = "sleep") -> None:
-        if speed > 1:
-            raise InputError(
-                f"--speeds has a node of speed {speed:g}; between ranks nodes can be slowed down only, to speeds of at "
-                "most 1"
-            )
         self.speed, self.by = speed, by
         self._started, self._took = 0.0, inf
 
@@ -55,10 +42,8 @@ class Pace:
         if self.speed < 1:
             self._started = seconds_when_done()
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        if self.speed == 1 or error is not None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if self.speed >= 1 or error is not None:
             return
         done = seconds_when_done()
         # A process that was stopped meanwhile did not compute for as long as that.
@@ -81,8 +66,11 @@ def _burn(until: float) -> None:
 def pace_of(config: TrainConfig, nodes: int, world: World) -> Pace:
     """Return the pace of this rank's gradients: what its nodes would take one after the other."""
     speeds = speeds_of(config.speeds, nodes).tolist()
-    for speed in speeds:
-        Pace(speed, config.slow_by)  # all ranks refuse what one would
+    if max(speeds) > 1:
+        raise InputError(
+            f"--speeds has a node of speed {max(speeds):g}; between ranks nodes can be slowed down only, to speeds of "
+            "at most 1"
+        )
     if world.size == 1 < nodes and min(speeds) < 1:
         raise InputError(
             f"--speeds means nothing to {config.algorithm} in one process, whose nodes take their steps together; "

@@ -6,8 +6,6 @@ import zlib
 
 import numpy as np
 
-__all__ = ["keyed_generator", "keyed_seed"]
-
 
 def keyed_generator(seed: int, purpose: str, *key: int) -> np.random.Generator:
     """Return a generator for one purpose and key; different purposes or keys give independent streams."""

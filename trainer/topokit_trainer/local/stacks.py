@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import torch
@@ -18,13 +17,10 @@ from torch.nn.parameter import is_lazy
 
 from topokit.errors import InputError
 
-__all__ = ["LossFunction", "ModelTraits", "NodeStacks", "model_traits"]
-
 LossFunction = Callable[[Any, Tensor], Tensor]
 
 
-@dataclass(frozen=True)
-class ModelTraits:
+class ModelTraits(NamedTuple):
     """What a trial forward pass showed of a model: whether it draws random numbers, and which buffers it changes."""
 
     random: bool
@@ -32,10 +28,7 @@ class ModelTraits:
 
 
 def model_traits(model: nn.Module, inputs: Any) -> ModelTraits:
-    """Find out by one forward pass of a copy, in training mode, what the model does besides computing.
-
-    inputs: shape (batch, ...)
-    """
+    """Find out by one forward pass of a copy, in training mode, what the model does besides computing."""
     trial = copy.deepcopy(model).train()
     before = {name: b.clone() for name, b in trial.named_buffers()}
     devices = [inputs.device] if inputs.is_cuda else []

@@ -16,8 +16,6 @@ from topokit.errors import InputError
 from topokit.files import read_bytes
 from topokit.matrix import IntArray
 
-__all__ = ["Texts", "read_texts"]
-
 SUFFIXES = (".txt", ".md")
 UNKNOWN = "\ufffd"  # token 0, for characters that only the test part has
 TESTED = 1024  # samples: every evaluation goes through all of them, for every node

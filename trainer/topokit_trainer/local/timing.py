@@ -9,8 +9,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-__all__ = ["Span", "copied", "seconds_when_done"]
-
 
 def seconds_when_done() -> float:
     """Wait until the GPU, if there is one, has done what this thread has given it, and return `time.perf_counter`."""

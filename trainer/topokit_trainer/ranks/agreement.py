@@ -9,31 +9,22 @@ that all said the same knows that the others will see it, too.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from typing import NamedTuple
 
 from topokit.errors import TopokitError
-from topokit_trainer.ranks.peers import Peers
+from topokit_trainer.ranks.liveness import Peers
 from topokit_trainer.ranks.world import AGAIN, name_ranks
 
-__all__ = ["Agreement", "Outcome"]
-
-LOOK = 0.05  # seconds between two liveness probes
+POLL = 0.05  # seconds between two liveness probes
 
 
-@dataclass(frozen=True)
-class Outcome:
-    """What ranks have agreed on.
+class Outcome(NamedTuple):
+    """What ranks have agreed on."""
 
-    generation: of the group they make now
-    members: who is left, by the ranks of the start
-    done: how many things, since the start, are known to be done by all
-    finished: whether another rank has seen the end of the run: then there is nothing left to do together
-    """
-
-    generation: int
-    members: tuple[int, ...]
-    done: int
-    finished: bool = False
+    generation: int  # of the group that they make now
+    members: tuple[int, ...]  # by the ranks of the start
+    done: int  # how many operations are known to be done by all
+    finished: bool = False  # whether another rank has seen the end of the run
 
 
 class Agreement:
@@ -41,17 +32,13 @@ class Agreement:
 
     def __init__(self, peers: Peers) -> None:
         self.peers = peers
-        peers.say(generation=0)
 
-    def trouble(self, members: Sequence[int], generation: int) -> bool:
+    def is_broken(self, members: Sequence[int], generation: int) -> bool:
         """Whether the group of a generation has come to an end: someone is lost, or looks for the next one."""
         return any(not self._present(rank) or self._generation_of(rank) > generation for rank in self._others(members))
 
     def reach(self, members: Sequence[int], generation: int, done: int) -> Outcome:
-        """Agree with the others that are left of a broken group; waits for those that live, however long that takes.
-
-        generation, done: of that group; how much this rank knows to be done by all
-        """
+        """Agree with the survivors of a broken group; living ranks are waited for without a time-out."""
         outcome = None
         while outcome is None:
             latest = max((self._generation_of(rank) for rank in self._others(members)), default=0)
@@ -62,7 +49,7 @@ class Agreement:
     def _try(self, members: Sequence[int], generation: int, done: int) -> Outcome | None:
         """Try to agree on one generation; None where others are at a later one, or do not say the same."""
         others = self._others(members)
-        self.peers.say(generation=generation, done=done, members=None)
+        self.peers.publish(generation=generation, done=done, members=None)
         self._wait(lambda: [rank for rank in others if self._generation_of(rank) < generation])
         self._require_not_left_behind(others, generation)
         statuses = [self.peers.status_of(rank) for rank in others]
@@ -72,7 +59,7 @@ class Agreement:
             return None
         left = [rank for rank in members if rank == self.peers.rank or self._is_at(rank, generation)]
         self._require_quorum(left, members)
-        self.peers.say(members=left)
+        self.peers.publish(members=left)
         self._wait(lambda: [rank for rank in left if self._is_at(rank, generation) and not self._group_of(rank)])
         if any(self._generation_of(rank) != generation or self._group_of(rank) != left for rank in left):
             return None
@@ -84,7 +71,7 @@ class Agreement:
         def awaited() -> list[int]:
             return [rank for rank in missing() if self._present(rank) and not self._finished(rank)]
 
-        while not self.peers.wait(lambda: not awaited(), LOOK):
+        while not self.peers.wait(lambda: not awaited(), POLL):
             for rank in awaited():
                 self.peers.probe(rank)
 

@@ -1,4 +1,4 @@
-"""The error file of a rank that torchrun has started: the reason that torchrun gives at its end."""
+"""The error file of a rank, in the format of torchrun: the reason that the launcher gives at its end."""
 
 from __future__ import annotations
 
@@ -13,17 +13,22 @@ from typing import Any
 
 from topokit_trainer.ranks.world import BrokenOffError
 
-__all__ = ["record_reason", "record_errors"]
-
 FILE = "TORCHELASTIC_ERROR_FILE"
 
 
 def record_reason(reason: str) -> None:
-    """Leave the reason of an error where torchrun looks for it."""
+    """Leave the reason of an error where the launcher looks for it."""
     if path := os.environ.get(FILE):
         with suppress(OSError):
             details = {"py_callstack": reason, "timestamp": str(int(time.time()))}
             Path(path).write_text(json.dumps({"message": {"message": reason, "extraInfo": details}}))
+
+
+def read_reason(path: Path) -> str:
+    """Return the reason in an error file; empty where there is none."""
+    with suppress(OSError, ValueError):
+        return str(json.loads(path.read_text())["message"]["message"])
+    return ""
 
 
 def record_errors() -> None:

@@ -6,12 +6,10 @@ spanning tree.
 
 from __future__ import annotations
 
-import json
 import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
 from ipaddress import ip_address
-from typing import Any
 
 import networkx as nx
 import numpy as np
@@ -22,12 +20,9 @@ from torch.distributed import Store  # type: ignore[attr-defined]
 
 from topokit.errors import InputError, TopokitError
 from topokit.matrix import BoolArray
-from topokit_trainer.ranks.interfaces import announced_address
-from topokit_trainer.ranks.liveness import listen
+from topokit_trainer.ranks.interfaces import announced_address, listen
+from topokit_trainer.ranks.run_store import FAILED, gather
 
-__all__ = ["FAILED", "Connections", "probe_connections"]
-
-FAILED = "failed"  # key in the store: why a rank has given up
 CONNECT_TIMEOUT = 4.0  # seconds, in which TCP tries three times
 LOOPBACK = ip_address("127.0.0.1").packed
 HELLO, SUM = 1, 2  # tags, apart from those of gossip that may be under way
@@ -35,17 +30,12 @@ HELLO, SUM = 1, 2  # tags, apart from those of gossip that may be under way
 
 def probe_connections(store: Store, rank: int, size: int, timeout: float) -> Connections | None:
     """Try a TCP connection from each rank to each other; None if gloo can connect all pairs. All ranks call this."""
-
-    def gather(name: str, value: Any) -> list[Any]:
-        store.set(f"{name} {rank}", json.dumps(value))
-        return [json.loads(one) for one in store.multi_get([f"{name} {other}" for other in range(size)])]
-
     with listen(announced_address()) as listener, ThreadPoolExecutor(64) as pool:
         listener.listen(2 * size)
-        addresses = gather("probed at", listener.getsockname()[:2])
+        addresses = gather(store, "probed at", rank, size, listener.getsockname()[:2])
         if len({host for host, _ in addresses}) == 1:
             return None
-        reaches = np.array(gather("reaches", list(pool.map(_connects, addresses))))
+        reaches = np.array(gather(store, "reaches", rank, size, list(pool.map(_connects, addresses))))
     found = Connections([host for host, _ in addresses], reaches, rank, store, timeout)
     return None if found.linked.all() and not found.hidden.any() else found
 

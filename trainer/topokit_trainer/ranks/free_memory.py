@@ -7,16 +7,11 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-__all__ = ["free_memory"]
-
 MEMINFO, OWN_GROUPS, GROUPS = Path("/proc/meminfo"), Path("/proc/self/cgroup"), Path("/sys/fs/cgroup")
 
 
 def free_memory() -> int:
-    """Return the bytes that are free on this machine and within the limits of this process's control groups.
-
-    Zero where the system does not say.
-    """
+    """Return the bytes that are free on this machine and within this process's cgroups; zero where unknown."""
     try:
         free = 1024 * _number(r"^MemAvailable: +(\d+)", MEMINFO)
     except (OSError, ValueError):

@@ -1,4 +1,4 @@
-"""The network interface by which other ranks reach this one."""
+"""The network interface and the address by which other ranks reach this one."""
 
 from __future__ import annotations
 
@@ -8,11 +8,10 @@ import struct
 from contextlib import suppress
 from ipaddress import ip_address
 
-from torch.distributed import Store  # type: ignore[attr-defined]
+from torch.distributed import ProcessGroupGloo, Store  # type: ignore[attr-defined]
 
 from topokit.errors import InputError
-
-__all__ = ["announced_address", "check_interface", "choose_interface", "given_interface", "is_loopback", "own_host"]
+from topokit_trainer.ranks.run_store import gather
 
 NAME = "GLOO_SOCKET_IFNAME"
 SIOCGIFADDR = 0x8915  # Linux: the IPv4 address of an interface
@@ -30,9 +29,7 @@ def is_loopback(host: str) -> bool:
 
 def own_host(towards: str | None = None) -> str:
     """Return the address of the given interface, otherwise of the one that leads to a host or ``MASTER_ADDR``."""
-    with suppress(OSError):
-        return _address_of(given_interface())
-    return _address_towards(towards or os.environ.get("MASTER_ADDR", "127.0.0.1"))
+    return _address_of(given_interface()) or _address_towards(towards or os.environ.get("MASTER_ADDR", "127.0.0.1"))
 
 
 def check_interface() -> None:
@@ -52,16 +49,13 @@ def choose_interface(store: Store, rank: int, size: int) -> None:
     Without ``GLOO_SOCKET_IFNAME`` gloo takes the address of the host's name. That is a loopback address on many
     machines (Debian's ``/etc/hosts`` has 127.0.1.1) and in containers that cannot resolve their names.
     """
-    given = given_interface()
-    store.set(f"address {rank}", own_host())
-    addresses = [store.get(f"address {other}").decode() for other in range(size)]
-    outside = [address for address in addresses if not is_loopback(address)]
+    outside = [address for address in gather(store, "address", rank, size, own_host()) if not is_loopback(address)]
     announced = announced_address()
     if not outside or not is_loopback(announced):
         return
     way = _address_towards(outside[0])
-    name = next((name for _, name in socket.if_nameindex() if _has_address(name, way)), "")
-    if given or not name:
+    name = next((name for _, name in socket.if_nameindex() if _address_of(name) == way), "")
+    if given_interface() or not name:
         raise InputError(
             f"rank {rank} would announce the address {announced}, which other hosts cannot reach; set {NAME} to "
             f"{name or 'the name of its network interface'}"
@@ -74,9 +68,13 @@ def announced_address() -> str:
     return own_host() if given_interface() else _address_of_hostname()
 
 
-def _is_usable(interface: str) -> bool:
-    from torch.distributed import ProcessGroupGloo
+def listen(host: str) -> socket.socket:
+    """Open a TCP socket that listens on a free port."""
+    family, _, _, _, address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
+    return socket.create_server(address[:2], family=family, backlog=128)
 
+
+def _is_usable(interface: str) -> bool:
     try:
         ProcessGroupGloo.create_device(interface=interface)
     except RuntimeError:
@@ -84,19 +82,14 @@ def _is_usable(interface: str) -> bool:
     return True
 
 
-def _address_of(interface: str) -> str:
-    """Return the IPv4 address of an interface; OSError if it has none."""
+def _address_of(interface: str) -> str | None:
+    """Return the IPv4 address of an interface, if it has one."""
     import fcntl  # not on Windows, where several ranks are refused
 
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+    with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         found = fcntl.ioctl(probe.fileno(), SIOCGIFADDR, struct.pack("256s", interface.encode()[:15]))
-    return socket.inet_ntoa(found[20:24])
-
-
-def _has_address(interface: str, address: str) -> bool:
-    with suppress(OSError):
-        return _address_of(interface) == address
-    return False
+        return socket.inet_ntoa(found[20:24])
+    return None
 
 
 def _address_towards(host: str) -> str:

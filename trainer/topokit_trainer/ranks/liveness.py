@@ -1,47 +1,314 @@
-"""Liveness probes: which processes have ended, told from those that are only slow.
+"""Which ranks are alive: the one place that finds it out.
 
-Every rank holds a TCP socket open that listens. Where its process has ended, the operating system refuses connections,
-however busy the machine is; for a process that computes, swaps or is stopped it accepts them.
+Heartbeats tell that a rank runs. They are UDP datagrams to all other ranks, and carry its status. Only runs that go on
+without lost ranks send them. The store is needed only to find one another at the start.
+
+A liveness probe tells a dead process from a slow one. Every rank has a listening TCP socket. The operating system
+refuses connections to a process that has ended, and accepts them for one that computes, swaps or is stopped.
+
+A run that ends with its first loss holds a roll call in the store, to name the rank.
 """
 
 from __future__ import annotations
 
+import itertools
+import json
 import socket
-from typing import Any
+import time
+import uuid
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field
+from threading import Condition, Thread
+from typing import Any, Literal
 
-__all__ = ["Address", "has_ended", "listen"]
+from torch.distributed import Store  # type: ignore[attr-defined]
+
+from topokit.errors import TopokitError
+from topokit_trainer.ranks.interfaces import is_loopback, listen, own_host
+from topokit_trainer.ranks.run_store import FAILED
+from topokit_trainer.ranks.world import BrokenOffError, PeerLostError, World, name_ranks, reason_of
+
+BEATS = 6  # heartbeats within lost_after
+SHORTEST_INTERVAL = 0.1  # seconds between heartbeats that changes of the status bring forward
+SOCKET_TIMEOUT = 0.25  # seconds of one wait for a datagram, or a connection
+ROLL_CALL = 3.0  # seconds in which the process of a lost rank ends, and the others answer
+POLL = 0.02  # seconds
 
 Address = tuple[Any, ...]  # as the socket module gives it: host and port, for IPv6 also flow and scope
-
-PATIENCE = 0.2  # seconds that a host may take to answer
-
-
-def listen(host: str) -> socket.socket:
-    """Open a socket that listens on a free port of this process.
-
-    host: address under which others reach it
-    """
-    family, _, _, _, address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
-    return socket.create_server(address[:2], family=family, backlog=128)
+Change = Literal["lost", "back", "rejoined", "left"]  # back: the same process; rejoined: restarted; left: it said so
 
 
 def has_ended(address: Address) -> bool:
-    """Say whether the process that listened at an address has ended.
-
-    Examples
-    --------
-    >>> listener = listen("127.0.0.1")
-    >>> address = listener.getsockname()
-    >>> has_ended(address)
-    False
-    >>> listener.close()
-    >>> has_ended(address)
-    True
-    """
+    """Probe whether the process that listened at an address has ended."""
     try:
-        socket.create_connection(address[:2], PATIENCE).close()
-    except ConnectionRefusedError:
-        return True
-    except OSError:  # no way there: that says nothing of the process
-        return False
+        socket.create_connection(address[:2], SOCKET_TIMEOUT).close()
+    except OSError as error:
+        return isinstance(error, ConnectionRefusedError)  # a missing route says nothing of the process
     return False
+
+
+@dataclass
+class _Peer:
+    """Another rank, as of its last heartbeat."""
+
+    address: Address  # of its heartbeats
+    port: int  # of its listening socket
+    incarnation: int
+    condition: Literal["unknown", "living", "silent", "ended"] = "living"  # unknown to a restarted rank, at first
+    last_seen: float = field(default_factory=time.monotonic)
+    number: int = -1  # of its newest heartbeat: datagrams may overtake one another
+    status: dict[str, Any] = field(default_factory=dict)
+    drops: int = 0  # how often it has lost this rank
+    known_drops: int = 0  # of these, those that `Peers.was_dropped` has reported
+
+
+class Peers:
+    """The other ranks of a run, by their heartbeats. A rank is lost after ``lost_after`` seconds without one.
+
+    token: marks the messages of this run
+    incarnation: how often this rank has been restarted in this run
+    events: what has happened to other ranks so far, and to which
+    """
+
+    def __init__(self, rank: int, size: int, store: Store, *, lost_after: float = 3.0, timeout: float = 60.0) -> None:
+        self.rank, self.size, self.lost_after = rank, size, lost_after
+        self.events: list[tuple[Change, int]] = []
+        self.host = own_host()
+        self._changed = Condition()
+        self._status: dict[str, Any] = {}
+        self._drops: Counter[int] = Counter()
+        self._numbers = itertools.count()
+        self._closing = self._news = False
+        with ExitStack() as sockets:
+            self.listener = sockets.enter_context(listen(self.host))
+            self.listener.settimeout(SOCKET_TIMEOUT)
+            self._port = self.listener.getsockname()[1]
+            self._socket = sockets.enter_context(socket.socket(self.listener.family, socket.SOCK_DGRAM))
+            self._socket.bind((self.host, 0))
+            self._socket.settimeout(SOCKET_TIMEOUT)
+            self._peers = self._rendezvous(store, timeout)
+            self._sockets = sockets.pop_all()
+        self._ticked = time.monotonic()
+        self._threads = [
+            Thread(target=run, name="topokit liveness", daemon=True) for run in (self._beat, self._receive)
+        ]
+        for thread in self._threads:
+            thread.start()
+
+    def _rendezvous(self, store: Store, timeout: float) -> dict[int, _Peer]:
+        """Publish the address of this rank, and wait for those of the others."""
+        keys, deadline = [f"peer {rank}" for rank in range(self.size)], time.monotonic() + timeout
+        try:
+            self.token = store.compare_set("peers token", "", uuid.uuid4().hex).decode()
+            self.incarnation = store.add(f"peers started {self.rank}", 1) - 1
+            # Before the others are looked up: of two ranks that restart together, at least one finds the other.
+            store.set(keys[self.rank], json.dumps([self._socket.getsockname(), self._port, self.incarnation]))
+            for rank, key in enumerate(keys):
+                while not store.check([key]):
+                    if time.monotonic() > deadline:
+                        raise TopokitError(f"rank {rank} did not start within {timeout:g} seconds")
+                    time.sleep(POLL)
+            found = [json.loads(store.get(key)) for key in keys]
+        except RuntimeError as error:
+            raise TopokitError(f"the store of the run is lost: {reason_of(error)}") from error
+        hosts = [address[0] for address, _, _ in found]
+        inside = [rank for rank, host in enumerate(hosts) if is_loopback(host)]
+        if 0 < len(inside) < self.size:
+            raise TopokitError(
+                f"rank {inside[0]} gives {hosts[inside[0]]} as its address, which other hosts cannot reach; set "
+                "GLOO_SOCKET_IFNAME to the name of its network interface"
+            )
+        return {
+            rank: _Peer(tuple(address), port, incarnation, "unknown" if self.incarnation else "living")
+            for rank, (address, port, incarnation) in enumerate(found)
+            if rank != self.rank
+        }
+
+    def living(self) -> frozenset[int]:
+        """Return the other ranks that have sent a heartbeat within ``lost_after``."""
+        with self._changed:
+            self._tick()
+            return frozenset(rank for rank, peer in self._peers.items() if peer.condition == "living")
+
+    def ended(self) -> frozenset[int]:
+        """Return the ranks whose processes are known to have ended."""
+        with self._changed:
+            return frozenset(rank for rank, peer in self._peers.items() if peer.condition == "ended")
+
+    def was_dropped(self) -> bool:
+        """Say whether a majority has lost this rank since that was last so: then it was away, and not they."""
+        with self._changed:
+            living = [self._peers[rank] for rank in self.living()]
+            if 2 * sum(peer.drops > peer.known_drops for peer in living) <= self.size:
+                return False
+            for peer in living:
+                peer.known_drops = peer.drops
+            return True
+
+    def status_of(self, rank: int) -> dict[str, Any]:
+        """Return the last status that a rank has published in its present incarnation."""
+        with self._changed:
+            return dict(self._status if rank == self.rank else self._peers[rank].status)
+
+    def address_of(self, rank: int) -> Address:
+        """Return where a rank accepts connections."""
+        peer = self._peers[rank]
+        return peer.address[0], peer.port
+
+    def probe(self, rank: int) -> None:
+        """Find out whether the process of a rank has ended, without waiting for ``lost_after`` seconds of silence."""
+        peer = self._peers[rank]
+        if has_ended((peer.address[0], peer.port)):
+            with self._changed:
+                if peer is self._peers[rank] and peer.condition == "living":  # it may have rejoined meanwhile
+                    self._note("lost", rank)
+                peer.condition = "ended"
+
+    def wait(self, predicate: Callable[[], bool], timeout: float) -> bool:
+        """Wait until a predicate holds, and say whether it does; it is called at every change, with the lock held."""
+        with self._changed:
+            return self._changed.wait_for(predicate, timeout)
+
+    def publish(self, **status: Any) -> None:
+        """Change the status in this rank's heartbeats; a change brings the next heartbeat forward."""
+        with self._changed:
+            if self._status | status != self._status:
+                self._status |= status
+                self._news = True
+                self._changed.notify_all()
+
+    def close(self) -> None:
+        """Tell the others that this rank leaves, and stop."""
+        with self._changed:
+            self._closing = True
+            self._changed.notify_all()
+        for thread in self._threads:
+            thread.join()
+        for _ in range(3):  # any one may be lost
+            self._send(leaves=True)
+        self._sockets.close()
+
+    def _send(self, leaves: bool = False) -> None:
+        with self._changed:
+            heartbeat = {
+                "token": self.token,
+                "rank": self.rank,
+                "incarnation": self.incarnation,
+                "port": self._port,
+                "number": next(self._numbers),
+                "status": self._status,
+                "drops": self._drops,
+                "leaves": leaves,
+            }
+            data = json.dumps(heartbeat, separators=(",", ":")).encode()
+            addresses = [peer.address for peer in self._peers.values() if peer.condition != "ended"]
+        for address in addresses:
+            with suppress(OSError):  # no route, or nobody there
+                self._socket.sendto(data, address)
+
+    def _beat(self) -> None:
+        interval = self.lost_after / BEATS
+        while not self._closing:
+            self._news = False
+            self._send()
+            time.sleep(min(SHORTEST_INTERVAL, interval))
+            with self._changed:
+                self._changed.wait_for(lambda: self._news or self._closing, interval - SHORTEST_INTERVAL)
+                self._tick()
+
+    def _receive(self) -> None:
+        while not self._closing:
+            with suppress(OSError, ValueError):  # a time-out, or no JSON
+                data, address = self._socket.recvfrom(65536)
+                heartbeat = json.loads(data)
+                if isinstance(heartbeat, dict) and heartbeat.get("token") == self.token:
+                    self._update(heartbeat, address)
+
+    def _update(self, heartbeat: dict[str, Any], address: Address) -> None:
+        rank, incarnation = heartbeat["rank"], heartbeat["incarnation"]
+        with self._changed:
+            self._tick()
+            peer = self._peers[rank]
+            if incarnation > peer.incarnation:
+                peer = self._peers[rank] = _Peer(address, heartbeat["port"], incarnation)
+                self._note("rejoined", rank)
+            elif incarnation < peer.incarnation or peer.condition == "ended":
+                return
+            elif peer.condition == "silent":
+                self._note("back", rank)
+            peer.last_seen, peer.condition = self._ticked, "living"
+            if heartbeat["number"] > peer.number:
+                peer.number, peer.status = heartbeat["number"], heartbeat["status"]
+                peer.drops = heartbeat["drops"].get(str(self.rank), 0)
+            if heartbeat["leaves"]:
+                peer.condition = "ended"
+                self._note("left", rank)
+            self._changed.notify_all()
+
+    def _tick(self) -> None:
+        """Mark the ranks that have timed out; the lock is held."""
+        now = time.monotonic()
+        held_up = now - self._ticked  # stopped, or starved of processor time: heartbeats of the others wait unread
+        self._ticked = now
+        for rank, peer in self._peers.items():
+            if held_up > self.lost_after / 2:
+                peer.last_seen += held_up
+            if peer.condition == "living" and now - peer.last_seen > self.lost_after:
+                peer.condition = "silent"
+                self._note("lost", rank)
+
+    def _note(self, kind: Change, rank: int) -> None:
+        self.events.append((kind, rank))
+        if kind == "lost":
+            self._drops[rank] += 1
+        self._changed.notify_all()
+
+
+@contextmanager
+def explain_failures(world: World) -> Iterator[None]:
+    """Around a run: name the rank whose loss ends it, or tell the others why this rank fails.
+
+    The first cause in the store stands: a rank that ends because another is lost would be named by the next.
+    """
+    store = world.store
+    assert store is not None
+    with ExitStack() as stack:
+        with suppress(OSError):  # without it the others cannot probe this process
+            listener = stack.enter_context(listen(own_host()))
+            store.set(f"listens {world.rank}", json.dumps(listener.getsockname()))
+        try:
+            yield
+        except PeerLostError as error:
+            try:
+                cause = store.compare_set(FAILED, "", _roll_call(world, store, error.late)).decode()
+            except RuntimeError:
+                cause = "the rank that held the store of the run is lost, or the launcher"
+            raise BrokenOffError(error.sentence(cause)) from error
+        except BaseException as error:
+            with suppress(RuntimeError):  # rank 0 may have taken the store with it
+                store.compare_set(FAILED, "", f"rank {world.rank}: {reason_of(error)}")
+            raise
+
+
+def _roll_call(world: World, store: Store, timed_out: bool) -> str:
+    """Name the ranks whose processes have ended; if there are none, those that do not answer."""
+
+    def is_dead(rank: int) -> bool:
+        if world.firewalled is not None or not store.check([f"listens {rank}"]):
+            return False  # a firewall may refuse connections, too
+        address = json.loads(store.get(f"listens {rank}"))
+        reachable = is_loopback(own_host()) or not is_loopback(address[0])
+        return reachable and has_ended(address)
+
+    store.set(f"here {world.rank}", "")
+    until, silent = time.monotonic() + ROLL_CALL, [rank for rank in range(world.size) if rank != world.rank]
+    while silent and time.monotonic() < until and not store.check([FAILED]):
+        if dead := [rank for rank in silent if is_dead(rank)]:
+            return f"{name_ranks(dead)} {'are' if len(dead) > 1 else 'is'} lost"
+        silent = [rank for rank in silent if not store.check([f"here {rank}"])]
+        time.sleep(POLL)
+    if silent:
+        return f"{name_ranks(silent)} {'do' if len(silent) > 1 else 'does'} not answer"
+    return "a rank took longer than --timeout" if timed_out else "a connection between ranks broke"

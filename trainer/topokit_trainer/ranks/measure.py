@@ -12,6 +12,7 @@ import os
 import socket
 import time
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from itertools import combinations, zip_longest
 from pathlib import Path
@@ -26,8 +27,6 @@ from topokit_trainer.ranks.probes import TRIPS, Flow, PairTime, Probes, lost_ran
 from topokit_trainer.ranks.process_group import open_world
 from topokit_trainer.ranks.world import World
 
-__all__ = ["MeasureSettings", "Measurement", "StepCost", "measure", "pair_steps", "run_measurement"]
-
 SECONDS = 0.2  # that the largest message takes, if there is time
 LEAST_SECONDS = 0.005
 LARGEST = 64e6  # bytes of a message, unless asked for
@@ -40,20 +39,12 @@ Pair = tuple[int, int]
 
 @dataclass(frozen=True)
 class MeasureSettings:
-    """How to measure.
+    """How to measure; device, backend and timeout are as in `TrainConfig`."""
 
-    size: bytes of the largest message; None for what passes in 0.2 s, at most 64 MB
-    repeats: how often each size is timed
-    time_limit: seconds that measuring may take; messages get smaller to fit. It gives up after twice as many.
-    every_pair: whether to measure all pairs of ranks, also where several share a host; otherwise one pair of ranks for
-        each pair of hosts, and all inside a host
-    device, backend, timeout: as in `TrainConfig`
-    """
-
-    size: float | None = None
-    repeats: int = 4
-    time_limit: float = 300.0
-    every_pair: bool = False
+    size: float | None = None  # bytes of the largest message; None for what passes in 0.2 s, at most 64 MB
+    repeats: int = 4  # of each size
+    time_limit: float = 300.0  # seconds; messages get smaller to fit, and measuring gives up after twice as many
+    every_pair: bool = False  # otherwise one pair of ranks stands for two hosts; inside a host all are measured
     device: str = "auto"
     backend: Literal["auto", "gloo", "nccl"] = "auto"
     timeout: float = 60.0
@@ -68,29 +59,17 @@ class MeasureSettings:
 
 
 class StepCost(NamedTuple):
-    """What a training step costs without messages.
+    """What a training step costs without messages."""
 
-    step_seconds: seconds of a step on the slowest rank
-    model_bytes: bytes of the model's parameters, which are a message
-    noise_scale: the gradient noise scale, in batches of one rank, where it is known
-    speeds: how many times as fast as the slowest each rank computes
-    """
-
-    step_seconds: float
+    step_seconds: float  # on the slowest rank
     model_bytes: int
-    noise_scale: float | None = None
-    speeds: tuple[float, ...] = ()
+    noise_scale: float | None = None  # the gradient noise scale, in batches of one rank
+    speeds: tuple[float, ...] = ()  # of each rank, relative to the slowest
 
 
 @dataclass(frozen=True)
 class Measurement:
-    """What was found.
-
-    network: one node for each rank
-    seconds: that measuring took
-    notes: what a reader should know about the figures
-    step: what a training step costs, where that was measured too
-    """
+    """The network, with a node for each rank; the seconds that measuring took; notes for the reader."""
 
     network: Network
     seconds: float
@@ -129,10 +108,7 @@ def run_measurement(
     report: Callable[[str], None],
     step: Callable[[World], StepCost] | None = None,
 ) -> Measurement:
-    """Join the ranks that the launcher started, measure, and write the links file on rank 0, which also reports.
-
-    step: measures a training step, before the network
-    """
+    """Join the launcher's ranks, measure a training step and the network, and write the links file on rank 0."""
     if int(os.environ.get("WORLD_SIZE", "1")) < 2:
         raise InputError(
             "a network is measured by several ranks, and this process is alone; start it on every machine as: "
@@ -153,11 +129,7 @@ def run_measurement(
 
 
 def measure(world: World, settings: MeasureSettings, report: Callable[[str], None] = lambda line: None) -> Measurement:
-    """Measure the network between the ranks of a world; every rank gets the result.
-
-    world: of at least two ranks
-    report: takes lines about the progress; it is called on rank 0
-    """
+    """Measure the network between at least two ranks; every rank gets the result, and rank 0 reports progress."""
     say = report if world.rank == 0 else (lambda line: None)
     with lost_ranks():
         hosts = _hosts(world.gather(_place()))
@@ -171,7 +143,7 @@ def measure(world: World, settings: MeasureSettings, report: Callable[[str], Non
     start = time.monotonic()
     probes.connect()
     limit = max(10.0, 2 * settings.time_limit)
-    alone = _measure_alone(world, probes, steps, seconds, limit, say)
+    alone = _measure_alone(probes, steps, seconds, limit, say)
     bare = Network(tuple(Host(name, tuple(ranks)) for name, ranks in hosts.items()), _links(hosts, alone, every_pair))
     if len(sites := find_sites(bare, LARGEST)) > 1:
         bare = replace(bare, sites=tuple(Site(f"site{k}", nodes) for k, nodes in enumerate(sites)))
@@ -180,7 +152,7 @@ def measure(world: World, settings: MeasureSettings, report: Callable[[str], Non
         one = {ends: pair for pair, ends in between.items() if ends[0] != ends[1]}
         turns = pair_steps([[k] for k in range(len(sites))], True)
         steps = [[one[ends] for ends in turn if ends in one] for turn in turns]
-        again = _measure_alone(world, probes, steps, seconds, limit, lambda line: None)
+        again = _measure_alone(probes, steps, seconds, limit, lambda line: None)
         alone |= {pair: again[one[ends]] for pair, ends in between.items() if ends in one}
         bare = replace(bare, links=_links(hosts, alone, every_pair))
     say("under load")
@@ -227,18 +199,13 @@ def pair_steps(hosts: Sequence[Sequence[int]], every_pair: bool) -> list[list[Pa
 
 
 def _place() -> _Place:
-    def first_line(path: str) -> str:
-        try:
-            return Path(path).read_text().strip()
-        except OSError:
-            return ""
-
-    try:
-        network = os.readlink("/proc/self/ns/net")
-    except OSError:
-        network = ""
     name = socket.gethostname().split(".")[0]
-    return _Place(name, first_line("/proc/sys/kernel/random/boot_id") or name, network)
+    machine, network = name, ""
+    with suppress(OSError):
+        machine = Path("/proc/sys/kernel/random/boot_id").read_text()
+    with suppress(OSError):
+        network = os.readlink("/proc/self/ns/net")
+    return _Place(name, machine, network)
 
 
 def _hosts(places: Sequence[_Place]) -> dict[str, list[int]]:
@@ -279,15 +246,10 @@ def _affordable(steps: int, hosts: int, settings: MeasureSettings) -> float:
 
 
 def _measure_alone(
-    world: World,
-    probes: Probes,
-    steps: Sequence[Sequence[Pair]],
-    seconds: float,
-    limit: float,
-    say: Callable[[str], None],
+    probes: Probes, steps: Sequence[Sequence[Pair]], seconds: float, limit: float, say: Callable[[str], None]
 ) -> dict[Pair, PairTime]:
     mine: dict[Pair, PairTime] = {}
-    start = time.monotonic()
+    world, start = probes.world, time.monotonic()
     for k, step in enumerate(steps):
         if k % max(1, len(steps) // 10) == 0:
             say(f"alone: step {k} of {len(steps)}")
@@ -301,10 +263,7 @@ def _measure_alone(
                 f"links are so slow that {limit:g} s are over after step {k + 1} of {len(steps)}; "
                 "allow more time with --time-limit or start fewer ranks"
             )
-    found: dict[Pair, PairTime] = {}
-    for part in world.gather(mine):
-        found.update(part)
-    return found
+    return {pair: times for part in world.gather(mine) for pair, times in part.items()}
 
 
 def _links(hosts: dict[str, list[int]], alone: dict[Pair, PairTime], every_pair: bool) -> tuple[Link, ...]:
@@ -385,14 +344,14 @@ def _inside(network: Network, k: int, seconds: float, size: float) -> list[Flow]
     """Return flows of every node of a host to the next and the one before."""
     nodes = network.hosts[k].nodes
     pairs = sorted({(a, nodes[(j + o) % len(nodes)]) for j, a in enumerate(nodes) for o in (1, -1)})
-    rates = network.link([a for a, _ in pairs], [b for _, b in pairs])[0]
+    rates = _alone_rates(network, pairs)
     share = seconds / len(nodes)
     return [Flow(a, b, int(min(size, rate * share))) for (a, b), rate in zip(pairs, rates.tolist(), strict=True)]
 
 
-def _alone_rates(network: Network, flows: Sequence[Flow]) -> FloatArray:
+def _alone_rates(network: Network, flows: Sequence[Flow | Pair]) -> FloatArray:
     """Return what the links of flows carry alone."""
-    return network.link([flow.source for flow in flows], [flow.target for flow in flows])[0]
+    return network.link([flow[0] for flow in flows], [flow[1] for flow in flows])[0]
 
 
 def _measure_fabric(network: Network, probes: Probes, seconds: float, size: float) -> float:

@@ -16,8 +16,6 @@ from torch import Tensor
 from topokit.errors import TopokitError
 from topokit_trainer.ranks.world import PeerLostError, World
 
-__all__ = ["Flow", "PairTime", "Probes", "lost_ranks", "rate"]
-
 FIRST = 64 * 1024  # bytes with which the search for a telling size begins
 PINGS = 30  # round trips of a pair, at most
 BURST = 3  # of them at a time
@@ -58,11 +56,7 @@ def rate(sizes: Sequence[float], seconds: Sequence[float], constant: float) -> f
 
 
 class Probes:
-    """The ranks of a world, sending each other messages of zeros.
-
-    repeats: how often each size is timed
-    largest: bytes of the largest message
-    """
+    """Times messages of zeros between ranks: each size ``repeats`` times, none above ``largest`` bytes."""
 
     def __init__(self, world: World, repeats: int, largest: float) -> None:
         self.world, self.repeats, self.largest = world, repeats, int(largest)
@@ -71,20 +65,16 @@ class Probes:
         self._incoming = self._bytes(FIRST)
 
     def _bytes(self, size: int) -> Tensor:
-        """Make a message; the one place where it is decided what a message is and where it lies."""
         return torch.zeros(size, dtype=torch.uint8, device=self._place)
 
     def _numbers(self, values: Sequence[int]) -> Tensor:
         return torch.tensor(values, dtype=torch.int64, device=self._place)
 
-    def _finish(self, works: Sequence[dist.Work]) -> None:
-        for work in works:
+    def _run(self, operations: list[dist.P2POp]) -> None:
+        for work in dist.batch_isend_irecv(operations) if operations else []:
             work.wait()
         if self._place.type == "cuda":
             torch.cuda.synchronize()  # NCCL's wait only holds up the stream
-
-    def _run(self, operations: list[dist.P2POp]) -> None:
-        self._finish(dist.batch_isend_irecv(operations) if operations else [])
 
     def _send(self, tensor: Tensor, peer: int) -> None:
         self._run([dist.P2POp(dist.isend, tensor, peer)])

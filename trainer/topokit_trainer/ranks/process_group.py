@@ -1,12 +1,15 @@
-"""Joining the ranks of a run: the device of each, the process group and what carries its messages."""
+"""Joining the ranks of a run: the device of each, the process group, its backend and its connections."""
 
 from __future__ import annotations
 
 import os
+import socket
 import uuid
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from datetime import timedelta
+from pathlib import Path
+from stat import S_ISSOCK
 from typing import Any
 
 import torch
@@ -15,14 +18,12 @@ from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 
 from topokit.errors import InputError
 from topokit_trainer.config import TrainConfig
-from topokit_trainer.ranks.connections import tcp_connections
 from topokit_trainer.ranks.error_file import record_errors
 from topokit_trainer.ranks.firewalls import Connections, probe_connections
 from topokit_trainer.ranks.interfaces import NAME, check_interface, choose_interface
-from topokit_trainer.ranks.run_store import agree_on_run, launcher_store, open_store, program_store
-from topokit_trainer.ranks.world import World, collective, explained
-
-__all__ = ["choose_backend", "count_ranks", "kind_of_device", "make_group", "open_world"]
+from topokit_trainer.ranks.liveness import explain_failures
+from topokit_trainer.ranks.run_store import agree_on_run, gather, launcher_store, open_store, program_store
+from topokit_trainer.ranks.world import World, collective
 
 
 def kind_of_device(config: TrainConfig) -> torch.device:
@@ -60,9 +61,8 @@ def count_ranks() -> int:
 def open_world(config: TrainConfig, grouped: bool = True) -> Iterator[World]:
     """Join the ranks of the program's process group, or those that a launcher announces in the environment.
 
-    Without either this is a world of one, and so it is for a single rank unless a backend is asked for. A process group
-    that is there is used and left open; one that is made here is taken down at the end, also after an error. Ranks that
-    are not ``grouped`` have the store in common and no more: each can come and go without the others.
+    Without either this is a world of one, and so it is for a single rank unless a backend is asked for. Ranks that are
+    not ``grouped`` share only the store, so that each can come and go without the others.
     """
     record_errors()
     device, guest, size = _device_of_rank(config), dist.is_initialized(), count_ranks()
@@ -77,7 +77,7 @@ def open_world(config: TrainConfig, grouped: bool = True) -> Iterator[World]:
             yield World(rank, size, device, store=store)
         else:
             group = _group_of_program if guest else _group_of_launcher
-            with group(config, device) as world, explained(world):
+            with group(config, device) as world, explain_failures(world):
                 # NCCL wants every rank in its first collective before any goes point to point.
                 world.sum(torch.zeros(1, device=device))
                 yield world
@@ -118,17 +118,17 @@ def _group_of_launcher(config: TrainConfig, device: torch.device) -> Iterator[Wo
 def make_group(
     device: torch.device, asked: str = "auto", timeout: float = 600.0, needs_all: str = "GossipMixer"
 ) -> tuple[str, str, Store, Connections | None]:
-    """Make the default process group of the ranks that a launcher announces in the environment.
+    """Make the default process group; return backend, why, store and firewalled, as `World` has them.
 
     needs_all: who needs connections between all pairs of ranks, if anybody
-    returned: the backend and why it is that one, as `choose_backend` gives them; a store for these ranks; and
-        their connections, where some pairs have none
     """
     launched = launcher_store(timeout)
     rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
     run = agree_on_run(launched, timeout)
     store = PrefixStore(run, launched)
-    backend, why = choose_backend(asked, _devices_of_all(store, rank, size, device))
+    # The number of a device tells nothing: where a launcher shows each rank a GPU of its own, all are number 0.
+    name = "cpu" if device.type == "cpu" else f"GPU {torch.cuda.get_device_properties(device).uuid}"
+    backend, why = choose_backend(asked, gather(store, "device", rank, size, name))
     firewalled, variables = None, {}
     if backend == "gloo":
         check_interface()
@@ -173,22 +173,8 @@ def _environment(variables: dict[str, str]) -> Iterator[None]:
         os.environ.update(before)
 
 
-def _devices_of_all(store: Store, rank: int, size: int, device: torch.device) -> list[str]:
-    """Return a name for the device of every rank, the same for ranks that share one.
-
-    The number of a device tells nothing: where a launcher shows each rank a GPU of its own, all are number 0.
-    """
-    name = "cpu" if device.type == "cpu" else f"GPU {torch.cuda.get_device_properties(device).uuid}"
-    store.set(f"device {rank}", name)
-    return [store.get(f"device {other}").decode() for other in range(size)]
-
-
 def choose_backend(asked: str, devices: Sequence[str]) -> tuple[str, str]:
-    """Choose what carries the messages: NCCL where each rank has a GPU of its own, gloo otherwise.
-
-    asked: auto, gloo or nccl
-    devices: names of the ranks' devices: ``cpu``, or one for each GPU
-    returned backend, why: the reason is empty where there is no GPU, or the backend was asked for
+    """Return the backend for the ranks' devices, and the reason for it where GPUs leave a choice.
 
     Examples
     --------
@@ -201,15 +187,12 @@ def choose_backend(asked: str, devices: Sequence[str]) -> tuple[str, str]:
     ...
     topokit.errors.InputError: --backend nccl needs a GPU of its own for each rank, and rank 1 has none; use gloo
     """
-    obstacle, first = "", dict[str, int]()
+    obstacle = ""
     for rank, device in enumerate(devices):
-        if device == "cpu":
-            obstacle = f"rank {rank} has none"
-        elif device in first:
-            obstacle = f"ranks {first[device]} and {rank} share a GPU"
-        if obstacle:
+        if device == "cpu" or device in devices[:rank]:
+            shared = f"ranks {devices.index(device)} and {rank} share a GPU"
+            obstacle = f"rank {rank} has none" if device == "cpu" else shared
             break
-        first[device] = rank
     if asked == "nccl" and obstacle:
         raise InputError(f"--backend nccl needs a GPU of its own for each rank, and {obstacle}; use gloo")
     if asked != "auto":
@@ -262,3 +245,24 @@ def _program_timeout(device: torch.device) -> float | None:
     group: Any = dist.group.WORLD
     timeout = getattr(getattr(group._get_backend(device), "options", None), "_timeout", None)
     return None if timeout is None else timeout.total_seconds()
+
+
+def tcp_connections(besides: Collection[int] = ()) -> frozenset[int]:
+    """Return the file descriptors of this process's TCP connections, besides those at some ports (Linux only)."""
+    found = set()
+    for descriptor in (int(path.name) for path in Path("/proc/self/fd").glob("*")):
+        with suppress(OSError):
+            if not S_ISSOCK(os.fstat(descriptor).st_mode):
+                continue
+            with socket.socket(fileno=os.dup(descriptor)) as one:
+                tcp = one.type == socket.SOCK_STREAM and one.family in (socket.AF_INET, socket.AF_INET6)
+                if tcp and one.getpeername()[1] not in besides and one.getsockname()[1] not in besides:
+                    found.add(descriptor)
+    return frozenset(found)
+
+
+def cut(descriptors: Iterable[int]) -> None:
+    """Shut connections down. That ends gloo's wait for a rank that hangs, which PyTorch has no call to abort."""
+    for descriptor in descriptors:
+        with suppress(OSError), socket.socket(fileno=os.dup(descriptor)) as one:
+            one.shutdown(socket.SHUT_RDWR)

@@ -7,8 +7,6 @@ from hashlib import sha256
 import torch
 from torch import Tensor
 
-__all__ = ["as_bytes", "fingerprint"]
-
 BLOCK = 8192  # bytes of which only a sum is looked at
 
 

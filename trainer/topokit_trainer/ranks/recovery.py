@@ -1,21 +1,19 @@
 """Going on without the ranks that are lost: the torn round is rolled back, and done again by those that are left.
 
-What ranks do together (a round, an evaluation, a checkpoint) is numbered, one after the other. Before it changes
-anything, a rank keeps a copy of the values; when it is through, it joins in a sum over all ranks, whose end tells it
-that all are through: then the thing is done, and its copy may go. That sum is waited for right before the next change
-of values, so that it passes while the next gradients are computed, and one copy is enough.
+Collective operations (a round, an evaluation, a checkpoint) are numbered. A rank copies the values before it changes
+them, and joins an all-reduce afterwards. The end of that all-reduce commits the operation. It is waited for right
+before the next change of values, so that it overlaps the next gradients and one copy is enough.
 
-When a connection breaks, a rank breaks its other ones, by which all come to know, and those left agree on who they are
-and on the last thing that is done (`topokit_trainer.ranks.agreement`). Who had begun the next puts the copy back, and
-does it again, with the weights of `topokit.schedule.survivors`, in a new process group, whose ranks find one another
-through a store that the lowest of them holds.
+When a connection breaks, a rank cuts its other ones, so that all notice. The survivors agree on who they are and on the
+last committed operation. Who had begun the next one rolls it back, and repeats it with the weights of
+`topokit.schedule.survivors`. The new process group meets in a store that the lowest survivor holds.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from datetime import timedelta
 from threading import Lock, Thread
 from typing import TypeVar
@@ -30,31 +28,14 @@ from topokit.schedule import Schedule
 from topokit.schedule.survivors import Survivors
 from topokit_trainer.config import TrainConfig
 from topokit_trainer.ranks.agreement import Agreement, Outcome
-from topokit_trainer.ranks.connections import cut, is_lost_contact, tcp_connections
-from topokit_trainer.ranks.peers import Peers
-from topokit_trainer.ranks.world import PeerLostError, World, collective
-
-__all__ = ["Loss", "Recovery", "require_recoverable"]
+from topokit_trainer.ranks.liveness import Peers
+from topokit_trainer.ranks.process_group import cut, tcp_connections
+from topokit_trainer.ranks.world import PeerLostError, World, collective, is_lost_contact
 
 Result = TypeVar("Result")
 
-LOOK = 1.0  # seconds after which the watch looks again, if nothing wakes it
-MEETING = 4.0  # seconds that ranks which have agreed may take to make a group, besides lost_after
-
-
-@dataclass(frozen=True)
-class Loss:
-    """Ranks that were lost at one time, and what became of it.
-
-    ranks, nodes: who was lost
-    seconds: from the first sign of it until the others went on, on this rank
-    sentence: whether the living are still connected
-    """
-
-    ranks: tuple[int, ...]
-    nodes: tuple[int, ...]
-    seconds: float
-    sentence: str
+POLL = 1.0  # seconds after which the watchdog looks again, if nothing wakes it
+RENDEZVOUS = 4.0  # seconds that ranks which have agreed may take to make a group, besides lost_after
 
 
 def require_recoverable(config: TrainConfig, world: World) -> None:
@@ -69,87 +50,67 @@ def require_recoverable(config: TrainConfig, world: World) -> None:
 
 
 class Recovery:
-    """What ranks do together, so that it survives the loss of some of them.
+    """Runs collective operations so that they survive the loss of ranks.
 
-    adopt: takes the world of those left, and the rounds on the nodes of those left; called after a loss
-    losses: what was lost so far
+    adopt: called after a loss with the new world, the rounds of the surviving nodes, and the seconds that it took
     """
 
     def __init__(
-        self, schedule: Schedule, config: TrainConfig, world: World, adopt: Callable[[World, Survivors], None]
+        self, schedule: Schedule, config: TrainConfig, world: World, adopt: Callable[[World, Survivors, float], None]
     ) -> None:
         assert world.store is not None
         self.schedule, self.config, self.world, self.adopt = schedule, config, world, adopt
-        self.losses: list[Loss] = []
         self.peers = Peers(world.rank, world.size, world.store, lost_after=config.lost_after, timeout=config.timeout)
         self.agreement = Agreement(self.peers)
         # In which the next group meets, should this be the lowest rank then.
         self._store = TCPStore(self.peers.host, 0, is_master=True, wait_for_workers=False)
-        self.peers.say(store=[self.peers.host, self._store.port])
-        self._ranks = tuple(range(world.size))  # of the start
-        self._members, self._generation = self._ranks, 0
+        self.peers.publish(store=[self.peers.host, self._store.port])
+        self._members, self._generation = tuple(range(world.size)), 0
         self._begun = self._done = 0
-        self._kept: list[tuple[Tensor, Tensor]] = []  # values and their copies
-        self._changes = False  # whether what was begun changes them
-        self._again: Callable[[], None] = lambda: None
-        self._ending: dist.Work | None = None
+        self._values: Sequence[Tensor] = ()  # that the operation under way changes
+        self._copies: list[Tensor] = []
+        self._act: Callable[[], None] = lambda: None
+        self._commit: dist.Work | None = None
         self._lock, self._connections, self._closing = Lock(), world.connections, False
-        world.barrier()  # all have published where they are: none takes another's silence for its end
-        Thread(target=self._look, name="topokit recovery: watch", daemon=True).start()
-
-    # What is done together
 
     def round(self, act: Callable[[], None], values: Sequence[Tensor]) -> None:
-        """Do something together that changes values; `settle` tells when all have done it.
-
-        act: can be called again, with the values as they were and the ranks that are left
-        values: what it changes, in place
-        """
+        """Run an operation that changes values in place; it may be rolled back and called again until `settle`."""
         self.settle()
         self._keep(values)
-        self._again = act
+        self._act = act
         self._begun += 1
         self._attempt()
 
     def run(self, act: Callable[[], Result]) -> Result:
-        """Do something together that changes no values, or can be done twice, and wait until all have done it."""
+        """Run an operation that changes no values and can be repeated, and wait until it is committed."""
         results: list[Result] = []
         self.round(lambda: results.append(act()), ())
         self.settle()
         return results[-1]
 
     def settle(self) -> bool:
-        """Wait until all have done what was begun; call this before values are changed.
-
-        returned: whether it was rolled back and done again, so that values are others than before
-        """
+        """Wait for the commit, before values are changed; say whether the operation was rolled back and repeated."""
         again = False
-        while self._ending is not None:
-            ending, self._ending = self._ending, None
+        while self._commit is not None:
+            commit, self._commit = self._commit, None
             try:
-                ending.wait()
+                commit.wait()
                 self._done = self._begun
             except RuntimeError as error:
                 if not is_lost_contact(error):
                     raise
-                del ending
+                del commit
                 if not self._recover():
                     again = True
                     self._attempt()
         return again
 
     def _keep(self, values: Sequence[Tensor]) -> None:
-        self._changes = bool(values)
-        if not values:
-            return
-        fits = len(self._kept) == len(values) and all(
-            copy.shape == value.shape and copy.dtype == value.dtype
-            for (_, copy), value in zip(self._kept, values, strict=True)
-        )
-        copies = [copy for _, copy in self._kept] if fits else [torch.empty_like(value) for value in values]
-        for copy, value in zip(copies, values, strict=True):
+        self._values = values
+        if values and [(x.shape, x.dtype) for x in values] != [(x.shape, x.dtype) for x in self._copies]:
+            self._copies = [torch.empty_like(value) for value in values]
+        for copy, value in zip(self._copies, values, strict=False):
             copy.copy_(value)
-        self._kept = list(zip(values, copies, strict=True))
 
     def _attempt(self) -> None:
         while not self._tried():
@@ -158,51 +119,48 @@ class Recovery:
 
     def _tried(self) -> bool:
         try:
-            self._again()
+            self._act()
             with collective("the end of a round"):
-                self._ending = dist.all_reduce(torch.zeros(1), async_op=True)
+                self._commit = dist.all_reduce(torch.zeros(1), async_op=True)
         except PeerLostError:
             return False  # the error, which holds the messages of the broken group, is forgotten before it is replaced
         return True
 
-    # When ranks are lost
-
     def _recover(self) -> bool:
-        """Agree with those that are left, and make a group of them; give whether what was begun is done by all.
-
-        If it is not, the values are put back.
-        """
+        """Make a group of the survivors; say whether the last operation is committed, and roll it back otherwise."""
         started = time.perf_counter()
-        self._break_off()
-        while True:
+        with self._lock:
+            self._cut()  # so that the others stop waiting for this rank
+        if dist.is_initialized():
+            dist.destroy_process_group()
+        world = None
+        while world is None:
             outcome = self.agreement.reach(self._members, self._generation, self._done)
             if outcome.finished:
                 self._done = self._begun
                 return True
             self._members, self._generation = outcome.members, outcome.generation
-            world = self._meet(outcome)
-            if world is not None:
-                break
+            world = self._regroup(outcome)
         done = outcome.done >= self._begun
         if done:
             self._done = self._begun
-        elif self._changes:
-            for value, copy in self._kept:
+        else:
+            for value, copy in zip(self._values, self._copies, strict=False):
                 value.copy_(copy)
-        self._take_over(world, outcome, time.perf_counter() - started)
+        share = self.schedule.nodes // self.peers.size
+        lost = [node for node in range(self.schedule.nodes) if node // share not in self._members]
+        self.world = world
+        self.adopt(world, Survivors(self.schedule, lost), time.perf_counter() - started)
         return done
 
-    def _break_off(self) -> None:
-        with self._lock:
-            cut(self._connections)  # the others cannot wait for this rank any longer
-            self._connections = frozenset()
-        if dist.is_initialized():
-            dist.destroy_process_group()
+    def _cut(self) -> None:
+        cut(self._connections)
+        self._connections = frozenset()
 
-    def _meet(self, outcome: Outcome) -> World | None:
+    def _regroup(self, outcome: Outcome) -> World | None:
         """Make the process group of a generation; None where another rank was lost meanwhile."""
         members, before = outcome.members, tcp_connections()
-        timeout = timedelta(seconds=min(self.config.timeout, self.config.lost_after + MEETING))
+        timeout = timedelta(seconds=min(self.config.timeout, self.config.lost_after + RENDEZVOUS))
         try:
             host, port = self.peers.status_of(members[0])["store"]
             store = TCPStore(host, port, is_master=False, wait_for_workers=False, timeout=timeout)
@@ -219,54 +177,37 @@ class Recovery:
             if dist.is_initialized():
                 dist.destroy_process_group()
             return None
-        _set_timeout(self.config.timeout)
+        if set_timeout := getattr(dist.distributed_c10d, "_set_pg_timeout", None):
+            set_timeout(timedelta(seconds=self.config.timeout), dist.group.WORLD)
         with self._lock:
             self._connections = tcp_connections() - before
         rank, size = dist.get_rank(), len(members)
         return replace(self.world, rank=rank, size=size, store=None, connections=self._connections)
 
-    def _take_over(self, world: World, outcome: Outcome, seconds: float) -> None:
-        share = self.schedule.nodes // len(self._ranks)
-        gone = [rank for rank in self._ranks if rank not in outcome.members]
-        left = Survivors(self.schedule, [rank * share + k for rank in gone for k in range(share)])
-        known = {rank for loss in self.losses for rank in loss.ranks}
-        new = tuple(rank for rank in gone if rank not in known)
-        self.world = world
-        if new:
-            nodes = tuple(rank * share + k for rank in new for k in range(share))
-            self.losses.append(Loss(new, nodes, seconds, left.sentence()))
-        self.adopt(world, left)
-
-    def _look(self) -> None:
+    def _watchdog(self) -> None:
         """End waits for a rank that does not answer, and those of a group that others have left."""
         while not self._closing:
-            self.peers.wait(lambda: self._closing or self._broken(), LOOK)
+            self.peers.wait(lambda: self._closing or self._broken(), POLL)
             with self._lock:
                 if not self._closing and self._broken():
-                    cut(self._connections)
-                    self._connections = frozenset()
+                    self._cut()
 
     def _broken(self) -> bool:
-        return bool(self._connections) and self.agreement.trouble(self._members, self._generation)
+        return bool(self._connections) and self.agreement.is_broken(self._members, self._generation)
 
-    # The end
+    def __enter__(self) -> None:
+        self.world.barrier()  # all have published where they are: none takes another's silence for its end
+        Thread(target=self._watchdog, name="topokit watchdog", daemon=True).start()
 
-    def close(self, finished: bool) -> None:
-        """Stop watching; at the end of the run (``finished``) stay until the others know that it has ended."""
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        """Stop the watchdog; at the end of the run stay until the others know that it has ended."""
         with self._lock:
             self._closing = True
-        if finished:
-            self.peers.say(finished=True, done=self._done)
+        if error is None:
+            self.peers.publish(finished=True, done=self._done)
             self.peers.wait(self._all_know, self.config.lost_after)
         self.peers.close()
 
     def _all_know(self) -> bool:
         others = [rank for rank in self._members if rank != self.peers.rank]
         return all(self.peers.status_of(r).get("finished") or r not in self.peers.living() for r in others)
-
-
-def _set_timeout(seconds: float) -> None:
-    """Let what ranks do together take as long as the configuration says."""
-    change = getattr(dist.distributed_c10d, "_set_pg_timeout", None)
-    if change is not None:
-        change(timedelta(seconds=seconds), dist.group.WORLD)

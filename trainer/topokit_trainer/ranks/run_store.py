@@ -7,36 +7,43 @@ or the next attempt. So every run has keys of its own, under a name that its ran
 from __future__ import annotations
 
 import itertools
+import json
 import os
 import sys
 import time
 import uuid
 from datetime import timedelta
 from functools import cache
+from typing import Any
 
 import torch.distributed as dist
 from torch.distributed import PrefixStore, Store, TCPStore  # type: ignore[attr-defined]
 
 from topokit.errors import InputError, TopokitError
 
-__all__ = ["agree_on_run", "launcher_store", "open_store", "program_store", "require_ranks"]
-
-LOOK = 0.002  # seconds between two looks for ranks that come
+FAILED = "failed"  # key in the store: why the first rank has failed
+POLL = 0.002  # seconds
 
 _runs = itertools.count()  # that this process has opened a store for without agreeing on a name
 
 
 def open_store(timeout: float) -> Store:
-    """Open a connection of one's own to the store that the launcher announces in the environment, for one run.
+    """Connect to the launcher's store for one run whose ranks come and go.
 
-    It is for ranks that come and go: one that is started again finds the others in the run that it left. Under
-    torchrun, which starts all of them again or none, they agree on a new run.
+    A restarted rank finds the others in the run that it left. torchrun restarts all ranks or none, so under it they
+    agree on a new run.
     """
     store = launcher_store(timeout)
     if "TORCHELASTIC_RUN_ID" in os.environ:
         return PrefixStore(agree_on_run(store, timeout), store)
     attempt, run = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0"), next(_runs)
     return PrefixStore(f"topokit {attempt}" + (f" run {run}" if run else ""), store)
+
+
+def gather(store: Store, name: str, rank: int, size: int, value: Any) -> list[Any]:
+    """Return the JSON values of all ranks, before there is a process group. All ranks call this."""
+    store.set(f"{name} {rank}", json.dumps(value))
+    return [json.loads(one) for one in store.multi_get([f"{name} {other}" for other in range(size)])]
 
 
 def require_ranks() -> None:
@@ -100,7 +107,7 @@ def agree_on_run(store: Store, timeout: float) -> str:
         missing = [other for other in missing if not store.check([f"{run} {other}"])]
         if missing and time.monotonic() > until:
             raise TopokitError(f"rank {missing[0]} did not start within {timeout:g} seconds")
-        time.sleep(LOOK)
+        time.sleep(POLL)
     return run
 
 

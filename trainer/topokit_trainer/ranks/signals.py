@@ -1,22 +1,26 @@
-"""What signals do to a process that has something to end first."""
+"""Signals to a process that has something to finish first."""
 
 from __future__ import annotations
 
 import signal
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
-from threading import current_thread, main_thread
-
-__all__ = ["on_signals"]
+from threading import Event, current_thread, main_thread
 
 
 @contextmanager
-def on_signals(act: Callable[[], None], *numbers: int) -> Iterator[None]:
-    """Call a function at signals, instead of what they do otherwise; outside the main thread nothing hears them."""
-    heard = numbers if current_thread() is main_thread() else ()
-    before = {number: signal.signal(number, lambda *_: act()) for number in heard}
+def stop_request(*numbers: int) -> Iterator[Event]:
+    """Yield an event that the first of some signals sets; the second interrupts. Only the main thread gets signals."""
+    stop = Event()
+
+    def handle(*_: object) -> None:
+        if stop.is_set():
+            raise KeyboardInterrupt
+        stop.set()
+
+    before = {number: signal.signal(number, handle) for number in numbers if current_thread() is main_thread()}
     try:
-        yield
+        yield stop
     finally:
         for number, handler in before.items():
             signal.signal(number, handler)

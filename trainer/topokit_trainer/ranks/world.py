@@ -5,11 +5,10 @@ One process without a launcher is a world of one, in which nothing below touches
 
 from __future__ import annotations
 
-import json
 import pickle
-import time
+import re
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
@@ -20,43 +19,53 @@ from torch import Tensor
 from torch.distributed import Store  # type: ignore[attr-defined]
 
 from topokit.errors import InputError, TopokitError
-from topokit_trainer.ranks.connections import is_lost_contact, reason_of
-from topokit_trainer.ranks.firewalls import FAILED, Connections
-from topokit_trainer.ranks.interfaces import is_loopback, own_host
-from topokit_trainer.ranks.liveness import has_ended, listen
+from topokit_trainer.ranks.firewalls import Connections
 from topokit_trainer.ranks.raw_bytes import as_bytes
+from topokit_trainer.ranks.run_store import FAILED
 
-__all__ = ["BrokenOffError", "PeerLostError", "World", "explained", "name_ranks", "collective"]
-
-ROLL_CALL = 3.0  # seconds in which the process of a lost rank ends, and others say that they are there
 SHOWN = 8  # ranks named in a message
-LOOK = 0.02  # seconds between two looks at who is there
 AGAIN = "start the same command again; it goes on from the last checkpoint, if --out has one"
-WAIT_SLICE = 5.0  # seconds in one wait for a message in the store: in between, signals are heard
+WAIT_SLICE = 5.0  # seconds of one wait in the store; signals are handled in between
+# Words of gloo and NCCL where another process is gone, silent, or out of reach. Their other errors begin at this rank.
+CONTACT = re.compile(r"peer|connect|socket|pipe|network|unreachable|aborted|closed|time[d-]? ?out", re.IGNORECASE)
+TIMED_OUT = re.compile(r"timed? ?out", re.IGNORECASE)
 
 
 class BrokenOffError(TopokitError):
-    """What this rank did with others broke off, for a reason that lies with another one."""
+    """A collective operation failed because of another rank."""
 
 
 class PeerLostError(BrokenOffError):
-    """What ranks did together broke off: one is lost, or took longer than the time-out.
-
-    what: what broke off
-    error: what PyTorch said
-    peer: the rank whose connection broke, where it is known
-    """
+    """A collective operation (``what``) failed because a rank (``peer``, if known) is lost or timed out."""
 
     def __init__(self, what: str, error: BaseException, peer: int | None = None) -> None:
         self.what, self.peer = what, peer
         self.reason = reason_of(error)
-        self.late = "imed out" in self.reason or "imeout" in self.reason
+        self.late = TIMED_OUT.search(self.reason) is not None
         late = ", or took longer than --timeout" if self.late else ""
         super().__init__(self.sentence(f"{'a rank' if peer is None else f'rank {peer}'} is lost{late}"))
 
     def sentence(self, cause: str) -> str:
         """Say what broke off, and why."""
         return f"{self.what} broke off: {cause} ({self.reason}); {AGAIN}"
+
+
+def is_lost_contact(error: BaseException) -> bool:
+    """Whether an error is what a rank sees of the death, or the silence, of another one."""
+    if isinstance(error, (dist.DistNetworkError, dist.DistStoreError)):
+        return True
+    of_backend = isinstance(error, dist.DistError) or (isinstance(error, RuntimeError) and "gloo" in str(error))
+    return of_backend and CONTACT.search(reason_of(error)) is not None
+
+
+def reason_of(error: BaseException) -> str:
+    """Return what a backend says went wrong, without the place in its sources and without general advice."""
+    text = str(error)
+    _, found, cause = text.partition("Last error:")  # NCCL's own words come last
+    if found and cause.strip():
+        return " ".join(cause.split())
+    first = (text or type(error).__name__).splitlines()[0]
+    return re.sub(r"^\[[^\]]*\.(cc|cpp|h):\d+\] ", "", first).partition(". This is typically")[0]
 
 
 def name_ranks(ranks: Sequence[int]) -> str:
@@ -70,13 +79,10 @@ def name_ranks(ranks: Sequence[int]) -> str:
 class World:
     """One process among the ranks of the run.
 
-    device: where this rank's nodes live
-    backend: what carries the tensors of ``device``: gloo, nccl, or that of the program's own process group. None in a
-        world of one.
-    store: what ranks leave messages in for one another, where they must not wait in the network
+    backend, why: what carries the tensors of ``device`` (None in a world of one), and why, unless it was asked for
+    store: for waits that may be longer than the time-out of the process group
     connections: file descriptors of the process group's connections
-    group: who the ranks are; None for all of the default group
-    why: why it is this backend, where nobody asked for it
+    group: None for the default group
     firewalled: the connections that can be opened, where not all pairs of ranks can connect
     """
 
@@ -147,7 +153,7 @@ class World:
         return finish
 
     def gather(self, value: Any) -> list[Any]:
-        """Return every rank the (picklable) values of all ranks."""
+        """All-gather a picklable value."""
         if self.backend is None:
             return [value]
         values: list[Any] = [None] * self.size
@@ -158,7 +164,7 @@ class World:
         return values
 
     def gather_tensors(self, tensor: Tensor) -> list[Tensor]:
-        """Return every rank the tensors of all ranks, which have one shape and type."""
+        """All-gather a tensor of one shape and type."""
         if self.backend is None:
             return [tensor]
         if self.firewalled is not None:
@@ -170,7 +176,7 @@ class World:
         return [one.to(tensor.device) for one in found]
 
     def first(self, value: Any) -> Any:
-        """Return every rank rank 0's value."""
+        """Return rank 0's value on every rank."""
         return self.gather(value)[0]
 
     def barrier(self) -> None:
@@ -193,59 +199,15 @@ class World:
         while True:
             try:
                 self.store.wait([name], timedelta(seconds=WAIT_SLICE))
-            except (dist.DistStoreError, RuntimeError) as error:
-                if "imeout" not in str(error) and "imed out" not in str(error):
+            except RuntimeError as error:
+                if not TIMED_OUT.search(str(error)):
                     raise TopokitError(f"the store of the run is lost: {str(error).splitlines()[0]}") from error
                 if self.store.check([FAILED]):
-                    raise TopokitError(
-                        f"another rank has failed ({self.store.get(FAILED).decode()}); {AGAIN}"
-                    ) from error
+                    reason = self.store.get(FAILED).decode()
+                    raise TopokitError(f"another rank has failed ({reason}); {AGAIN}") from error
             else:
                 self.store.delete_key(name)
                 return
-
-    def fail(self, error: BaseException) -> None:
-        """Tell ranks that wait in the store that this one has failed; the first reason stands."""
-        if self.store is not None:
-            with suppress(dist.DistStoreError, RuntimeError):  # rank 0 may have taken the store with it
-                reason = (str(error) or type(error).__name__).splitlines()[0]
-                self.store.compare_set(FAILED, "", f"rank {self.rank}: {reason}")
-
-    def blame(self, error: PeerLostError) -> str:
-        """Say why something broke off, as far as it is known: what the first rank that has looked found out.
-
-        A rank that ends because another is lost breaks its own connections, and would be named by the next.
-        """
-        if self.store is None:
-            return str(error)
-        try:
-            self.store.set(f"here {self.rank}", "")
-            word = self.store.compare_set(FAILED, "", self._find_cause(error.late)).decode()
-        except (dist.DistError, RuntimeError):
-            return error.sentence("the rank that held the store of the run is lost, or the launcher")
-        return error.sentence(word)
-
-    def _find_cause(self, late: bool) -> str:
-        """Find the ranks whose processes are gone; where there are none, those that do not say that they are there."""
-        assert self.store is not None
-        until, silent = time.monotonic() + ROLL_CALL, [rank for rank in range(self.size) if rank != self.rank]
-        while silent and time.monotonic() < until and not self.store.check([FAILED]):
-            if gone := [rank for rank in silent if self._has_ended(rank)]:
-                return f"{name_ranks(gone)} {'are' if len(gone) > 1 else 'is'} lost"
-            silent = [rank for rank in silent if not self.store.check([f"here {rank}"])]
-            time.sleep(LOOK)
-        if silent:
-            return f"{name_ranks(silent)} {'do' if len(silent) > 1 else 'does'} not answer"
-        return "a rank took longer than --timeout" if late else "a connection between ranks broke"
-
-    def _has_ended(self, rank: int) -> bool:
-        assert self.store is not None
-        if self.firewalled is not None or not self.store.check([f"listens {rank}"]):
-            return False  # a firewall may refuse connections, too
-        address = json.loads(self.store.get(f"listens {rank}"))
-        if is_loopback(address[0]) and not is_loopback(own_host()):
-            return False  # an address that means something there only
-        return has_ended(address)
 
     def meet(self, name: str) -> None:
         """Sleep until all ranks have come to this point, however long that takes."""
@@ -289,20 +251,3 @@ def collective(what: str, peer: int | None = None) -> Iterator[None]:
         if not is_lost_contact(error):
             raise
         raise PeerLostError(what, error, peer) from error
-
-
-@contextmanager
-def explained(world: World) -> Iterator[None]:
-    """Around the run: when it breaks off, say why on this rank, and tell the others."""
-    assert world.store is not None
-    with ExitStack() as stack:
-        with suppress(OSError):  # without it the others cannot tell whether this process has ended
-            listener = stack.enter_context(listen(own_host()))
-            world.store.set(f"listens {world.rank}", json.dumps(listener.getsockname()))
-        try:
-            yield
-        except PeerLostError as error:
-            raise BrokenOffError(world.blame(error)) from error
-        except BaseException as error:
-            world.fail(error)
-            raise

@@ -22,25 +22,14 @@ import torch
 from torch import Tensor, nn
 
 from topokit.errors import InputError
-from topokit.files import read_bytes, replacing, write_text
+from topokit.files import read_bytes, replacing
 from topokit.schedule import Schedule
 from topokit_trainer.config import TrainConfig
 from topokit_trainer.gossip.averaged import full_state_dict, write_state_dict
 from topokit_trainer.gossip.engine import Counts
 from topokit_trainer.nodes import Nodes
 from topokit_trainer.ranks.world import World
-from topokit_trainer.record.telemetry import make_folder
-
-__all__ = [
-    "Checkpoints",
-    "Progress",
-    "load_node_states",
-    "notes_on_more_steps",
-    "read_header",
-    "read_state",
-    "require_same_settings",
-    "state_of_node",
-]
+from topokit_trainer.record.telemetry import make_folder, write_json
 
 VERSION = 3
 MODEL = "model.safetensors" if find_spec("safetensors") else "model.pt"
@@ -48,16 +37,11 @@ MODEL = "model.safetensors" if find_spec("safetensors") else "model.pt"
 
 @dataclass
 class Progress:
-    """How far a run is, besides its nodes.
-
-    step: steps taken
-    seconds: time spent training, over all starts, without evaluations and checkpoints
-    engine: the gradient engine in use
-    """
+    """How far a run is, besides its nodes."""
 
     step: int = 0
-    seconds: float = 0.0
-    engine: str = ""
+    seconds: float = 0.0  # spent training, over all starts, without evaluations and checkpoints
+    engine: str = ""  # of the gradients
 
 
 class Checkpoints:
@@ -94,11 +78,6 @@ class Checkpoints:
         if self.world.rank == 0:
             sign.unlink(missing_ok=True)
 
-    def newest(self) -> Path | None:
-        """Return the newest complete checkpoint."""
-        complete = self._complete()
-        return complete[-1] if complete else None
-
     def save(self, nodes: Nodes, progress: Progress, average: nn.Module) -> None:
         """Write a checkpoint; all ranks call this together."""
         target = self.folder / f"step-{progress.step:08d}"
@@ -114,7 +93,7 @@ class Checkpoints:
                 "lost": list(nodes.lost),
                 "places": {_file_name(rank): keys for rank, keys in enumerate(places)},
             }
-            write_text(temporary / "run.json", json.dumps(header, indent=1, sort_keys=True) + "\n")
+            write_json(temporary / "run.json", header)
             write_state_dict(temporary / MODEL, full_state_dict(average))
         self.world.barrier()
         total = nodes.losses.total
@@ -140,21 +119,15 @@ class Checkpoints:
 
     def progress(self) -> Progress | None:
         """Return how far the newest checkpoint is, or None where there is none."""
-        path = self.newest()
-        if path is None:
+        if not (complete := self._complete()):
             return None
-        header = self._header(path)
+        header = self._header(complete[-1])
         self.planned = require_same_settings(self.folder.parent, header["trajectory"], self.trajectory)
         return Progress(**header["progress"])
 
     def load(self, nodes: Nodes) -> None:
-        """Take over the newest checkpoint.
-
-        Nodes that were lost before it was written start again from the mean of the others, which stays as it is.
-        """
-        path = self.newest()
-        if path is None:
-            return
+        """Load the newest checkpoint. Nodes that were lost before it restart from the mean of the others."""
+        path = self._complete()[-1]
         header = self._header(path)
         places: dict[str, list[int]] = header["places"]
         mine = set(nodes.keys)
@@ -214,11 +187,9 @@ def read_state(file: Path, way_on: str) -> dict[str, Any]:
 
 
 def require_same_settings(out: Path, then: dict[str, Any], now: dict[str, Any]) -> int:
-    """Refuse to go on with a run that was started with other settings; those that it does not know had their defaults.
+    """Refuse other settings than a run was started with, except more steps; return the steps that it was to have.
 
-    It may get more steps.
-
-    returned: the steps that it was to have
+    Settings that it does not know had their defaults.
     """
     then = TrainConfig().trajectory() | then
     if then.get("schedule") != now.get("schedule") and (out / "schedule.json").exists():
@@ -238,10 +209,7 @@ def notes_on_more_steps(planned: int, config: TrainConfig, given: Collection[str
     """Return what a user should know of a run that gets more steps than it was to have."""
     if planned == config.steps or not (config.lr_schedule != "constant" or "scheduler" in given):
         return []
-    return [
-        f"the run was started with {planned} steps, and goes on with the schedule of learning rates that was made for "
-        "them"
-    ]
+    return [f"the run was started with {planned} steps, and goes on with the schedule of learning rates made for them"]
 
 
 def _file_name(rank: int) -> str:
@@ -249,7 +217,6 @@ def _file_name(rank: int) -> str:
 
 
 def _load_counts(nodes: Nodes, contents: list[dict[str, Any]]) -> None:
-    nodes.bytes_per_node, nodes.contraction = contents[0]["bytes_per_node"], contents[0]["contraction"]
     nodes.exchange.bytes_sent = sum(content["bytes_sent"] for content in contents)
     nodes.counts = Counts(**{what: sum(c["counts"][what] for c in contents) for what in contents[0]["counts"]})
     nodes.losses.count = sum(content["loss_count"] for content in contents)

@@ -19,8 +19,6 @@ from topokit_trainer.local.losses import Reading, find_reading, logits_of
 from topokit_trainer.local.stacks import LossFunction, NodeStacks
 from topokit_trainer.ranks.world import World
 
-__all__ = ["MEASURED", "Averages", "EvaluationFunction", "Evaluator", "figures"]
-
 Averages = dict[str, Tensor]
 EvaluationFunction = Callable[[nn.Module], Mapping[str, float]]
 
@@ -42,12 +40,8 @@ def figures(average: Tensor, nodes: Tensor) -> dict[str, float]:
 class Evaluator:
     """Evaluates the nodes on a test set.
 
-    stacks, loss, world: as in training
-    dataset: the test set, map-style
-    dtype: number type of the inputs
     chunk: samples evaluated at once; fewer where each has many targets
     own: the user's function, which returns figures of the averaged model
-    average_only: whether the nodes' own models are left out; their figures are then NaN
     """
 
     def __init__(
@@ -72,12 +66,9 @@ class Evaluator:
 
     @torch.no_grad()
     def __call__(self, averages: Averages) -> dict[str, dict[str, float]]:
-        """Evaluate each averaged model and the nodes that it is the mean of; all ranks get the `figures` of each.
+        """Evaluate each averaged model and its nodes; all ranks get their `figures` and consensus distance.
 
-        Among them is the consensus distance, the root mean square distance of the nodes from the averaged model.
-
-        averages: the shares of the local nodes in each model. A node belongs to those that it has a share in; to a
-            single one in any case.
+        averages: the shares of the local nodes in each model
         """
         models = [self.average, *(copy.deepcopy(self.average) for _ in range(len(averages) - 1))]
         means = [self.load_average(weights, model) for weights, model in zip(averages.values(), models, strict=True)]
@@ -142,7 +133,6 @@ class Evaluator:
         """Return loss, accuracy and, of tokens, perplexity of each of several models, in one pass over the test set.
 
         shared: how many of the last models all ranks have, which then share the work
-        dataset: instead of the test set
         returned: shape (len(models), 2) or (len(models), 3)
         """
         totals, own = torch.zeros((len(models), 4), dtype=torch.float64), len(models) - shared

@@ -22,9 +22,6 @@ from topokit_trainer.record.telemetry import Metrics, quality_of, read_metrics
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-__all__ = ["plot_details", "plot_run", "plot_runs"]
-
-CROSS_ENTROPY, DISTANCE = "cross entropy", "RMS distance from the mean"  # labels of axes
 ACROSS = {
     "step": "step",
     "rounds": "communication rounds",
@@ -50,13 +47,13 @@ def plot_details(name: str, rows: Sequence[Metrics]) -> Figure:
 
     figure, quality, steps = Figure(figsize=(11, 7)), quality_of(rows), column(rows, "step")
     panels = {
-        ("Loss", CROSS_ENTROPY): {"loss": "averaged model, test", "train_loss": "nodes, training"},
+        ("Loss", "cross entropy"): {"loss": "averaged model, test", "train_loss": "nodes, training"},
         (f"Test {quality}", quality): {
             quality: "averaged model",
             f"node_{quality}_mean": "nodes, mean",
             f"node_{quality}_worst": "worst node",
         },
-        ("Consensus distance", DISTANCE): {"consensus_distance": ""},
+        ("Consensus distance", "RMS distance from the mean"): {"consensus_distance": ""},
         ("Contraction of a round of mixing", "distance after / before"): {
             "contraction": "measured",
             "contraction_expected": "predicted for random directions",
@@ -64,7 +61,12 @@ def plot_details(name: str, rows: Sequence[Metrics]) -> Figure:
         },
     }
     for axes, ((title, height), curves) in zip(figure.subplots(2, 2).flat, panels.items(), strict=True):
-        _draw(axes, [(text, steps, column(rows, key)) for key, text in curves.items()], title, "step", height)
+        for (key, text), style in zip(curves.items(), line_styles(len(curves)), strict=True):
+            heights = np.array(column(rows, key))
+            if key == "consensus_distance" and (heights > 0).any():
+                axes.set_yscale("log", nonpositive="mask")
+            axes.plot(steps, heights, label=text, **style)
+        axes.set(title=title, xlabel="step", ylabel=height)
         if len(curves) > 1:
             axes.legend()
     figure.axes[3].set_ylim(0, 1.05)
@@ -180,22 +182,6 @@ def _places(run: Record, rows: Sequence[Metrics], against: str, network: Network
     return np.array(column(rows, "step")) * parse_seconds(step_time, "the time of a step") + rounds * parts * exchange
 
 
-def _draw(axes: Any, curves: Sequence[tuple[str, list[float], list[float]]], title: str, x: str, y: str) -> None:
-    """Draw curves, each with its name, places and heights; distances on a logarithmic axis."""
-    if y == DISTANCE:
-        if any(height > 0 for _, _, heights in curves for height in heights):
-            axes.set_yscale("log")
-        curves = [(name, places, positive(heights)) for name, places, heights in curves]
-    for (name, places, heights), style in zip(curves, line_styles(len(curves)), strict=True):
-        axes.plot(places, heights, label=name, **style)
-    axes.set(title=title, xlabel=x, ylabel=y)
-
-
 def column(rows: Sequence[Metrics], name: str) -> list[float]:
     """Return one figure of all evaluations, NaN where there is none."""
     return [math.nan if row.get(name) is None else float(row[name]) for row in rows]
-
-
-def positive(values: Sequence[float]) -> list[float]:
-    """Leave out what a logarithmic axis cannot show."""
-    return [value if value > 0 else math.nan for value in values]

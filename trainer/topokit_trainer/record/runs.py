@@ -18,15 +18,10 @@ from topokit.tables import distinct, format_table, show, to_html, to_latex
 from topokit_trainer.config import TrainConfig, config_from_arguments
 from topokit_trainer.record.telemetry import Metrics, quality_of, read_metrics
 
-__all__ = ["Record", "Runs", "compare_runs", "read_record"]
-
 
 @dataclass(frozen=True)
 class Record:
-    """A run with its evaluations.
-
-    given: names of the data, model and functions that a script passed
-    """
+    """A run with its evaluations; ``given`` names the data, model and functions that a script passed."""
 
     name: str
     config: TrainConfig

@@ -1,12 +1,13 @@
-"""What a run leaves in its folder while it goes on: configuration, schedule, metrics; lines for people; TensorBoard."""
+"""What a run leaves: its result; configuration, schedule and metrics in its folder; lines for people; TensorBoard."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
 from math import isfinite, isnan, nan
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from topokit.errors import InputError
 from topokit.files import read_bytes, write_text
@@ -15,22 +16,51 @@ from topokit.tables import to_csv
 from topokit_trainer.config import TrainConfig
 from topokit_trainer.config_file import write_run
 
-__all__ = [
-    "Metrics",
-    "Observer",
-    "Reporter",
-    "RunFolder",
-    "describe",
-    "interruption",
-    "make_folder",
-    "observers",
-    "quality_of",
-    "read_metrics",
-]
+if TYPE_CHECKING:
+    from torch import nn
 
 Metrics = dict[str, Any]
 Observer = Callable[[Metrics], None]
 Reporter = Callable[[str], None]
+
+
+@dataclass(frozen=True)
+class RunResult:
+    """What a run came to.
+
+    Attributes
+    ----------
+    metrics : list of dict
+        The evaluations, oldest first; the same on every rank. A figure is None where there is none, or where it is not
+        finite.
+    model : Module
+        The averaged model; the same on every rank.
+    seconds : float
+        Time spent training, over all starts, without evaluations and checkpoints; on a real clock with them.
+    engine : str
+        The gradient engine, and why it was chosen.
+    """
+
+    metrics: list[Metrics]
+    model: nn.Module
+    seconds: float
+    engine: str
+
+    @property
+    def final(self) -> Metrics:
+        """The last evaluation."""
+        return self.metrics[-1]
+
+
+def write_json(path: Path, content: Mapping[str, Any]) -> None:
+    """Write a JSON file of a run, atomically."""
+    write_text(path, json.dumps(content, indent=1, sort_keys=True) + "\n")
+
+
+def refuse_search(out: Path) -> None:
+    """Refuse the folder of a search as that of a run."""
+    if (out / "search.json").exists() or (out / "together").exists():
+        raise InputError(f"{out} holds a search for active nodes; give this run another --out")
 
 
 def make_folder(out: Path) -> None:
@@ -49,48 +79,35 @@ class RunFolder:
         self.rows: list[Metrics] = []
 
     def open(
-        self,
-        config: TrainConfig,
-        schedule: Schedule,
-        step: int,
-        engine: str,
-        given: Mapping[str, str],
-        processes: int = 1,
+        self, config: TrainConfig, schedule: Schedule, step: int, engine: str, given: Mapping[str, str], ranks: int = 1
     ) -> None:
-        """Prepare the folder for a run that stands at ``step``; drop later evaluations.
-
-        given: names of what a program gave instead of the configuration's
-        """
+        """Prepare the folder for a run that stands at ``step``; drop later evaluations."""
         if self.path is None:
             return
         make_folder(self.path)
         settings = config.to_dict() | {"engine": engine} | ({"given": dict(given)} if given else {})
-        write_text(self.path / "config.json", json.dumps(settings, indent=1, sort_keys=True) + "\n")
+        write_json(self.path / "config.json", settings)
         schedule.save(self.path / "schedule.json")
-        write_run(self.path / "run.toml", config, self.path / "schedule.json", processes)
+        write_run(self.path / "run.toml", config, self.path / "schedule.json", ranks)
         if step < config.steps:
             (self.path / "summary.json").unlink(missing_ok=True)  # of a run that ended with fewer, or is replaced
         if step:
             self.take_over(self.path)
-        self.rows = [row for row in self.rows if row["step"] <= step]
-        self.rewrite()
+        self.truncate(step)
 
-    def take_back(self, step: int) -> None:
-        """Forget evaluations at or after a step, which is evaluated again."""
-        kept = [row for row in self.rows if row["step"] < step]
-        if len(kept) < len(self.rows):
-            self.rows = kept
-            self.rewrite()
+    def truncate(self, step: int) -> None:
+        """Drop the evaluations after a step."""
+        self.rows = [row for row in self.rows if row["step"] <= step]
+        self._rewrite()
 
     def take_over(self, path: Path | None) -> None:
         """Go on with the evaluations in a folder that another rank has written to."""
         self.path = path
         if path is not None and (path / "metrics.jsonl").exists():
             self.rows = read_metrics(path)
-            self.rewrite()  # without a last line that was cut off
+            self._rewrite()  # without a last line that was cut off
 
-    def rewrite(self) -> None:
-        """Write all evaluations anew, as JSON lines and as a table."""
+    def _rewrite(self) -> None:
         if self.path is not None:
             write_text(self.path / "metrics.jsonl", "".join(json.dumps(row) + "\n" for row in self.rows))
             self._write_table(self.path / "metrics.csv")
@@ -112,13 +129,7 @@ class RunFolder:
 
 
 def finite(value: Any) -> Any:
-    """Replace numbers that are not finite by None, also those within dictionaries.
-
-    Examples
-    --------
-    >>> finite({"loss": float("nan"), "teams": {"k=1": {"loss": 2.0}}})
-    {'loss': None, 'teams': {'k=1': {'loss': 2.0}}}
-    """
+    """Replace numbers that are not finite by None, also those within dictionaries."""
     if isinstance(value, dict):
         return {name: finite(v) for name, v in value.items()}
     return None if isinstance(value, float) and not isfinite(value) else value
@@ -141,25 +152,17 @@ def read_metrics(folder: Path) -> list[Metrics]:
 
 
 def quality_of(rows: Iterable[Metrics]) -> str:
-    """Return the figure that tells models apart: perplexity where all have one, else accuracy.
-
-    Examples
-    --------
-    >>> quality_of([{"accuracy": 0.5, "perplexity": 9.0}]), quality_of([{"accuracy": 0.5, "perplexity": 9.0}, {}])
-    ('perplexity', 'accuracy')
-    """
+    """Return the figure that tells models apart: perplexity where all have one, else accuracy."""
     return "perplexity" if all("perplexity" in row for row in rows) else "accuracy"
 
 
 def describe(row: Metrics) -> str:
     """Say the main figures of an evaluation in one line."""
-    quality = quality_of([row])
-    own, mean, worst = (
-        nan if row[name] is None else row[name] for name in (quality, f"node_{quality}_mean", f"node_{quality}_worst")
-    )
+    quality, row = quality_of([row]), {name: nan if value is None else value for name, value in row.items()}
+    own, mean, worst = row[quality], row[f"node_{quality}_mean"], row[f"node_{quality}_worst"]
     nodes = "" if isnan(mean) else f" (nodes {mean:.4f}, worst {worst:.4f})"
     best = f"  best {row['best']}" if "best" in row else ""
-    loss = "        " if row["train_loss"] is None else f"{row['train_loss']:8.4f}"
+    loss = "        " if row["step"] == 0 else f"{row['train_loss']:8.4f}"
     return (
         f"step {row['step']:>6}  train loss {loss}  test loss {row['loss']:8.4f}  "
         f"{quality} {own:.4f}{nodes}  "
@@ -168,16 +171,22 @@ def describe(row: Metrics) -> str:
 
 
 def interruption(config: TrainConfig) -> str:
-    """Say how a run goes on that was saved when it was interrupted.
-
-    Examples
-    --------
-    >>> interruption(TrainConfig(overwrite=True))
-    'saved; give the same command without --overwrite again to go on'
-    """
-    again = "the same command" + (" without --overwrite" if config.overwrite else "")
+    """Say how a run goes on that was saved when it was interrupted."""
     # The command line gives runs without --out a folder that is gone afterwards, and asks for no checkpoints there.
-    return f"saved; give {again} again to go on{'' if config.checkpoint_every else ', if it has --out'}"
+    return f"saved; {_again(config)}{'' if config.checkpoint_every else ', if it has --out'}"
+
+
+def way_on(config: TrainConfig) -> str:
+    """Say how a run goes on that has ended without saving."""
+    if config.out is None or not config.checkpoint_every:
+        return "nothing was saved; with --out and --checkpoint-every it could go on from a checkpoint"
+    if not any(config.out.rglob("[!.]*/rank-*.pt")):
+        return "there was no checkpoint yet; the same command starts the run anew"
+    return f"{_again(config)} from the last checkpoint"
+
+
+def _again(config: TrainConfig) -> str:
+    return f"give the same command{' without --overwrite' if config.overwrite else ''} again to go on"
 
 
 def observers(config: TrainConfig, given: Observer | None) -> list[Observer]:

@@ -12,7 +12,7 @@ from async_workers import watch
 from ranks import mortal_ranks
 
 from topokit.errors import TopokitError
-from topokit_trainer.ranks.peers import Peers
+from topokit_trainer.ranks.liveness import Peers
 
 LOST_AFTER = 0.6  # seconds
 
@@ -34,15 +34,11 @@ def peers_of(size, store=None, lost_after=LOST_AFTER):
         yield made
 
 
-def seen_by(peers):
-    return [(event.kind, event.rank) for event in peers.events]
-
-
 def test_all_live_at_the_start_and_tell_how_they_are():
     with peers_of(3) as peers:
         assert [each.living() for each in peers] == [{1, 2}, {0, 2}, {0, 1}]
-        peers[1].say(count=4)
-        peers[1].say(count=5, done=True)
+        peers[1].publish(count=4)
+        peers[1].publish(count=5, done=True)
         assert peers[2].wait(lambda: peers[2].status_of(1) == {"count": 5, "done": True}, 20.0)
         assert peers[1].status_of(1) == {"count": 5, "done": True}
         assert [each.events for each in peers] == [[], [], []]
@@ -51,12 +47,16 @@ def test_all_live_at_the_start_and_tell_how_they_are():
 def test_what_may_happen_to_a_rank():
     """Rank 0 sees rank 1 fall silent, come back, end, start again and leave; rank 2 is well all the time."""
     store = dist.HashStore()
-    with peers_of(3, store, lost_after=1.5) as (watcher, silent, _):
+    with peers_of(3, store, lost_after=1.5) as (watcher, silent, third):
         silent._send, send = lambda leaves=False: None, silent._send
         assert watcher.wait(lambda: watcher.living() == {2}, 20.0)
+        assert third.wait(lambda: third.living() == {0}, 20.0)
         assert watcher.ended() == set(), "its process may live"
         silent._send = send
         assert watcher.wait(lambda: watcher.living() == {1, 2}, 20.0)
+        assert silent.wait(silent.was_dropped, 20.0)
+        assert not silent.was_dropped(), "it is told once"
+        assert not watcher.was_dropped()
         silent._send = lambda leaves=False: None  # its process ends without a word
         silent.close()
         watcher.probe(2)
@@ -68,7 +68,7 @@ def test_what_may_happen_to_a_rank():
         assert watcher.wait(lambda: watcher.living() == {1, 2}, 20.0)
         again.close()
         assert watcher.wait(lambda: watcher.ended() == {1}, 20.0)
-        assert seen_by(watcher) == [(kind, 1) for kind in ("lost", "back", "lost", "rejoined", "left")]
+        assert watcher.events == [(kind, 1) for kind in ("lost", "back", "lost", "rejoined", "left")]
         assert again.events == []
 
 
@@ -86,7 +86,7 @@ def test_datagrams_of_others_are_ignored():
         leaving = {"token": "another run", "rank": 1, "incarnation": 0, "leaves": True}
         for message in (b"\xff\x00", b"[1]", b"{}", json.dumps(leaving).encode()):
             other._socket.sendto(message, one._socket.getsockname())
-        other.say(count=1)
+        other.publish(count=1)
         assert one.wait(lambda: one.status_of(1) == {"count": 1}, 20.0)
         assert one.events == []
 

@@ -16,8 +16,6 @@ from urllib.parse import urlsplit
 from topokit.errors import InputError, TopokitError
 from topokit_trainer.elastic.quorum import Report
 
-__all__ = ["PATIENCE", "Lighthouse", "coordination", "host_and_port"]
-
 HEARTBEAT = 0.1  # seconds between two
 GRACE = 1.0  # seconds for all sites to find a new lighthouse, which would give the first one a quorum of its own
 PATIENCE = 600.0  # seconds of waiting for a lighthouse that is gone, or for a peer that lives and does not deliver

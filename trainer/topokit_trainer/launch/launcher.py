@@ -1,0 +1,200 @@
+"""`topokit train --processes`: ranks of this machine, which end with the first that fails, or `--survive` it.
+
+The launcher knows only how processes end. Who is alive, the ranks find out themselves. A stopped rank is killed in
+synchronous runs, where its open connections would keep the others waiting.
+"""
+
+from __future__ import annotations
+
+import json
+import signal
+import time
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import closing, suppress
+from typing import Any, NamedTuple
+
+from topokit.errors import InputError, TopokitError
+from topokit.schedule import Schedule
+from topokit_trainer.algorithms import algorithm_for
+from topokit_trainer.asynchronous.worker import check_real_clock, on_real_clock
+from topokit_trainer.config import ASYNCHRONOUS, TrainConfig, arguments_from_config, listed
+from topokit_trainer.launch.command import FAILED, INTERRUPTED, REFUSED
+from topokit_trainer.launch.rank_processes import POLL, Exit, RankProcesses
+from topokit_trainer.ranks.process_group import kind_of_device
+from topokit_trainer.ranks.signals import stop_request
+from topokit_trainer.ranks.world import World
+from topokit_trainer.record.telemetry import Reporter, make_folder, way_on, write_json
+
+RESTARTS = 3  # of each rank of an asynchronous run
+FIRST_BACKOFF = 1.0  # seconds before a rank is restarted: each time twice as long
+DOUBLINGS = 5  # at most
+MARGIN = 1.0  # seconds beyond --lost-after that a stopped rank has to come back
+
+
+class Survival(NamedTuple):
+    """How often each rank is restarted, and after how many seconds a stopped one is killed."""
+
+    restarts: int = 0
+    kill_stopped_after: float | None = None
+
+
+def start_ranks(
+    schedule_path: str,
+    config: TrainConfig,
+    processes: int,
+    report: Reporter | None = None,
+    *,
+    survive: bool = False,
+    restarts: int | None = None,
+) -> int:
+    """Run ranks on this machine; return the exit status. Without ``report`` they are quiet."""
+    kind_of_device(config)
+    schedule, say = Schedule.load(schedule_path), report or (lambda line: None)
+    algorithm = algorithm_for(schedule) if config.algorithm == "auto" else config.algorithm
+    survival = survival_of(algorithm, config, processes, restarts) if survive else None
+    if real_clock := on_real_clock(schedule, config, processes):
+        check_real_clock(schedule, config, processes)
+    World(size=processes).nodes_of(0, schedule.nodes)
+    if config.on_failure == "reweight" and not survive:
+        raise InputError(
+            "--on-failure reweight needs --survive, too: otherwise the death of a rank ends all that were started "
+            "with it"
+        )
+    words = ["-m", "topokit_trainer", schedule_path, *arguments_from_config(config), *([] if report else ["--quiet"])]
+    status = Launcher(words, processes, config, survival, say).run()
+    if status == INTERRUPTED and not real_clock:  # whose ranks tell themselves
+        say(way_on(config))
+    return status
+
+
+def survival_of(algorithm: str, config: TrainConfig, processes: int, restarts: int | None = None) -> Survival:
+    """Return what ``--survive`` means in a run of this algorithm."""
+    if config.search_active:
+        raise InputError("--survive is for single runs, and --search-active is several")
+    if processes == 1:
+        raise InputError("--survive needs several ranks, of which some may be lost: give --processes, at least 2")
+    if restarts is not None and restarts < 0:
+        raise InputError(f"--restarts must be at least 0, got {restarts}")
+    if algorithm in ASYNCHRONOUS and config.clock != "simulated":
+        return Survival(RESTARTS if restarts is None else restarts)
+    if algorithm == "dsgd" and config.on_failure == "reweight":
+        if restarts:
+            raise InputError("--restarts is for asynchronous runs: a synchronous one goes on without the ranks it lost")
+        return Survival(0, config.lost_after + MARGIN)
+    way = f" with --on-failure {config.on_failure}" if algorithm == "dsgd" else ""
+    way = " with a simulated clock" if algorithm in ASYNCHRONOUS else way
+    raise InputError(
+        f"--survive is for runs that go on without a rank: {listed(ASYNCHRONOUS)} with a real clock, or dsgd with "
+        f"--on-failure reweight; this one is {algorithm}{way}"
+    )
+
+
+class Launcher:
+    """Supervises the ranks of a run. With a ``survival`` it writes its ``events`` to ``launcher.jsonl``."""
+
+    def __init__(
+        self, words: Sequence[str], processes: int, config: TrainConfig, survival: Survival | None, report: Reporter
+    ) -> None:
+        self.config, self.survival, self.report = config, survival, report
+        self.events: list[dict[str, Any]] = []
+        self._starts: Counter[int] = Counter()
+        self._due = dict.fromkeys(range(processes), 0.0)  # when ranks are to be started
+        self._stopped: dict[int, float] = {}  # since when ranks have been found stopped
+        self._finished: float | None = None  # when the first rank came to the end of the run
+        self._log = config.out / "launcher.jsonl" if survival and config.out else None
+        if self._log:
+            make_folder(self._log.parent)
+            if config.overwrite:
+                self._log.unlink(missing_ok=True)
+        self.ranks = RankProcesses(words, processes)
+
+    def run(self) -> int:
+        """Start the ranks and wait for the end of the run; return the exit status."""
+        with closing(self.ranks):
+            with suppress(KeyboardInterrupt), stop_request(signal.SIGTERM, signal.SIGHUP) as stop:
+                while not stop.is_set():
+                    self._start_due()
+                    for one in self.ranks.exits():
+                        if one.status == 0:
+                            self._finished = self._finished or time.monotonic()
+                        elif self.survival is None or (one.status == REFUSED and max(self._starts.values()) == 1):
+                            return self._fail(one)
+                        else:
+                            self._go_on_without(one, self.survival.restarts)
+                    if self.survival is not None:
+                        self._kill_hung(self.survival.kill_stopped_after)
+                    if not self.ranks.running and not self._due:
+                        return self._finish()
+                    time.sleep(POLL)
+            self.ranks.end(signal.SIGINT, signal.SIGTERM)
+        self._note("interrupted")
+        return INTERRUPTED
+
+    def _start_due(self) -> None:
+        if self._finished is not None:
+            self._due.clear()
+        for rank in [rank for rank, due in self._due.items() if due <= time.monotonic()]:
+            del self._due[rank]
+            self._starts[rank] += 1
+            self._note("started" if self._starts[rank] == 1 else "restarted", rank=rank, pid=self.ranks.start(rank))
+
+    def _fail(self, first: Exit) -> int:
+        """End all ranks and raise what has ended the run; return the exit status where the rank has said it itself."""
+        stopped = self.ranks.stopped()
+        self.ranks.end(signal.SIGTERM)
+        if first.status == REFUSED:
+            self._note("refused")
+            raise InputError(first.reason)
+        if first.status in (FAILED, INTERRUPTED) and not stopped:
+            if first.reason:
+                raise TopokitError(first.reason)
+            return first.status
+        hint = " (as the system does when memory runs out)" if first.signal_name == "SIGKILL" else ""
+        lost = f"rank {min(stopped)} was stopped by a signal" if stopped and first.status > 0 else f"{first}{hint}"
+        raise TopokitError(f"{lost}, which ended the run; {way_on(self.config)}")
+
+    def _go_on_without(self, one: Exit, restarts: int) -> None:
+        who, starts = f"{one} ({one.reason})" if one.reason and one.status > 0 else str(one), self._starts[one.rank]
+        self._note("lost", rank=one.rank, **({"signal": one.signal_name} if one.status < 0 else {"status": one.status}))
+        if self._finished is not None:
+            self.report(f"{who} when the run was over")
+        elif starts <= restarts:
+            backoff = FIRST_BACKOFF * 2 ** min(starts - 1, DOUBLINGS)
+            self._due[one.rank] = time.monotonic() + backoff
+            self.report(f"{who}; it is started again in {backoff:.0f} s ({starts} of {restarts})")
+        else:
+            used = f" and has used all its restarts ({restarts})" if restarts else ""
+            self.report(f"{who}{used}; the others go on without it")
+
+    def _kill_hung(self, after: float | None) -> None:
+        now = time.monotonic()
+        self._stopped = {rank: self._stopped.get(rank, now) for rank in self.ranks.stopped()}
+        if self._finished is not None:
+            self.ranks.kill(self._stopped)  # they would miss the end for ever; the others have something to finish
+            if now > self._finished + self.config.timeout:
+                self.ranks.end(signal.SIGTERM)
+            return
+        for rank, since in self._stopped.items():
+            if after is not None and now > since + after:
+                self._note("hung", rank=rank)
+                self.report(f"rank {rank} has been stopped for {now - since:.0f} s and is killed")
+                self.ranks.kill([rank])
+
+    def _finish(self) -> int:
+        """Make sure that a run which may lose ranks has come to its end, and add the losses to its summary."""
+        if self._log is None:
+            return 0
+        path = self._log.with_name("summary.json")
+        if self._finished is None or not path.exists():
+            raise TopokitError("no rank is left, and the run is not finished")
+        self._note("finished")
+        if told := [event for event in self.events if event["kind"] in ("lost", "restarted", "hung")]:
+            write_json(path, json.loads(path.read_text()) | {"launcher": told})
+        return 0
+
+    def _note(self, kind: str, **details: Any) -> None:
+        self.events.append({"time": time.time(), "kind": kind, **details})
+        if self._log:
+            with self._log.open("a") as file:
+                file.write(json.dumps(self.events[-1]) + "\n")
