@@ -1,35 +1,23 @@
-"""What a running search tells whoever waits for it."""
+"""What all searches share: a time limit, the best solution so far, Ctrl-C, progress, and the loop of local search."""
 
 from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Protocol, TypeAlias
+from typing import Any, Generic, Literal, Protocol, TypeAlias, TypeVar
 
 from topokit.errors import InputError
+from topokit.threads import few_threads
 
-__all__ = ["Clock", "News", "Progress", "Tell", "in_words"]
+Stopped: TypeAlias = Literal["end", "bound", "time", "interrupt"]
+Tell: TypeAlias = "Callable[[Progress], None]"
+TellValue: TypeAlias = Callable[[float, float], None]  # takes a better value, and the seconds since the start
+T = TypeVar("T")
 
-
-class Clock:
-    """Seconds since a search began, and whether its time is up."""
-
-    def __init__(self, time_limit: float | None = None) -> None:
-        if time_limit is not None and not (isinstance(time_limit, (int, float)) and time_limit > 0):
-            raise InputError(f"the time limit must be a positive number of seconds, got {time_limit!r}")
-        self.begin, self.limit = time.monotonic(), math.inf if time_limit is None else float(time_limit)
-
-    @property
-    def seconds(self) -> float:
-        """Since the beginning."""
-        return time.monotonic() - self.begin
-
-    @property
-    def is_up(self) -> bool:
-        """Whether the search has to end."""
-        return self.seconds > self.limit
+ENDINGS = {"time": "; the search was stopped when time was up", "interrupt": "; the search was interrupted"}
 
 
 class Progress(Protocol):
@@ -43,12 +31,9 @@ class Progress(Protocol):
         """Say it in a line."""
 
 
-Tell: TypeAlias = "Callable[[Progress], None]"
-
-
 @dataclass(frozen=True)
 class News:
-    """Progress that is a value with words around it."""
+    """Progress as text."""
 
     seconds: float
     text: str
@@ -58,12 +43,91 @@ class News:
         return f"{self.text} ({self.seconds:.1f} s)"
 
 
-def in_words(tell: Tell | None, words: str) -> Callable[[float, float], None] | None:
-    """Turn a callback for progress into one for a value and the seconds since the beginning."""
-    if tell is None:
-        return None
+def in_words(tell: Tell | None, words: str) -> TellValue | None:
+    """Return a callback that formats a value into `words` and passes them on."""
+    return None if tell is None else lambda value, seconds: tell(News(seconds, words.format(value)))
 
-    def told(value: float, seconds: float) -> None:
-        tell(News(seconds, words.format(value)))
 
-    return told
+def deadline_of(time_limit: float | None) -> float:
+    """Return the value of `time.monotonic` at which a time limit that begins now is over."""
+    if time_limit is None:
+        return math.inf
+    if not (isinstance(time_limit, (int, float)) and time_limit > 0):
+        raise InputError(f"the time limit must be a positive number of seconds, got {time_limit!r}")
+    return time.monotonic() + time_limit
+
+
+class Search(Generic[T]):
+    """A search under way. It keeps the solution of least cost; `cost` is None until there is one."""
+
+    best: T
+
+    def __init__(
+        self, deadline: float = math.inf, tell: Tell | None = None, on_better: Callable[[T], None] | None = None
+    ) -> None:
+        self.begin, self.deadline, self.tell, self.on_better = time.monotonic(), deadline, tell, on_better
+        self.cost: Any = None
+        self.stopped: Stopped = "end"
+
+    @property
+    def seconds(self) -> float:
+        """Since the start."""
+        return time.monotonic() - self.begin
+
+    @property
+    def time_left(self) -> float | None:
+        """Seconds until the deadline, as the time limit of a nested search: positive, or None without a deadline."""
+        return None if self.deadline == math.inf else max(self.deadline - time.monotonic(), 1e-9)
+
+    @property
+    def timed_out(self) -> bool:
+        """Whether the deadline has passed."""
+        return time.monotonic() > self.deadline
+
+    def offer(self, solution: T, cost: Any) -> bool:
+        """Keep a solution if it is better than all before, and say whether it is. Costs may be tuples."""
+        if self.cost is not None and not cost < self.cost:
+            return False
+        self.best, self.cost = solution, cost
+        if self.on_better is not None:
+            self.on_better(solution)
+        return True
+
+    def say(self, text: str) -> None:
+        """Report progress."""
+        if self.tell is not None:
+            self.tell(News(self.seconds, text))
+
+    @contextmanager
+    def running(self, order: int) -> Iterator[None]:
+        """Run a search on matrices of this order and note why it stops. Ctrl-C ends it, once there is a solution."""
+        try:
+            with few_threads(order):
+                yield
+        except KeyboardInterrupt:
+            if self.cost is None:
+                raise
+            self.stopped = "interrupt"
+        if self.stopped == "end" and self.timed_out:
+            self.stopped = "time"
+
+
+def local_search(
+    state: T, move: Callable[[T], T | None], accept: Callable[[T, T, float], T], steps: int, deadline: float
+) -> Iterator[T]:
+    """Yield the start, and the state after each step.
+
+    `move` proposes a neighbour, or None to end the search. `accept` takes the state, the neighbour and the share of the
+    steps that is done, and returns the next state.
+    """
+    yield state
+    for step in range(steps):
+        if time.monotonic() > deadline or (neighbour := move(state)) is None:
+            return
+        state = accept(state, neighbour, step / steps)
+        yield state
+
+
+def unless_worse(state: Any, neighbour: Any, done: float) -> Any:
+    """Accept a neighbour whose `cost` is not larger: hill climbing that crosses plateaus."""
+    return neighbour if neighbour.cost <= state.cost else state

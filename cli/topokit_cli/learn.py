@@ -158,23 +158,19 @@ def _sequence(
 ) -> LearnedSequence:
     """Search for a sequence of rounds."""
     from topokit.learned import host_sequence, learn_sequence
+    from topokit.search import deadline_of
 
     common: dict[str, Any] = {
         "allowed": limits.pairs,
         "nonnegative": options.weights != "fdla",
         "seed": options.seed,
-        "deadline": deadline(time_limit),
+        "deadline": deadline_of(time_limit),
         "tell": Ticker(),
     }
     if network is not None:
         return host_sequence(network, options.network.model_size or "", degree=options.max_degree, **common)
     period = None if options.period == "auto" else int(options.period or 0)
     return learn_sequence(limits.nodes, degree=options.max_degree or 1, period=period, **common)
-
-
-def deadline(time_limit: float | None) -> float:
-    """Return when a time limit that begins now is over, on the monotonic clock."""
-    return math.inf if time_limit is None else time.monotonic() + time_limit
 
 
 def _on_network(limits: Limits, options: DesignOptions, network: Network) -> Schedule:

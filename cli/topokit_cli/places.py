@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from topokit_cli.learn import deadline
 from topokit_cli.options import refuse
 from topokit_cli.output import Ticker, out
 from topokit_cli.sources import read_schedule
@@ -35,13 +34,14 @@ def placed(
 ) -> tuple[Schedule, bool]:
     """Return a schedule numbered such that its rounds take the least time, and whether Ctrl-C cut the search short."""
     from topokit.learned import place
+    from topokit.search import deadline_of
 
     found = place(
         schedule,
         network,
         options.network.model_size or "",
         seed=options.seed,
-        deadline=deadline(options.shares[1]),
+        deadline=deadline_of(options.shares[1]),
         tell=Ticker(),
         pinned=pinned,
     )

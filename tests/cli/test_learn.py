@@ -7,8 +7,10 @@ import signal
 import networkx as nx
 import numpy as np
 import pytest
+from small_graphs import figures
 
 import topokit_cli.output
+from topokit.learned import OBJECTIVES
 from topokit.network import Network, round_seconds
 from topokit.schedule import Schedule
 
@@ -45,24 +47,12 @@ def test_the_best_graph_of_five_nodes_with_two_neighbours_each_is_the_ring(run):
     assert run("compare", "learned.json", "ring", "-n", 5).status == 0
 
 
-OF_ENDS = {  # of the smallest and the largest eigenvalue of the Laplacian but 0
-    "laplacian": lambda low, high: (high - low) / (high + low),
-    "fiedler": lambda low, high: low,
-    "eigenratio": lambda low, high: high / low,
-    "mixing-time": lambda low, high: (high + low) ** 2 / (4 * low * high),
-}
-
-
-@pytest.mark.parametrize("objective", [*OF_ENDS, "metropolis-hastings", "fmmc", "fdla"])
+@pytest.mark.parametrize("objective", OBJECTIVES)
 def test_every_objective_is_measured_on_the_graph_in_the_file(run, objective):
     schedule, _ = learn(run, "-n", 6, "--edges", 7, "--objective", objective, *QUICK)
     search = schedule.provenance["search"]
-    assert search["objective"] == objective
-    value = slem_of(schedule)
-    if objective in OF_ENDS:
-        laplacian = nx.laplacian_matrix(nx.Graph(sorted(edges_of(schedule)))).toarray()
-        value = OF_ENDS[objective](*np.linalg.eigvalsh(laplacian.astype(float))[[1, -1]])
-    assert search["value"] == pytest.approx(value, abs=1e-5)
+    value = abs(figures(nx.Graph(sorted(edges_of(schedule)))).get(objective, slem_of(schedule)))
+    assert (search["objective"], search["value"]) == (objective, pytest.approx(value, abs=1e-5))
 
 
 @pytest.mark.parametrize(

@@ -8,8 +8,6 @@ from dataclasses import dataclass
 from topokit.errors import GraphError
 from topokit.learned.restarts import Found, Report
 
-__all__ = ["Listed", "Unmet"]
-
 
 @dataclass(frozen=True)
 class Listed:

@@ -2,7 +2,7 @@
 
 from collections import defaultdict
 from fractions import Fraction
-from itertools import permutations
+from itertools import compress, permutations, product
 from math import ceil
 
 import networkx as nx
@@ -18,25 +18,13 @@ from topokit.matrix import MixingMatrix
 from topokit.registry import WEIGHTS
 from topokit.weights import balanced_weights, max_degree_plus_one_weights, push_sum_weights
 
-PAIRS = {n: [(i, j) for i in range(n) for j in range(n) if i != j] for n in (2, 3)}
 
-
-def digraph(nodes, bits):
-    graph = nx.empty_graph(nodes, create_using=nx.DiGraph)
-    graph.add_edges_from(pair for k, pair in enumerate(PAIRS[nodes]) if bits >> k & 1)
-    return graph
-
-
-def up_to_renaming(nodes):
-    """One of all directed graphs that differ only in the names of their nodes."""
-    place = {pair: k for k, pair in enumerate(PAIRS[nodes])}
-    renamings = [[place[p[i], p[j]] for i, j in PAIRS[nodes]] for p in permutations(range(nodes))]
-    seen = set()
-    for bits in range(1 << len(PAIRS[nodes])):
-        if bits not in seen:
-            edges = [k for k in range(len(PAIRS[nodes])) if bits >> k & 1]
-            seen.update(sum(1 << renaming[k] for k in edges) for renaming in renamings)
-            yield digraph(nodes, bits)
+def all_digraphs(nodes):
+    pairs = list(permutations(range(nodes), 2))
+    for chosen in product((False, True), repeat=len(pairs)):
+        graph = nx.empty_graph(nodes, create_using=nx.DiGraph)
+        graph.add_edges_from(compress(pairs, chosen))
+        yield graph
 
 
 def largest_smallest_weight(graph):
@@ -75,7 +63,7 @@ def assert_balanced(matrix, graph):
 @pytest.mark.parametrize("nodes", [2, 3])
 def test_balanced_weights_exist_where_a_linear_program_finds_some_and_are_as_even(nodes):
     strong = 0
-    for graph in up_to_renaming(nodes):
+    for graph in all_digraphs(nodes):
         if not nx.is_weakly_connected(graph):
             continue
         smallest = largest_smallest_weight(graph)
@@ -88,7 +76,7 @@ def test_balanced_weights_exist_where_a_linear_program_finds_some_and_are_as_eve
         matrix = balanced_weights(graph)
         assert_balanced(matrix, graph)
         assert min(matrix.fractions()) == Fraction(1, 1 + ceil(round(1 / smallest - 1, 6)))
-    assert strong == {2: 1, 3: 5}[nodes]  # how many strongly connected graphs there are, up to renaming
+    assert strong == {2: 1, 3: 18}[nodes]  # how many strongly connected graphs there are
 
 
 def random_digraph(nodes, messages, seed):

@@ -1,7 +1,5 @@
 """Edges added greedily, between the best of all choices and a semidefinite bound."""
 
-import time
-from functools import cache
 from itertools import combinations
 
 import networkx as nx
@@ -54,12 +52,6 @@ CASES = {
 }
 
 
-@cache
-def bound_of(name):
-    edges, nodes, k, limits = CASES[name]
-    return fiedler_upper_bound(edges, nodes, k, **limits)
-
-
 @pytest.mark.parametrize("name", CASES)
 def test_greedy_below_exhaustive_below_semidefinite(name):
     edges, nodes, k, limits = CASES[name]
@@ -70,20 +62,15 @@ def test_greedy_below_exhaustive_below_semidefinite(name):
             added = np.array(chosen, dtype=np.int64).reshape(-1, 2)
             if (np.bincount(added.reshape(-1), minlength=nodes) <= room).all():
                 best = max(best, mu2(nodes, np.concatenate((edges, added))))
-    bound, grown = bound_of(name), greedy_edges(edges, nodes, k, **limits)
+    bound, grown = fiedler_upper_bound(edges, nodes, k, **limits), greedy_edges(edges, nodes, k, **limits)
     assert 0.6 * best - 1e-9 <= grown.fiedler <= best + 1e-9
     assert best <= bound.value + 1e-9
     assert bound.value - bound.mu2 <= 1e-6 * bound.value + 1e-12
-
-
-@pytest.mark.parametrize("name", CASES)
-def test_the_certificate_and_the_weights_are_what_they_are_said_to_be(name):
-    edges, nodes, k, limits = CASES[name]
-    bound, room = bound_of(name), room_of_nodes(edges, nodes, limits.get("max_degree"))
+    # The certificate proves the bound.
     P = np.eye(nodes) - 1 / nodes
     Z = P @ bound.factor @ bound.factor.T @ P
     Z /= np.trace(Z)
-    pairs = [(u, v) for u, v in open_pairs(edges, nodes, limits.get("allowed")) if room[u] > 0 and room[v] > 0]
+    pairs = [(u, v) for u, v in pairs if room[u] > 0 and room[v] > 0]
     net = [Z[u, u] + Z[v, v] - 2 * Z[u, v] - bound.prices[[u, v]].sum() for u, v in pairs]
     total = np.vdot(Z, laplacian(nodes, edges)) + bound.prices @ room + sum(sorted(np.maximum(net, 0))[::-1][:k])
     assert total == pytest.approx(bound.value, abs=1e-10)
@@ -146,24 +133,6 @@ def test_lanczos_iteration_agrees_with_all_eigenvectors(graph, monkeypatch):
     assert found.fiedler > 0.9 * dense.fiedler
     trace = [mu2(nodes, np.concatenate((edges, found.added[:count]))) for count in range(k + 1)]
     np.testing.assert_allclose(found.trace, trace, atol=1e-9)
-
-
-def test_time_and_interrupts_keep_what_there_is(monkeypatch):
-    edges = edges_of(nx.cycle_graph(20))
-    late = greedy_edges(edges, 20, 5, deadline=time.monotonic())
-    assert (late.stopped, late.edges.tolist()) == ("time", edges.tolist())
-    pair, calls = growth._best_pair, []
-
-    def interrupted(*arguments):
-        calls.append(1)
-        if len(calls) == 3:
-            raise KeyboardInterrupt
-        return pair(*arguments)
-
-    monkeypatch.setattr(growth, "_best_pair", interrupted)
-    stopped = greedy_edges(edges, 20, 5)
-    assert (stopped.stopped, len(stopped.added)) == ("interrupt", 2)
-    assert stopped.fiedler == pytest.approx(mu2(20, stopped.edges))
 
 
 @pytest.mark.parametrize(

@@ -4,10 +4,10 @@ from itertools import permutations
 
 import numpy as np
 import pytest
+from brute import wrong_entries
 
-from tests.topokit.test_learned_sequences import averages_exactly
 from topokit.errors import InputError
-from topokit.learned.sequences import host_sequence, learn_sequence
+from topokit.learned import host_sequence, learn_sequence
 from topokit.learned.sequences.learned_sequence import sequence_seconds
 from topokit.network import Host, Link, Network, consensus_seconds
 from topokit.schedule import Schedule
@@ -32,7 +32,7 @@ def between(W, network):
 def test_two_hosts_need_one_message_each_way():
     network = uneven_hosts([100, 100], [2, 5])
     found = host_sequence(network, 1e6)
-    assert averages_exactly(found.rounds)
+    assert not wrong_entries(found.rounds)
     assert sum(between(W, network).sum() for W in found.rounds) == 2
     [[(*names, weight)]] = found.details["exchanges"]
     assert (sorted(names), weight) == (["h0", "h1"], pytest.approx(10 / 7))
@@ -46,7 +46,7 @@ def test_two_hosts_need_one_message_each_way():
 def test_exact_and_as_long_as_predicted(nonnegative, rates, sizes, seconds):
     network, seen = uneven_hosts(rates, sizes), []
     found = host_sequence(network, 1e7, nonnegative=nonnegative, on_better=seen.append)
-    assert averages_exactly(found.rounds)
+    assert not wrong_entries(found.rounds)
     judge = consensus_seconds(Schedule.cyclic(found.rounds), network, 1e7)
     assert judge.worst_seconds * (1 - 1e-9) <= found.seconds <= seconds[nonnegative]
     for each in seen:
@@ -78,7 +78,7 @@ def test_equal_hosts(rates, nonnegative, seconds):
 def test_a_smaller_host_does_not_keep_the_others_from_being_exact():
     """Groups of different sizes agree by one round, in which some hosts have two peers."""
     equal, other = (host_sequence(uneven_hosts([100] * 12, [2] * 11 + [last]), 1e6) for last in (2, 1))
-    assert averages_exactly(other.rounds)
+    assert not wrong_entries(other.rounds)
     assert other.seconds < 1.6 * equal.seconds
 
 

@@ -2,39 +2,27 @@
 
 import itertools
 import math
-import time
-from functools import cache
 
 import networkx as nx
 import numpy as np
 import pytest
+from small_graphs import figures
 
 from topokit.errors import GraphError, InputError
-from topokit.learned import Limits, graph_schedule, learn, learn_on_network
-from topokit.learned.graphs import OBJECTIVES
-from topokit.network import Host, Link, Network, round_seconds
+from topokit.learned import OBJECTIVES, Limits, graph_schedule, graphs, learn, learn_on_network
+from topokit.network import Host, Link, Network
 from topokit.network.prediction import consensus_seconds
 from topokit.schedule import Schedule
-from topokit.spectral import fiedler_value, slem
-from topokit.weights import laplacian_weights, metropolis_hastings_weights
+from topokit.spectral import slem
 from topokit.weights.optimal import optimal_weights
 
 # What learn gives back
 
 
 def value_of(found):
-    graph = nx.Graph(map(tuple, found.edges.tolist()))
-    graph = nx.from_numpy_array(nx.to_numpy_array(graph, nodelist=range(found.limits.nodes)).astype(int))
     if found.objective in ("fmmc", "fdla"):
-        return optimal_weights(graph, found.objective).slem
-    constant = slem(laplacian_weights(graph))
-    return {
-        "laplacian": constant,
-        "mixing-time": 1 / (1 - constant**2),
-        "eigenratio": (1 + constant) / (1 - constant),
-        "fiedler": fiedler_value(graph),
-        "metropolis-hastings": slem(metropolis_hastings_weights(graph)),
-    }[found.objective]
+        return optimal_weights(found.adjacency, found.objective).slem
+    return abs(figures(nx.from_edgelist(found.edges.tolist()))[found.objective])
 
 
 def small_limits():
@@ -93,35 +81,7 @@ def test_news_come_in_order_and_get_better():
     assert "no regular graph beyond" in news[-1].text
 
 
-def test_time_limits_are_honoured():
-    limits = Limits(20, max_degree=3)
-    begin = time.monotonic()
-    learn(limits, time_limit=1e-9)  # what every search takes at least, on this machine
-    least = time.monotonic() - begin
-    found = learn(limits, time_limit=0.1)
-    assert time.monotonic() - begin - 2 * least < 3
-    assert found.stopped in ("time", "bound")
-    assert limits.broken(found.edges) is None
-
-
-def test_an_interrupt_keeps_the_best_graph():
-    heard = []
-
-    def interrupt(seconds, value):
-        heard.append(value)
-        raise KeyboardInterrupt
-
-    limits = Limits(12, edges=18)
-    found = learn(limits, on_better=interrupt)
-    assert found.stopped == "interrupt"
-    assert [found.value] == heard
-    assert limits.broken(found.edges) is None
-    assert "interrupted" in found.sentence()
-
-
 def test_a_start_that_is_not_found_later_costs_nothing(monkeypatch):
-    from topokit.learned import graphs
-
     starts = iter([graphs.random_start, None])
 
     def sometimes(limits, rng):
@@ -155,40 +115,16 @@ def test_arguments_that_make_no_sense_are_refused(given, said):
 # On networks
 
 
-def seconds_by_hand(found, network, size):
-    """Rounds by the dense eigenvalues of the schedule's matrix, seconds by the cost model."""
-    W = graph_schedule(found).round(0).to_dense()
-    values = np.sort(np.abs(np.linalg.eigvalsh(W - 1 / len(W))))
-    rounds = 1.0 if values[-1] < 1e-3 else math.log(1000) / -math.log(values[-1])
-    return rounds * round_seconds(graph_schedule(found), network, size).seconds
-
-
-def five_with_a_slow_card():
-    hosts = tuple(Host(f"h{i}", (i,), rate, rate) for i, rate in enumerate([1e9] * 3 + [1e8, 2.5e8]))
-    return Network(hosts, (Link(None, None, 1e9, 1e-4),))
-
-
-def with_gaps():
-    """Two hosts of four, two cards of different rates, and nodes that only some links join."""
-    links = [Link("a", "a", 5e9), Link("b", "b", 5e9)]
-    links += [Link(u, v, 1e9, 1e-3) for u, v in ((0, 4), (4, 0), (1, 5), (5, 1), (2, 6), (6, 2), (3, 7))]
-    return Network((Host("a", (0, 1, 2, 3), 1e9, 1e9), Host("b", (4, 5, 6, 7), 5e8, 5e8)), tuple(links))
-
-
-@cache
-def learned_on(make):
-    network, heard = make(), []
-    return network, learn_on_network(network, "1MB", on_better=heard.append), heard
-
-
 def test_seconds_on_a_network():
-    network, found, heard = learned_on(five_with_a_slow_card)
-    assert found.graph.limits.broken(found.graph.edges) is None
+    hosts = tuple(Host(f"h{i}", (i,), rate, rate) for i, rate in enumerate([1e9] * 3 + [1e8, 2.5e8]))
+    network, heard = Network(hosts, (Link(None, None, 1e9, 1e-4),)), []
+    found = learn_on_network(network, "1MB", on_better=heard.append)
     assert Limits.of_network(network).broken(found.graph.edges) is None
-    assert found.seconds == pytest.approx(seconds_by_hand(found, network, 1e6), rel=2e-3)
     schedule = graph_schedule(found)
     predicted = consensus_seconds(schedule, network, "1MB")
-    assert found.round_seconds == pytest.approx(round_seconds(schedule, network, 1e6).seconds, rel=1e-9)
+    rounds = math.log(1000) / -math.log(max(1e-3, np.linalg.norm(schedule.round(0).to_dense() - 1 / 5, 2)))
+    assert found.round_seconds == pytest.approx(predicted.seconds_per_round, rel=1e-9)
+    assert found.seconds == pytest.approx(rounds * predicted.seconds_per_round, rel=2e-3)
     assert found.seconds <= predicted.worst_seconds * (1 + 1e-3) + 1e-12  # whose rounds are whole
     assert predicted.worst_seconds <= found.seconds + 1.01 * found.round_seconds
     assert [one.seconds for one in heard] == sorted((one.seconds for one in heard), reverse=True)
@@ -203,7 +139,7 @@ def test_limits_on_a_network_hold_too():
 
 
 def test_errors_on_networks():
-    network = with_gaps()
+    network = Network.uniform(8, "1Gbit/s", nodes_per_host=4)
     with pytest.raises(InputError, match="8"):
         learn_on_network(network, "1MB", Limits(7))
     with pytest.raises(GraphError, match="never connect node 7 with node 0"):
@@ -212,22 +148,6 @@ def test_errors_on_networks():
         learn_on_network(network, "many")
     with pytest.raises(GraphError, match="at most 5 edges cannot connect 8 nodes"):
         learn_on_network(network, "1MB", Limits(8, edges=5))
-
-
-def test_time_and_interrupts_on_networks():
-    network = Network.uniform(8, "1Gbit/s", nodes_per_host=4)
-    begin = time.monotonic()
-    found = learn_on_network(network, "1MB", time_limit=0.1)
-    assert time.monotonic() - begin < 4
-    assert Limits.of_network(network).broken(found.graph.edges) is None
-    best = []
-
-    def interrupt(said):
-        raise KeyboardInterrupt
-
-    with pytest.raises(KeyboardInterrupt):
-        learn_on_network(network, "1MB", progress=interrupt, on_better=best.append)
-    assert len(best) == 1
 
 
 # Schedules

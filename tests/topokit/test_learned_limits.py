@@ -52,14 +52,6 @@ def test_random_starts_keep_all_limits_that_can_be_met(limits, seed):
     assert limits.broken(start.edges) is None
     again = random_start(limits, np.random.default_rng(seed))
     np.testing.assert_array_equal(start.edges, again.edges)
-    for _ in range(3):
-        moves = candidate_moves(start, limits, rng, ALL)
-        if not len(moves.removed):
-            return
-        start = start.after(moves, int(rng.integers(len(moves.removed))))
-        assert limits.broken(start.edges) is None or "is not connected" in limits.broken(start.edges)
-        if limits.broken(start.edges):
-            return
 
 
 @pytest.mark.parametrize(("nodes", "degree"), [(4, 2), (9, 4), (10, 7), (24, 5)])
@@ -130,11 +122,8 @@ def brute_moves(edges, limits):
     return found
 
 
-def as_sets(moves):
-    def pairs(edges):
-        return frozenset(tuple(sorted(edge)) for edge in edges.tolist() if edge[0] >= 0)
-
-    return [(pairs(removed), pairs(added)) for removed, added in zip(*moves, strict=True)]
+def as_sets(move):
+    return tuple(frozenset(tuple(sorted(e)) for e in edges.tolist() if e[0] >= 0) for edges in (move[:2], move[2:]))
 
 
 @settings(max_examples=8, deadline=None)
@@ -142,20 +131,16 @@ def as_sets(moves):
 def test_moves_are_all_those_that_keep_limits_and_no_others(limits, seed):
     rng = np.random.default_rng(seed)
     state = random_start(limits, rng)
-    for _ in range(2):  # the second state has fewer edges, mostly
-        expected, found = brute_moves(state.edges, limits), as_sets(candidate_moves(state, limits, rng, ALL))
-        assert set(found) == expected
+    for _ in range(2):  # the second state has the fewest edges that a move leads to
+        moves = candidate_moves(state, limits, rng, ALL)
+        found, after = list(map(as_sets, moves)), list(map(state.after, moves))
+        assert set(found) == brute_moves(state.edges, limits)
         swaps = [move for move in found if len(move[0]) == 2]
         assert len(swaps) == len(set(swaps))
-        fewer = [move for move in candidate_move_list(state, limits, rng) if limits.broken(move.edges) is None]
-        if not fewer:
-            return
-        state = fewer[int(rng.integers(len(fewer)))]
-
-
-def candidate_move_list(state, limits, rng):
-    moves = candidate_moves(state, limits, rng, ALL)
-    return [state.after(moves, k) for k in range(len(moves.removed)) if moves.added[k].max() < 0]
+        for (gone, new), moved in zip(found, after, strict=True):
+            assert set(map(tuple, moved.edges.tolist())) == set(map(tuple, state.edges.tolist())) - gone | new
+        connected = [moved for moved in after if limits.broken(moved.edges) is None]
+        state = min(connected, key=lambda moved: len(moved.edges), default=state)
 
 
 # Limits that cannot be met
@@ -165,10 +150,7 @@ TWO_TRIANGLES = nx.disjoint_union(nx.complete_graph(3), nx.complete_graph(3))
 
 IMPOSSIBLE = [
     ({"nodes": 8, "edges": 6}, "at most 6 edges cannot connect 8 nodes: allow 7"),
-    (
-        {"nodes": 4, "max_degree": [1, 1, 1, 2]},
-        "leave 2 edges for 4 nodes.*takes 3: raise max_degree",
-    ),
+    ({"nodes": 4, "max_degree": [1, 1, 1, 2]}, "leave 2 edges for 4 nodes.*takes 3: raise max_degree"),
     ({"nodes": 6, "allowed": mask_of(TWO_TRIANGLES)}, "never connect node 3 with node 0: allow more pairs"),
     ({"nodes": 6, "edges": 7, "min_edges": 8}, "min_edges asks for 8 edges, but the other limits leave 7"),
     ({"nodes": 4, "hosts": [0, 0, 1, 1], "host_edges": [1, 0]}, "no edge may leave host 1.*raise host_edges"),

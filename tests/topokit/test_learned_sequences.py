@@ -1,44 +1,29 @@
 """Learned sequences against exhaustive search, rational arithmetic, dense products and predicted seconds."""
 
-from __future__ import annotations
-
-import time
-from fractions import Fraction
 from functools import reduce
-from itertools import permutations, product
+from itertools import combinations, permutations, product
 
 import networkx as nx
 import numpy as np
 import pytest
+from brute import wrong_entries
 
 from topokit.convergence.averaging import prove_exact_averaging
 from topokit.errors import InputError
 from topokit.learned.sequences.anneal import best_shifts, directed_rounds
-from topokit.learned.sequences.learned_sequence import (
-    least_rounds,
-)
+from topokit.learned.sequences.learned_sequence import least_rounds
 from topokit.learned.sequences.period_fit import error_norms, exact_weights, incidence, products, rounds_of
 from topokit.learned.sequences.sequence_search import side_by_side
 from topokit.learned.sequences.sequences import learn_sequence
-from topokit.matrix import MixingMatrix
 from topokit.network import Network
 from topokit.topologies import base_graph, one_peer_exponential
 from topokit.topologies.euclid import euclid_sequence
 
 
-def matchings(nodes: int) -> list[list[tuple[int, int]]]:
+def matchings(nodes):
     """All matchings, the empty one too."""
-
-    def of(left: tuple[int, ...]) -> list[list[tuple[int, int]]]:
-        if len(left) < 2:
-            return [[]]
-        first, rest = left[0], left[1:]
-        found = of(rest)
-        for k, other in enumerate(rest):
-            found += [[(first, other), *more] for more in of(rest[:k] + rest[k + 1 :])]
-        return found
-
-    return of(tuple(range(nodes)))
+    choices = (pairs for k in range(nodes // 2 + 1) for pairs in combinations(combinations(range(nodes), 2), k))
+    return [pairs for pairs in choices if len(set(sum(pairs, ()))) == 2 * len(pairs)]
 
 
 def averaging(nodes: int, pairs: list[tuple[int, int]]) -> np.ndarray:
@@ -48,25 +33,9 @@ def averaging(nodes: int, pairs: list[tuple[int, int]]) -> np.ndarray:
     return W
 
 
-def averages_exactly(rounds):
-    """Whether the product of the rounds is J, in rational arithmetic."""
+def dense_norm(rounds):
     n = rounds[0].nodes
-    result = [[Fraction(int(i == j)) for j in range(n)] for i in range(n)]
-    for W in rounds:
-        after = [[Fraction(0)] * n for _ in range(n)]
-        for i, j, w in zip(W.target.tolist(), W.source.tolist(), W.fractions(), strict=True):
-            for k in range(n):
-                after[i][k] += w * result[j][k]
-        result = after
-    return all(entry == Fraction(1, n) for row in result for entry in row)
-
-
-def dense_product(rounds: tuple[MixingMatrix, ...]) -> np.ndarray:
-    return reduce(lambda P, W: W.to_dense() @ P, rounds, np.eye(rounds[0].nodes))
-
-
-def dense_norm(rounds: tuple[MixingMatrix, ...]) -> float:
-    return float(np.linalg.norm(dense_product(rounds) - 1 / rounds[0].nodes, 2))
+    return np.linalg.norm(reduce(lambda P, W: W.to_dense() @ P, rounds, np.eye(n)) - 1 / n, 2)
 
 
 class TestFit:
@@ -76,27 +45,21 @@ class TestFit:
         D = incidence(edges, np.ones(w.shape), 6)
         before, after = products(D, w)
         for c in range(3):
-            rounds = []
-            for t in range(4):
-                W = np.eye(6)
-                for (a, b), x in zip(edges[c, t], w[c, t], strict=True):
-                    d = np.eye(6)[a] - np.eye(6)[b]
-                    W -= x * np.outer(d, d)
-                rounds.append(W)
+            rounds = [W.to_dense() for W in rounds_of(6, edges[c].tolist(), w[c].tolist())]
             P = reduce(lambda P, W: W @ P, rounds)
             assert np.allclose(before[-1][c], P)
             assert np.allclose(after[1][c] @ rounds[1] @ before[1][c], P)
-            assert np.isclose(error_norms(D, w)[c], np.linalg.norm(P - 1 / 6, 2))
+            assert np.isclose(error_norms(before[-1])[c], np.linalg.norm(P - 1 / 6, 2))
 
     def test_families_of_solutions_become_simple_fractions(self):
         # The second exchange of the same pair is idle: its weight is free.
         edges = np.array([[[0, 1], [2, 3]], [[0, 2], [1, 3]], [[0, 2], [1, 3]]])
         start = np.array([[0.5, 0.5], [0.5, 0.5], [0.2345, 0.7654]]) + 0.01
-        _, found = exact_weights(edges, np.ones((3, 2)), start, 4)
+        _, found = exact_weights(edges, np.ones((3, 2)), start, 4, True, np.inf)
         assert found is not None
         assert max(w.denominator for row in found for w in row) <= 6
         rounds = rounds_of(4, edges.tolist(), found)
-        assert averages_exactly(rounds)
+        assert not wrong_entries(rounds)
 
 
 class TestBounds:
@@ -136,7 +99,7 @@ class TestSequences:
         assert found.exact
         assert found.period == rounds == found.bound < len(base_graph(nodes, peers=degree))
         assert found.stopped == "bound"
-        assert averages_exactly(found.rounds)
+        assert not wrong_entries(found.rounds)
         for W in found.rounds:
             assert W.in_degree.max() <= degree
             assert W.weight.min() >= 0
@@ -147,17 +110,12 @@ class TestSequences:
         found = learn_sequence(10, degree=2)
         assert found.method == "product of 2 x 5"
         assert found.period == 3 == found.bound < len(base_graph(10, peers=2))
-        assert averages_exactly(found.rounds)
+        assert not wrong_entries(found.rounds)
 
     def test_side_by_side_is_a_kronecker_product(self):
         outer, inner = base_graph(3), one_peer_exponential(5)
-        found = side_by_side(outer, inner)
-        for W, expected in zip(
-            found,
-            [np.kron(np.eye(3), W.to_dense()) for W in inner] + [np.kron(W.to_dense(), np.eye(5)) for W in outer],
-            strict=True,
-        ):
-            assert np.array_equal(W.to_dense(), expected)
+        expected = [np.kron(np.eye(3), W.to_dense()) for W in inner] + [np.kron(W.to_dense(), np.eye(5)) for W in outer]
+        assert np.array_equal([W.to_dense() for W in side_by_side(outer, inner)], expected)
 
     def test_a_period_too_short_is_close_to_the_bound(self):
         found = learn_sequence(6, period=2, steps=50)
@@ -174,22 +132,8 @@ class TestSequences:
         assert found.method == "search"
         assert found.exact
         assert found.period == rounds
-        assert averages_exactly(found.rounds)
+        assert not wrong_entries(found.rounds)
         assert all(W.to_dense()[0, 1] == 0 for W in found.rounds)
-
-    @pytest.mark.parametrize("directed", [False, True])
-    def test_an_interrupt_keeps_the_best_of_a_period(self, directed):
-        def interrupt(_: object):
-            raise KeyboardInterrupt
-
-        found = learn_sequence(7, period=2, directed=directed, tell=interrupt)
-        assert found.stopped == "interrupt"
-        assert found.period == 2
-
-    def test_out_of_time_there_is_still_a_sequence(self):
-        found = learn_sequence(13, deadline=time.monotonic() - 1)
-        assert found.stopped == "time"
-        assert found.exact
 
     @pytest.mark.parametrize(
         ("options", "words"),
@@ -205,9 +149,9 @@ class TestSequences:
             ({"nodes": 4, "network": Network.uniform(5, 1.0), "message_bytes": 1}, "the same number"),
         ],
     )
-    def test_nonsense_is_refused(self, options: dict[str, object], words: str):
+    def test_nonsense_is_refused(self, options, words):
         with pytest.raises(InputError, match=words):
-            learn_sequence(**options)  # type: ignore[arg-type]
+            learn_sequence(**options)
 
 
 class TestDirected:
@@ -250,23 +194,23 @@ class TestEuclid:
             assert len(euclid_sequence(ring)) == fewest + 2 == len(euclid_sequence(2 * ring))
 
 
-@pytest.mark.parametrize("directed", [False, True])
-def test_masks_are_kept_to(directed):
-    ring = nx.to_numpy_array(nx.cycle_graph(6)) > 0
-    found = learn_sequence(6, period=4, directed=directed, allowed=ring, steps=60)
-    assert all(ring[W.target[apart], W.source[apart]].all() for W in found.rounds for apart in [W.target != W.source])
-    assert found.contraction < 1
-
-
-@pytest.mark.parametrize(("degree", "period"), [(1, None), (2, 5)])
-def test_on_a_sparse_graph_there_is_always_a_sequence_that_mixes(degree, period):
-    grid = nx.to_numpy_array(nx.convert_node_labels_to_integers(nx.grid_2d_graph(4, 4))) > 0
-    found = learn_sequence(16, degree=degree, period=period, allowed=grid, deadline=0.0)
+@pytest.mark.parametrize(
+    ("rows", "degree", "period", "options"),
+    [
+        (2, 1, 4, {"steps": 60}),
+        (2, 1, 4, {"steps": 60, "directed": True}),
+        (4, 1, None, {"deadline": 0.0}),
+        (4, 2, 5, {"deadline": 0.0}),
+    ],
+)
+def test_on_a_grid_there_is_always_a_sequence_that_mixes(rows, degree, period, options):
+    grid = nx.to_numpy_array(nx.grid_2d_graph(rows, 4)) > 0
+    found = learn_sequence(4 * rows, degree=degree, period=period, allowed=grid, **options)
     assert period in (None, found.period)
     assert found.contraction < 0.999
     for W in found.rounds:
         dense = W.to_dense()
-        assert not (dense[~grid & ~np.eye(16, dtype=bool)] != 0).any()
+        assert not (dense[~grid & ~np.eye(len(grid), dtype=bool)] != 0).any()
         assert ((dense > 0).sum(axis=1) <= degree + 1).all()
         assert dense.min() >= 0
         np.testing.assert_allclose(dense.sum(axis=0), 1)

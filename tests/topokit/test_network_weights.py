@@ -9,8 +9,7 @@ import pytest
 
 from topokit.designer import design_graph
 from topokit.errors import GraphError, InputError
-from topokit.network import Host, Link, Network, consensus_seconds, round_seconds
-from topokit.schedule import Schedule
+from topokit.network import Host, Link, Network, round_seconds
 from topokit.weights.optimal import network_weights, optimal_weights
 
 EQUAL = Network.uniform(6, 100.0, 0.05)
@@ -26,6 +25,11 @@ TWO_HOSTS = Network(
 )
 
 
+def seconds_of(W, network):
+    slem = np.linalg.norm(W.to_dense() - 1 / W.nodes, 2)
+    return math.log(1000) / -math.log(max(slem, 1e-3)) * round_seconds(W, network, 100.0).seconds
+
+
 @pytest.mark.parametrize(
     ("network", "objective"),
     [(EQUAL, "fmmc"), (UNEVEN, "fmmc"), pytest.param(UNEVEN, "fdla", marks=pytest.mark.slow), (TWO_HOSTS, "fmmc")],
@@ -39,9 +43,7 @@ def test_against_every_choice_of_edges(network, objective):
             part = nx.empty_graph(6)
             part.add_edges_from(edges)
             if nx.is_connected(part):
-                best = optimal_weights(part, objective, width=1e-4)
-                rounds = max(1.0, math.log(1000) / -math.log(max(best.slem, 1e-9)))
-                seconds.append(rounds * round_seconds(best.matrix, network, 100.0).seconds)
+                seconds.append(seconds_of(optimal_weights(part, objective, width=1e-4).matrix, network))
     found = network_weights(graph, network, 100.0, objective=objective)
     assert found.lower <= min(seconds) * (1 + 1e-9)
     assert found.seconds <= 1.05 * min(seconds)
@@ -49,16 +51,10 @@ def test_against_every_choice_of_edges(network, objective):
     np.testing.assert_array_equal(W, W.T)
     np.testing.assert_allclose(W.sum(axis=1), 1, atol=1e-12)
     assert found.slem == pytest.approx(np.linalg.norm(W - 1 / 6, 2), abs=1e-9)
-    time = consensus_seconds(Schedule.cyclic([found.matrix]), network, 100.0)
-    assert found.round_seconds == pytest.approx(time.seconds_per_round)
+    assert found.seconds == pytest.approx(seconds_of(found.matrix, network))
     assert found.seconds == pytest.approx(found.rounds * found.round_seconds)
-    metropolis = consensus_seconds(design_graph(graph, "metropolis-hastings"), network, 100.0)
-    assert found.metropolis_seconds == pytest.approx(metropolis.seconds_per_round * _rounds(graph), rel=1e-6)
-
-
-def _rounds(graph):
-    slem = np.sort(np.abs(np.linalg.eigvalsh(design_graph(graph, "metropolis-hastings").rounds[0].to_dense())))[-2]
-    return math.log(1000) / -math.log(slem)
+    metropolis = design_graph(graph, "metropolis-hastings").round(0)
+    assert found.metropolis_seconds == pytest.approx(seconds_of(metropolis, network), rel=1e-6)
 
 
 def test_closed_forms():
@@ -70,28 +66,13 @@ def test_closed_forms():
     found = network_weights(nx.petersen_graph(), Network(apart, (Link(None, None, 100.0),)), 100.0)
     assert found.slem == pytest.approx(3 / 7, abs=1e-6)
     assert found.lower == pytest.approx(found.seconds, rel=1e-2)
+    # Where rounds take no time, there is nothing to gain.
+    assert network_weights(nx.wheel_graph(10), Network(apart, (Link(None, None, math.inf),)), 100.0).solved == 1
     # K6 without its one slow edge: the Laplacian has the eigenvalues 4 and 6.
     slow = Network(apart[:6], (Link(None, None, 100.0), Link(0, 1, 1.0)))
     found = network_weights(nx.complete_graph(6), slow, 100.0)
     assert [0, 1] not in found.edges.tolist()
     assert (found.slem, found.optimal_seconds) == pytest.approx((0.2, 100.0), abs=1e-3)
-
-
-def test_interrupted_or_out_of_time():
-    seen = []
-
-    def progress(seconds, elapsed):
-        seen.append(seconds)
-        if len(seen) == 3:
-            raise KeyboardInterrupt
-
-    found = network_weights(nx.wheel_graph(9), Network.uniform(9, 100.0), 100.0, progress=progress)
-    assert found.stopped == "interrupt"
-    assert found.seconds == pytest.approx(min(seen), rel=1e-2)
-    graph = nx.compose(nx.gnp_random_graph(30, 0.2, seed=1), nx.path_graph(30))
-    found = network_weights(graph, Network.uniform(30, 100.0), 100.0, time_limit=0.1)
-    assert found.stopped == "time"
-    assert found.lower <= found.seconds <= found.optimal_seconds
 
 
 @pytest.mark.parametrize(

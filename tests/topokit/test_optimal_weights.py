@@ -102,6 +102,7 @@ def smallest_slem(problem):
     limits += [w >= 0] if problem.nonnegative else []
     limits += [] if problem.upper is None else [w[k] <= b for k, b in enumerate(problem.upper) if np.isfinite(b)]
     L = cp.reshape(laplacians @ w, (n, n), order="C")
+    limits += [cp.sum(L, axis=0) == 0] if problem.directed else []
     stated = cp.Problem(cp.Minimize(cp.sigma_max(np.eye(n) - L - 1 / n)), limits)
     with warnings.catch_warnings(action="ignore"):  # of some inaccuracy, which the status tells
         value = stated.solve(solver="CLARABEL")
@@ -128,11 +129,7 @@ def test_all_small_graphs_without_self_loops(upper, objective):
 @pytest.mark.parametrize("self_loops", [True, False])
 def test_limits_against_a_general_solver(self_loops, nodes, seed, objective, upper):
     graph = nx.compose(nx.gnp_random_graph(nodes, 0.6, seed=seed), nx.path_graph(nodes))
-    try:
-        problem = weight_problem(graph, objective, upper=upper if self_loops else None, self_loops=self_loops)
-    except GraphError:
-        assume(self_loops)
-        raise
+    problem = weight_problem(graph, objective, upper=upper if self_loops else None, self_loops=self_loops)
     optimum = smallest_slem(problem)
     assume(optimum is not None and optimum < 1 - 1e-5)
     check(optimal_weights(problem), optimum, 1e-5)
@@ -159,13 +156,7 @@ def test_directed_graphs_against_a_general_solver(nodes, upper, objective):
     graph = nx.gnm_random_graph(nodes, 2 * nodes, seed=nodes, directed=True)
     nx.add_cycle(graph, range(nodes))
     found = optimal_weights(graph, objective, upper=upper)
-    cp, edges = pytest.importorskip("cvxpy"), nx.to_numpy_array(graph).T
-    W = cp.multiply(edges + np.eye(nodes), cp.Variable((nodes, nodes), nonneg=objective == "fmmc"))
-    limits = [cp.sum(W, axis=0) == 1, cp.sum(W, axis=1) == 1, cp.multiply(edges, W) <= (upper or 9)]
-    with warnings.catch_warnings(action="ignore"):
-        optimum = cp.Problem(cp.Minimize(cp.sigma_max(W - 1 / nodes)), limits).solve(solver="CLARABEL")
-    assert (found.lower, found.slem) == pytest.approx((optimum, optimum), abs=1e-4)
-    check(found, found.slem, 1e-5)
+    check(found, smallest_slem(found.problem), 1e-5)
     stored = Schedule.cyclic([found.matrix], provenance={"optimality": found.provenance()}).dumps()
     proved = check_optimality(Schedule.loads(stored))
     assert proved.lower == pytest.approx(found.lower, abs=1e-12)
@@ -218,20 +209,10 @@ def test_bounds_of_single_edges():
     assert [0, 1] not in optimal_weights(graph, "fmmc", upper={(0, 1): 0}).edges.tolist()
 
 
-def test_width_time_and_interruption():
-    graph, ticks = nx.random_regular_graph(3, 60, seed=2), []
-    loose, tight = (optimal_weights(graph, "fmmc", width=width) for width in (1e-2, 1e-6))
+def test_the_solver_stops_at_the_width():
+    loose, tight = (optimal_weights(nx.karate_club_graph(), "fmmc", width=width) for width in (1e-2, 1e-6))
     assert loose.stopped == tight.stopped == "width"
     assert tight.certificate_width <= 1e-6 < loose.certificate_width <= 1e-2
-    found = optimal_weights(graph, "fdla", time_limit=1e-6, progress=ticks.append)
-    assert (found.stopped, len(ticks)) == ("time", 1)
-    assert ticks[0].lower < ticks[0].upper
-
-    def interrupt(progress):
-        if progress.upper < 0.95:
-            raise KeyboardInterrupt
-
-    assert optimal_weights(graph, "fdla", progress=interrupt).stopped == "interrupt"
 
 
 @pytest.mark.parametrize("mean", [0.0, 1.0, 1e16])

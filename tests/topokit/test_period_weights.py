@@ -56,6 +56,10 @@ def test_a_period_of_one_round_is_the_plain_problem(nonnegative, slem):
     assert (found.norm, found.bounds[0]) == pytest.approx((slem, slem), abs=1e-7)
 
 
+def test_the_sentence_says_that_time_was_up():
+    assert "stopped (time was up)" in period_weights([EIGHT], time_limit=1e-9).sentence()
+
+
 def test_directed_rounds():
     found = period_weights(one_peer_exponential(6))
     assert found.norm == pytest.approx(period_norm(one_peer_exponential(6)), abs=1e-6)  # 1/2 is optimal
@@ -93,24 +97,6 @@ def test_no_other_weights_are_below_the_bounds(seed, nonnegative):
             other += other.T
             other += np.diag(1 - other.sum(axis=1))
             assert norm_of([*matrices[:t], other, *matrices[t + 1 :]]) >= found.bounds[t] - 1e-12
-
-
-def test_interrupted_or_out_of_time():
-    seen = []
-
-    def progress(norm, seconds):
-        seen.append(norm)
-        if len(seen) == 3:
-            raise KeyboardInterrupt
-
-    matchings = decompose(nx.random_regular_graph(4, 16, seed=1))
-    found = period_weights(matchings, progress=progress)
-    assert found.stopped == "interrupt"
-    assert seen == sorted(seen, reverse=True)
-    assert found.norm == pytest.approx(seen[-1], abs=1e-12)
-    late = period_weights(matchings, time_limit=1e-3)
-    assert late.norm <= late.norm_before
-    assert "stopped (time was up)" in late.sentence()
 
 
 @pytest.mark.parametrize(

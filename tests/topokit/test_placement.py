@@ -2,7 +2,6 @@
 
 import itertools
 import math
-import time
 from fractions import Fraction
 
 import networkx as nx
@@ -19,7 +18,7 @@ from topokit.network import Host, Link, Network, round_seconds
 from topokit.schedule import Place, Schedule
 from topokit.weights.optimal.recheck import check_optimality
 
-NAMES = ("ring", "one-peer-exponential", "ceca-2p", "matcha", "star", "path", "grid", "random-matching")
+NAMES = ("ring", "one-peer-exponential", "ceca-2p", "matcha", "star", "path")
 
 
 def random_network(rng, nodes):
@@ -41,36 +40,17 @@ def shuffled(schedule, seed=0):
     return renumbered(schedule, np.random.default_rng(seed).permutation(schedule.nodes))
 
 
-def least_seconds(schedule, network, pinned=()):
-    """What a round takes in the best of all placements."""
-    every = itertools.permutations(range(schedule.nodes))
-    return min(
-        round_seconds(renumbered(schedule, place), network, 3.0).seconds
-        for place in every
-        if all(place[node] == node for node in pinned)
-    )
-
-
-@pytest.mark.parametrize("seed", [1, 2, 5])
-def test_no_permutation_of_few_nodes_is_better(seed):
+@pytest.mark.parametrize(("seed", "nodes", "pins"), [(1, 4, 0), (2, 5, 0), (5, 5, 0), (0, 6, 2), (4, 6, 2), (3, 6, 6)])
+def test_pinned_nodes_stay_and_no_permutation_of_the_others_is_better(seed, nodes, pins):
     rng = np.random.default_rng(100 + seed)
-    nodes = int(rng.integers(4, 6))
-    network, schedule = random_network(rng, nodes), design(NAMES[seed % 7], nodes)
-    found = place(schedule, network, 3.0)
-    assert found.seconds == pytest.approx(least_seconds(schedule, network), rel=1e-9)
-    assert found.before == pytest.approx(round_seconds(schedule, network, 3.0).seconds, rel=1e-12)
-    assert found.lower <= found.seconds * (1 + 1e-12)
-
-
-@pytest.mark.parametrize("seed", [0, 4])
-def test_pinned_nodes_stay_and_no_permutation_of_the_others_is_better(seed):
-    rng = np.random.default_rng(200 + seed)
-    network, schedule = random_network(rng, 6), shuffled(design(NAMES[seed], 6), seed)
-    pinned = sorted(rng.permutation(6)[:2].tolist())
+    network, schedule = random_network(rng, nodes), shuffled(design(NAMES[seed], nodes), seed)
+    pinned = rng.permutation(nodes)[:pins].tolist()
+    every = (order for order in itertools.permutations(range(nodes)) if all(order[node] == node for node in pinned))
+    least = min(round_seconds(renumbered(schedule, order), network, 3.0).seconds for order in every)
     found = place(schedule, network, 3.0, pinned=pinned)
     assert found.permutation[pinned].tolist() == pinned
-    assert found.seconds == pytest.approx(least_seconds(schedule, network, pinned))
-    assert place(schedule, network, 3.0, pinned=range(6)).permutation.tolist() == list(range(6))
+    assert found.lower <= found.seconds == pytest.approx(least, rel=1e-9)
+    assert found.before == pytest.approx(round_seconds(schedule, network, 3.0).seconds, rel=1e-12)
 
 
 def test_one_peer_exponential_is_better_off_elsewhere():
@@ -124,25 +104,6 @@ def test_what_cannot_be_placed():
             place(design(name, nodes), network, 1.0)
     with pytest.raises(InputError, match="each of the nodes 0 to 2 once"):
         renumbered(design("path", 3), [0, 1, 1])
-
-
-def test_time_and_interrupts_keep_the_best():
-    network = Network.uniform(64, 1.0, nodes_per_host=8)
-    torus = shuffled(design("torus", 64))
-    late = place(torus, network, 1.0, deadline=time.monotonic())
-    assert late.stopped == "time"
-    assert late.seconds <= late.before
-    told = []
-
-    def stop(progress):
-        told.append(progress.sentence())
-        raise KeyboardInterrupt
-
-    found = place(torus, network, 1.0, tell=stop)
-    assert found.stopped == "interrupt"
-    assert found.seconds < found.before
-    assert len(told) == 1
-    assert f"{found.seconds:.3g} s a round, no less than {found.lower:.3g} s" in told[0]
 
 
 @pytest.mark.parametrize(

@@ -10,11 +10,15 @@ from hypothesis import strategies as st
 from numbered_searches import Listed, Unmet
 
 from topokit.errors import GraphError
-from topokit.learned.restarts import Found, run_searches
+from topokit.learned.restarts import Restarts
+
+pytestmark = pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")  # Python 3.12: forks beside threads
 
 
-def no_report(found):
-    del found
+def run_searches(restart, count, report=None, at_most=-math.inf, deadline=math.inf, workers=1):
+    restarts = Restarts(count, at_most, deadline, report)
+    restarts.run(restart, workers)
+    return restarts.cost and restarts.best, restarts.stopped
 
 
 @pytest.fixture
@@ -54,7 +58,6 @@ def test_searches_one_after_the_other(costs, at_most):
 
 
 @pytest.mark.dist
-@pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")  # Python 3.12, of forks beside threads
 @pytest.mark.parametrize(
     ("costs", "seconds", "at_most"),
     [
@@ -70,25 +73,22 @@ def test_searches_one_after_the_other(costs, at_most):
 )
 def test_two_processes_find_what_one_finds(forked, costs, seconds, at_most):
     search = Listed(costs, seconds)
-    alone = run_searches(search, len(costs), report=no_report, at_most=at_most)
-    assert run_searches(search, len(costs), report=no_report, at_most=at_most, workers=2) == alone
+    alone = run_searches(search, len(costs), at_most=at_most)
+    assert run_searches(search, len(costs), at_most=at_most, workers=2) == alone
     expected = alone_by_hand(costs, at_most)
     assert (alone[0].cost, alone[0].number, alone[0].what[1]) == expected
 
 
 def test_costs_that_differ_by_rounding_are_equal():
-    first, second, better = (Found(k, cost, None) for k, cost in enumerate((0.3, 0.3 - 1e-15, 0.2999)))
-    assert not second.better_than(first)
-    assert first.better_than(second)
-    assert better.better_than(first)
+    for costs, best in (((0.3, 0.3 - 1e-15), 0), ((0.3, 0.2999), 1)):
+        assert run_searches(Listed(tuple(zip(costs)), (0, 0)), 2)[0].number == best
 
 
 @pytest.mark.dist
-@pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
 @pytest.mark.parametrize("workers", [1, 2])
 def test_errors_of_processes_arrive(forked, workers):
     with pytest.raises(GraphError, match="there is none"):
-        run_searches(Unmet(0), 2, report=no_report, workers=workers)
+        run_searches(Unmet(0), 2, workers=workers)
 
 
 @pytest.mark.dist
@@ -96,14 +96,13 @@ def test_errors_of_processes_arrive(forked, workers):
 def test_searches_end_on_time(workers, seconds):
     search = Listed(((1.0,), *[(2.0,) * 100] * 5), (0.0, *[0.1] * 5))
     begin = time.monotonic()
-    best, stopped = run_searches(search, 6, report=no_report, deadline=begin + seconds, workers=workers)
+    best, stopped = run_searches(search, 6, deadline=begin + seconds, workers=workers)
     assert time.monotonic() - begin < 6
     assert stopped == "time"
     assert best is None or best.cost == 1.0
 
 
 @pytest.mark.dist
-@pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
 @pytest.mark.parametrize("workers", [1, 2])
 def test_an_interrupt_keeps_what_was_found(forked, workers):
     def interrupt(found):
@@ -119,4 +118,4 @@ def test_an_interrupt_before_anything_was_found_is_raised_on():
         raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        run_searches(interrupted, 3, report=no_report)
+        run_searches(interrupted, 3)

@@ -10,7 +10,7 @@ from scipy import sparse
 from scipy.sparse import csgraph
 
 from topokit.errors import GraphError
-from topokit.matrix import FloatArray, Graph, IntArray
+from topokit.matrix import BoolArray, FloatArray, Graph, IntArray
 
 SparseGraph: TypeAlias = "sparse.sparray | sparse.spmatrix"
 GraphLike: TypeAlias = "Graph | sparse.sparray | sparse.spmatrix"
@@ -58,6 +58,11 @@ def asymmetric_pair(pattern: sparse.csr_array) -> tuple[int, int] | None:
         return None
     u, v = (int(ends[single[0]]) for ends in difference.coords)
     return u, v
+
+
+def reached_from(adjacency: sparse.csr_array, node: int) -> BoolArray:
+    """Say of every node whether a path leads to it."""
+    return np.isin(np.arange(adjacency.shape[0]), csgraph.breadth_first_order(adjacency, node)[0])
 
 
 def weighted_laplacian(nodes: int, edges: IntArray, weights: FloatArray) -> sparse.csr_array:

@@ -35,8 +35,6 @@ from topokit.learned.limits import Limits
 from topokit.learned.objectives import SPECTRAL, Objective
 from topokit.matrix import FloatArray
 
-__all__ = ["Bound", "ball_slem", "lower_bound"]
-
 MOST_DISTANCE = 2000  # of balls that grow slowly
 MOST_TERMS = 30  # of polynomials
 PROGRAMMES = 12  # each with the maxima of f so far
@@ -118,17 +116,17 @@ def _regular_cost(name: str, nodes: int, degree: int, pieces: int) -> float:
             1.0,
             close,
         )
-    return _least_cost(SPECTRAL["laplacian"].of_ends, nodes, degree, lowest, pieces)
+    return _least_slem(nodes, degree, lowest, pieces)
 
 
-def _least_cost(cost: Callable[[float, float], float], nodes: int, degree: int, first: float, count: int) -> float:
-    """Bound a cost that falls with mu_2 and grows with mu_n, of connected regular graphs that are not complete.
+def _least_slem(nodes: int, degree: int, first: float, count: int) -> float:
+    """Bound the SLEM with the best constant weight, which falls with mu_2 and grows with mu_n.
 
     The smaller the smallest eigenvalue a of A is, the smaller the second largest can be, h(a). Where a lies between two
     places, mu_2 is at most d - h(the first) and mu_n at least d - the second: the piece with the least cost is cut in
     two, again and again.
     """
-    last = -degree / (nodes - 1)
+    cost, last = SPECTRAL["laplacian"].of_ends, -degree / (nodes - 1)
     # A piece is its least cost, its ends, between what h(its first end) lies, and what h is at most.
     pieces = [(cost(degree, degree - last), first, last, 0.0, float(degree), float(degree))]
     for _ in range(count):

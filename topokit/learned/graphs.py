@@ -16,18 +16,16 @@ from scipy import sparse
 
 from topokit.errors import GraphError, InputError, count
 from topokit.graphs.adjacency import adjacency_of_edges
+from topokit.learned.barrier import NARROW, WIDE, barrier_search
 from topokit.learned.bounds import lower_bound
 from topokit.learned.lifts import search_lifts
 from topokit.learned.limits import Limits
-from topokit.learned.local_search import NARROW, WIDE, local_search
 from topokit.learned.moves import State
-from topokit.learned.objectives import OBJECTIVES, SPECTRAL, Objective, objective_of
-from topokit.learned.restarts import Found, Report, Stopped, run_searches
+from topokit.learned.objectives import SPECTRAL, Objective, objective_of
+from topokit.learned.restarts import Found, Report, Restarts
 from topokit.learned.starts import random_start
 from topokit.matrix import IntArray
-from topokit.search import News, Tell
-
-__all__ = ["OBJECTIVES", "LearnedGraph", "learn"]
+from topokit.search import News, Stopped, Tell, deadline_of
 
 # Searches that are made if no time limit says how many, up to so many nodes.
 SEARCHES = ((5, 16), (12, 48), (32, 16), (64, 8), (256, 4), (sys.maxsize, 2))
@@ -44,27 +42,20 @@ class LearnedGraph:
 
     Attributes
     ----------
-    limits : Limits
     edges : ndarray of int64, shape (m, 2)
         The smaller node first, in ascending order.
-    objective : str
     weights : str
         The weighting that suits the objective.
     value : float
         Of the objective; larger Fiedler values are better, of all else smaller ones are.
     bound : float
         No graph within the limits is better; where `limits.regular` names a degree, no graph of that degree.
-    bound_name : str
-        Of the argument.
-    method : str
-        How it was found.
+    bound_name, method : str
+        The argument that proves the bound, and how the graph was found.
     search : int
         Number of the search that found it.
-    seed : int
     stopped : {"end", "bound", "time", "interrupt"}
-        "bound" where the bound was met.
-    elapsed : float
-        Seconds.
+        Why the search ended, after `elapsed` seconds.
     structure : dict or None
         Of a graph with symmetry: its group as (m, k, r), and the arcs of its base; see `topokit.learned.lifts`.
     """
@@ -97,35 +88,21 @@ class LearnedGraph:
         """Say in a line what it is, and how near to the best that is possible."""
         low, high = int(self.degree.min()), int(self.degree.max())
         degrees = f"{low}-regular" if low == high else f"degrees {low} to {high}"
-        text = f"{self.objective} {self.value:.6g} by {self.method}; {count(len(self.edges), 'edge')}, {degrees}; "
+        text = f"{self.objective} {self.value:.6g} by {self.method}; {count(len(self.edges), 'edge')}, {degrees}"
+        nodes, regular = self.limits.nodes, self.limits.regular
+        rival = f"{regular}-regular graph of {nodes} nodes" if regular else f"graph of {nodes} nodes within the limits"
         if self.stopped == "bound":
-            return text + f"no {self._class()} is better ({self.bound_name})"
-        if math.isfinite(self.bound) and self.bound_name != "trivial":
+            return f"{text}; no {rival} is better ({self.bound_name})"
+        if self.bound_name != "trivial":
             side = "above" if self.objective == "fiedler" else "below"
-            text += f"no {self._class()} goes {side} {self.bound:.6g} ({self.bound_name})"
-        else:
-            text = text.removesuffix("; ")
-        cut = {"time": "; stopped when time was up", "interrupt": "; interrupted"}
-        return text + cut.get(self.stopped, "")
-
-    def _class(self) -> str:
-        regular = self.limits.regular
-        if regular is None:
-            return f"graph of {self.limits.nodes} nodes within the limits"
-        return f"{regular}-regular graph of {self.limits.nodes} nodes"
+            text += f"; no {rival} goes {side} {self.bound:.6g} ({self.bound_name})"
+        return text + {"time": "; stopped when time was up", "interrupt": "; interrupted"}.get(self.stopped, "")
 
     def provenance(self) -> dict[str, Any]:
         """Return what a schedule file says about the search."""
-        said: dict[str, Any] = {
-            "objective": self.objective,
-            "value": self.value,
-            "method": self.method,
-            "search": self.search,
-            "seed": self.seed,
-            "stopped": self.stopped,
-            "summary": self.sentence(),
-        }
-        if math.isfinite(self.bound) and self.bound_name != "trivial":
+        said = {name: getattr(self, name) for name in ("objective", "value", "method", "search", "seed", "stopped")}
+        said["summary"] = self.sentence()
+        if self.bound_name != "trivial":
             said |= {"bound": self.bound, "bound_name": self.bound_name}
         if self.structure is not None:
             said["structure"] = self.structure
@@ -151,11 +128,9 @@ def learn(
 
     Parameters
     ----------
-    limits : Limits
     objective : str
         "laplacian" or "metropolis-hastings" (SLEM with these weights), "fmmc" or "fdla" (SLEM with optimal weights),
         "fiedler", "eigenratio" or "mixing-time".
-    seed : int
     time_limit : float, optional
         Seconds. Searches go on until then; without it, their number depends on the number of nodes, and the result on
         nothing but the arguments.
@@ -196,16 +171,13 @@ def learn(
     >>> round(found.value, 6), found.stopped
     (0.428571, 'bound')
     """
-    begin = time.monotonic()
     if not isinstance(limits, Limits):
         raise InputError(f"limits are topokit.learned.Limits, such as Limits(16, max_degree=4); got {limits!r}")
     kind = objective_of(objective)
     for what, given in (("workers", workers), ("searches", searches)):
         if given is not None and given < 1:
             raise InputError(f"{what} must be at least 1, got {given}")
-    if time_limit is not None and not time_limit > 0:
-        raise InputError(f"the time limit must be a positive number of seconds, got {time_limit}")
-    deadline = math.inf if time_limit is None else begin + time_limit
+    begin, deadline = time.monotonic(), deadline_of(time_limit)
     limits.require()
     symmetric = structured and (limits.regular or 0) > 1
     usual = next(usual for most, usual in SEARCHES if limits.nodes <= most)
@@ -217,7 +189,7 @@ def learn(
                 f"give one limit on all degrees (times the nodes an even number), and no optimal weights"
             )
         number = 1
-    bound = lower_bound(kind, limits, math.inf if time_limit is None else time_limit)
+    bound = lower_bound(kind, limits, time_limit or math.inf)
     at_most = bound.cost + 2e-6 * max(1e-3, abs(bound.cost))  # relative: how near to a bound counts as meeting it
     of_degree = "regular " if limits.regular else ""
     limit = "" if bound.name == "trivial" else f", no {of_degree}graph beyond {kind.value(bound.cost):.6g}"
@@ -229,18 +201,11 @@ def learn(
         if progress is not None:
             progress(News(seconds, f"search {found.number}: {objective} {value:.6g}{limit}"))
 
-    best, stopped = run_searches(
-        _Searches(limits, objective, seed, symmetric, at_most),
-        number,
-        report=report,
-        at_most=at_most,
-        deadline=deadline,
-        workers=workers,
-        order=limits.nodes,
-    )
-    if best is None:
+    restarts = Restarts(number, at_most, deadline, report)
+    restarts.run(_Searches(limits, objective, seed, symmetric, at_most), workers, limits.nodes)
+    if restarts.cost is None:
         raise InputError(f"no graph was found within {time_limit:g} s: allow more time")
-    edges, method, structure = best.what
+    edges, method, structure = restarts.best.what
     broken = limits.broken(edges)
     assert broken is None, broken
     return LearnedGraph(
@@ -248,13 +213,13 @@ def learn(
         edges=edges,
         objective=objective,
         weights=kind.weights,
-        value=kind.value(best.cost),
+        value=kind.value(restarts.best.cost),
         bound=kind.value(bound.cost),
         bound_name=bound.name,
         method=method,
-        search=best.number,
+        search=restarts.best.number,
         seed=seed,
-        stopped=stopped,
+        stopped=restarts.stopped,
         elapsed=time.monotonic() - begin,
         structure=structure,
     )
@@ -292,7 +257,7 @@ class _Searches:
                 if number:  # others had more luck
                     return
                 raise
-        better = local_search(
+        better = barrier_search(
             objective, start, limits, rng, cycles=cycles, wide=wide, bound=self.at_most, deadline=deadline
         )
         for state, cost in better:

@@ -24,14 +24,13 @@ from scipy.sparse.linalg import LinearOperator, eigsh, splu
 from scipy.spatial.distance import cdist
 
 from topokit.errors import InputError
-from topokit.graphs.adjacency import adjacency_of_edges, sorted_edges
+from topokit.graphs.adjacency import adjacency_of_edges, sorted_edges, weighted_laplacian
 from topokit.learned.limits import Limits
+from topokit.learned.moves import State
 from topokit.matrix import BoolArray, FloatArray, IntArray
-from topokit.search import News, Tell
+from topokit.search import Search, Stopped, Tell
 from topokit.threads import few_threads
 from topokit.weights.optimal.connectivity import ConnectivityProblem, path_of
-
-__all__ = ["FiedlerBound", "GreedyGraph", "fiedler_upper_bound", "greedy_edges"]
 
 MOST_NODES, MOST_BOUNDED = 6000, 2000  # of greedy_edges, of fiedler_upper_bound
 DENSE = 300  # nodes up to which all eigenvectors are computed
@@ -58,7 +57,7 @@ class GreedyGraph:
     added: IntArray
     fiedler: float
     trace: FloatArray
-    stopped: Literal["end", "full", "time", "interrupt"]
+    stopped: Stopped | Literal["full"]
 
 
 @dataclass(frozen=True)
@@ -98,12 +97,8 @@ def greedy_edges(
 
     Parameters
     ----------
-    edges : ndarray of int64, shape (m, 2)
-        Edges that there are; none will do.
-    nodes : int
-        n, at most 6,000.
-    k : int
-        Number of edges to add.
+    edges, nodes
+        The graph: its edges, shape (m, 2), of which there may be none, and at most 6,000 nodes.
     allowed : ndarray of bool, shape (n, n), or of int, shape (p, 2), optional
         Pairs that may be added, as a mask or one by one; all by default.
     max_degree : int or ndarray of int, shape (n,), optional
@@ -111,7 +106,7 @@ def greedy_edges(
     deadline : float, optional
         Value of time.monotonic() at which to stop.
     tell : callable, optional
-        Is told how far it is.
+        Called with progress.
 
     Raises
     ------
@@ -131,40 +126,26 @@ def greedy_edges(
     ([[0, 3]], 2.0)
     """
     choice = _Choice(edges, nodes, k, allowed, max_degree, MOST_NODES)
-    start = time.monotonic()
-    stopped: Literal["end", "full", "time", "interrupt"] = "end"
-    with few_threads(nodes):
+    search: Search[list[float]] = Search(deadline, tell)  # the best is the longest trace
+    added: list[tuple[int, int]] = []
+    with search.running(nodes):
         values, vectors = _smallest(nodes, choice.edges)
-        steps = [(choice.edges[:0], float(values[0]))]  # what was added, and mu_2
-        try:
-            while len(steps) <= k:
-                if time.monotonic() >= deadline or not choice.open.any():
-                    stopped = "full" if not choice.open.any() else "time"
-                    break
-                pair = _best_pair(values, vectors, choice.open)
-                added = np.concatenate((steps[-1][0], [pair]))
-                values, vectors = _smallest(nodes, np.concatenate((choice.edges, added)))
-                steps.append((added, float(values[0])))
-                choice.join(*pair)
-                if tell is not None:
-                    text = f"{len(added):,} of {k:,} edges added, Fiedler value {values[0]:.6g}"
-                    tell(News(time.monotonic() - start, text))
-        except KeyboardInterrupt:
-            stopped = "interrupt"
-    added, fiedler = steps[-1]
-    everything = sorted_edges(nodes, *np.concatenate((choice.edges, added)).T)
-    return GreedyGraph(everything, added, fiedler, np.array([mu2 for _, mu2 in steps]), stopped)
-
-
-def _laplacian(nodes: int, edges: IntArray, weights: FloatArray) -> sparse.csc_array:
-    half = sparse.coo_array((weights, tuple(edges.T)), shape=(nodes, nodes))
-    A = half + half.T
-    return sparse.csc_array(sparse.diags_array(A.sum(axis=0)) - A)
+        search.offer([float(values[0])], 0)
+        while len(added) < k and choice.open.any() and not search.timed_out:
+            added.append(_best_pair(values, vectors, choice.open))
+            choice.join(*added[-1])
+            values, vectors = _smallest(nodes, np.concatenate((choice.edges, added)))
+            search.offer([*search.best, float(values[0])], -len(added))
+            search.say(f"{len(added):,} of {k:,} edges added, Fiedler value {values[0]:.6g}")
+    new = np.array(added[: len(search.best) - 1], dtype=np.int64).reshape(-1, 2)
+    stopped = "full" if search.stopped == "end" and len(new) < k else search.stopped
+    everything = sorted_edges(nodes, *np.concatenate((choice.edges, new)).T)
+    return GreedyGraph(everything, new, search.best[-1], np.array(search.best), stopped)
 
 
 def _smallest(nodes: int, edges: IntArray) -> tuple[FloatArray, FloatArray]:
     """Return the smallest eigenvalues of the Laplacian off the constant vector, and their eigenvectors."""
-    L = _laplacian(nodes, edges, np.ones(len(edges)))
+    L = weighted_laplacian(nodes, edges, np.ones(len(edges)))
     if nodes <= DENSE:
         values, vectors = np.linalg.eigh(L.toarray() + 2.0)  # the constant vector comes last, with the eigenvalue 2n
         others = values[:-1]
@@ -204,6 +185,9 @@ def fiedler_upper_bound(
 ) -> FiedlerBound:
     """Bound mu_2 of a graph with k edges added.
 
+    An interior-point method solves the relaxation by column generation: candidates join while its prices show that
+    some are worth more than they cost.
+
     Parameters
     ----------
     edges, nodes, k, allowed, max_degree, tell
@@ -213,11 +197,6 @@ def fiedler_upper_bound(
     deadline : float, optional
         Value of time.monotonic() at which to stop. The bound holds all the same, but is larger.
 
-    Notes
-    -----
-    An interior-point method (`topokit.weights.optimal.central_path`) solves the relaxation, of many
-    candidates with some of them. Those that its prices show to be worth more than they cost join, until there are none.
-
     Examples
     --------
     A path of four nodes becomes a ring by one more edge, and none is better:
@@ -225,7 +204,8 @@ def fiedler_upper_bound(
     >>> round(fiedler_upper_bound(np.array([[0, 1], [1, 2], [2, 3]]), 4, 1).value, 6)
     2.0
     """
-    choice, start = _Choice(edges, nodes, k, allowed, max_degree, MOST_BOUNDED), time.monotonic()
+    choice = _Choice(edges, nodes, k, allowed, max_degree, MOST_BOUNDED)
+    search: Search[FiedlerBound] = Search(deadline, tell)  # the best is the least bound
     pairs = choice.pairs
     everything = adjacency_of_edges(nodes, np.concatenate((choice.edges, pairs)))
     part = connected_components(everything, directed=False)[1]
@@ -239,23 +219,22 @@ def fiedler_upper_bound(
         tree = breadth_first_tree(everything, 0, directed=False).toarray()
         needed = (tree + tree.T)[*pairs.T] > 0  # to keep the nodes connected
         chosen = needed | (np.random.default_rng(0).permutation(len(pairs)) < COLUMNS)
-        best = choice.proved(pairs[:0], np.zeros(0), np.eye(nodes), np.zeros(nodes))[0]
+        trivial = choice.proved(pairs[:0], np.zeros(0), np.eye(nodes), np.zeros(nodes))[0]
+        search.offer(trivial, trivial.value)
         width = 1.0
         for _ in range(ROUNDS):
             accuracy = tolerance / 4 if chosen.all() else max(tolerance / 4, width / 10)
             found, net = choice.proved(pairs[chosen], *_relaxed(choice, pairs[chosen], accuracy, deadline))
-            proof = min(best, found, key=lambda one: one.value)
-            best = replace(found, value=proof.value, factor=proof.factor, prices=proof.prices)
-            width = (best.value - best.mu2) / best.value
-            if tell is not None:
-                tell(News(time.monotonic() - start, best.sentence()))
-            if width <= tolerance or chosen.all() or time.monotonic() >= deadline:
+            search.offer(found, found.value)
+            search.say(search.best.sentence())
+            width = (search.cost - found.mu2) / search.cost
+            if width <= tolerance or chosen.all() or search.timed_out:
                 break
             net[chosen] = -np.inf
             chosen[chosen] = found.weights >= UNUSED * found.weights.max()
             chosen[np.argsort(-net)[:MORE]] = True
             chosen |= needed
-    return best
+    return replace(search.best, mu2=found.mu2, pairs=found.pairs, weights=found.weights)
 
 
 def _relaxed(
@@ -296,8 +275,7 @@ class _Choice:
             mask = mask | mask.T
         limits = Limits(nodes, max_degree=max_degree, allowed=mask)
         self.nodes, self.k, self.edges = nodes, k, np.asarray(edges, dtype=np.int64).reshape(-1, 2)
-        u, v = self.edges.T
-        wrong = (self.edges < 0).any(axis=1) | (self.edges >= nodes).any(axis=1) | (u == v)
+        wrong = ((self.edges < 0) | (self.edges >= nodes)).any(axis=1) | (self.edges[:, 0] == self.edges[:, 1])
         if wrong.any():
             u, v = self.edges[wrong][0]
             raise InputError(f"an edge is {u}-{v}; expected two different nodes from 0 to {nodes - 1}")
@@ -312,9 +290,7 @@ class _Choice:
             raise InputError(
                 f"node {i} has {degree[i]} edges already, more than the {limits.degrees[i]} that it may have"
             )
-        self.open = limits.pairs.copy()
-        self.open[self.edges[:, 0], self.edges[:, 1]] = self.open[self.edges[:, 1], self.edges[:, 0]] = False
-        self.open &= (self.room > 0) & (self.room > 0)[:, None]
+        self.open = limits.pairs & ~State(nodes, self.edges).adjacency & (self.room > 0) & (self.room > 0)[:, None]
 
     @cached_property
     def pairs(self) -> IntArray:
@@ -339,6 +315,6 @@ class _Choice:
         best = np.sort(np.maximum(net, 0))[::-1][: self.k]
         value = float(apart[*self.edges.T].sum() + paid @ self.room + best.sum()) * (1 + ROUNDING)
         all_weights = np.concatenate((np.ones(len(self.edges)), weights))
-        L = _laplacian(self.nodes, np.concatenate((self.edges, pairs)), all_weights)
+        L = weighted_laplacian(self.nodes, np.concatenate((self.edges, pairs)), all_weights)
         mu2 = max(float(np.linalg.eigvalsh(L.toarray())[1]), 0.0)
         return FiedlerBound(value, mu2, pairs, weights, factor, prices), net

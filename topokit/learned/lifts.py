@@ -29,8 +29,6 @@ import numpy as np
 
 from topokit.matrix import FloatArray, IntArray
 
-__all__ = ["Lift", "search_lifts"]
-
 LARGEST_BLOCK = 64
 FEW = 4  # with b rows of blocks, the few different shifts mix over 2^(b + FEW) copies at most
 WATCHED = 3  # blocks at either end of the spectrum that are looked at first

@@ -9,14 +9,12 @@ from typing import Any
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
-from scipy.sparse.csgraph import connected_components
+from scipy import sparse
 
 from topokit.errors import GraphError, InputError
-from topokit.graphs.adjacency import adjacency_of_edges
+from topokit.graphs.adjacency import adjacency_of_edges, reached_from
 from topokit.matrix import BoolArray, IntArray
 from topokit.network.model import Network
-
-__all__ = ["Limits"]
 
 
 @dataclass(frozen=True)
@@ -99,7 +97,7 @@ class Limits:
         mask = np.ones((n, n), dtype=np.bool_)
         if self.allowed is not None:
             given = _array(self.allowed, "allowed")
-            if given.ndim == 2 and given.shape == (n, n):
+            if given.shape == (n, n):
                 if not np.array_equal(given, given.T):
                     u, v = np.argwhere(given != given.T)[0]
                     raise InputError(f"allowed says different things of the pairs ({u}, {v}) and ({v}, {u})")
@@ -112,7 +110,6 @@ class Limits:
                 mask[given[:, 0], given[:, 1]] = mask[given[:, 1], given[:, 0]] = True
             else:
                 raise InputError(f"allowed has shape {given.shape}; expected ({n}, {n}), or pairs of node numbers")
-        mask = mask.copy()
         np.fill_diagonal(mask, False)
         return mask
 
@@ -126,13 +123,7 @@ class Limits:
     @cached_property
     def degrees(self) -> IntArray:
         """Most neighbours of each node, shape (n,)."""
-        most = np.full(self.nodes, self.nodes - 1, dtype=np.int64)
-        if self.max_degree is None:
-            return most
-        given = _whole(self.max_degree, "max_degree")
-        if given.shape not in ((), (self.nodes,)):
-            raise InputError(f"max_degree has shape {given.shape}; expected a number, or one for each of {self.nodes}")
-        return np.minimum(most, given)
+        return np.minimum(self.nodes - 1, _each(self.max_degree, "max_degree", self.nodes, "nodes", self.nodes))
 
     @cached_property
     def host_of(self) -> IntArray | None:
@@ -148,12 +139,7 @@ class Limits:
     def leaving(self) -> IntArray:
         """Most edges that leave each host, shape (hosts,)."""
         count = 1 if self.host_of is None else int(self.host_of.max()) + 1
-        if self.host_edges is None:
-            return np.full(count, self.nodes**2, dtype=np.int64)
-        given = _whole(self.host_edges, "host_edges")
-        if given.shape not in ((), (count,)):
-            raise InputError(f"host_edges has shape {given.shape}; expected a number, or one for each of {count} hosts")
-        return np.array(np.broadcast_to(given, (count,)))
+        return _each(self.host_edges, "host_edges", count, "hosts", self.nodes**2)
 
     @cached_property
     def most_edges(self) -> int:
@@ -177,11 +163,7 @@ class Limits:
     def require(self) -> None:
         """Refuse limits that no connected graph can meet, naming the one that cannot be met.
 
-        Where the reason is not one of the simple ones, only the search for a start can tell.
-
-        Raises
-        ------
-        GraphError
+        The `GraphError` is for simple reasons. Of others, only the search for a start can tell.
 
         Examples
         --------
@@ -191,11 +173,8 @@ class Limits:
         topokit.errors.GraphError: at most 6 edges cannot connect 8 nodes: allow 7 or more
         """
         n = self.nodes
-        if self.allowed is not None:
-            pieces, piece = connected_components(self.pairs, directed=False)
-            if pieces > 1:
-                other = int(np.flatnonzero(piece != piece[0])[0])
-                raise GraphError(f"the allowed edges never connect node {other} with node 0: allow more pairs")
+        if self.allowed is not None and (other := reached_from(sparse.csr_array(self.pairs), 0).argmin()):
+            raise GraphError(f"the allowed edges never connect node {other} with node 0: allow more pairs")
         if self.edges is not None and self.edges < n - 1:
             raise GraphError(f"at most {self.edges} edges cannot connect {n} nodes: allow {n - 1} or more")
         ends = int(np.minimum(self.degrees, self.partners).sum())
@@ -208,12 +187,7 @@ class Limits:
             raise GraphError(
                 f"min_edges asks for {self.fewest_edges} edges, but the other limits leave {self.most_edges} at most"
             )
-        if self.host_of is not None and self.host_edges is not None:
-            self._require_hosts(self.host_of)
-
-    def _require_hosts(self, host_of: IntArray) -> None:
-        used = np.unique(host_of)
-        if used.size == 1:
+        if self.host_of is None or (used := np.unique(self.host_of)).size == 1:
             return
         most = self.leaving[used]
         if most.min() < 1:
@@ -237,18 +211,11 @@ class Limits:
         return [(next(iter(none)), replace(self, **none)) for none in lifted]
 
     def broken(self, edges: IntArray) -> str | None:
-        """Say which limit a graph breaks; None if it keeps them all and is connected and simple.
-
-        Parameters
-        ----------
-        edges : ndarray of int64, shape (m, 2)
-        """
+        """Say which limit the edges, shape (m, 2), break; None if they keep all and are connected and simple."""
         n, (u, v) = self.nodes, edges.T
         if (u == v).any() or len(np.unique(np.sort(edges, axis=1), axis=0)) < len(edges):
             return "the graph has a self-loop or an edge twice"
-        pieces, piece = connected_components(adjacency_of_edges(n, edges), directed=False)
-        if pieces > 1:
-            other = int(np.flatnonzero(piece != piece[0])[0])
+        if other := reached_from(adjacency_of_edges(n, edges), 0).argmin():
             return f"the graph is not connected: no path joins nodes 0 and {other}"
         degree = np.bincount(edges.ravel(), minlength=n)
         if (degree > self.degrees).any():
@@ -259,11 +226,10 @@ class Limits:
         if self.allowed is not None and not self.pairs[u, v].all():
             i, j = edges[~self.pairs[u, v]][0]
             return f"nodes {i} and {j} are joined, which is not allowed"
-        if self.host_of is not None:
-            busy = self.crossing(edges)
-            if (busy > self.leaving).any():
-                host = int((busy - self.leaving).argmax())
-                return f"{busy[host]} edges leave host {host}, at most {self.leaving[host]} are allowed"
+        busy = self.crossing(edges)
+        if (busy > self.leaving).any():
+            host = int((busy - self.leaving).argmax())
+            return f"{busy[host]} edges leave host {host}, at most {self.leaving[host]} are allowed"
         return None
 
     def crossing(self, edges: IntArray) -> IntArray:
@@ -274,12 +240,8 @@ class Limits:
         >>> Limits(4, hosts=[0, 0, 1, 1]).crossing(np.array([[0, 1], [1, 2], [0, 3]]))
         array([2, 2])
         """
-        count = self.leaving.size
-        if self.host_of is None:
-            return np.zeros(count, dtype=np.int64)
-        ends = self.host_of[edges]
-        between = ends[ends[:, 0] != ends[:, 1]]
-        return np.bincount(between.ravel(), minlength=count).astype(np.int64)
+        ends = 0 * edges if self.host_of is None else self.host_of[edges]
+        return np.bincount(ends[ends[:, 0] != ends[:, 1]].ravel(), minlength=self.leaving.size)
 
 
 def _array(given: Any, what: str) -> NDArray[Any]:
@@ -295,3 +257,11 @@ def _whole(given: Any, what: str, shape: tuple[int, ...] | None = None) -> IntAr
     if array.dtype.kind not in "iu" or shape not in (None, array.shape):
         raise InputError(f"{what} must be {'a whole number' if shape == () else 'whole numbers'}, got {given!r}")
     return array.astype(np.int64)
+
+
+def _each(given: Any, what: str, count: int, things: str, default: int) -> IntArray:
+    """Return a whole number for each of some things, given these or one for all."""
+    array = _whole(default if given is None else given, what)
+    if array.shape not in ((), (count,)):
+        raise InputError(f"{what} has shape {array.shape}; expected a number, or one for each of {count} {things}")
+    return np.full(count, array)

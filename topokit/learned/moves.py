@@ -4,49 +4,16 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import cached_property
-from typing import NamedTuple
+from typing import TypeAlias
 
 import numpy as np
 
+from topokit.graphs.adjacency import sorted_edges
 from topokit.learned.limits import Limits
 from topokit.matrix import BoolArray, FloatArray, IntArray
 
-__all__ = ["Moves", "State", "candidate_moves"]
-
-NONE = -1  # in place of a node, where a move removes or adds fewer than two edges
-
-
-class Moves(NamedTuple):
-    """Moves: the edges that each removes and adds, up to two of either."""
-
-    removed: IntArray  # shape (B, 2, 2): move, edge, end; -1 where there is no second (or first) edge
-    added: IntArray
-
-    def take(self, which: IntArray | BoolArray | slice) -> Moves:
-        """Return some of the moves."""
-        return Moves(self.removed[which], self.added[which])
-
-    @property
-    def changes(self) -> tuple[IntArray, IntArray]:
-        """Pairs that change, shape (B, 4, 2), and how: -1 for an edge removed, 1 for one added, 0 for none, (B, 4)."""
-        pairs = np.concatenate((self.removed, self.added), axis=1)
-        sign = np.where(pairs[:, :, 0] < 0, 0, np.array([-1, -1, 1, 1]))
-        return np.maximum(pairs, 0), sign
-
-    @staticmethod
-    def joined(parts: list[Moves]) -> Moves:
-        """Put moves together."""
-        return Moves(np.concatenate([p.removed for p in parts]), np.concatenate([p.added for p in parts]))
-
-    @staticmethod
-    def of(removed: list[IntArray], added: list[IntArray], count: int) -> Moves:
-        """Make moves of arrays of edges, each of shape (B, 2)."""
-        none = np.full((count, 2), NONE, dtype=np.int64)
-
-        def two(edges: list[IntArray]) -> IntArray:
-            return np.stack([*edges, *[none] * (2 - len(edges))], axis=1)
-
-        return Moves(two(removed), two(added))
+# Shape (B, 4, 2): of each move, the two edges that it removes and the two that it adds. Nodes of no edge are -1.
+Moves: TypeAlias = IntArray
 
 
 @dataclass(frozen=True)
@@ -82,35 +49,32 @@ class State:
         values = np.linalg.eigvalsh(self.laplacian(weights))
         return float(values[1]), float(values[-1])
 
-    @classmethod
-    def of(cls, nodes: int, edges: IntArray) -> State:
-        """Put edges in order."""
-        ordered = np.sort(edges, axis=1)
-        return cls(nodes, ordered[np.lexsort((ordered[:, 1], ordered[:, 0]))])
-
-    def after(self, moves: Moves, which: int = 0) -> State:
-        """Return the graph after one of the moves."""
-        keys = self.edges @ np.array([self.nodes, 1])
-        gone, new = (np.sort(part[which][part[which][:, 0] >= 0], axis=1) for part in moves)
-        keys = np.concatenate((np.setdiff1d(keys, gone @ np.array([self.nodes, 1])), new @ np.array([self.nodes, 1])))
-        keys.sort()
-        return State(self.nodes, np.stack((keys // self.nodes, keys % self.nodes), axis=1))
+    def after(self, move: IntArray) -> State:
+        """Return the graph after a move."""
+        gone, new = (np.sort(edges[edges[:, 0] >= 0], axis=1) for edges in (move[:2], move[2:]))
+        kept = ~np.isin(self.edges @ (self.nodes, 1), gone @ (self.nodes, 1))
+        return State(self.nodes, sorted_edges(self.nodes, *np.concatenate((self.edges[kept], new)).T))
 
 
 def candidate_moves(state: State, limits: Limits, rng: np.random.Generator, most: int) -> Moves:
     """Return moves that keep the limits (they may disconnect the graph): all of a kind, or a random part of many."""
     parts = [_swaps(state, limits, rng, most)]
-    count = len(state.edges)
-    slack = state.degree < limits.degrees
-    if count > limits.fewest_edges:
-        parts.append(Moves.of([state.edges], [], count))
-    free = limits.pairs & ~state.adjacency
+    if len(state.edges) > limits.fewest_edges:
+        parts.append(_single(state.edges, -1))
+    free, slack = limits.pairs & ~state.adjacency, state.degree < limits.degrees
     if slack.any():
-        if count < limits.most_edges:
-            parts.append(_additions(free & slack & slack[:, None], rng, most))
-        parts.append(_exchanges(state, free, slack, rng, most))
-    moves = Moves.joined(parts)
-    return moves if limits.host_of is None else moves.take(_keeps_hosts(state, limits, moves))
+        pairs = np.argwhere(np.triu(free & slack & slack[:, None], 1))
+        if len(state.edges) < limits.most_edges:
+            parts.append(_single(-1, pairs if len(pairs) <= most else rng.choice(pairs, most, replace=False)))
+        removed, added = _exchanges(state.edges, np.flatnonzero(slack), pairs, rng, most)
+        parts.append(_single(removed, added)[free[*added.T]])
+    moves = np.concatenate(parts)
+    return moves if limits.host_of is None else moves[_keeps_hosts(state, limits, moves)]
+
+
+def _single(removed: IntArray | int, added: IntArray | int) -> Moves:
+    """Return the moves that remove one edge and add one; -1 for none."""
+    return np.stack(np.broadcast_arrays(removed, -1, added, -1), axis=1)
 
 
 def _swaps(state: State, limits: Limits, rng: np.random.Generator, most: int) -> Moves:
@@ -121,46 +85,24 @@ def _swaps(state: State, limits: Limits, rng: np.random.Generator, most: int) ->
     else:
         i, j = rng.integers(m, size=(2, most // 2))
         i, j = i[i != j], j[i != j]
-    first, second = state.edges[i], state.edges[j]
-    second = np.concatenate((second, second[:, ::-1]))
-    first = np.concatenate((first, first))
-    (a, b), (x, y) = first.T, second.T
-    taken = state.adjacency | ~limits.pairs
-    fits = ~(taken[a, x] | taken[b, y])  # the diagonal is taken, too
-    fits &= (a != y) & (b != x)
-    a, b, x, y = a[fits], b[fits], x[fits], y[fits]
-    return Moves.of(
-        [np.stack((a, b), axis=1), np.stack((x, y), axis=1)],
-        [np.stack((a, x), axis=1), np.stack((b, y), axis=1)],
-        a.size,
-    )
+    a, b = np.tile(state.edges[i], (2, 1)).T
+    x, y = np.concatenate((state.edges[j], state.edges[j, ::-1])).T
+    taken = state.adjacency | ~limits.pairs  # the diagonal, too
+    fits = ~(taken[a, x] | taken[b, y]) & (a != y) & (b != x)
+    return np.stack((a, b, x, y, a, x, b, y), axis=1).compress(fits, axis=0).reshape(-1, 4, 2)
 
 
-def _additions(free: BoolArray, rng: np.random.Generator, most: int) -> Moves:
-    u, v = np.nonzero(np.triu(free, 1))
-    if u.size > most:
-        some = rng.choice(u.size, most, replace=False)
-        u, v = u[some], v[some]
-    return Moves.of([], [np.stack((u, v), axis=1)], u.size)
-
-
-def _exchanges(state: State, free: BoolArray, slack: BoolArray, rng: np.random.Generator, most: int) -> Moves:
-    """Replace an edge by one at one of its ends, or between nodes that may have more neighbours."""
-    loose = np.flatnonzero(slack)
-    pairs = np.argwhere(np.triu(free & slack & slack[:, None], 1))
-    m = len(state.edges)
+def _exchanges(
+    edges: IntArray, loose: IntArray, pairs: IntArray, rng: np.random.Generator, most: int
+) -> tuple[IntArray, IntArray]:
+    """Return edges and their replacements: from one of their ends to a node with room, or a pair of such nodes."""
     gone, new = [], []
-    for end in (0, 1):  # the edge turns about one end
-        edge, other = _some(rng, m, loose.size, most // 4)
-        gone.append(state.edges[edge])
-        new.append(np.stack((state.edges[edge, end], loose[other]), axis=1))
-    if len(pairs):
-        edge, pair = _some(rng, m, len(pairs), most // 2)
-        gone.append(state.edges[edge])
-        new.append(pairs[pair])
-    removed, added = np.concatenate(gone), np.concatenate(new)
-    fits = free[added[:, 0], added[:, 1]]
-    return Moves.of([removed[fits]], [added[fits]], int(fits.sum()))
+    for end in (0, 1):
+        edge, other = _some(rng, len(edges), loose.size, most // 4)
+        gone.append(edges[edge])
+        new.append(np.stack((edges[edge, end], loose[other]), axis=1))
+    edge, pair = _some(rng, len(edges), len(pairs), most // 2)
+    return np.concatenate((*gone, edges[edge])), np.concatenate((*new, pairs[pair]))
 
 
 def _some(rng: np.random.Generator, first: int, second: int, most: int) -> tuple[IntArray, IntArray]:
@@ -175,9 +117,8 @@ def _keeps_hosts(state: State, limits: Limits, moves: Moves) -> BoolArray:
     """Say which moves leave every host with as many edges to others as it may have."""
     assert limits.host_of is not None
     busy = limits.crossing(state.edges)
-    pairs, sign = moves.changes
-    ends = limits.host_of[pairs]
-    sign = np.where(ends[:, :, 0] != ends[:, :, 1], sign, 0)
-    more = np.zeros((len(pairs), busy.size), dtype=np.int64)
-    np.add.at(more, (np.arange(len(pairs))[:, None, None], ends), sign[:, :, None])
+    ends = limits.host_of[moves]
+    sign = np.where(ends[:, :, 0] != ends[:, :, 1], [-1, -1, 1, 1], 0)
+    more = np.zeros((len(moves), busy.size), dtype=np.int64)
+    np.add.at(more, (np.arange(len(moves))[:, None, None], ends), sign[:, :, None])
     return np.asarray((busy + more <= limits.leaving).all(axis=1))

@@ -14,8 +14,6 @@ from topokit.graphs.adjacency import adjacency_of_edges
 from topokit.learned.moves import State
 from topokit.weights.optimal.weights import optimal_weights
 
-__all__ = ["OBJECTIVES", "SPECTRAL", "Objective", "objective_of"]
-
 WIDTH = 1e-5  # of the certificates: how near to optimal weights are in the search
 
 
@@ -78,9 +76,7 @@ SPECTRAL = {
     for objective in (
         # The best constant is 2/(mu_2 + mu_n) (Xiao, Boyd 2004).
         Objective(
-            "laplacian",
-            "SLEM with Laplacian weights, the best constant",
-            lambda low, high: (high - low) / (high + low),
+            "laplacian", "SLEM with Laplacian weights, the best constant", lambda low, high: (high - low) / (high + low)
         ),
         Objective("metropolis-hastings", "SLEM with Metropolis-Hastings weights", _slem, "metropolis-hastings"),
         Objective("fiedler", "Fiedler value, to be as large as can be", lambda low, high: -low),

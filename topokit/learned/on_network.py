@@ -8,7 +8,6 @@ the graph of the smallest SLEM within limits. That is done for several limits, a
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -18,17 +17,15 @@ import numpy as np
 from topokit.errors import GraphError, InputError
 from topokit.learned.graphs import LearnedGraph, learn
 from topokit.learned.limits import Limits
-from topokit.learned.restarts import Stopped
 from topokit.matrix import FloatArray
-from topokit.network.cost import exchange_seconds, message_seconds, require_nodes
+from topokit.network.cost import card_rates, exchange_seconds, message_seconds, require_nodes
 from topokit.network.model import Network
 from topokit.network.quantities import parse_size
-from topokit.search import News, Tell
+from topokit.search import Search, Tell, deadline_of
 from topokit.spectral import slem
 from topokit.weights import laplacian_weights
+from topokit.weights.optimal.on_network import rounds_to_shrink
 from topokit.weights.optimal.weights import optimal_weights
-
-__all__ = ["NetworkGraph", "learn_on_network"]
 
 FACTOR = 1000
 MESSAGES = (1, 2, 3, 4, 6, 8)  # that the slowest card may send in a round
@@ -41,12 +38,8 @@ class NetworkGraph:
 
     Attributes
     ----------
-    graph : LearnedGraph
-        Whose limits are those of the network, too.
     weights : {"fmmc", "laplacian"}
-        The weighting that goes with it.
-    slem : float
-    round_seconds : float
+        The weighting that goes with the `graph`, and reaches the `slem` in rounds of `round_seconds`.
     seconds : float
         To shrink every error 1000 times; rounds not rounded up.
     """
@@ -79,6 +72,8 @@ def learn_on_network(
 ) -> NetworkGraph:
     """Search for the graph on which errors shrink 1000 times in the fewest seconds.
 
+    Sequences of rounds take less time on most networks: see `learn_sequence`.
+
     Parameters
     ----------
     network : Network
@@ -88,7 +83,7 @@ def learn_on_network(
     limits : Limits, optional
         Further limits; pairs without links are never joined.
     seed, time_limit, workers, progress
-        As in `topokit.learned.graphs`.
+        As in `learn`.
     on_better : callable, optional
         Called with every better graph.
 
@@ -104,10 +99,6 @@ def learn_on_network(
     GraphError
         If no connected graph meets the limits.
 
-    Notes
-    -----
-    One graph for all rounds. Sequences of rounds take less time on most networks: `topokit.learned.learn_sequence`.
-
     Examples
     --------
     Of three nodes, the last one has a slow card; still, one round of a complete graph is fastest:
@@ -118,7 +109,7 @@ def learn_on_network(
     >>> int(found.graph.degree[2]), round(found.round_seconds, 3)
     (2, 0.2)
     """
-    begin = time.monotonic()
+    search = Search(deadline_of(time_limit), progress, on_better)
     size = parse_size(message_bytes, "the size of a message")
     own = Limits(network.nodes) if limits is None else limits
     require_nodes(own.nodes, network)
@@ -129,41 +120,28 @@ def learn_on_network(
     if not levels:
         replace(own, allowed=own.pairs & np.isfinite(alone)).require()
         raise GraphError("no connected graph meets the limits on any round: relax them")
-    best: NetworkGraph | None = None
-    stopped: Stopped = "end"
-    for k, level in enumerate(levels):
-        left = None if time_limit is None else (begin + time_limit - time.monotonic()) / (len(levels) - k)
-        if left is not None and left <= 0:
-            stopped = "time"
-            break
-        try:
-            searches = 2 if left is None else None  # for each limit, if no time limit says how many
-            graph = learn(level, seed=seed, time_limit=left, searches=searches, workers=workers)
+    with search.running(network.nodes):
+        for k, level in enumerate(levels):
+            share = None if search.time_left is None else search.time_left / (len(levels) - k)
+            try:
+                graph = learn(level, seed=seed, time_limit=share, searches=None if share else 2, workers=workers)
+            except GraphError:  # too tight, though not for a simple reason
+                continue
             found = _weighed(graph, network, size, own)
-        except KeyboardInterrupt:
-            if best is None:
-                raise
-            stopped = "interrupt"
-            break
-        except GraphError:  # too tight, though not for a simple reason
-            continue
-        if best is None or found.seconds < best.seconds:
-            best = found
-            if on_better is not None:
-                on_better(found)
-        if progress is not None:
-            progress(News(time.monotonic() - begin, f"one graph: {best.seconds:.4g} s until errors shrank 1000 times"))
-        if graph.stopped == "interrupt":
-            stopped = "interrupt"
-            break
-    if best is None:
+            search.offer(found, found.seconds)
+            search.say(f"one graph: {search.cost:.4g} s until errors shrank 1000 times")
+            if graph.stopped == "interrupt":
+                raise KeyboardInterrupt
+            if search.timed_out:
+                break
+    if search.cost is None:
         raise InputError("no connected graph was found within the limits and the time: relax one of them")
-    return replace(best, graph=replace(best.graph, stopped=stopped))
+    return replace(search.best, graph=replace(search.best.graph, stopped=search.stopped))
 
 
 def _levels(network: Network, alone: FloatArray, size: float, own: Limits) -> Iterator[Limits]:
     """Yield limits for rounds that take longer and longer."""
-    seconds = np.array([size / min(host.send, host.receive, host.both / 2) for host in network.hosts])
+    seconds = size / card_rates(network)
     usable = own.pairs & np.isfinite(alone)
     if not usable.any():
         return
@@ -197,8 +175,7 @@ def _weighed(graph: LearnedGraph, network: Network, size: float, own: Limits) ->
         reached, weights = optimal.slem, "fmmc"
     else:
         reached, weights = slem(laplacian_weights(graph.adjacency)), "laplacian"
-    rounds = 1.0 if reached <= 1 / FACTOR else math.log(FACTOR) / -math.log(reached)
     u, v = graph.edges.T
     seconds = message_seconds(network, np.append(u, v), np.append(v, u), size).seconds
     graph = replace(graph, limits=own, bound=-math.inf, bound_name="trivial")
-    return NetworkGraph(graph, weights, reached, seconds, rounds * seconds)
+    return NetworkGraph(graph, weights, reached, seconds, seconds * rounds_to_shrink(reached, FACTOR))

@@ -12,107 +12,62 @@ import queue
 import signal
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
-from typing import Any, Literal, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from topokit.errors import TopokitError
+from topokit.search import Search
 from topokit.threads import few_threads
 
-__all__ = ["Found", "Report", "Search", "Stopped", "run_searches"]
-
-Stopped: TypeAlias = Literal["end", "bound", "time", "interrupt"]
-DIGITS = 10  # of costs that are compared
+DIGITS = 10  # of costs that are compared: the same graph, numbered otherwise, has the same cost but for rounding
 
 
-@dataclass(frozen=True)
-class Found:
-    """A graph that the search of this number came upon, and how."""
+class Found(NamedTuple):
+    """What the search of this number came upon."""
 
     number: int
     cost: float
     what: Any
 
-    def better_than(self, other: Found | None) -> bool:
-        """Say whether it is of less cost, or of the same and from an earlier search."""
-        return other is None or self._place < other._place
-
-    @property
-    def _place(self) -> tuple[float, int]:
-        # The same graph with other numbers of nodes has the same cost but for rounding.
-        return float(f"{self.cost:.{DIGITS - 1}e}"), self.number
-
 
 Report: TypeAlias = Callable[[Found], None]
-Search: TypeAlias = Callable[[int, float, Report], None]  # with its number and a deadline; reports better graphs
+Restart: TypeAlias = Callable[[int, float, Report], None]  # with its number and a deadline; reports better graphs
 
 
-@dataclass
-class _Board:
-    """What is known so far."""
+class Restarts(Search[Found]):
+    """Searches 0 ... count - 1, or as many as there is time for. A cost of `at_most` ends them."""
 
-    count: int
-    at_most: float
-    report: Report
-    best: Found | None = None
+    def __init__(self, count: int, at_most: float, deadline: float, on_better: Report) -> None:
+        super().__init__(deadline, on_better=on_better)
+        self.count, self.at_most = count, at_most
+
+    def run(self, restart: Restart, workers: int = 1, order: int = 0) -> None:
+        """Run them on matrices of this order. With several workers, `restart` is pickled."""
+        with self.running(order):
+            if workers > 1:
+                _in_processes(restart, self, min(workers, self.count), order)
+            if self.cost is None:  # also where time was up before processes had started
+                number = 0
+                while number < self.count and not (number and self.timed_out):
+                    restart(number, self.deadline, self.take)
+                    number += 1
 
     def take(self, found: Found) -> None:
-        if found.number >= self.count:
-            return
+        """Rank a graph as if the searches had run one after the other."""
+        cost = float(f"{found.cost:.{DIGITS - 1}e}")
         if found.cost <= self.at_most:
-            # What later searches found would not have been known, had they run one after the other.
-            self.count = found.number + 1
-            if self.best is not None and self.best.number >= self.count:
-                self.best = None
-        if found.better_than(self.best):
-            self.best = found
-            self.report(found)
+            self.count, self.stopped = min(self.count, found.number + 1), "bound"
+            self.offer(found, (-math.inf, found.number, cost))
+        else:
+            self.offer(found, (cost, found.number))
 
 
-def run_searches(
-    search: Search,
-    count: int,
-    *,
-    report: Report,
-    at_most: float = -math.inf,
-    deadline: float = math.inf,
-    workers: int = 1,
-    order: int = 0,
-) -> tuple[Found | None, Stopped]:
-    """Run searches 0 ... count - 1 (until a deadline, as many as there is time for) and give the best graph.
-
-    A search ends all at a cost of `at_most`. `order` is that of the matrices that they handle. With several workers,
-    searches are pickled.
-    """
-    board = _Board(count, at_most, report)
-    try:
-        with few_threads(order):
-            if workers > 1:
-                _together(search, board, deadline, min(workers, count), order)
-            if board.best is None:  # also where time was up before processes had started
-                _alone(search, board, deadline)
-    except KeyboardInterrupt:
-        if board.best is None:
-            raise
-        return board.best, "interrupt"
-    if board.best is not None and board.best.cost <= at_most:
-        return board.best, "bound"
-    return board.best, "time" if time.monotonic() > deadline else "end"
-
-
-def _alone(search: Search, board: _Board, deadline: float) -> None:
-    number = 0
-    while number < board.count and (number == 0 or time.monotonic() < deadline):
-        search(number, deadline, board.take)
-        number += 1
-
-
-def _together(search: Search, board: _Board, deadline: float, workers: int, order: int) -> None:
+def _in_processes(restart: Restart, board: Restarts, workers: int, order: int) -> None:
     """Let process k of P run the searches k, k + P, k + 2 P, ..."""
     context = multiprocessing.get_context("spawn")
     answers: Any = context.Queue()
-    left = deadline - time.monotonic()  # clocks of different processes need not agree on anything but durations
+    left = board.deadline - time.monotonic()  # clocks of different processes need not agree on anything but durations
     processes = [
-        context.Process(target=_work, args=(search, range(k, board.count, workers), answers, left, order), daemon=True)
+        context.Process(target=_work, args=(restart, range(k, board.count, workers), answers, left, order), daemon=True)
         for k in range(workers)
     ]
     # Ctrl-C is for this process, which keeps what was found. The others inherit the mask; Windows has none.
@@ -125,7 +80,7 @@ def _together(search: Search, board: _Board, deadline: float, workers: int, orde
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
     at = list(range(workers))  # what each process runs now
     try:
-        while min(at) < board.count and time.monotonic() < deadline + 2.0:  # seconds for searches to notice
+        while min(at) < board.count and time.monotonic() < board.deadline + 2.0:  # seconds for searches to notice
             try:
                 answer = answers.get(timeout=0.2)  # seconds between two looks at whether processes are alive
             except queue.Empty:
@@ -146,14 +101,14 @@ def _together(search: Search, board: _Board, deadline: float, workers: int, orde
             process.join()
 
 
-def _work(search: Search, numbers: range, answers: Any, left: float, order: int) -> None:
+def _work(restart: Restart, numbers: range, answers: Any, left: float, order: int) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     deadline = time.monotonic() + left
     try:
         with few_threads(order):
             for number in numbers:
                 if number == 0 or time.monotonic() < deadline:
-                    search(number, deadline, answers.put)
+                    restart(number, deadline, answers.put)
                     answers.put(number)
     except TopokitError as error:
         answers.put(error)

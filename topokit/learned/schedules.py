@@ -12,8 +12,6 @@ from topokit.learned.on_network import NetworkGraph
 from topokit.learned.sequences.learned_sequence import LearnedSequence
 from topokit.schedule import Schedule
 
-__all__ = ["graph_schedule", "sequence_schedule"]
-
 
 def graph_schedule(
     found: LearnedGraph | NetworkGraph,
@@ -26,7 +24,6 @@ def graph_schedule(
 
     Parameters
     ----------
-    found : LearnedGraph or NetworkGraph
     weights : str, optional
         A name from `topokit.registry.WEIGHTS`; by default what suits the objective.
     weight_options : mapping, optional
@@ -36,8 +33,7 @@ def graph_schedule(
 
     Examples
     --------
-    >>> from topokit.learned.graphs import learn
-    >>> from topokit.learned.limits import Limits
+    >>> from topokit.learned import Limits, learn
     >>> schedule = graph_schedule(learn(Limits(6, edges=7), searches=1))
     >>> schedule.name, schedule.provenance["weights"], schedule.provenance["search"]["objective"]
     ('learned-6', 'laplacian', 'laplacian')

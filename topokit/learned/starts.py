@@ -10,8 +10,6 @@ from topokit.learned.limits import Limits
 from topokit.learned.moves import State
 from topokit.matrix import BoolArray, IntArray
 
-__all__ = ["random_start"]
-
 TRIES = 20
 EVEN, HUBS = 1, -1  # degrees as equal as can be, or as unequal; 0 for neither
 
@@ -37,11 +35,10 @@ def _attempt(limits: Limits, rng: np.random.Generator) -> State | None:
         return None
     for _ in range(TRIES):
         room = _Room(limits, rng)
-        if not room.span():
-            continue
-        room.fill()
-        if len(room.edges()) >= limits.fewest_edges:
-            return State.of(limits.nodes, room.edges())
+        if room.span():
+            room.fill()
+            if len(room.edges()) >= limits.fewest_edges:
+                return State(limits.nodes, room.edges())
     return None
 
 
@@ -72,13 +69,9 @@ class _Room:
 
     def partners(self, u: int) -> BoolArray:
         """Say to which nodes an edge from u fits."""
-        if self.left[u] < 1:
-            return np.zeros(self.limits.nodes, dtype=np.bool_)
-        fits = self.limits.pairs[u] & ~self.adjacency[u] & (self.left > 0)
-        apart = self.host != self.host[u]
-        if self.leaving[self.host[u]] < 1:
-            return np.asarray(fits & ~apart)
-        return np.asarray(fits & (~apart | (self.leaving[self.host] > 0)))
+        fits = self.limits.pairs[u] & ~self.adjacency[u] & (self.left > 0) & (self.left[u] > 0)
+        may_leave = self.leaving[self.host] > 0
+        return np.asarray(fits & ((self.host == self.host[u]) | (may_leave & may_leave[u])))
 
     def span(self) -> bool:
         """Make a tree of all nodes."""
@@ -123,33 +116,28 @@ class _Room:
         return True
 
     def fill(self) -> None:
-        """Add edges at random until no more fit."""
-        most = self.limits.most_edges
-        count = int(self.adjacency.sum()) // 2
-        while count < most:
+        """Add edges to the tree at random until no more fit."""
+        for _ in range(self.limits.nodes - 1, self.limits.most_edges):
             # In a regular graph, nodes of which most is missing come first: else the last have only each other left.
             need = self.shape * self.left + self.rng.random(self.left.size)
             for u in np.argsort(-need).tolist():
                 fits = np.flatnonzero(self.partners(u))
                 if fits.size:
                     self.put(u, int(fits[need[fits].argmax()]))
-                    count += 1
                     break
             else:
                 if not self._make_room():
                     return
-                count += 1
 
     def _make_room(self) -> bool:
         """Where two nodes that could take an edge are joined already, put them into an edge elsewhere."""
         open_nodes = np.repeat(np.arange(self.left.size), np.minimum(self.left, 2).clip(0))
         if open_nodes.size < 2 or self.limits.host_edges is not None:
             return False
-        edges = self.edges()
+        x, y = np.concatenate((self.edges(), self.edges()[:, ::-1])).T
+        taken = self.adjacency | ~self.limits.pairs
         for _ in range(4):
             u, v = self.rng.choice(open_nodes, 2, replace=False).tolist()
-            x, y = np.concatenate((edges, edges[:, ::-1])).T
-            taken = self.adjacency | ~self.limits.pairs
             fits = np.flatnonzero(~taken[u, x] & ~taken[v, y])
             if fits.size:
                 k = int(self.rng.choice(fits))

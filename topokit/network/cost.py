@@ -246,16 +246,38 @@ def _sum(costs: Sequence[RoundCost], bottleneck: str, divisor: int = 1) -> Round
     return RoundCost(seconds, transfer, latency, overhead, bottleneck, messages)
 
 
+def card_rates(network: Network) -> FloatArray:
+    """Return the rate at which the card of each host sends while it receives as much."""
+    return np.array([min(host.send, host.receive, host.both / 2) for host in network.hosts])
+
+
+def least_seconds(network: Network, rounds: list[tuple[MessageList, float]], traffic: FloatArray, size: float) -> float:
+    """Bound the mean seconds of a round without overhead from below, wherever its nodes run.
+
+    `rounds` has each phase with the share of rounds that have it, `traffic` the mean vectors between any two nodes.
+    Every phase takes at least what its longest message takes on the best link. In the mean, a host of k nodes has at
+    least lambda_2 k (n - k)/n vectors to send or receive, lambda_2 that of the Laplacian of the traffic.
+    """
+    bandwidth, latency = network.link_matrices
+    least = 0.0
+    for messages, share in rounds:
+        if messages.source.size and not np.isnan(bandwidth).all():
+            least += share * float(np.nanmin(messages.vectors.max() * size / bandwidth + latency))
+    if len(network.hosts) > 1:
+        gap = max(0.0, float(np.linalg.eigvalsh(np.diag(traffic.sum(axis=1)) - traffic)[1]))
+        for host in network.hosts:
+            cut = gap * len(host.nodes) * (network.nodes - len(host.nodes)) / network.nodes
+            least = max(least, cut * size / min(host.send + host.receive, host.both))
+    return least
+
+
 def pair_seconds(network: Network, pairs: IntArray, size: float) -> tuple[FloatArray, FloatArray]:
     """Return the seconds of transfer, and of latency and overhead, when only one of the pairs (m, 2) exchanges."""
     u, v = pairs.T
     _check_links(network, np.append(u, v), np.append(v, u))
     bandwidth, latency = (np.stack(both) for both in zip(network.link(u, v), network.link(v, u), strict=True))
     one, other = network.host_of[pairs].T
-    send, receive, both, inside = (
-        np.array([getattr(host, what) for host in network.hosts]) for what in ("send", "receive", "both", "inside")
-    )
-    card = np.minimum(np.minimum(send, receive), both / 2)
+    card, inside = card_rates(network), np.array([host.inside for host in network.hosts])
     shared = np.where(one == other, inside[one] / 2, np.minimum(np.minimum(card[one], card[other]), network.fabric / 2))
     return size / np.minimum(bandwidth.min(axis=0), shared), latency.max(axis=0) + network.overhead
 

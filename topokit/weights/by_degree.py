@@ -1,4 +1,8 @@
-"""Weights that go by the degrees of an edge's two ends, as exact fractions, and the best constant weight."""
+"""Weights that go by the degrees of an edge's two ends, as exact fractions, and the best constant weight.
+
+A graph is a networkx graph or a sparse array of shape (n, n), of which only the pattern counts. It is connected, has
+the nodes 0 to n - 1 and no self-loops; only `uniform_weights` takes a directed one. Other graphs raise `GraphError`.
+"""
 
 from __future__ import annotations
 
@@ -10,15 +14,6 @@ from topokit.graphs.messages import Messages, messages_of
 from topokit.matrix import INT64_MAX, IntArray, MixingMatrix, quotients
 from topokit.registry import weighting
 from topokit.spectral import laplacian_extremes
-
-__all__ = [
-    "laplacian_weights",
-    "max_degree_plus_one_weights",
-    "max_degree_weights",
-    "metropolis_boyd_weights",
-    "metropolis_hastings_weights",
-    "uniform_weights",
-]
 
 
 def _larger_degree(messages: Messages) -> IntArray:
@@ -46,11 +41,10 @@ def _with_self_weights(messages: Messages, denominator: IntArray) -> MixingMatri
         numerator[hears] = common - np.add.reduceat(count * (np.repeat(common, terms) // each), start)
     shared = np.gcd(numerator, whole)
     numerator, whole = numerator // shared, whole // shared
-    weight, exact = quotients(numerator, whole), whole.max() <= INT64_MAX
     keep = np.flatnonzero(numerator)
     target, source = np.concatenate((messages.target, keep)), np.concatenate((messages.source, keep))
-    weights = np.concatenate((1 / denominator, weight[keep]))
-    if not exact:
+    weights = np.concatenate((1 / denominator, quotients(numerator, whole)[keep]))
+    if whole.max() > INT64_MAX:
         return MixingMatrix.from_entries(n, target, source, weights)
     parts = np.concatenate((np.ones_like(denominator), numerator[keep])), np.concatenate((denominator, whole[keep]))
     return MixingMatrix.from_entries(n, target, source, weights, numerator=parts[0], denominator=parts[1])
@@ -63,19 +57,14 @@ def _with_self_weights(messages: Messages, denominator: IntArray) -> MixingMatri
     sparse=True,
 )
 def uniform_weights(graph: GraphLike) -> MixingMatrix:
-    """Return a node and each of its d neighbours the weight 1/(d + 1).
+    """Give a node and each of its d neighbours the weight 1/(d + 1).
 
     Doubly stochastic on regular graphs only. A directed graph is regular if all in- and out-degrees are equal.
-
-    Parameters
-    ----------
-    graph : networkx.Graph, networkx.DiGraph or sparse array, shape (n, n)
-        Connected, nodes 0 to n - 1, without self-loops. An edge u -> v, or an entry A[u, v], says that u sends to v.
 
     Raises
     ------
     GraphError
-        If two nodes have different degrees, or the graph is not connected or not simple.
+        If two nodes have different degrees.
 
     Examples
     --------
@@ -108,25 +97,12 @@ def uniform_weights(graph: GraphLike) -> MixingMatrix:
     sparse=True,
 )
 def metropolis_hastings_weights(graph: GraphLike) -> MixingMatrix:
-    """Return an edge {i, j} the weight 1/(1 + max(d_i, d_j)) and each node the rest of 1 (always positive).
+    """Give an edge {i, j} the weight 1/(1 + max(d_i, d_j)) and each node the rest of 1 (always positive).
 
     `metropolis_boyd_weights` is the convention without the "1 +".
 
-    Parameters
-    ----------
-    graph : networkx.Graph or sparse array, shape (n, n)
-        Connected, undirected, nodes 0 to n - 1, without self-loops. Of an adjacency matrix, only the pattern counts.
-
-    Returns
-    -------
-    MixingMatrix
-        Symmetric and doubly stochastic. Exact unless a self weight needs a denominator of more than 64 bits (a node
-        with neighbours of very many different degrees), then in floating point.
-
-    Raises
-    ------
-    GraphError
-        If the graph is directed, not connected or not simple.
+    The weights are exact, unless a self weight needs a denominator of more than 64 bits (a node with neighbours of very
+    many different degrees).
 
     Examples
     --------
@@ -145,15 +121,10 @@ def metropolis_hastings_weights(graph: GraphLike) -> MixingMatrix:
     sparse=True,
 )
 def metropolis_boyd_weights(graph: GraphLike) -> MixingMatrix:
-    """Return an edge {i, j} the weight 1/max(d_i, d_j) and each node the rest of 1, which may be 0.
+    """Give an edge {i, j} the weight 1/max(d_i, d_j) and each node the rest of 1, which may be 0.
 
     On a bipartite regular graph the SLEM is 1: the values of the two sides swap for ever. `metropolis_hastings_weights`
     has no such exception.
-
-    Raises
-    ------
-    GraphError
-        If the graph is directed, not connected or not simple.
 
     Examples
     --------
@@ -172,14 +143,9 @@ def metropolis_boyd_weights(graph: GraphLike) -> MixingMatrix:
     sparse=True,
 )
 def max_degree_weights(graph: GraphLike) -> MixingMatrix:
-    """Return every edge the weight 1/D, D the largest degree, and each node the rest of 1, which may be 0.
+    """Give every edge the weight 1/D, D the largest degree, and each node the rest of 1, which may be 0.
 
     On a bipartite regular graph the SLEM is 1; `max_degree_plus_one_weights` has no such exception.
-
-    Raises
-    ------
-    GraphError
-        If the graph is directed, not connected or not simple.
 
     Examples
     --------
@@ -198,12 +164,7 @@ def max_degree_weights(graph: GraphLike) -> MixingMatrix:
     sparse=True,
 )
 def max_degree_plus_one_weights(graph: GraphLike) -> MixingMatrix:
-    """Return every edge the weight 1/(1 + D), D the largest degree, and each node the rest of 1 (always positive).
-
-    Raises
-    ------
-    GraphError
-        If the graph is directed, not connected or not simple.
+    """Give every edge the weight 1/(1 + D), D the largest degree, and each node the rest of 1 (always positive).
 
     Examples
     --------
@@ -223,15 +184,10 @@ def max_degree_plus_one_weights(graph: GraphLike) -> MixingMatrix:
     sparse=True,
 )
 def laplacian_weights(graph: GraphLike) -> MixingMatrix:
-    """Return every edge the constant 2/(mu_2 + mu_n), for which W = I - alpha L has the smallest SLEM.
+    """Give every edge the constant 2/(mu_2 + mu_n), for which W = I - alpha L has the smallest SLEM.
 
     mu_2 and mu_n are the second smallest and the largest eigenvalue of the graph Laplacian L; the SLEM is
     (mu_n - mu_2)/(mu_n + mu_2). Self weights are negative at nodes of degree above 1/alpha.
-
-    Raises
-    ------
-    GraphError
-        If the graph is directed, not connected or not simple.
 
     Examples
     --------

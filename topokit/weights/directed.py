@@ -3,20 +3,22 @@
 Rows and columns of W both sum to 1 if and only if the weights of the messages are a circulation. Positive ones exist if
 and only if every edge lies on a cycle, that is, for a graph in one piece, if and only if it is strongly connected:
 adding up a cycle through every edge gives such a circulation, and what leaves a part of the graph has to come back.
+
+A graph is a networkx graph or a sparse array of shape (n, n), with the nodes 0 to n - 1 and no self-loops. An edge
+u -> v, or an entry A[u, v], says that u sends to v. One that is not strongly connected raises `GraphError`.
 """
 
 from __future__ import annotations
 
 import numpy as np
 from scipy import sparse
+from scipy.sparse.csgraph import connected_components, maximum_flow
 
 from topokit.errors import GraphError
-from topokit.graphs.adjacency import GraphLike
+from topokit.graphs.adjacency import GraphLike, pattern_of, reached_from
 from topokit.graphs.messages import Messages, messages_of, require_connected
-from topokit.matrix import BoolArray, IntArray, MixingMatrix
+from topokit.matrix import IntArray, MixingMatrix
 from topokit.registry import weighting
-
-__all__ = ["balanced_weights", "push_sum_weights"]
 
 
 @weighting(
@@ -26,34 +28,12 @@ __all__ = ["balanced_weights", "push_sum_weights"]
     sparse=True,
 )
 def balanced_weights(graph: GraphLike) -> MixingMatrix:
-    """Return the edges of a directed graph doubly stochastic weights f/D, all positive, with the smallest possible D.
+    """Give the edges of a directed graph doubly stochastic weights f/D, all positive, with the smallest possible D.
 
     f is a circulation of whole numbers, at least 1 on every edge, and D is 1 more than the most that leaves a node;
     a node keeps the rest of 1, at least 1/D. No doubly stochastic weights, positive on edges and nodes, are multiples
     of 1/D' with D' < D. On an undirected graph f is 1, which gives `max_degree_plus_one_weights`: here as there, one
-    busy node makes all others cautious.
-
-    Parameters
-    ----------
-    graph : networkx.DiGraph, networkx.Graph or sparse array, shape (n, n)
-        Strongly connected, nodes 0 to n - 1, without self-loops. An edge u -> v, or an entry A[u, v], says that u sends
-        to v.
-
-    Returns
-    -------
-    MixingMatrix
-        Doubly stochastic and exact, in general not symmetric; positive on every edge and for every node itself.
-
-    Raises
-    ------
-    GraphError
-        If the graph is not strongly connected, which means that some edge lies on no cycle and no such weights exist;
-        or if it is not simple.
-
-    Notes
-    -----
-    The smallest D is found by maximum flows, each of which finds a circulation for the D that is tried, or a cut that
-    raises D. There can be several circulations for the smallest D; the graph alone decides which one is taken.
+    busy node makes all others cautious. The weights are exact. Of several circulations, the graph alone decides.
 
     References
     ----------
@@ -73,8 +53,6 @@ def balanced_weights(graph: GraphLike) -> MixingMatrix:
            [0.333, 0.667, 0.   ],
            [0.333, 0.333, 0.333]])
     """
-    from scipy.sparse.csgraph import connected_components
-
     messages = messages_of(graph, "balanced", directed=True, require=lambda _: None)
     count, label = connected_components(messages.adjacency(), connection="strong")
     between = np.flatnonzero(label[messages.source] != label[messages.target])
@@ -100,53 +78,32 @@ def balanced_weights(graph: GraphLike) -> MixingMatrix:
 def _circulation(messages: Messages) -> tuple[IntArray, IntArray, IntArray]:
     """Find the circulation of whole numbers, at least 1 on every edge, of which the least leaves the busiest node.
 
-    Returns
-    -------
-    source, target, flow : ndarray of int64, shape (m,)
+    Return sources, targets and flows. Every node is split into an entrance and an exit, between which `limit` may pass.
+    Each edge carries 1 beforehand, which is to be led on from its entrance to the exits. The maximum flow from a
+    source, which supplies the entrances, to a sink, which drains the exits, is m if and only if the circulation exists.
+    Otherwise a minimum cut raises the limit.
     """
-    limit = int(max(messages.in_degree.max(), messages.out_degree.max()))
-    while True:
-        flow, cut = _limited_circulation(messages, limit)
-        if flow is not None:
-            return flow
-        limit = cut
-
-
-def _limited_circulation(messages: Messages, limit: int) -> tuple[tuple[IntArray, IntArray, IntArray] | None, int]:
-    """Find a circulation of which at most `limit` passes any node; where there is none, a larger lower bound on it.
-
-    Every node is split into an entrance and an exit. Each edge carries 1 beforehand, which is to be led on from its
-    entrance to the exits: the maximum flow from a source, which supplies the entrances, to a sink, which drains the
-    exits, has the value m if and only if the circulation exists.
-    """
-    from scipy.sparse.csgraph import breadth_first_order, maximum_flow
-
     n, edges = messages.nodes, messages.target.size
     entrance, exit_ = np.arange(n), np.arange(n, 2 * n)
     supply, drain = 2 * n, 2 * n + 1
-    tail = np.concatenate((np.full(n, supply), exit_, entrance, exit_[messages.source]))
-    head = np.concatenate((entrance, np.full(n, drain), exit_, entrance[messages.target]))
-    capacity = np.concatenate((messages.in_degree, messages.out_degree, np.full(n, limit), np.full(edges, edges)))
-    network = sparse.csr_array(
-        (capacity.astype(np.int32), (tail.astype(np.int32), head.astype(np.int32))), shape=(2 * n + 2, 2 * n + 2)
-    )
-    result = maximum_flow(network, supply, drain)
-    if result.flow_value == edges:
-        once = sparse.coo_array((np.ones(edges, dtype=np.int64), (messages.source, messages.target)), shape=(n, n))
-        again = sparse.csr_array(result.flow)[n : 2 * n, :n]  # from exits to entrances
-        flow = sparse.coo_array(once.tocsr() + again.maximum(0))
-        flow.eliminate_zeros()
-        source, target = (ids.astype(np.int64) for ids in flow.coords)
-        return (source, target, flow.data.astype(np.int64)), limit
-    # What the supply still reaches is one side of a minimum cut. The edges that enter it have to leave it by the nodes
-    # whose entrances alone are reached, whatever the limit.
-    residual = sparse.csr_array(network - result.flow)
-    residual.eliminate_zeros()
-    reached: BoolArray = np.zeros(2 * n + 2, dtype=bool)
-    reached[breadth_first_order(residual, supply, return_predecessors=False)] = True
-    entering = int((reached[entrance[messages.target]] & ~reached[exit_[messages.source]]).sum())
-    passing = int((reached[entrance] & ~reached[exit_]).sum())
-    return None, -(-entering // passing)
+    tail = np.concatenate((np.full(n, supply), exit_, entrance, exit_[messages.source])).astype(np.int32)
+    head = np.concatenate((entrance, np.full(n, drain), exit_, entrance[messages.target])).astype(np.int32)
+    limit = int(max(messages.in_degree.max(), messages.out_degree.max()))
+    while True:
+        capacity = np.concatenate((messages.in_degree, messages.out_degree, np.full(n, limit), np.full(edges, edges)))
+        network = sparse.csr_array((capacity.astype(np.int32), (tail, head)), shape=(2 * n + 2, 2 * n + 2))
+        result = maximum_flow(network, supply, drain)
+        if result.flow_value == edges:
+            break
+        # What the supply still reaches is one side of a minimum cut. The edges that enter it have to leave it by the
+        # nodes whose entrances alone are reached, whatever the limit.
+        reached = reached_from(pattern_of(network - result.flow), supply)
+        entering = int((reached[entrance[messages.target]] & ~reached[exit_[messages.source]]).sum())
+        passing = int((reached[entrance] & ~reached[exit_]).sum())
+        limit = -(-entering // passing)
+    again = sparse.csr_array(result.flow)[n : 2 * n, :n]  # from exits to entrances
+    flow = sparse.coo_array(messages.adjacency() + again.maximum(0))
+    return flow.row.astype(np.int64), flow.col.astype(np.int64), flow.data.astype(np.int64)
 
 
 @weighting(
@@ -157,28 +114,12 @@ def _limited_circulation(messages: Messages, limit: int) -> tuple[tuple[IntArray
     sparse=True,
 )
 def push_sum_weights(graph: GraphLike) -> MixingMatrix:
-    """Return all that node u sends, and what it keeps, the weight 1/(1 + d), d being the out-degree of u.
+    """Give all that node u sends, and what it keeps, the weight 1/(1 + d), d being the out-degree of u.
 
     The weights only need what the sender knows. Columns sum to 1, so that the sum of all values stays what it is, but
     rows do not: the values x_i tend to n pi_i times the mean, pi being the `topokit.convergence.perron.perron_vector`
     of W. Push-sum mixes a number w_i, 1 at the start, in the same way; it tends to n pi_i, and x_i / w_i to the mean.
     An algorithm that does not divide does not average with these weights: `balanced_weights` needs no division.
-
-    Parameters
-    ----------
-    graph : networkx.DiGraph, networkx.Graph or sparse array, shape (n, n)
-        Strongly connected, nodes 0 to n - 1, without self-loops. An edge u -> v, or an entry A[u, v], says that u sends
-        to v.
-
-    Returns
-    -------
-    MixingMatrix
-        Column-stochastic and exact; all weights, also the self weights, are positive.
-
-    Raises
-    ------
-    GraphError
-        If the graph is not strongly connected or not simple.
 
     References
     ----------

@@ -14,8 +14,6 @@ from topokit.graphs.messages import messages_of
 from topokit.matrix import INT64_MAX, MixingMatrix
 from topokit.registry import weighting
 
-__all__ = ["given_weights"]
-
 FLOAT_TOLERANCE = 1e-9  # on row and column sums of given weights
 DYADIC = 1 << 20  # given floats that are multiples of 1 / DYADIC are taken as exact
 
@@ -23,9 +21,7 @@ DYADIC = 1 << 20  # given floats that are multiples of 1 / DYADIC are taken as e
 def _number(value: Any, source: int, target: int) -> Fraction | float:
     """Read one given weight: exactly where it is a fraction, an integer, or a short dyadic float."""
     try:
-        if isinstance(value, str) and "/" in value:
-            return Fraction(value)
-        if isinstance(value, Fraction | int):
+        if isinstance(value, Fraction | int) or (isinstance(value, str) and "/" in value):
             return Fraction(value)
         number = float(value)
         return Fraction(number) if (number * DYADIC).is_integer() else number
@@ -87,17 +83,15 @@ def given_weights(graph: GraphLike, attribute: str = "weight") -> MixingMatrix:
         if not graph.is_directed():
             entries[u, v] = number
     exact = all(isinstance(w, Fraction) for w in entries.values())
+    tolerance = 0 if exact else FLOAT_TOLERANCE
     if not exact:
         entries = {key: float(w) for key, w in entries.items()}
-    row_sums = _sums(nodes, entries, axis=0)
-    for i in range(nodes):
-        if (i, i) not in entries:
-            missing = 1 - row_sums[i]
-            entries[i, i] = missing if exact or abs(missing) > FLOAT_TOLERANCE else 0.0
-    for axis, line in enumerate(("row", "column")):
+    for i, total in enumerate(_sums(nodes, entries, axis=0)):
+        if abs(float(1 - total)) > tolerance:
+            entries.setdefault((i, i), 1 - total)
+    for axis, (line, whose) in enumerate((("row", "what it receives"), ("column", "what it sends"))):
         for i, total in enumerate(_sums(nodes, entries, axis)):
-            if abs(float(total - 1)) > (0 if exact else FLOAT_TOLERANCE):
-                whose = "what it receives" if axis == 0 else "what it sends"
+            if abs(float(total - 1)) > tolerance:
                 raise GraphError(
                     f"the {line} of node {i} ({whose}) sums to {total}; every row and column must sum to 1"
                 )

@@ -1,4 +1,8 @@
-"""Optimal weights as rules of the registry: the smallest SLEM that the edges allow, with the proof that it is."""
+"""Optimal weights as rules of the registry: the smallest SLEM that the edges allow, with the proof that it is.
+
+`topokit.weights.optimal.optimal_weights` also returns the proof, and takes limits and a time limit. A graph that is not
+connected or not simple raises `GraphError`.
+"""
 
 from __future__ import annotations
 
@@ -6,17 +10,14 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from functools import partial
 from math import log
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 from topokit.errors import ConvergenceError, GraphError, InputError
 from topokit.graphs.adjacency import GraphLike
 from topokit.matrix import MixingMatrix
 from topokit.registry import Optimised, weighting
-
-if TYPE_CHECKING:
-    from topokit.weights.optimal import NetworkWeights, OptimalWeights
-
-__all__ = ["auto_weights", "fdla_weights", "fmmc_weights", "refuse_unknown_options"]
+from topokit.search import in_words
+from topokit.weights.optimal import NetworkWeights, OptimalWeights, network_weights, optimal_weights
 
 WORTH = 1.01  # times the rounds of negative weights, that nonnegative ones may need
 OPTION_NAMES = {
@@ -35,27 +36,12 @@ def refuse_unknown_options(options: Mapping[str, Any], known: Collection[str], w
 
 
 def _smallest(objective: Literal["fdla", "fmmc"], graph: GraphLike, **options: Any) -> OptimalWeights | NetworkWeights:
-    from topokit.weights.optimal import optimal_weights
-
-    if "network" in options:
-        return _on_network(graph, objective, options)
-    return optimal_weights(graph, objective, **options)
-
-
-def _on_network(graph: GraphLike, objective: Literal["fdla", "fmmc"], options: dict[str, Any]) -> NetworkWeights:
-    from topokit.search import in_words
-    from topokit.weights.optimal import network_weights
-
+    if "network" not in options:
+        return optimal_weights(graph, objective, **options)
     known = {"network", "message_bytes", "time_limit", "progress"}
     refuse_unknown_options(options, known, "the fewest seconds on a network")
-    return network_weights(
-        graph,
-        options["network"],
-        options["message_bytes"],
-        objective=objective,
-        time_limit=options.get("time_limit"),
-        progress=in_words(options.get("progress"), "{:.4g} s until errors have shrunk 1000 times"),
-    )
+    options["progress"] = in_words(options.get("progress"), "{:.4g} s until errors have shrunk 1000 times")
+    return network_weights(graph, objective=objective, **options)
 
 
 def _auto(graph: GraphLike, time_limit: float | None = None, **options: Any) -> Optimised:
@@ -87,13 +73,6 @@ def _auto(graph: GraphLike, time_limit: float | None = None, **options: Any) -> 
 def fdla_weights(graph: GraphLike) -> MixingMatrix:
     """Return the symmetric weights with the smallest SLEM (fastest distributed linear averaging).
 
-    `topokit.weights.optimal.optimal_weights` gives the proof besides, and takes limits and a time limit.
-
-    Raises
-    ------
-    GraphError
-        If the graph is not connected or not simple.
-
     Examples
     --------
     >>> import networkx as nx
@@ -116,12 +95,7 @@ def fdla_weights(graph: GraphLike) -> MixingMatrix:
 def fmmc_weights(graph: GraphLike) -> MixingMatrix:
     """Return the nonnegative symmetric weights with the smallest SLEM (fastest mixing Markov chain).
 
-    Self weights are not negative either. `topokit.weights.optimal.optimal_weights` gives the proof besides.
-
-    Raises
-    ------
-    GraphError
-        If the graph is not connected or not simple.
+    Self weights are not negative either.
 
     Examples
     --------
@@ -145,11 +119,6 @@ def auto_weights(graph: GraphLike) -> MixingMatrix:
     """Return optimal weights, nonnegative ones where these cost next to nothing.
 
     Nonnegative weights keep every value within the range of its neighbours', also when messages are late or lost.
-
-    Raises
-    ------
-    GraphError
-        If the graph is not connected or not simple.
 
     Examples
     --------

@@ -3,76 +3,78 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
-from typing import Literal
+from collections.abc import Callable, Iterator
+from typing import NamedTuple, TypeAlias
 
 import numpy as np
 
 from topokit.matrix import FloatArray, IntArray
-
-__all__ = ["Ended", "assign"]
-
-Ended = Literal["end", "bound", "time", "interrupt"]
+from topokit.search import Search, local_search, unless_worse
 
 KICK = 8  # one swap at random for so many nodes, before a search goes on from the best
 SAME = 1e-9  # relative difference that is rounding
 
+# Of equal costs their second part decides: a cost can depend on few nodes, and most swaps then change nothing.
+Cost: TypeAlias = Callable[[IntArray], tuple[float, float]]
+
+
+class Permutation(NamedTuple):
+    """The place of each node, and what that costs."""
+
+    place: IntArray
+    cost: tuple[float, float]
+
+
+def random_swaps(
+    start: IntArray, free: IntArray, cost: Cost, rng: np.random.Generator, steps: int, deadline: float
+) -> Iterator[Permutation]:
+    """Let two of the free nodes change places, again and again, unless that costs more."""
+
+    def swapped(state: Permutation) -> Permutation:
+        place, pair = state.place.copy(), free[rng.integers(free.size, size=2)]
+        place[pair] = place[pair[::-1]]
+        return Permutation(place, cost(place))
+
+    return local_search(Permutation(start, cost(start)), swapped, unless_worse, steps, deadline)
+
 
 def assign(
+    search: Search[IntArray],
     flow: FloatArray,
     distance: FloatArray,
     pinned: IntArray,
     rng: np.random.Generator,
-    cost: Callable[[IntArray], tuple[float, float]],
+    cost: Cost,
     *,
     restarts: int,
     polish: int = 0,
     at_most: float = -np.inf,
-    deadline: float = np.inf,
-    better: Callable[[float], None] = lambda least: None,
-) -> tuple[IntArray, Ended]:
+) -> None:
     """Search for the permutation p of least cost, which is near where flow[i, j] distance[p[i], p[j]] has a small sum.
 
     Flow and distance are symmetric, with zeros on the diagonal. Descents of that sum start from the numbers as they
-    are, from nodes that are placed one by one, and from near the best. After each, so many random swaps for each node
-    are kept where they do no harm. Of equal costs their second part decides: a cost can depend on few nodes, and most
-    swaps then change nothing. A cost of `at_most` ends the search, and so do the deadline and Ctrl-C.
+    are, from nodes that are placed one by one, and from near the best. After each come `polish` random swaps for each
+    node. A cost of `at_most` ends the search.
     """
     n = len(flow)
-    free, best = np.setdiff1d(np.arange(n), pinned), np.arange(n)
-    least = cost(best)
-
-    def keep(place: IntArray, value: tuple[float, float]) -> None:
-        nonlocal best, least
-        if value < least:
-            fewer = value[0] < least[0]
-            best, least = place, value
-            if fewer:
-                better(least[0])
-
-    try:
+    free = np.setdiff1d(np.arange(n), pinned)
+    with search.running(n):
+        search.offer(np.arange(n), cost(np.arange(n)))
         for k in range(restarts + 1 if free.size > 1 else 0):
-            place = best.copy()
+            place = search.best.copy()
             if k % 2:
                 place = _grown(flow, distance, pinned, rng)
             elif k:
                 for pair in free[rng.integers(free.size, size=(max(2, n // KICK), 2))]:
                     place[pair] = place[pair[::-1]]
-            place = _descended(flow, distance, place, free, deadline)
-            value = cost(place)
-            keep(place, value)
-            for pair in free[rng.integers(free.size, size=(polish * free.size, 2))]:
-                if least[0] <= at_most or time.monotonic() > deadline:
-                    return best, "bound" if least[0] <= at_most else "time"
-                trial = place.copy()
-                trial[pair] = trial[pair[::-1]]
-                after = cost(trial)
-                if after <= value:
-                    place, value = trial, after
-                    keep(place, value)
-    except KeyboardInterrupt:
-        return best, "interrupt"
-    return best, "end"
+            place = _descended(flow, distance, place, free, search.deadline)
+            for found in random_swaps(place, free, cost, rng, polish * free.size, search.deadline):
+                search.offer(*found)
+                if search.cost[0] <= at_most:
+                    search.stopped = "bound"
+                    return
+            if search.timed_out:
+                return
 
 
 def _grown(flow: FloatArray, distance: FloatArray, pinned: IntArray, rng: np.random.Generator) -> IntArray:

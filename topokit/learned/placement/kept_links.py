@@ -11,13 +11,12 @@ import numpy as np
 from topokit.errors import InputError
 from topokit.learned.placement.assignment import assign
 from topokit.learned.placement.renumbering import checked_pins, renumbered, require_renumberable
-from topokit.matrix import BoolArray
+from topokit.matrix import BoolArray, IntArray
 from topokit.network import Network
 from topokit.network.messages import messages_of_matrix, phases, rounds_looked_at
 from topokit.network.names import names_on_hosts
 from topokit.schedule import Schedule
-
-__all__ = ["KeptLinks", "keep_links", "machines_of"]
+from topokit.search import Search
 
 MOST_NODES = 512  # for which the search takes seconds
 RESTARTS = 40  # and fewer for more than 64 nodes
@@ -26,13 +25,7 @@ RESTARTS = 40  # and fewer for more than 64 nodes
 class KeptLinks(NamedTuple):
     """A schedule numbered anew, and what it has in common with the old one.
 
-    Attributes
-    ----------
-    schedule : Schedule
-    kept : int
-        Links of the old schedule that it uses.
-    links : int
-        Links of the old schedule.
+    It uses `kept` of the `links` of the old schedule.
     """
 
     schedule: Schedule
@@ -58,17 +51,11 @@ def keep_links(
         Pairs without a link there are avoided.
     pinned : iterable of int
         Nodes that keep their number.
-    seed : int, default 0
 
     Raises
     ------
     InputError
         If there are too many nodes, a pinned node is none, or the schedule draws its rounds by node number.
-
-    Notes
-    -----
-    It is a quadratic assignment problem, which a local search solves approximately, from several starts. The numbering
-    as it is counts as one of them.
 
     Examples
     --------
@@ -99,14 +86,13 @@ def keep_links(
         worth[~network.linked] -= new.sum()  # more than all links together can bring
         np.fill_diagonal(worth, 0)
     flow, rng = new.astype(np.float64), np.random.default_rng(seed)
-    place, _ = assign(
-        flow,
-        -worth,
-        fixed,
-        rng,
-        lambda place: (-float((flow * worth[np.ix_(place, place)]).sum()), 0.0),
-        restarts=min(RESTARTS, RESTARTS * 64 // n),
-    )
+    search: Search[IntArray] = Search()
+
+    def cost(place: IntArray) -> tuple[float, float]:
+        return -float((flow * worth[np.ix_(place, place)]).sum()), 0.0
+
+    assign(search, flow, -worth, fixed, rng, cost, restarts=min(RESTARTS, RESTARTS * 64 // n))
+    place = search.best
     kept, links = int((new * again[np.ix_(place, place)]).sum()) // 2, int(before.sum()) // 2
     if np.array_equal(place, np.arange(n)):
         return KeptLinks(schedule, kept, links)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
@@ -15,14 +14,11 @@ from topokit.learned.placement.assignment import SAME, assign
 from topokit.learned.placement.renumbering import checked_pins, renumbered, require_renumberable
 from topokit.matrix import FloatArray, IntArray
 from topokit.network import Network, parse_size
-from topokit.network.cost import busy_seconds, require_nodes
+from topokit.network.cost import busy_seconds, least_seconds, message_seconds, pair_seconds, require_nodes
 from topokit.network.messages import MessageList, phases, rounds_looked_at
 from topokit.schedule import Place, Schedule
-from topokit.search import News, Tell
+from topokit.search import Search, Tell
 
-__all__ = ["Placement", "place"]
-
-RATES = ("send", "receive", "both", "inside")
 POLISH = 8  # swaps for each node whose seconds are predicted, after a descent
 
 
@@ -34,15 +30,12 @@ class Placement:
     ----------
     permutation : ndarray of int64, shape (n,)
         Node i of the schedule runs as node ``permutation[i]`` of the network.
-    before : float
-        Seconds of a round, in the mean, with node i as node i; infinite where a message has no link.
-    seconds : float
-        The same with this placement.
+    before, seconds : float
+        Mean seconds of a round with node i as node i, infinite where a message has no link, and with this placement.
     lower : float
         No placement takes less.
     stopped : {"end", "bound", "time", "interrupt"}
         Why the search ended.
-    network : Network
     """
 
     permutation: IntArray
@@ -56,13 +49,7 @@ class Placement:
         """Return the schedule with nodes numbered as the network's, and its `placement` filled in.
 
         Node i of the result is node i of the network, so that started on ranks in this order it runs in its places.
-
-        Parameters
-        ----------
-        schedule : Schedule
-            As many nodes as the network.
-        device, nodes_per_rank
-            As in `places`.
+        `device` and `nodes_per_rank` are as in `places`.
 
         Raises
         ------
@@ -70,11 +57,9 @@ class Placement:
             If the schedule has another number of nodes or draws its rounds by node number.
         """
         require_nodes(schedule.nodes, self.network)
-        where = [
-            Place(int(self.permutation[place.node]), place.host, place.rank, place.device)
-            for place in self.places(device=device, nodes_per_rank=nodes_per_rank)
-        ]
-        made = renumbered(schedule, self.permutation, placement=sorted(where, key=lambda place: place.node))
+        places = self.places(device=device, nodes_per_rank=nodes_per_rank)
+        where = [replace(places[old], node=new) for new, old in enumerate(np.argsort(self.permutation))]
+        made = renumbered(schedule, self.permutation, placement=where)
         hosts = [self.network.hosts[k].name for k in self.network.host_of]
         if sorted(hosts) != sorted(map(str, made.provenance.get("labels", []))):
             return made
@@ -98,20 +83,13 @@ class Placement:
         n = self.permutation.size
         if nodes_per_rank < 1 or n % nodes_per_rank:
             raise InputError(f"{n} nodes do not fill ranks of {nodes_per_rank}; expected a divisor of {n}")
-        rank = np.arange(n) // nodes_per_rank
-        local = np.empty(n, dtype=np.int64)
+        found = {}
         for host in self.network.hosts:
-            nodes = list(host.nodes)
-            local[nodes] = np.unique(rank[nodes], return_inverse=True)[1]
-        return [
-            Place(
-                node,
-                self.network.hosts[self.network.host_of[there]].name,
-                int(rank[there]),
-                None if device is None else f"{device}:{local[there]}",
-            )
-            for node, there in enumerate(self.permutation.tolist())
-        ]
+            ranks = sorted({node // nodes_per_rank for node in host.nodes})
+            for node in host.nodes:
+                rank = node // nodes_per_rank
+                found[node] = host.name, rank, None if device is None else f"{device}:{ranks.index(rank)}"
+        return [Place(node, *found[there]) for node, there in enumerate(self.permutation.tolist())]
 
     def sentence(self) -> str:
         """Say what the placement is worth."""
@@ -141,11 +119,10 @@ def place(
         Of as many nodes.
     message_bytes : str or float
         Size of one vector: "100MB", or bytes.
-    seed : int, default 0
     restarts : int, default 24
         Searches after the one that begins with the numbering as it is.
     deadline : float
-        Value of `time.monotonic()` at which the best so far is given.
+        Value of `time.monotonic()` at which the best so far is given. Ctrl-C does the same.
     tell : callable, optional
         Called with progress.
     pinned : iterable of int
@@ -156,10 +133,6 @@ def place(
     InputError
         If the number of nodes differs, a pinned node is none, the schedule cannot be numbered anew or is pairwise, or
         in every placement that was looked at some message has no link.
-
-    Notes
-    -----
-    Ctrl-C ends the search with the best so far.
 
     Examples
     --------
@@ -174,7 +147,7 @@ def place(
     >>> [place.host for place in found.relabelled(ring).placement]
     ['host0', 'host0', 'host0', 'host0', 'host1', 'host1', 'host1', 'host1']
     """
-    size, begin = parse_size(message_bytes, "the size of a message"), time.monotonic()
+    size = parse_size(message_bytes, "the size of a message")
     require_nodes(schedule.nodes, network)
     if isinstance(schedule.rule, Pairwise):
         raise InputError(f"{schedule.name} has pairwise averagings that overlap; expected a schedule that has rounds")
@@ -189,35 +162,28 @@ def place(
             total += share * np.array([busy.max(initial=0.0), math.sqrt(np.vdot(busy, busy))])
         return (float(total[0]), float(total[1])) if np.isfinite(total[0]) else (math.inf, math.inf)
 
-    def better(least: float) -> None:
-        if tell is not None:
-            text = f"{least:.3g} s a round, no less than {lower:.3g} s"
-            tell(News(time.monotonic() - begin, text))
+    def better(place: IntArray) -> None:
+        if search.cost[0] + overhead < before:
+            search.say(f"{search.cost[0] + overhead:.3g} s a round, no less than {lower:.3g} s")
 
-    talk = np.zeros((schedule.nodes, schedule.nodes))  # vectors between two nodes, in the mean over rounds
+    traffic = np.zeros((schedule.nodes, schedule.nodes))  # vectors between two nodes, in the mean over rounds
     for (source, target, vectors), share in rounds:
-        np.add.at(talk, (source, target), share * vectors)
-    talk += talk.T
-    # Wherever the busiest node of a phase runs, it handles as many messages.
-    handled = [(np.bincount(np.concatenate(messages[:2])).max(initial=1) - 1, share) for messages, share in rounds]
-    overhead = network.overhead * float(sum(most * share for most, share in handled))
-    lower = _least_seconds(rounds, talk, network, size) + overhead
-    permutation, stopped = assign(
-        talk,
-        _distances(network, size),
-        checked_pins(pinned, schedule.nodes),
-        np.random.default_rng(seed),
-        seconds,
-        restarts=restarts,
-        polish=POLISH,
-        at_most=(lower - overhead) * (1 + 3 * SAME),
-        deadline=deadline,
-        better=better,
-    )
-    before, least = (seconds(place)[0] + overhead for place in (np.arange(schedule.nodes), permutation))
+        np.add.at(traffic, (source, target), share * vectors)
+    traffic += traffic.T
+    # The overhead is the same wherever nodes run, so a network with all links tells it.
+    linked = replace(Network.uniform(schedule.nodes, 1.0), overhead=network.overhead)
+    overhead = sum(share * message_seconds(linked, *messages).overhead for messages, share in rounds)
+    before = seconds(np.arange(schedule.nodes))[0] + overhead
+    lower = least_seconds(network, rounds, traffic, size) * (1 - SAME) + overhead
+    search = Search(deadline, tell, better)
+    fixed, rng = checked_pins(pinned, schedule.nodes), np.random.default_rng(seed)
+    at_most = (lower - overhead) * (1 + 3 * SAME)
+    distance = _distances(network, size)
+    assign(search, traffic, distance, fixed, rng, seconds, restarts=restarts, polish=POLISH, at_most=at_most)
+    least = search.cost[0] + overhead
     if math.isinf(least):
         raise InputError(f"no placement was found in which every message of {schedule.name} has a link")
-    return Placement(permutation, before, least, min(lower, least), stopped, network)
+    return Placement(search.best, before, least, min(lower, least), search.stopped, network)
 
 
 def _rounds_of(schedule: Schedule) -> list[tuple[MessageList, float]]:
@@ -232,32 +198,9 @@ def _rounds_of(schedule: Schedule) -> list[tuple[MessageList, float]]:
 
 
 def _distances(network: Network, size: float) -> FloatArray:
-    """Return the seconds that a vector keeps links and cards busy, both ways; a missing link costs more than all."""
-    bandwidth, latency = network.link_matrices
-    rates = {what: np.array([getattr(host, what) for host in network.hosts])[network.host_of] for what in RATES}
-    send, receive, inside = (size / rates[what] for what in ("send", "receive", "inside"))
-    both = size / rates["both"]
-    apart = network.host_of[:, None] != network.host_of
-    seconds = size / bandwidth + latency + np.where(apart, (send + both)[:, None] + receive + both, inside)
-    np.fill_diagonal(seconds, 0)
-    seconds = np.nan_to_num(seconds, nan=network.nodes * (1 + np.nanmax(seconds)))
-    return np.asarray(seconds + seconds.T)
-
-
-def _least_seconds(rounds: list[tuple[MessageList, float]], talk: FloatArray, network: Network, size: float) -> float:
-    """Bound the mean seconds of a round without overhead from below, for any placement.
-
-    Every phase takes at least what its longest message takes on the best link. In the mean, a host of k nodes has at
-    least lambda_2 k (n - k)/n vectors to send or receive, lambda_2 that of the Laplacian of all traffic.
-    """
-    bandwidth, latency = network.link_matrices
-    least = 0.0
-    for messages, share in rounds:
-        if messages.source.size and not np.isnan(bandwidth).all():
-            least += share * float(np.nanmin(messages.vectors.max() * size / bandwidth + latency))
-    if len(network.hosts) > 1:
-        gap = max(0.0, float(np.linalg.eigvalsh(np.diag(talk.sum(axis=1)) - talk)[1]))
-        for host in network.hosts:
-            cut = gap * len(host.nodes) * (network.nodes - len(host.nodes)) / network.nodes
-            least = max(least, cut * size / min(host.send + host.receive, host.both))
-    return least * (1 - SAME)
+    """Return the seconds of an exchange between any two nodes; each missing link costs more than all."""
+    seconds = np.zeros((network.nodes, network.nodes))
+    seconds[network.linked] = np.add(*pair_seconds(network, np.argwhere(network.linked), size))
+    missing = network.nodes * (1 + seconds.max()) * np.isnan(network.link_matrices[0])
+    np.fill_diagonal(missing, 0)
+    return np.asarray(seconds + missing + missing.T)

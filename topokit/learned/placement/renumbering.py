@@ -16,21 +16,14 @@ from topokit.schedule import Place, Schedule
 from topokit.weights.optimal.certificate import Certificate
 from topokit.weights.optimal.recheck import KEY
 
-__all__ = ["checked_permutation", "checked_pins", "renumbered", "require_renumberable"]
-
 
 def renumbered(schedule: Schedule, permutation: ArrayLike, *, placement: Iterable[Place] | None = None) -> Schedule:
     """Return the schedule with its nodes numbered anew: node i becomes node ``permutation[i]``.
 
     Weights stay as exact as they are, except that a round with a null filter, whose irrational weights are defined by
     distances between node numbers, keeps them as rounded numbers: exact averaging is then seen, no longer proved, and
-    not claimed.
-    Certificates of optimal weights and names of nodes are numbered anew too. The provenance tells the old numbers,
-    as ``order``: node r was node ``order[r]``.
-
-    schedule: cyclic, sampled from a list, of matchings, or pairwise
-    permutation: shape (n,)
-    placement: where the new nodes run. Default: where the old ones did.
+    not claimed. Certificates of optimal weights, names of nodes and, by default, their `placement` are numbered anew
+    too. The provenance tells the old numbers, as ``order``: node r was node ``order[r]``.
 
     Examples
     --------
@@ -38,7 +31,9 @@ def renumbered(schedule: Schedule, permutation: ArrayLike, *, placement: Iterabl
     >>> renumbered(design("path", 3), [1, 0, 2]).round(0).to_dense().round(3).tolist()
     [[0.333, 0.333, 0.333], [0.333, 0.667, 0.0], [0.333, 0.0, 0.667]]
     """
-    new = checked_permutation(permutation, schedule.nodes)
+    if np.shape(permutation) != (schedule.nodes,) or not np.array_equal(np.sort(permutation), range(schedule.nodes)):
+        raise InputError(f"the permutation does not name each of the nodes 0 to {schedule.nodes - 1} once")
+    new = np.asarray(permutation, dtype=np.int64)
     require_renumberable(schedule)
     order = np.argsort(new)
     rule = _rule(schedule.rule, new)
@@ -53,14 +48,6 @@ def renumbered(schedule: Schedule, permutation: ArrayLike, *, placement: Iterabl
     filters = [[W.filter for W in _rounds(of)] for of in (schedule.rule, rule)]
     claims = schedule.claims if filters[0] == filters[1] else None
     return Schedule.of(rule, provenance=provenance, claims=claims, placement=placement)
-
-
-def checked_permutation(permutation: ArrayLike, nodes: int) -> IntArray:
-    """Take a permutation of the nodes."""
-    new = np.asarray(permutation)
-    if new.shape != (nodes,) or not np.array_equal(np.sort(new), np.arange(nodes)):
-        raise InputError(f"the permutation does not name each of the nodes 0 to {nodes - 1} once")
-    return new.astype(np.int64)
 
 
 def checked_pins(pinned: Iterable[int], nodes: int) -> IntArray:

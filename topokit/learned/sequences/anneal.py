@@ -2,21 +2,26 @@
 
 from __future__ import annotations
 
-import time
-from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Iterator
 from fractions import Fraction
 from typing import Any, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
 
-from topokit.learned.sequences.period_fit import LARGEST, Limits, error_norms, fit_weights, incidence, rounds_of
+from topokit.learned.sequences.period_fit import (
+    LARGEST,
+    WeightLimits,
+    error_norms,
+    fit_weights,
+    incidence,
+    products,
+    rounds_of,
+)
 from topokit.matrix import BoolArray, FloatArray, IntArray, MixingMatrix
+from topokit.search import local_search
 
-__all__ = ["Annealing", "Chains", "Exchanges", "Permutations", "best_shifts", "directed_rounds"]
-
-Chains: TypeAlias = dict[str, NDArray[Any]]  # arrays whose first axis are the chains
+Chains: TypeAlias = dict[str, NDArray[Any]]  # arrays with a row for each chain; "cost" is ln ||product - J||_2
 
 HEAT = (0.1, 0.003)  # first and last temperature, in ln(norm)
 WORK = 150_000  # entries of normal equations that all chains solve together
@@ -25,66 +30,34 @@ SHIFTS = 200_000  # sequences of shifts that are drawn: all, where there are few
 SMALLEST = 1e-15  # norms below do not count as smaller
 
 
-class Annealing(ABC):
-    """Chains of periods that change by small moves.
+def anneal(periods: Exchanges | Permutations, steps: int, deadline: float) -> Iterator[Chains]:
+    """Yield the chains at the start and after every move, which each accepts by the Metropolis rule."""
+    hot, cold = HEAT
 
-    allowed: which pairs may exchange, shape (n, n)
-    chains: among them "cost", ln ||product - J||_2
-    """
+    def accept(chains: Chains, trial: Chains, done: float) -> Chains:
+        loss = np.maximum(trial["cost"] - chains["cost"], 0.0)
+        kept = periods.rng.random(loss.size) < np.exp(-loss / (hot * (cold / hot) ** done))
+        for name, values in chains.items():
+            values[kept] = trial[name][kept]
+        return chains
 
-    chains: Chains
-
-    def __init__(self, allowed: BoolArray, degree: int, period: int, rng: np.random.Generator) -> None:
-        self.allowed, self.degree, self.period, self.rng = allowed, degree, period, rng
-        self.evaluations = 0
-
-    def run(self, steps: int, deadline: float, seen: Callable[[Chains], bool]) -> None:
-        """Anneal until the end, until time is up, or until `seen`, asked after every move, says that it is enough."""
-        hot, cold = HEAT
-        self.evaluations += len(self.chains["cost"])
-        for step in range(steps):
-            if seen(self.chains) or time.monotonic() > deadline:
-                return
-            trial, temperature = self.moved(), hot * (cold / hot) ** (step / steps)
-            self.evaluations += len(trial["cost"])
-            loss = np.maximum(trial["cost"] - self.chains["cost"], 0.0)
-            kept = self.rng.random(loss.size) < np.exp(-loss / temperature)
-            for name, values in self.chains.items():
-                values[kept] = trial[name][kept]
-        seen(self.chains)
-
-    @abstractmethod
-    def moved(self) -> Chains:
-        """Change every chain a little."""
-
-    @abstractmethod
-    def rounds(self, chain: Chains) -> tuple[MixingMatrix, ...]:
-        """Return the rounds of one chain."""
+    return local_search(periods.start, periods.moved, accept, steps, deadline)
 
 
-class Exchanges(Annealing):
+class Exchanges:
     """Periods of rounds in which nodes exchange; their weights follow by Levenberg-Marquardt steps.
 
     A round is a list of stubs, as many of a node as it may have peers, and stubs 0 and 1, 2 and 3, ... are joined. To
     swap two stubs joins others; degrees stay as they are. Edges from a node to itself and edges that are not allowed
     carry nothing, so that every list is a round. Where weights are not free, all are 1/(degree + 1).
-
-    asked: the stubs near which exact averaging has been solved for
     """
 
     def __init__(
-        self,
-        allowed: BoolArray,
-        degree: int,
-        period: int,
-        rng: np.random.Generator,
-        *,
-        free: bool = True,
-        nonnegative: bool = True,
+        self, allowed: BoolArray, degree: int, period: int, rng: np.random.Generator, free: bool, nonnegative: bool
     ) -> None:
-        super().__init__(allowed, degree, period, rng)
+        self.allowed, self.degree, self.period, self.rng = allowed, degree, period, rng
         self.free, self.nonnegative = free, nonnegative
-        self.asked: set[bytes] = set()
+        self.asked: set[bytes] = set()  # the stubs near which exact averaging has been solved for
         self.pairs = np.argwhere(np.triu(allowed, 1))
         stubs = np.repeat(np.arange(len(allowed)), degree)
         self.edges = stubs.size // 2
@@ -92,28 +65,27 @@ class Exchanges(Annealing):
         shape = (count, period, self.edges)
         weights = 0.5 / degree * rng.uniform(0.8, 1.2, shape) if free else np.full(shape, 1 / (degree + 1))
         order = rng.permuted(np.tile(stubs, (count, period, 1)), axis=2)
-        self.chains = self._judged(order, weights, 15)
+        self.start = self._judged(order, weights, 15)
 
     def joined(self, stubs: IntArray) -> tuple[IntArray, BoolArray]:
         """Return the edges of rounds, shape (..., edges, 2), and which of them carry something."""
         edges = stubs[..., : 2 * self.edges].reshape(*stubs.shape[:-1], self.edges, 2)
         return edges, self.allowed[edges[..., 0], edges[..., 1]]
 
-    def moved(self) -> Chains:
+    def moved(self, chains: Chains) -> Chains:
         """Join two nodes that may exchange, in one round of every chain."""
-        stubs, rng = self.chains["stubs"].copy(), self.rng
+        stubs, rng = chains["stubs"].copy(), self.rng
         count = len(stubs)
         b, t = np.arange(count), rng.integers(self.period, size=count)
         pair = self.pairs[rng.integers(len(self.pairs), size=count)]
         pair = np.where(rng.random((count, 1)) < 0.5, pair, pair[:, ::-1])
         row = stubs[b, t]
-        one, other = (
-            (rng.random(row.shape) * (row == pair[:, k : k + 1])).argmax(axis=1) for k in (0, 1)
-        )  # one of the stubs of each node, drawn
+        # One of the stubs of each node is drawn.
+        one, other = ((rng.random(row.shape) * (row == pair[:, k : k + 1])).argmax(axis=1) for k in (0, 1))
         alone = (one ^ 1) >= row.shape[1]
         first, second = np.where(alone, one, one ^ 1), np.where(alone, np.minimum(other ^ 1, row.shape[1] - 1), other)
         stubs[b, t, first], stubs[b, t, second] = stubs[b, t, second], stubs[b, t, first]
-        return self._judged(stubs, self.chains["weights"], 6)
+        return self._judged(stubs, chains["weights"], 6)
 
     def _judged(self, stubs: IntArray, weights: FloatArray, iterations: int) -> Chains:
         """Fit the weights, and work out the cost."""
@@ -121,9 +93,9 @@ class Exchanges(Annealing):
         D = incidence(edges, used, len(self.allowed))
         if self.free:
             bound = np.ones(weights.shape) if self.nonnegative else np.full(weights.shape, LARGEST)
-            limits = Limits(0 * bound if self.nonnegative else -bound, bound, self.nonnegative)
+            limits = WeightLimits(0 * bound if self.nonnegative else -bound, bound, self.nonnegative)
             weights, _ = fit_weights(D, weights, limits, iterations)
-        return {"stubs": stubs, "weights": weights, "cost": np.log(error_norms(D, weights) + SMALLEST)}
+        return {"stubs": stubs, "weights": weights, "cost": np.log(error_norms(products(D, weights)[0][-1]) + SMALLEST)}
 
     def rounds(self, chain: Chains) -> tuple[MixingMatrix, ...]:
         """Return the rounds of one chain, with fractions where weights are not free."""
@@ -134,7 +106,7 @@ class Exchanges(Annealing):
         return rounds_of(len(self.allowed), edges.tolist(), weights)
 
 
-class Permutations(Annealing):
+class Permutations:
     """Periods of directed rounds: every node hears so many peers, is heard by as many, and takes the mean.
 
     With one peer that is the kind of the one-peer exponential: a node hears one and tells another, so that its values
@@ -144,18 +116,18 @@ class Permutations(Annealing):
     """
 
     def __init__(self, allowed: BoolArray, degree: int, period: int, rng: np.random.Generator) -> None:
-        super().__init__(allowed, degree, period, rng)
+        self.allowed, self.degree, self.period, self.rng = allowed, degree, period, rng
         self.possible = allowed | np.eye(len(allowed), dtype=np.bool_)
         heard = np.tile(np.arange(len(allowed)), (DIRECTED, period, degree, 1))
         if self.possible.all():
             heard = rng.permuted(heard, axis=3)
             shifts = best_shifts(len(allowed), degree, period, rng)
             heard[: DIRECTED // 3] = (np.arange(len(allowed)) + shifts[:, :, None]) % len(allowed)
-        self.chains = {"heard": heard, "cost": np.log(_directed_norms(heard))}
+        self.start = {"heard": heard, "cost": np.log(_directed_norms(heard))}
 
-    def moved(self) -> Chains:
+    def moved(self, chains: Chains) -> Chains:
         """Let two nodes of every chain swap whom they hear."""
-        heard, trial = self.chains["heard"], self.chains["heard"].copy()
+        heard, trial = chains["heard"], chains["heard"].copy()
         most = (self.period, self.degree, len(self.allowed), len(self.allowed))
         b, (t, j, one, other) = np.arange(DIRECTED), (self.rng.integers(limit, size=DIRECTED) for limit in most)
         trial[b, t, j, one], trial[b, t, j, other] = heard[b, t, j, other], heard[b, t, j, one]
@@ -199,6 +171,4 @@ def _directed_norms(heard: IntArray) -> FloatArray:
     product = np.broadcast_to(np.eye(nodes), (chains, nodes, nodes))
     for t in range(rounds):
         product = sum((product[b, heard[:, t, j]] for j in range(degree)), product) / (degree + 1)
-    error = product - 1 / nodes
-    squares = np.linalg.eigvalsh(error.swapaxes(1, 2) @ error)[:, -1]
-    return np.asarray(np.sqrt(np.maximum(squares, SMALLEST**2)), dtype=np.float64)
+    return np.maximum(error_norms(product), SMALLEST)

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from dataclasses import replace
 from fractions import Fraction
 from functools import cache
 
@@ -20,20 +19,17 @@ from scipy.sparse.csgraph import connected_components
 
 from topokit.convergence.consensus import worst_case_rounds
 from topokit.errors import InputError
-from topokit.learned.placement.assignment import assign
+from topokit.learned.placement.assignment import random_swaps
 from topokit.learned.sequences.host_tiers import Exchange, Rounds, exact_rounds, exchanges_of, tiers
-from topokit.learned.sequences.learned_sequence import Best, LearnedSequence, Stopped, least_rounds, sequence_seconds
+from topokit.learned.sequences.learned_sequence import BestSequence, LearnedSequence, least_rounds, sequence_seconds
 from topokit.learned.sequences.period_fit import rounds_of
 from topokit.learned.sequences.sequence_search import SequenceSearch, colour_rounds
 from topokit.matrix import BoolArray, IntArray, MixingMatrix
-from topokit.network.cost import exchange_seconds, message_seconds, round_seconds
+from topokit.network.cost import card_rates, exchange_seconds, message_seconds, round_seconds
 from topokit.network.model import Network
 from topokit.network.quantities import parse_size
 from topokit.search import Tell
-from topokit.threads import few_threads
 from topokit.weights.optimal.period import period_norm
-
-__all__ = ["HOST_STEPS", "host_sequence"]
 
 HOST_STEPS = 400  # over the hosts: orders of them that are tried
 ALIKE = 1.1  # ratio of rates that is no difference
@@ -58,8 +54,6 @@ def host_sequence(
 
     Parameters
     ----------
-    network : Network
-        With hosts of any sizes.
     message_bytes : str or float
         Size of one vector.
     degree : int, optional
@@ -76,8 +70,7 @@ def host_sequence(
     Returns
     -------
     LearnedSequence
-        With `seconds`, and the hosts' exchanges among the `details`. Interrupted (``KeyboardInterrupt``), the best so
-        far.
+        With `seconds`, and the hosts' exchanges among the `details`. After Ctrl-C, the best so far.
 
     Raises
     ------
@@ -98,26 +91,26 @@ def host_sequence(
     >>> found.exact, [W.messages for W in found.rounds], round(found.seconds, 2)
     (True, [24, 2, 24], 0.96)
     """
-    found = Best(tell, on_better)
+    found = BestSequence(deadline, tell, on_better)
     size = parse_size(message_bytes, "the size of a message")
     most = network.nodes - 1 if degree is None else degree
     search = _HostSearch(network, size, most, allowed, nonnegative, found)
-    stopped: Stopped = "end"
-    with few_threads(network.nodes):
-        try:
-            stopped = search.run(seed, steps, deadline)
-        except KeyboardInterrupt:
-            stopped = "interrupt"
-            if found.best is None:
-                raise
-    if found.best is None:
+    with found.running(network.nodes):
+        search.run(seed, steps)
+    if found.cost is None:
         raise InputError("no exchanges between the hosts were found that mix; give the search more time or more pairs")
-    return replace(found.best, stopped=stopped, evaluations=found.evaluations)
+    return found.result()
 
 
 class _HostSearch:
     def __init__(
-        self, network: Network, size: float, most: int, allowed: BoolArray | None, nonnegative: bool, found: Best
+        self,
+        network: Network,
+        size: float,
+        most: int,
+        allowed: BoolArray | None,
+        nonnegative: bool,
+        found: BestSequence,
     ) -> None:
         self.network, self.size, self.most, self.nonnegative, self.found = network, size, most, nonnegative, found
         self.links = exchange_seconds(network, size, allowed)
@@ -129,17 +122,20 @@ class _HostSearch:
         self.lanes = np.bincount(network.host_of, apart.any(axis=1), hosts).astype(np.int64)
         self.between = np.zeros((hosts, hosts), dtype=np.bool_)
         self.between[*network.host_of[np.argwhere(apart)].T] = True
-        self.inside_seconds = 0.0
-        self._require_connected()
-        self.inside = self._inside()
+        if other := connected_components(self.between, directed=False)[1].argmax():
+            raise InputError(
+                f"hosts {network.hosts[0].name} and {network.hosts[other].name} are not connected by allowed pairs "
+                "with links both ways; expected a path of them between all hosts"
+            )
+        self.inside, self.inside_seconds = self._inside()
 
-    def run(self, seed: int, steps: int, deadline: float) -> Stopped:
+    def run(self, seed: int, steps: int) -> None:
         """Try orders of the hosts, and make rounds of nodes of the best exchanges."""
         hosts = len(self.masses)
         if hosts == 1:
             self._offer(self.inside, [])
-            return "end"
-        rates = np.array([min(host.send, host.receive, host.both / 2) for host in self.network.hosts])
+            return
+        rates = card_rates(self.network)
         kinds = list(zip(np.round(np.log(rates) / math.log(ALIKE)).tolist(), self.masses, strict=True))
         # Of equal rates, the size that most hosts have comes first.
         fastest_first = np.array(sorted(range(hosts), key=lambda k: (kinds[k][0], kinds.count(kinds[k])), reverse=True))
@@ -151,21 +147,20 @@ class _HostSearch:
         def cost(order: IntArray) -> tuple[float, float]:
             return sum(map(self._seconds, rounds(order))), 0.0
 
-        nothing, rng = np.zeros((hosts, hosts)), np.random.default_rng(seed)  # only the seconds tell orders apart
-        polish = steps // hosts**2  # orders for each host: those of many take long
-        order, stopped = assign(nothing, nothing, np.arange(0), rng, cost, restarts=0, polish=polish, deadline=deadline)
-        if math.isfinite(cost(order)[0]):
-            self._try(rounds(order))
-        if self.found.best is None:  # some hosts have no links to each other
+        order, swaps = np.arange(hosts), steps // hosts**2 * hosts  # orders of many hosts take long
+        try:
+            for found in random_swaps(order, order, cost, np.random.default_rng(seed), swaps, self.found.deadline):
+                order = found.place
+        finally:  # after Ctrl-C, too
+            if math.isfinite(cost(order)[0]):
+                self._try(rounds(order))
+        if self.found.cost is None:  # some hosts have no links to each other
             self._try(self._paired(colour_rounds(self.between, 1, None) or ()))
             if hosts <= SEARCHED:
-                options = self.nonnegative, seed, steps, deadline, Best()
-                search = SequenceSearch(hosts, 1, self.between, True, *options)
-                search.shortest()
-                self._try(self._paired(search.best.rounds))
-        if stopped == "interrupt":
-            raise KeyboardInterrupt
-        return "time" if stopped == "time" else "end"
+                search = SequenceSearch(
+                    BestSequence(self.found.deadline), self.between, 1, self.nonnegative, seed, steps
+                )
+                self._try(self._paired(search.shortest().rounds))
 
     def _paired(self, rounds: tuple[MixingMatrix, ...]) -> Rounds:
         """Let hosts exchange as the nodes of a sequence do."""
@@ -237,16 +232,8 @@ class _HostSearch:
         named = [(hosts[a].name, hosts[b].name, float(w)) for (a, b, _), w in zip(exchanges, moved, strict=True)]
         return rounds_of(self.network.nodes, [pairs], [weights])[0], named
 
-    def _require_connected(self) -> None:
-        part = connected_components(self.between, directed=False)[1]
-        if part.any():
-            raise InputError(
-                f"hosts {self.network.hosts[0].name} and {self.network.hosts[part.argmax()].name} are not connected by "
-                "allowed pairs with links both ways; expected a path of them between all hosts"
-            )
-
-    def _inside(self) -> tuple[MixingMatrix, ...]:
-        """Return the fastest of the sequences in which every host averages exactly, and note its seconds."""
+    def _inside(self) -> tuple[tuple[MixingMatrix, ...], float]:
+        """Return the fastest of the sequences in which every host averages exactly, and its seconds."""
         hosts = self.network.hosts
         for host in hosts:
             blocked = [(i, j) for i in host.nodes for j in host.nodes if i < j and not self.joined[i, j]]
@@ -255,15 +242,11 @@ class _HostSearch:
                 raise InputError(
                     f"nodes {i} and {j} of host {host.name} may not exchange; expected all pairs of a host"
                 )
-        best: tuple[MixingMatrix, ...] = ()
-        least = 0.0, 0
+        choices = []
         for peers in range(1, min(max(self.masses) - 1, self.most) + 1):
             rounds = self._on_hosts([exact_rounds(len(host.nodes), peers) for host in hosts])
-            seconds = sum(round_seconds(W, self.network, self.size).seconds for W in rounds)
-            rank = float(f"{seconds:.9g}"), len(rounds)
-            if not best or rank < least:
-                best, least, self.inside_seconds = rounds, rank, seconds
-        return best
+            choices.append((rounds, sum(round_seconds(W, self.network, self.size).seconds for W in rounds)))
+        return min(choices, key=lambda choice: (float(f"{choice[1]:.9g}"), len(choice[0])), default=((), 0.0))
 
     def _on_hosts(self, parts: list[tuple[MixingMatrix, ...]]) -> tuple[MixingMatrix, ...]:
         """Run one sequence a host, side by side; the shorter ones pause at the end."""
@@ -289,4 +272,4 @@ class _HostSearch:
         if math.isfinite(seconds):
             bound, details = least_rounds(self.network.nodes, self.most), {"exchanges": exchanges}
             made = LearnedSequence.of(rounds, bound, "exchanges of hosts", seconds=seconds, details=details)
-            self.found.offer(made)
+            self.found.keep(made)

@@ -19,8 +19,6 @@ from topokit.matrix import MixingMatrix
 from topokit.topologies import base_graph
 from topokit.topologies.euclid import euclid_sequence
 
-__all__ = ["Exchange", "exact_rounds", "exchanges_of", "tiers"]
-
 MOST_PEERS = 4  # in a round of a group, unless all exchange with all
 ALL_AT_ONCE = 8  # hosts that may do so
 

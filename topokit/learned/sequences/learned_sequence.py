@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import math
-import time
-from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Any, Literal
+from typing import Any
 
 import numpy as np
 
@@ -18,20 +16,8 @@ from topokit.network.cost import round_seconds
 from topokit.network.model import Network
 from topokit.network.prediction import consensus_seconds
 from topokit.schedule import Schedule
-from topokit.search import News, Tell
+from topokit.search import ENDINGS, Search, Stopped
 from topokit.weights.optimal.period import period_norm
-
-__all__ = ["Best", "LearnedSequence", "Stopped", "least_rounds", "sequence_seconds"]
-
-Stopped = Literal["end", "time", "interrupt", "bound"]
-
-
-STOPPED = {
-    "end": "",
-    "bound": "; no sequence is shorter",
-    "time": "; the search was stopped when time was up",
-    "interrupt": "; the search was interrupted",
-}
 
 
 @dataclass(frozen=True)
@@ -54,7 +40,6 @@ class LearnedSequence:
         To shrink errors 1000-fold on the network that was given.
     evaluations : int
         Periods whose product was computed.
-    stopped : {"end", "time", "interrupt", "bound"}
     """
 
     rounds: tuple[MixingMatrix, ...]
@@ -102,19 +87,18 @@ class LearnedSequence:
 
     def provenance(self) -> dict[str, Any]:
         """Return what a schedule file says about it."""
-        return {
-            "method": self.method,
-            "period": self.period,
-            "contraction": self.contraction,
-            "exact": self.exact,
-            "bound": self.bound,
-            "seconds": self.seconds,
-            "amplification": self.amplification,
-            "evaluations": self.evaluations,
-            "stopped": self.stopped,
-            "summary": self.sentence(),
-            **self.details,
-        }
+        names = (
+            "method",
+            "period",
+            "contraction",
+            "exact",
+            "bound",
+            "seconds",
+            "amplification",
+            "evaluations",
+            "stopped",
+        )
+        return {**{name: getattr(self, name) for name in names}, "summary": self.sentence(), **self.details}
 
     def sentence(self) -> str:
         """Say it in one sentence."""
@@ -128,37 +112,22 @@ class LearnedSequence:
             found += f", {self.seconds:.4g} s to shrink errors 1000-fold"
         if self.amplification > 1 + 1e-9:
             found += f"; a single round can enlarge errors {self.amplification:.3g}-fold"
-        return found + STOPPED[self.stopped]
+        return found + {**ENDINGS, "bound": "; no sequence is shorter"}.get(self.stopped, "")
 
 
-@dataclass
-class Best:
-    """The best sequence so far, and who is told of it."""
+class BestSequence(Search[LearnedSequence]):
+    """A search for sequences, which counts the periods that it evaluates."""
 
-    tell: Tell | None = None
-    on_better: Callable[[LearnedSequence], None] | None = None
-    best: LearnedSequence | None = None
-    evaluations: int = 0
-    begin: float = field(default_factory=time.monotonic)
-    told: float = -math.inf
+    evaluations = 0
 
-    def offer(self, found: LearnedSequence) -> None:
-        """Keep what is better."""
-        if self.best is None or _rank(found) < _rank(self.best):
-            self.best = found
-            self._say(found.sentence())
-            if self.on_better is not None:
-                self.on_better(found)
+    def keep(self, found: LearnedSequence) -> None:
+        """Keep a sequence if it is better, and report it."""
+        if self.offer(found, _rank(found)):
+            self.say(found.sentence())
 
-    def hint(self, text: str) -> None:
-        """Tell of progress, once a second."""
-        if time.monotonic() - self.told > 1:
-            self._say(text)
-
-    def _say(self, text: str) -> None:
-        if self.tell is not None:
-            self.told = time.monotonic()
-            self.tell(News(self.told - self.begin, text))
+    def result(self) -> LearnedSequence:
+        """Return the best sequence, with how the search ended."""
+        return replace(self.best, stopped=self.stopped, evaluations=self.evaluations)
 
 
 def _rank(found: LearnedSequence) -> tuple[float, float, int]:

@@ -23,8 +23,6 @@ import numpy as np
 
 from topokit.matrix import BoolArray, FloatArray, IntArray, MixingMatrix
 
-__all__ = ["LARGEST", "Limits", "error_norms", "exact_weights", "fit_weights", "incidence", "products", "rounds_of"]
-
 LARGEST = 100.0  # size of a weight that may have any sign
 LARGEST_DENOMINATOR = 5_000
 ROUNDING = 1e-10  # a random number is this near such a fraction in 1 of 300 cases
@@ -32,7 +30,7 @@ SIMPLE = 6  # largest denominator of the fractions that free weights are set to
 TRIED = 8  # of them
 
 
-class Limits(NamedTuple):
+class WeightLimits(NamedTuple):
     """What weights must keep to; one whose limits are equal stays as it is."""
 
     low: FloatArray  # shape (chains, rounds, edges)
@@ -63,51 +61,45 @@ def products(D: FloatArray, w: FloatArray) -> tuple[list[FloatArray], list[Float
     return before, after[::-1]
 
 
-def error_norms(D: FloatArray, w: FloatArray) -> FloatArray:
+def error_norms(product: FloatArray) -> FloatArray:
     """Compute ||product - J||_2 of each chain, shape (chains,)."""
-    error = products(D, w)[0][-1] - 1 / D.shape[2]
+    error = product - 1 / product.shape[1]
     squares = np.linalg.eigvalsh(error.swapaxes(1, 2) @ error)[:, -1]
     return np.asarray(np.sqrt(np.maximum(squares, 0.0)), dtype=np.float64)
 
 
-def fit_weights(D: FloatArray, w: FloatArray, limits: Limits, iterations: int) -> tuple[FloatArray, FloatArray]:
+def fit_weights(D: FloatArray, w: FloatArray, limits: WeightLimits, iterations: int) -> tuple[FloatArray, FloatArray]:
     """Bring the product of every chain near J, by Levenberg-Marquardt steps from w.
 
     Also returns ||product - J||_F^2 of each chain, which is never more than at the start.
     """
-    chains, rounds, nodes, count = D.shape
-    size = rounds * count
-    free = (limits.high > limits.low).reshape(chains, size)
-    both = free[:, :, None] & free[:, None, :]
-    touches = (D != 0).astype(np.float64)
-    damping = np.full(chains, 1e-2)
+    free = (limits.high > limits.low).reshape(len(D), -1)
+    both, identity = free[:, :, None] & free[:, None, :], np.eye(free.shape[1])
+    touches, damping = (D != 0).astype(np.float64), np.full((len(D), 1, 1), 1e-2)
     w = _within(w, limits, touches)
-
-    def tried(w: FloatArray) -> tuple[list[FloatArray], list[FloatArray], FloatArray, FloatArray]:
-        before, after = products(D, w)
-        error = before[-1] - 1 / nodes
-        return before, after, error, (error * error).sum((1, 2))
-
-    before, after, error, squares = tried(w)
+    normal, slope, squares = _linearised(D, w)
     for _ in range(iterations):
-        left = np.concatenate([after[t] @ D[:, t] for t in range(rounds)], axis=2)
-        right = np.concatenate([before[t].swapaxes(1, 2) @ D[:, t] for t in range(rounds)], axis=2)
-        normal = np.where(both, (left.swapaxes(1, 2) @ left) * (right.swapaxes(1, 2) @ right), 0.0)
-        slope = ((error @ right) * left).sum(axis=1) * free
-        step = np.linalg.solve(normal + damping[:, None, None] * np.eye(size), slope[..., None])[..., 0]
+        step = np.linalg.solve(normal * both + damping * identity, (slope * free)[..., None])
         trial = _within(w + step.reshape(w.shape), limits, touches)
-        b, a, e, after_step = tried(trial)
-        better = after_step < squares
-        keep = better[:, None, None]
-        w, error = np.where(keep, trial, w), np.where(keep, e, error)
-        before = [np.where(keep, new, old) for new, old in zip(b, before, strict=True)]
-        after = [np.where(keep, new, old) for new, old in zip(a, after, strict=True)]
-        squares = np.where(better, after_step, squares)
-        damping = np.clip(np.where(better, 0.3 * damping, 5 * damping), 1e-12, 1e4)
+        there = _linearised(D, trial)
+        better = there[2] < squares
+        for old, new in zip((w, normal, slope, squares), (trial, *there), strict=True):
+            old[better] = new[better]
+        damping = np.clip(np.where(better[:, None, None], 0.3, 5) * damping, 1e-12, 1e4)
     return w, squares
 
 
-def _within(w: FloatArray, limits: Limits, touches: FloatArray) -> FloatArray:
+def _linearised(D: FloatArray, w: FloatArray) -> tuple[FloatArray, FloatArray, FloatArray]:
+    """Return matrix and right-hand side of the normal equations of each chain, and ||product - J||_F^2."""
+    before, after = products(D, w)
+    left = np.concatenate([after[t] @ D[:, t] for t in range(D.shape[1])], axis=2)
+    right = np.concatenate([before[t].swapaxes(1, 2) @ D[:, t] for t in range(D.shape[1])], axis=2)
+    error = before[-1] - 1 / D.shape[2]
+    normal = (left.swapaxes(1, 2) @ left) * (right.swapaxes(1, 2) @ right)
+    return normal, ((error @ right) * left).sum(axis=1), (error * error).sum((1, 2))
+
+
+def _within(w: FloatArray, limits: WeightLimits, touches: FloatArray) -> FloatArray:
     """Bring weights within their limits, and the sums at nodes: an edge gives way by its more crowded end."""
     w = np.clip(w, limits.low, limits.high)
     if not limits.sums:
@@ -118,13 +110,7 @@ def _within(w: FloatArray, limits: Limits, touches: FloatArray) -> FloatArray:
 
 
 def exact_weights(
-    edges: IntArray,
-    used: BoolArray,
-    weights: FloatArray,
-    nodes: int,
-    *,
-    nonnegative: bool = True,
-    deadline: float = np.inf,
+    edges: IntArray, used: BoolArray, weights: FloatArray, nodes: int, nonnegative: bool, deadline: float
 ) -> tuple[FloatArray, list[list[Fraction]] | None]:
     """Solve for exact averaging from weights close to it, and guess the fractions; None if they do not look like any.
 
@@ -138,7 +124,7 @@ def exact_weights(
     def solved(start: FloatArray, fixed: FloatArray, iterations: int) -> tuple[FloatArray, bool]:
         known = ~np.isnan(fixed)
         start = np.where(known, fixed, start)
-        limits = Limits(np.where(known, fixed, low)[None], np.where(known, fixed, high)[None], nonnegative)
+        limits = WeightLimits(np.where(known, fixed, low)[None], np.where(known, fixed, high)[None], nonnegative)
         found, squares = fit_weights(D, start[None], limits, iterations)
         return found[0], bool(squares[0] < 1e-22)  # ||product - J||_F^2 of a solution
 
@@ -166,12 +152,8 @@ def exact_weights(
 
 def _most_movable(D: FloatArray, w: FloatArray, free: BoolArray) -> tuple[int, int] | None:
     """Return the weight that moves most along the solutions, or None if they are isolated."""
-    before, after = products(D, w[None])
-    left = np.concatenate([(after[t] @ D[:, t])[0] for t in range(len(w))], axis=1)
-    right = np.concatenate([(before[t].swapaxes(1, 2) @ D[:, t])[0] for t in range(len(w))], axis=1)
     which = np.flatnonzero(free)
-    normal = (left[:, which].T @ left[:, which]) * (right[:, which].T @ right[:, which])
-    values, vectors = np.linalg.eigh(normal)
+    values, vectors = np.linalg.eigh(_linearised(D, w[None])[0][0][np.ix_(which, which)])
     null = vectors[:, values < 1e-10]
     if not null.size:
         return None
@@ -209,13 +191,9 @@ def rounds_of(
             for i, j in ((a, b), (b, a)):
                 entries[i, j] = entries.get((i, j), Fraction(0)) + w
                 own[i] = own[i] - w
-        entries.update(
-            {
-                (i, i): value
-                for i, value in enumerate(own)
-                if value and (isinstance(value, Fraction) or abs(value) > 1e-15)  # self weights that are rounding of 0
-            }
-        )
+        for i, value in enumerate(own):
+            if abs(float(value)) > (0 if isinstance(value, Fraction) else 1e-15):  # not what rounding leaves of 0
+                entries[i, i] = value
         target, source = np.array(sorted(entries), dtype=np.int64).T
         listed = [entries[key] for key in sorted(entries)]
         if all(isinstance(value, Fraction) for value in listed):

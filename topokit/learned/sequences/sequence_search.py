@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-import time
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from fractions import Fraction
 
 import networkx as nx
@@ -12,15 +12,13 @@ import numpy as np
 
 from topokit.errors import ConvergenceError, GraphError
 from topokit.graphs.edge_colouring import decompose
-from topokit.learned.sequences.anneal import Annealing, Chains, Exchanges, Permutations
-from topokit.learned.sequences.learned_sequence import Best, LearnedSequence, Stopped, least_rounds
+from topokit.learned.sequences.anneal import Exchanges, Permutations, anneal
+from topokit.learned.sequences.learned_sequence import BestSequence, LearnedSequence, least_rounds
 from topokit.learned.sequences.period_fit import exact_weights, rounds_of
 from topokit.matrix import BoolArray, FloatArray, IntArray, MixingMatrix
 from topokit.topologies import base_graph
 from topokit.topologies.euclid import euclid_sequence
-from topokit.weights.optimal.period import period_norm, period_weights
-
-__all__ = ["STEPS", "SequenceSearch", "colour_rounds", "side_by_side"]
+from topokit.weights.optimal.period import period_weights
 
 STEPS = 1000  # moves of a chain
 MOST_WEIGHTS = 160  # of a period that is annealed; beyond, there are products of sequences
@@ -32,18 +30,17 @@ CLOSE = -7.0  # ln ||product - J||_2 from which a chain is worth an end
 class SequenceSearch:
     """The search for a sequence without a network; `learn_sequence` says what the parameters are."""
 
-    nodes: int
-    degree: int
+    found: BestSequence
     allowed: BoolArray
-    free: bool
+    degree: int
     nonnegative: bool
     seed: int
     steps: int
-    deadline: float
-    found: Best
+    free: bool = True
     directed: bool = False
 
     def __post_init__(self) -> None:
+        self.nodes = len(self.allowed)
         self.degree = min(self.degree, self.nodes - 1)
         self.bound = least_rounds(self.nodes, self.degree, directed=self.directed)
         self.known: list[tuple[str, tuple[MixingMatrix, ...]]] = []  # exact sequences that there are for every n
@@ -52,94 +49,74 @@ class SequenceSearch:
             if self.degree == 1:
                 self.known.append(("euclid", euclid_sequence(self.nodes)))
 
-    @property
-    def best(self) -> LearnedSequence:
-        """The best sequence so far."""
-        assert self.found.best is not None
-        return self.found.best
-
-    def shortest(self) -> Stopped:
+    def shortest(self) -> LearnedSequence:
         """Search for the fewest rounds that average exactly, else for those that shrink errors most."""
+        found = self.found
+        if not self.known:
+            for period in range(self.bound, self.bound + LONGER + 1):
+                if self.of_period(period).solved or found.timed_out:
+                    break
+            return found.best
         for name, rounds in self.known:
             self._offer(rounds, name)
-        if self.known:
-            self._products()
-            while self.best.period > self.bound:
-                period = self.best.period - 1
-                if period * (self.nodes * self.degree // 2) > MOST_WEIGHTS:
-                    return "end"
-                self._anneal(self._exchanges(period), exact=True)
-                if self.best.period > period:
-                    return self._ended
-            return "bound"
-        for period in range(self.bound, self.bound + LONGER + 1):
-            stopped = self.of_period(period)
-            if stopped == "time" or self.best.solved:
-                return stopped
-        return "end"
+        self._products()
+        for period in range(found.best.period - 1, self.bound - 1, -1):
+            if found.best.period > period + 1 or period * (self.nodes * self.degree // 2) > MOST_WEIGHTS:
+                break
+            self._anneal(self._exchanges(period), exact=True)
+        if found.best.period <= self.bound:
+            found.stopped = "bound"
+        return found.best
 
     def _products(self) -> None:
         """Put what is learned for factors of n together, one after the other, where that can be so short."""
         for a in range(math.isqrt(self.nodes), 1, -1):
             b, rest = divmod(self.nodes, a)
-            if rest or least_rounds(a, self.degree) + least_rounds(b, self.degree) >= self.best.period:
+            if rest or least_rounds(a, self.degree) + least_rounds(b, self.degree) >= self.found.best.period:
                 continue
             parts = []
             for size in (a, b):
-                everybody, found = ~np.eye(size, dtype=np.bool_), Best()
-                options = self.free, self.nonnegative, self.seed, self.steps, self.deadline
-                SequenceSearch(size, self.degree, everybody, *options, found).shortest()
-                assert found.best is not None
-                self.found.evaluations += found.evaluations
-                parts.append(found.best.rounds)
+                factor = replace(self, found=BestSequence(self.found.deadline), allowed=~np.eye(size, dtype=np.bool_))
+                parts.append(factor.shortest().rounds)
+                self.found.evaluations += factor.found.evaluations
             self._offer(side_by_side(*parts), f"product of {a} x {b}")
 
-    def of_period(self, period: int) -> Stopped:
+    def of_period(self, period: int) -> LearnedSequence:
         """Search among sequences of so many rounds: for one that is exact, then for one that shrinks errors most."""
-        done: Stopped = "bound" if period == self.bound else "end"
         for name, rounds in self.known:
             if len(rounds) <= period:  # exact; what follows keeps it so
                 self._offer((rounds * period)[:period], name)
-                return done
-        exact = self.free and period >= self.bound
-        if exact or not self.directed:
-            self._anneal(self._exchanges(period), exact=exact)
-        if self.directed:
-            rng = np.random.default_rng([self.seed, self.nodes, self.degree, period, 2])
-            self._anneal(Permutations(self.allowed, self.degree, period, rng), exact=False)
-        if self.best.solved:
-            return done
-        return self._ended
+                break
+        else:
+            exact = self.free and period >= self.bound
+            if exact or not self.directed:
+                self._anneal(self._exchanges(period), exact=exact)
+            if self.directed:
+                rng = np.random.default_rng([self.seed, self.nodes, self.degree, period, 2])
+                self._anneal(Permutations(self.allowed, self.degree, period, rng), exact=False)
+        if self.found.best.solved and period == self.bound:
+            self.found.stopped = "bound"
+        return self.found.best
 
-    @property
-    def _ended(self) -> Stopped:
-        return "time" if time.monotonic() > self.deadline else "end"
-
-    def _anneal(self, periods: Annealing, *, exact: bool) -> None:
+    def _anneal(self, periods: Exchanges | Permutations, *, exact: bool) -> None:
         """Anneal periods for one that averages exactly, if asked; without any, offer what shrinks errors most."""
-        least, best = math.inf, {name: values[0].copy() for name, values in periods.chains.items()}
-
-        def seen(chains: Chains) -> bool:
-            nonlocal least, best
-            k = int(chains["cost"].argmin())
-            if chains["cost"][k] < least - 1e-9:
-                least, best = float(chains["cost"][k]), {name: values[k].copy() for name, values in chains.items()}
-                self.found.hint(f"{periods.period} rounds shrink errors to {math.exp(least):.3g}")
-            if not exact or not isinstance(periods, Exchanges):
-                return False
-            close = np.flatnonzero(chains["cost"] < CLOSE).tolist()
-            return any(self._solve(periods, chains["stubs"][k], chains["weights"][k]) for k in close)
-
+        least, best = math.inf, {name: values[0].copy() for name, values in periods.start.items()}
         try:
-            periods.run(self.steps, self.deadline, seen)
+            for chains in anneal(periods, self.steps, self.found.deadline):
+                self.found.evaluations += len(chains["cost"])
+                k = int(chains["cost"].argmin())
+                if chains["cost"][k] < least - 1e-9:
+                    least, best = float(chains["cost"][k]), {name: values[k].copy() for name, values in chains.items()}
+                    self.found.say(f"{periods.period} rounds shrink errors to {math.exp(least):.3g}")
+                if exact and isinstance(periods, Exchanges):
+                    close = np.flatnonzero(chains["cost"] < CLOSE)
+                    if any(self._solve(periods, chains["stubs"][k], chains["weights"][k]) for k in close):
+                        break
         except KeyboardInterrupt:
             self._offer(periods.rounds(best))
             raise
-        finally:
-            self.found.evaluations += periods.evaluations
-        if self.found.best is None or not self.best.solved:
-            rounds = periods.rounds(best)
-            self._offer(self._optimal(rounds) if self.free else rounds)
+        if self.found.cost is None or not self.found.best.solved:
+            self._offer_optimised(periods.rounds(best))
 
     def _solve(self, periods: Exchanges, stubs: IntArray, weights: FloatArray) -> bool:
         """Solve for exact averaging near a chain, once for each choice of pairs; say whether that is proved."""
@@ -147,39 +124,31 @@ class SequenceSearch:
             return False
         periods.asked.add(stubs.tobytes())
         edges, used = periods.joined(stubs)
-        solution, fractions = exact_weights(
-            edges, used, weights, self.nodes, nonnegative=self.nonnegative, deadline=self.deadline
-        )
+        solution, fractions = exact_weights(edges, used, weights, self.nodes, self.nonnegative, self.found.deadline)
         for values in (fractions, solution.tolist()):
             if values is not None:
                 found = LearnedSequence.of(rounds_of(self.nodes, edges.tolist(), values), self.bound)
                 if found.solved:
-                    self.found.offer(found)
+                    self.found.keep(found)
                     return found.exact
         return False
 
-    def _optimal(self, rounds: tuple[MixingMatrix, ...]) -> tuple[MixingMatrix, ...]:
-        """Return rounds with the weights of the least spectral norm nearby, unless that fails or there is no time."""
-        left = self.deadline - time.monotonic()
-        if left <= 0:
-            return rounds
-        try:
-            limit = None if math.isinf(left) else left
-            found = period_weights(rounds, nonnegative=self.nonnegative, time_limit=limit)
-        except (ConvergenceError, GraphError):  # too few rounds to connect the nodes, too
-            return rounds
-        better = found.rounds if found.norm < period_norm(rounds) else rounds
-        if found.stopped == "interrupt":
-            self._offer(better)
+    def _offer_optimised(self, rounds: tuple[MixingMatrix, ...]) -> None:
+        """Offer rounds with the weights of the least spectral norm nearby, unless that fails or there is no time."""
+        optimal = None
+        if self.free and not self.found.timed_out:
+            with suppress(ConvergenceError, GraphError):  # too few rounds to connect the nodes, too
+                optimal = period_weights(rounds, nonnegative=self.nonnegative, time_limit=self.found.time_left)
+        self._offer(rounds if optimal is None else optimal.rounds)
+        if optimal is not None and optimal.stopped == "interrupt":
             raise KeyboardInterrupt
-        return better
 
     def _exchanges(self, period: int) -> Exchanges:
         rng = np.random.default_rng([self.seed, self.nodes, self.degree, period])
-        return Exchanges(self.allowed, self.degree, period, rng, free=self.free, nonnegative=self.nonnegative)
+        return Exchanges(self.allowed, self.degree, period, rng, self.free, self.nonnegative)
 
     def _offer(self, rounds: tuple[MixingMatrix, ...], method: str = "search") -> None:
-        self.found.offer(LearnedSequence.of(rounds, self.bound, method))
+        self.found.keep(LearnedSequence.of(rounds, self.bound, method))
 
 
 def colour_rounds(allowed: BoolArray, degree: int, period: int | None) -> tuple[MixingMatrix, ...] | None:

@@ -9,7 +9,6 @@ starts.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 from typing import Literal
 
 import numpy as np
@@ -17,15 +16,12 @@ import numpy as np
 from topokit.errors import InputError
 from topokit.learned.limits import Limits
 from topokit.learned.sequences.host_sequences import HOST_STEPS, STANDSTILL, host_sequence
-from topokit.learned.sequences.learned_sequence import Best, LearnedSequence
+from topokit.learned.sequences.learned_sequence import BestSequence, LearnedSequence
 from topokit.learned.sequences.sequence_search import STEPS, SequenceSearch, colour_rounds
 from topokit.matrix import BoolArray
 from topokit.network.cost import require_nodes
 from topokit.network.model import Network
 from topokit.search import Tell
-from topokit.threads import few_threads
-
-__all__ = ["learn_sequence"]
 
 
 def learn_sequence(
@@ -68,7 +64,6 @@ def learn_sequence(
     directed : bool, default False
         Whether nodes may hear one peer and tell another, with the same number of messages. Where rounds are too few to
         be exact, that shrinks errors more. Needs a period.
-    seed : int, default 0
     steps : int, optional
         Moves of a chain, for each number of rounds that is tried: 1000 by default, and 400 among hosts.
     deadline : float
@@ -83,7 +78,7 @@ def learn_sequence(
     LearnedSequence
         The rounds are symmetric unless directed ones are asked for. Where neither the pairs nor the period nor the
         weights are limited, never longer than `base_graph` of this degree, or with one peer than `euclid_sequence`.
-        Interrupted (``KeyboardInterrupt``), the best so far.
+        It is proved to be shortest only where it meets `bound`. After Ctrl-C, the best so far.
 
     Raises
     ------
@@ -91,10 +86,6 @@ def learn_sequence(
         If a number makes no sense, or the mask is not symmetric.
     GraphError
         If the allowed pairs, or those of them that have links both ways, leave the nodes disconnected.
-
-    Notes
-    -----
-    One period averages exactly, from its start. What is found is not proved to be shortest unless it meets `bound`.
 
     Examples
     --------
@@ -104,7 +95,17 @@ def learn_sequence(
     >>> found.sentence()
     '3 rounds, exact (at least 3 are needed); no sequence is shorter'
     """
-    mask = _checked(nodes, degree, period, allowed, weights, steps, network)
+    for name, value in (("degree", degree), ("period", period), ("steps", steps)):
+        if value is not None and value < 1:
+            raise InputError(f"the {name} must be at least 1, got {value}")
+    if weights not in ("free", "equal"):
+        raise InputError(f"weights is {weights!r}; expected 'free' or 'equal'")
+    limits = Limits(nodes, allowed=allowed)
+    if network is not None:
+        require_nodes(nodes, network)
+        limits = Limits.of_network(network, allowed=allowed)
+    limits.require()
+    mask = limits.pairs
     if directed and (period is None or network is not None):
         raise InputError("directed rounds are searched for a given period without a network; give a period")
     if network is not None:
@@ -124,44 +125,18 @@ def learn_sequence(
             tell=tell,
             on_better=on_better,
         )
-    best = Best(tell, on_better)
-    options = weights == "free", nonnegative, seed, steps or STEPS, deadline
-    search = SequenceSearch(nodes, degree, mask, *options, best, directed)
-    with few_threads(nodes):
-        try:
-            stopped = search.shortest() if period is None else search.of_period(period)
-        except KeyboardInterrupt:
-            stopped = "interrupt"
-            if best.best is None:
-                raise
-    found = replace(search.best, stopped=stopped, evaluations=best.evaluations)
+    best = BestSequence(deadline, tell, on_better)
+    search = SequenceSearch(best, mask, degree, nonnegative, seed, steps or STEPS, weights == "free", directed)
+    with best.running(nodes):
+        if period is None:
+            search.shortest()
+        else:
+            search.of_period(period)
+    found = best.result()
     if not found.exact and found.contraction > 1 - STANDSTILL:
         every = None if directed else colour_rounds(mask, degree, period)
         if every is not None:
-            found = LearnedSequence.of(every, found.bound, "edge colouring", stopped=stopped)
-        elif stopped in ("time", "interrupt"):
+            found = LearnedSequence.of(every, found.bound, "edge colouring", stopped=found.stopped)
+        elif found.stopped in ("time", "interrupt"):
             raise InputError("no sequence whose rounds connect all nodes was found: allow more time, or more rounds")
     return found
-
-
-def _checked(
-    nodes: int,
-    degree: int,
-    period: int | None,
-    allowed: BoolArray | None,
-    weights: str,
-    steps: int | None,
-    network: Network | None,
-) -> BoolArray:
-    """Refuse numbers that make no sense, and return which pairs may exchange and have links."""
-    for name, value in (("degree", degree), ("period", period), ("steps", steps)):
-        if value is not None and value < 1:
-            raise InputError(f"the {name} must be at least 1, got {value}")
-    if weights not in ("free", "equal"):
-        raise InputError(f"weights is {weights!r}; expected 'free' or 'equal'")
-    limits = Limits(nodes, allowed=allowed)
-    if network is not None:
-        require_nodes(nodes, network)
-        limits = Limits.of_network(network, allowed=allowed)
-    limits.require()
-    return limits.pairs

@@ -1,20 +1,9 @@
 """Optimal mixing weights, with proof of how near to the optimum they are.
 
-=================  ======================================================================================
-`weights`          from a graph to optimal weights: which method suits, when it stops, and what is kept
-`problem`          what is asked for: edges, signs, bounds, self-loops
-`certificate`      a bound from below that anyone can compute again, and `recheck` it from a schedule file
-`one_weight`       closed forms: the best common weight of all edges, and others that have to be beaten
-`characters`       circulant graphs, tori, hypercubes: a linear program
-`interior_point`   any graph up to some thousand edges, to ten digits
-`first_order`      larger graphs
-`sdp`              the same problems through cvxpy
-`connectivity`     the largest algebraic connectivity within linear limits; rates of asynchronous gossip
-`period`           weights for all rounds of a period
-`on_network`       weights that agree soonest on a network
-`central_path`     the interior-point method itself, for any matrices that are affine in weights
-`affine`           these matrices: Laplacians of edges, and what the norm of a matrix takes
-=================  ======================================================================================
+`weights` chooses the method for a `problem`. The solvers are `interior_point` (on `central_path` and `affine`),
+`first_order` for larger graphs, and cvxpy's `sdp`. Symmetry reduces a problem to a linear program (`characters`) or to
+`one_weight`. Each gives a `certificate`, which `recheck` verifies from a schedule file. `connectivity`, `period` and
+`on_network` solve other problems by the same interior-point method.
 """
 
 from topokit.search import Progress

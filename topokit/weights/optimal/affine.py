@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple
@@ -10,11 +11,8 @@ import numpy as np
 from scipy import sparse
 
 from topokit.matrix import EPS, FloatArray, IntArray
-from topokit.search import Clock
 from topokit.weights.optimal.central_path import LinearLimits, central_path
 from topokit.weights.optimal.problem import WeightProblem
-
-__all__ = ["AffineMatrix", "Embedded", "Laplacians", "least_affine_norm"]
 
 BLOCK = 4_000_000  # entries of the linear system that are made at a time
 
@@ -22,8 +20,6 @@ BLOCK = 4_000_000  # entries of the linear system that are made at a time
 class Laplacians:
     """The matrices L + s (I - J) + J, and 2 I - L + s (I - J) - J: -s is a lower bound of mu_2(L), and of 2 - mu_n(L).
 
-    Notes
-    -----
     As the Laplacian of an edge is a_e a_e^T, entries of the linear system are sums of (a_e^T X a_f) (a_e^T Y a_f).
     """
 
@@ -109,21 +105,19 @@ class AffineMatrix(NamedTuple):
 
 
 def least_affine_norm(
-    affine: AffineMatrix, limits: LinearLimits, start: FloatArray, *, tolerance: float, clock: Clock
+    affine: AffineMatrix, limits: LinearLimits, start: FloatArray, tolerance: float, deadline: float
 ) -> tuple[FloatArray, float, float]:
     """Minimise ||M(w)||_2 within limits by a primal-dual interior-point method.
 
-    Return weights, norm, and a bound that no weights within the limits go below. It ends when norm and bound are as
-    close as the tolerance, or when time is up. For any G whose singular values sum to 1
-    and any prices p >= 0 of the sums, the bound is <G, M(0)> - sum p + sum_k min over w_k in its range of
-    w_k (<G, D_k> + p's of k).
+    Return weights, norm, and a bound that no weights within the limits go below. For any G whose singular values sum to
+    1 and any prices p >= 0 of the sums, the bound is <G, M(0)> - sum p + sum_k min of w_k (<G, D_k> + p's of k).
     """
     w = limits.inside(start)
     best, bound = (affine.norm(w), w), -np.inf
     for point in central_path(Embedded(affine, limits), w, best[0]):
         bound = max(bound, _bound(affine, limits, point.duals[0], limits.prices(point.multipliers)))
         best = min(best, (affine.norm(point.x), point.x), key=lambda pair: pair[0])
-        if best[0] - bound <= tolerance or clock.is_up:
+        if best[0] - bound <= tolerance or time.monotonic() > deadline:
             break
     return best[1], best[0], bound
 

@@ -12,12 +12,16 @@ tr(A_ki S_k^-1 A_kj Y_k), and a general solver would spend n times as much on th
 
 Steps are by Mehrotra's predictor and corrector in the direction of Helmberg, Kojima and Monteiro (HKM). Some 15 lead
 to eight digits, whatever the size.
+
+.. [1] S. Mehrotra, "On the implementation of a primal-dual interior point method", SIAM J. Optim. 2(4), 1992.
+.. [2] C. Helmberg, F. Rendl, R. J. Vanderbei, H. Wolkowicz, "An interior-point method for semidefinite programming",
+   SIAM J. Optim. 6(2), 1996.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
@@ -25,8 +29,6 @@ import numpy as np
 from scipy import linalg, sparse
 
 from topokit.matrix import EPS, FloatArray
-
-__all__ = ["LinearLimits", "Point", "Program", "central_path", "longest_step"]
 
 Matrices: TypeAlias = "Sequence[FloatArray]"
 
@@ -38,21 +40,11 @@ SHORTER, SHORTEST = 0.8, 1e-4  # steps that rounding errors make too long are sh
 
 
 class Program(Protocol):
-    """The matrices C_k and A_ki, by what they do.
+    """The matrices C_k and A_ki, by what they do."""
 
-    Attributes
-    ----------
-    limits : LinearLimits
-        Of the weights.
-    basis : ndarray, shape (K, r), or None
-        Columns that span the directions that equations leave free; None where there are none.
-    fixed : sequence of ndarray
-        C_k.
-    """
-
-    limits: LinearLimits
-    basis: FloatArray | None
-    fixed: Matrices
+    limits: LinearLimits  # of the weights
+    basis: FloatArray | None  # columns that span the directions that equations leave free; None without equations
+    fixed: Matrices  # C_k
 
     def change(self, s: float, x: FloatArray) -> Matrices:
         """Return s A_k0 + sum_i x_i A_ki for each k."""
@@ -88,13 +80,6 @@ def central_path(program: Program, x: FloatArray, optimum: float, accuracy: floa
 
     `optimum` is the least s at these weights, and `accuracy` the distance of s from the optimum, relative to s, at
     which to go no further, but to the centre.
-
-    References
-    ----------
-    .. [1] S. Mehrotra, "On the implementation of a primal-dual interior point method", SIAM Journal on Optimization
-       2(4), 1992.
-    .. [2] C. Helmberg, F. Rendl, R. J. Vanderbei, H. Wolkowicz, "An interior-point method for semidefinite
-       programming", SIAM Journal on Optimization 6(2), 1996.
     """
     s = optimum + max(abs(optimum) / 2, 1e-9)
     matrices = _matrices(program, s, x)
@@ -281,10 +266,6 @@ class LinearLimits:
     def prices(self, multipliers: FloatArray) -> FloatArray:
         """Return the multipliers of the sums, out of those of all slacks."""
         return multipliers[multipliers.size - self.most.size :]
-
-    def near(self, x: FloatArray, radius: float) -> LinearLimits:
-        """Tighten the range of each weight to `radius` about x."""
-        return replace(self, low=np.maximum(self.low, x - radius), high=np.minimum(self.high, x + radius))
 
     def inside(self, x: FloatArray) -> FloatArray:
         """Return a point a little off x that touches no limit; x itself must keep them, and ranges must be finite."""

@@ -16,6 +16,7 @@ a good one. Y is stored in factors, Y = L R^T, whose columns show that ||Y||_* i
 from __future__ import annotations
 
 import base64
+from bisect import bisect_left
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -23,10 +24,8 @@ from typing import Any
 import numpy as np
 
 from topokit.errors import ScheduleError
-from topokit.matrix import EPS, FloatArray, IntArray
+from topokit.matrix import EPS, FloatArray
 from topokit.weights.optimal.problem import WeightProblem
-
-__all__ = ["UNUSED", "Certificate", "Iterate", "compact", "dual_bound", "width"]
 
 ALLOWED = 32  # rounding errors, besides one for each column
 LARGE = 2_000_000  # numbers from which on they are stored in single precision
@@ -66,7 +65,6 @@ class Certificate:
 
     Attributes
     ----------
-    problem : WeightProblem
     left, right : ndarray of float64, shape (n, r)
         Y = left right^T; any scale.
     prices : ndarray of float64, shape (n,)
@@ -137,7 +135,9 @@ class Certificate:
     def from_dict(cls, nodes: int, content: Mapping[str, Any]) -> Certificate:
         """Read a certificate for a graph of this many nodes."""
         try:
-            edges, upper = _edges(nodes, content["edges"]), content.get("upper")
+            edges, upper = np.array(content["edges"], dtype=np.int64).reshape(-1, 2), content.get("upper")
+            if ((edges < 0) | (edges >= nodes)).any():
+                raise ValueError(f"an edge leaves the nodes 0 to {nodes - 1}")
             if upper is not None:
                 upper = np.array([np.inf if bound is None else float(bound) for bound in upper]).reshape(len(edges))
             if (kind := content["self_weights"]) not in ("free", "nonnegative", "zero"):
@@ -155,13 +155,6 @@ class Certificate:
             raise ScheduleError(f"the certificate has no {error.args[0]}") from None
         except (TypeError, ValueError, OverflowError) as error:
             raise ScheduleError(f"the certificate is malformed: {error}") from None
-
-
-def _edges(nodes: int, listed: Any) -> IntArray:
-    edges: IntArray = np.array(listed, dtype=np.int64).reshape(-1, 2)
-    if edges.size and not (edges.min() >= 0 and edges.max() < nodes):
-        raise ValueError(f"an edge leaves the nodes 0 to {nodes - 1}")
-    return edges
 
 
 def _packed(values: FloatArray) -> dict[str, Any]:
@@ -194,6 +187,11 @@ class Iterate:
     lower: float
     certificate: Callable[[], Certificate]
 
+    @property
+    def width(self) -> float:
+        """The certificate width."""
+        return width(self.upper, self.lower)
+
     def joined(self, other: Iterate | None) -> Iterate:
         """Return the better weights with the better proof."""
         if other is None:
@@ -212,20 +210,11 @@ def compact(certificate: Certificate, upper: float) -> Certificate:
     norm = np.abs(values).sum() / (left * left).sum()  # what the columns did not show of the norm
     columns, signs = vectors * np.sqrt(np.abs(values)), np.sign(values)
 
-    def with_columns(count: int) -> tuple[Certificate, float]:
+    def with_columns(count: int) -> Certificate:
         few = columns[:, :count]
-        made = Certificate(certificate.problem, few, few * signs[:count], certificate.prices / norm)
-        return made, made.bound(upper)
+        return Certificate(certificate.problem, few, few * signs[:count], certificate.prices / norm)
 
-    best, reached = with_columns(len(values))
+    reached = with_columns(len(values)).bound(upper)
     enough = reached - max(LOSS * (upper - reached), NOTHING * (1 - upper))
-    # Fewer columns prove less, nearly: not one by one.
-    low, high = 0, len(values)
-    while high - low > max(1, high // 50):
-        middle = (low + high) // 2
-        fewer, proved = with_columns(middle)
-        if proved >= enough:
-            best, high = fewer, middle
-        else:
-            low = middle
-    return best
+    # Fewer columns prove less, as a rule.
+    return with_columns(bisect_left(range(len(values)), True, 1, key=lambda k: with_columns(k).bound(upper) >= enough))

@@ -16,6 +16,7 @@ Boyd, Diaconis, Parrilo and Xiao, "Fastest mixing Markov chain on graphs with sy
 
 from __future__ import annotations
 
+import time
 from typing import Any
 
 import numpy as np
@@ -24,12 +25,9 @@ from scipy import optimize, sparse
 
 from topokit.errors import ConvergenceError, GraphError
 from topokit.matrix import EPS, FloatArray, IntArray
-from topokit.search import Clock
 from topokit.spectral.groups import group_shape, turns
 from topokit.weights.optimal.certificate import Certificate, Iterate
 from topokit.weights.optimal.problem import NO_WEIGHTS, WeightProblem
-
-__all__ = ["cayley_shape", "character_weights"]
 
 TOLERANCE = 1e-9  # of HiGHS, and of the gap, relative to itself
 PROGRAMS = 60  # that are solved at most
@@ -47,11 +45,8 @@ def cayley_shape(problem: WeightProblem) -> tuple[int, ...] | None:
     return group_shape(pattern)
 
 
-def character_weights(problem: WeightProblem, shape: tuple[int, ...], clock: Clock) -> Iterate:
-    """Solve a problem that is invariant under shifts of each digit, as `cayley_shape` finds it.
-
-    When time is up, no further program is solved; at least one is.
-    """
+def character_weights(problem: WeightProblem, shape: tuple[int, ...], deadline: float) -> Iterate:
+    """Solve a problem that is invariant under shifts of each digit, as `cayley_shape` finds it."""
     program = _Program(problem, shape)
     mode, angle = program.first_cuts()
     best, reached = program.start, float(program.gaps(program.start).min())
@@ -61,7 +56,7 @@ def character_weights(problem: WeightProblem, shape: tuple[int, ...], clock: Clo
         if gaps.min() > reached:
             best, reached = weights, float(gaps.min())
         allowed = TOLERANCE * program.unit
-        if most - reached <= allowed or clock.is_up:
+        if most - reached <= allowed or time.monotonic() > deadline:
             break
         # Tangents at the characters that are slower than the program thinks, where neighbours are not slower still.
         lowest = np.r_[gaps[1:] >= gaps[:-1], True] & np.r_[True, gaps[:-1] >= gaps[1:]]

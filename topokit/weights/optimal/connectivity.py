@@ -22,21 +22,11 @@ from topokit.errors import GraphError, InputError
 from topokit.graphs.adjacency import GraphLike, adjacency_of_edges, sorted_edges
 from topokit.graphs.messages import messages_of, require_connected
 from topokit.matrix import EPS, FloatArray, IntArray
-from topokit.search import Clock
+from topokit.search import Search, deadline_of
 from topokit.threads import few_threads
 from topokit.weights.optimal.affine import Laplacians
 from topokit.weights.optimal.central_path import LinearLimits, Point, central_path
 from topokit.weights.optimal.problem import WeightProblem, numbers_of
-
-__all__ = [
-    "Connectivity",
-    "ConnectivityProblem",
-    "connectivity_remark",
-    "fastest_mixing_process",
-    "maximal_connectivity",
-    "optimal_rates",
-    "path_of",
-]
 
 TOLERANCE = 1e-8  # relative width at which to stop
 MEMORY = 4e9  # bytes, for some 12 matrices of n^2 numbers and 4 of K^2
@@ -48,17 +38,14 @@ class Connectivity:
 
     Attributes
     ----------
-    edges : ndarray of int64, shape (m, 2)
-    groups : ndarray of int64, shape (m,)
-        Number of the group of each edge.
+    edges, groups : ndarray of int64, shapes (m, 2) and (m,)
+        The edges, and the number of the group of each.
     values : ndarray of float64, shape (K,)
         Weight of the edges of each group, within the limits.
     mu2 : float
         Second smallest eigenvalue of the weighted Laplacian, computed from the values.
     bound : float
         No values within the limits reach more than this.
-    iterations : int
-    seconds : float
     """
 
     edges: IntArray
@@ -115,14 +102,9 @@ class ConnectivityProblem:
         np.minimum.at(share, column, self.bounds[row] / parts[row] / entries.data[used])
         return share
 
-    @property
-    def graph(self) -> WeightProblem:
-        """The edges alone."""
-        return WeightProblem(self.nodes, self.edges)
-
     def connectivity(self, values: FloatArray) -> float:
         """Compute mu_2(sum_k x_k L_k)."""
-        return float(np.linalg.eigvalsh(self.graph.laplacian(values[self.groups]))[1])
+        return float(np.linalg.eigvalsh(WeightProblem(self.nodes, self.edges).laplacian(values[self.groups]))[1])
 
     def filled(self, values: FloatArray) -> FloatArray:
         """Scale weights so that they just keep all limits."""
@@ -161,20 +143,20 @@ def maximal_connectivity(
         )
     if not tolerance > 0:
         raise InputError(f"the tolerance must be a positive number, got {tolerance!r}")
-    clock, last = Clock(time_limit), 0.0
-    values, most, bound, centring = problem.start(), 0.0, np.inf, 0
+    search: Search[None] = Search(deadline_of(time_limit))
+    values, most, bound, centring, last = problem.start(), 0.0, np.inf, 0, 0.0
     with few_threads(problem.nodes):
         for iterations, point in enumerate(path_of(problem, tolerance / 4)):  # noqa: B007
-            now = clock.seconds
+            now = search.seconds
             bound = min(bound, problem.bound(point.dual_factors[0], point.multipliers[problem.count :]))
             if -point.s > most - (bound - most) * (centring > 0):
                 values, most = point.x, max(most, -point.s)
             centring += bound - most <= tolerance / 2 * most  # two more iterations go to the centre of the optima
-            if centring > 2 or 2 * now - last > clock.limit:
+            if centring > 2 or now - last > (search.time_left or np.inf):
                 break
             last = now
         values, mu2 = _without_remnants(problem, problem.filled(values), tolerance)
-    return Connectivity(problem.edges, problem.groups, values, mu2, max(bound, mu2), iterations, clock.seconds)
+    return Connectivity(problem.edges, problem.groups, values, mu2, max(bound, mu2), iterations, search.seconds)
 
 
 def path_of(problem: ConnectivityProblem, accuracy: float) -> Iterator[Point]:
@@ -182,7 +164,7 @@ def path_of(problem: ConnectivityProblem, accuracy: float) -> Iterator[Point]:
     K = problem.count
     limits = LinearLimits(np.zeros(K), np.full(K, np.inf), problem.limits, problem.bounds)
     start = 0.9 * problem.start()
-    program = Laplacians(problem.graph, limits, problem.groups)
+    program = Laplacians(WeightProblem(problem.nodes, problem.edges), limits, problem.groups)
     return central_path(program, start, -problem.connectivity(start), accuracy)
 
 
@@ -268,23 +250,17 @@ def optimal_rates(
 ) -> Connectivity:
     """Choose rates of the edges that maximise mu_2 of their Laplacian, no node averaging more often than its limit.
 
-    The chi_1 = 1 / mu_2 of A²CiD² is then smallest: the time in which plain averaging shrinks differences.
+    The chi_1 = 1 / mu_2 of A²CiD² is then smallest: the time in which plain averaging shrinks differences. Edges that
+    bring nothing get a rate of nearly 0.
 
     Parameters
     ----------
-    graph : networkx.Graph or sparse array, shape (n, n)
-        Connected, undirected, nodes 0 to n - 1, without self-loops. Of an adjacency matrix, only the pattern counts.
     limit : float or array of shape (n,), default 1.0
         Most averagings of a node in one unit of time, the time of one gradient: the sum of the rates of its edges.
     upper : float or array of shape (m,), optional
         Largest rate of an edge (sorted, smaller node first).
-    groups, tolerance, time_limit
+    graph, groups, tolerance, time_limit
         As in `fastest_mixing_process`.
-
-    Returns
-    -------
-    Connectivity
-        Edges that bring nothing have a rate of nearly 0.
 
     Raises
     ------
@@ -339,10 +315,10 @@ def connectivity_remark(mu2: float, bound: float) -> dict[str, Any]:
 def _edges_of(graph: GraphLike, groups: Any) -> tuple[int, IntArray, IntArray]:
     """Return the number of nodes, the edges, sorted, smaller node first, and the group of each."""
     messages = messages_of(graph, "optimal")
-    once = messages.source < messages.target
-    edges = sorted_edges(messages.nodes, messages.source[once], messages.target[once])
     if messages.nodes < 2:
         raise InputError(f"rates of edges need at least 2 nodes, got {messages.nodes}")
+    once = messages.source < messages.target
+    edges = sorted_edges(messages.nodes, messages.source[once], messages.target[once])
     tied = np.arange(len(edges)) if groups is None else np.asarray(groups)
     if tied.shape != (len(edges),) or not np.issubdtype(tied.dtype, np.integer):
         raise InputError(f"groups are one whole number for each of the {len(edges)} edges")

@@ -25,53 +25,44 @@ from math import acosh, ceil, log
 
 import numpy as np
 from scipy import sparse
+from scipy.optimize import LbfgsInvHessProduct
 
-from topokit.errors import ConvergenceError, InputError
+from topokit.errors import ConvergenceError
 from topokit.matrix import FloatArray
 from topokit.spectral import spectrum
 from topokit.weights.optimal.certificate import Certificate, Iterate, dual_bound, width
 from topokit.weights.optimal.one_weight import simple_weights
 from topokit.weights.optimal.problem import WeightProblem
 
-__all__ = ["first_order"]
-
 SPARE = 12  # vectors of a block beyond those that count: the more, the shorter the filters
+INNER = 5  # quasi-Newton steps between two changes of the multipliers
 STALLED = 150  # changes of the multipliers in which the bounds hardly come nearer
 
 
 def first_order(problem: WeightProblem) -> Iterator[Iterate]:
-    """Approach optimal weights with self-loops; weights, `upper` and `lower` are the best so far."""
-    if problem.directed:
-        raise InputError(
-            "first-order steps are for undirected graphs; of directed ones, circulants are solved by characters"
-        )
-    search = _Search(problem)
-    yield search.iterate()
-    while search.stalled < STALLED and width(search.upper, search.lower) > 1e-10:
-        search.step()
-        yield search.iterate()
+    """Approach optimal symmetric weights with self-loops; weights, `upper` and `lower` are the best so far."""
+    solver = _Solver(problem)
+    while True:
+        yield Iterate(solver.weights, solver.upper, min(solver.lower, solver.upper), solver.proof)
+        if solver.stalled >= STALLED or width(solver.upper, solver.lower) <= 1e-10:
+            return
+        solver.step()
 
 
-class _Search:
+class _Solver:
     def __init__(self, problem: WeightProblem) -> None:
         self.problem, simple = problem, simple_weights(problem)
-        self.weights, self.upper, self.lower = (
-            np.zeros(len(problem.edges)) if simple is None else simple[0],
-            np.inf,
-            0.0,
-        )
-        self.proof = partial(_Point.nowhere(problem).certificate, problem)
-        self.lagrangian, self.newton = _Lagrangian(problem), _QuasiNewton()
+        self.weights = np.zeros(len(problem.edges)) if simple is None else simple[0]
+        self.upper, self.lower, self.width = np.inf, 0.0, np.inf
+        self.lagrangian = _Lagrangian(problem)
+        self.proof = partial(self.lagrangian.centre.certificate, problem)
+        self.history: deque[tuple[FloatArray, FloatArray]] = deque(maxlen=20)  # steps, and changes of the gradient
         self.stalled = self.inner = 0
-        self.scaled_for, self.width = 1.0, np.inf
-        self.check(self.weights)
+        self.measure(self.weights)
         self.rescale()
-        self.point = self.look(self.weights)
+        self.point = self.evaluate(self.weights)
 
-    def iterate(self) -> Iterate:
-        return Iterate(self.weights, self.upper, min(self.lower, self.upper), self.proof)
-
-    def check(self, weights: FloatArray) -> float:
+    def measure(self, weights: FloatArray) -> float:
         """Compute what weights reach, and keep the best."""
         W = sparse.csr_array(sparse.eye_array(self.problem.nodes) - self.problem.sparse_laplacian(weights))
         try:
@@ -83,7 +74,7 @@ class _Search:
             self.weights, self.upper = weights, reached
         return reached
 
-    def look(self, weights: FloatArray) -> _Point:
+    def evaluate(self, weights: FloatArray) -> _Point:
         """Evaluate the Lagrangian, and keep the best bound."""
         point = self.lagrangian.at(weights)
         bound = dual_bound(self.problem, point.trace, point.worth, point.nodes, self.upper)
@@ -94,39 +85,48 @@ class _Search:
     def rescale(self) -> None:
         """Let the sizes of the quadratic terms follow the odds (1 + SLEM)/(1 - SLEM)."""
         odds = (1 + self.upper) / max(1 - self.upper, 1e-9) if self.upper < 1 else 20.0
-        if not 1 / 1.5 < odds / self.scaled_for < 1.5:
-            self.scaled_for = odds
+        if not 1 / 1.5 < odds / self.lagrangian.odds < 1.5:
             self.lagrangian.odds = odds
-            self.newton.forget()
+            self.history.clear()
 
     def step(self) -> None:
         before = self.point
         self.point = self.descend(before)
         self.inner += 1
-        change = self.point.distance(self.lagrangian.centre)
-        if self.inner >= 5 or self.point is before or float(np.abs(self.point.gradient).sum()) < 0.1 * change:
-            self.update(change)
+        if self.inner >= INNER or self.point is before:
+            self.update()
 
     def descend(self, point: _Point) -> _Point:
+        """Take a quasi-Newton step by backtracking; failing that, one along the gradient."""
         for _ in range(2):
-            direction = self.newton.direction(point.gradient)
+            direction = self.direction(point.gradient)
             slope, length = float(direction @ point.gradient), 1.0
             for _ in range(8 if slope < 0 else 0):
-                new = self.look(point.weights + length * direction)
+                new = self.evaluate(point.weights + length * direction)
                 if new.value <= point.value + 1e-4 * length * slope + 1e-13 * abs(point.value):
-                    self.newton.learn(new.weights - point.weights, new.gradient - point.gradient)
+                    step, change = new.weights - point.weights, new.gradient - point.gradient
+                    if step @ change > 1e-10 * np.linalg.norm(step) * np.linalg.norm(change):
+                        self.history.append((step, change))
                     return new
                 length *= 0.4
-            self.newton.forget()
+            self.history.clear()
         return point
 
-    def update(self, change: float) -> None:
+    def direction(self, gradient: FloatArray) -> FloatArray:
+        """Return the direction of L-BFGS. SciPy starts from the identity, so the steps are scaled instead."""
+        if not self.history:
+            return -0.25 * gradient
+        steps, changes = map(np.array, zip(*self.history, strict=True))
+        scale = steps[-1] @ changes[-1] / (changes[-1] @ changes[-1])
+        return np.asarray(-scale * LbfgsInvHessProduct(steps / scale, changes).matvec(gradient))
+
+    def update(self) -> None:
         """Take the maximiser for the multipliers, and see what the weights reach."""
         point, lagrangian = self.point, self.lagrangian
         fixed = self.problem.repaired(point.weights)
         reached = lagrangian.promised(fixed)
         if reached < self.upper - min(0.2 * (self.upper - self.lower), 0.05 * abs(1 - self.upper)):
-            reached = self.check(fixed)
+            reached = self.measure(fixed)
         # Stiffer terms bring the weights near sooner, softer ones the dual point.
         above = reached - point.level
         below = point.level - dual_bound(self.problem, point.trace, point.worth, point.nodes, self.upper)
@@ -136,38 +136,13 @@ class _Search:
             least = 0.1 if above < 0.03 * below else min(lagrangian.stiffness, 1.0)
             lagrangian.stiffness = max(lagrangian.stiffness / 1.1, least)
         lagrangian.centre = point
-        lagrangian.accuracy = min(max(1e-3 * change, 1e-8), 1e-4)
+        lagrangian.accuracy = min(max(1e-2 * self.width, 1e-8), 1e-4)
         self.rescale()
         self.inner = 0
-        self.point = self.look(point.weights)
+        self.point = self.evaluate(point.weights)
         reached = width(self.upper, self.lower)
         self.stalled = self.stalled + 1 if reached >= 0.999 * self.width else 0
         self.width = min(self.width, reached)
-
-
-class _QuasiNewton:
-    """Directions by limited-memory BFGS (D. C. Liu, J. Nocedal, Math. Program. 45, 1989)."""
-
-    def __init__(self) -> None:
-        self._pairs: deque[tuple[FloatArray, FloatArray, float]] = deque(maxlen=20)
-
-    def forget(self) -> None:
-        self._pairs.clear()
-
-    def learn(self, step: FloatArray, change: FloatArray) -> None:
-        product = float(step @ change)
-        if product > 1e-10 * float(np.linalg.norm(step) * np.linalg.norm(change)):
-            self._pairs.append((step, change, product))
-
-    def direction(self, gradient: FloatArray) -> FloatArray:
-        rest, parts = gradient.copy(), []
-        for step, change, product in reversed(self._pairs):
-            parts.append(float(step @ rest) / product)
-            rest -= parts[-1] * change
-        rest *= self._pairs[-1][2] / float(self._pairs[-1][1] @ self._pairs[-1][1]) if self._pairs else 0.25
-        for (step, change, product), part in zip(self._pairs, reversed(parts), strict=True):
-            rest += (part - float(change @ rest) / product) * step
-        return -rest
 
 
 @dataclass(frozen=True)
@@ -189,25 +164,15 @@ class _Point:
     nodes: FloatArray
     edges: FloatArray
 
-    @classmethod
-    def nowhere(cls, problem: WeightProblem) -> _Point:
-        """Return the dual point 0."""
-        edges, none = np.zeros(len(problem.edges)), np.zeros((problem.nodes, 0))
-        return cls(edges, 0.0, edges, 0.0, 0.0, edges, none, none, np.zeros(problem.nodes), edges)
-
     def certificate(self, problem: WeightProblem) -> Certificate:
         return Certificate.symmetric(problem, self.positive, self.negative, self.nodes)
-
-    def distance(self, other: _Point) -> float:
-        """Return the Frobenius distance of both parts of Y."""
-        pairs = (self.positive, other.positive), (self.negative, other.negative)
-        squares = [((A.T @ A) ** 2).sum() + ((B.T @ B) ** 2).sum() - 2 * ((A.T @ B) ** 2).sum() for A, B in pairs]
-        return float(np.sqrt(max(0.0, sum(squares))))
 
 
 class _Lagrangian:
     def __init__(self, problem: WeightProblem) -> None:
-        self.problem, self.centre = problem, _Point.nowhere(problem)
+        edges, none = np.zeros(len(problem.edges)), np.zeros((problem.nodes, 0))
+        self.problem = problem
+        self.centre = _Point(edges, 0.0, edges, 0.0, 0.0, edges, none, none, np.zeros(problem.nodes), edges)
         self.accuracy, self.odds, self.stiffness = 1e-4, 1.0, 1.0
         rng = np.random.default_rng(0)
         self._blocks = [_Block(problem.nodes, 24, rng) for _ in range(2)]
@@ -220,8 +185,7 @@ class _Lagrangian:
     def at(self, weights: FloatArray) -> _Point:
         """Evaluate value, gradient and maximiser."""
         problem, centre = self.problem, self.centre
-        operators = self._operators(weights)
-        pairs = self._top_pairs(operators)
+        pairs = self._top_pairs(self._operators(weights))
         level = _common_level([values for values, _ in pairs], self.sizes)
         value, traces, factors = 0.0, [], []
         for (values, vectors), s in zip(pairs, self.sizes, strict=True):

@@ -1,8 +1,14 @@
-"""Optimal weights of graphs up to some thousand edges, to ten digits, by a primal-dual interior-point method."""
+"""Optimal weights of graphs up to some thousand edges, to ten digits, by a primal-dual interior-point method.
+
+The spectral gap of an undirected graph is the largest g with L - g (I - J) and (2 - g) (I - J) - L positive
+semidefinite, for L = I - W. Of a directed graph, ||W - J||_2 is minimised. Its rows sum to 1 by the self weights, and
+its columns do so if the weights of the edges are a circulation: the method moves within circulations.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -10,27 +16,30 @@ from scipy import linalg, optimize, sparse
 
 from topokit.errors import GraphError
 from topokit.matrix import BoolArray, FloatArray
-from topokit.weights.optimal.affine import Laplacians
+from topokit.weights.directed import balanced_weights
+from topokit.weights.optimal.affine import AffineMatrix, Embedded, Laplacians
 from topokit.weights.optimal.central_path import LinearLimits, Point, central_path
-from topokit.weights.optimal.certificate import Certificate, Iterate, compact, dual_bound, width
+from topokit.weights.optimal.certificate import Certificate, Iterate, compact, dual_bound
 from topokit.weights.optimal.problem import NO_WEIGHTS, WeightProblem
-
-__all__ = ["interior_point", "weights_inside"]
 
 ROOM = 0.1  # part of a bound that a start keeps away from it
 ENOUGH = 1e-10  # width
 TOLERANCE = 1e-10  # of linear programs, and of the room that they find
+MOST_NODES, MOST_EDGES = 1000, 5000  # of directed graphs, whose matrices are all dense
 
 
 def interior_point(problem: WeightProblem) -> Iterator[Iterate]:
-    """Approach the optimal weights from inside of their limits.
+    """Approach the optimal weights from inside of their limits; weights and bound are the best so far."""
+    best: Iterate | None = None
+    for iterate in _directed(problem) if problem.directed else _undirected(problem):
+        best = iterate.joined(best)
+        yield best
+        if best.width < ENOUGH:
+            return
 
-    Notes
-    -----
-    The spectral gap g = 1 - SLEM is the largest with L - g (I - J) and (2 - g) (I - J) - L positive semidefinite, for
-    L = I - W.
-    """
-    start, fixed = weights_inside(problem)
+
+def _undirected(problem: WeightProblem) -> Iterator[Iterate]:
+    start, fixed = _weights_inside(problem)
     count = len(problem.edges)
     sums = problem.sums if problem.self_weights == "nonnegative" else sparse.csr_array((0, count))
     low = np.full(count, 0.0 if problem.nonnegative else -np.inf)
@@ -42,12 +51,8 @@ def interior_point(problem: WeightProblem) -> Iterator[Iterate]:
     program = Laplacians(problem, limits, both=True, basis=basis)
     # A start without self-weights may not mix at all: the path begins a good way above its SLEM then.
     above = 0.1 if problem.self_weights == "zero" else 0.0
-    best: Iterate | None = None
     for point in central_path(program, start, problem.dense_slem(start) - 1 + above):
-        best = _iterate(problem, limits, point).joined(best)
-        yield best
-        if width(best.upper, best.lower) < ENOUGH:
-            return
+        yield _iterate(problem, limits, point)
 
 
 def _iterate(problem: WeightProblem, limits: LinearLimits, point: Point) -> Iterate:
@@ -73,12 +78,11 @@ def _iterate(problem: WeightProblem, limits: LinearLimits, point: Point) -> Iter
     return Iterate(point.x, upper, lower, certificate)
 
 
-def weights_inside(problem: WeightProblem) -> tuple[FloatArray, BoolArray]:
+def _weights_inside(problem: WeightProblem) -> tuple[FloatArray, BoolArray]:
     """Return weights with room to their limits, and which edges have none: all such weights agree there."""
     fixed = np.zeros(len(problem.edges), dtype=np.bool_)
     if problem.self_weights != "zero":
-        degree = problem.degrees()
-        safe = 1 / (1.0 + degree[problem.edges].max(axis=1))  # Metropolis-Hastings: every node keeps a part
+        safe = problem.metropolis_weights()
         upper = np.inf if problem.upper is None else problem.upper
         most = (1 - ROOM) * upper if problem.nonnegative else upper - ROOM * safe
         return np.asarray(np.minimum(safe, most), dtype=np.float64), fixed
@@ -110,3 +114,41 @@ def _without_self_weights(
     more["options"] = {"primal_feasibility_tolerance": TOLERANCE, "dual_feasibility_tolerance": TOLERANCE}
     solve: Any = optimize.linprog
     return solve(cost, b_eq=np.ones(problem.nodes), bounds=np.column_stack((low, high)), **more)
+
+
+def _directed(problem: WeightProblem) -> Iterator[Iterate]:
+    n, m, (u, v) = problem.nodes, len(problem.edges), problem.edges.T
+    high = np.full(m, np.inf) if problem.upper is None else problem.upper
+    if n > MOST_NODES or m > MOST_EDGES or problem.self_weights == "zero" or not high.all():
+        raise GraphError(
+            f"optimal weights of a directed graph that is not circulant need self-loops, bounds above 0, and at most "
+            f"{MOST_NODES} nodes and {MOST_EDGES} edges; balanced weights serve any strongly connected graph"
+        )
+    start = balanced_weights(sparse.csr_array((np.ones(m), (u, v)), shape=(n, n))).to_dense()[v, u]
+    start *= min(1.0, 0.9 * (high / start).min())
+    eye = np.eye(n)
+    incidence = eye[u] - eye[v]
+    affine = AffineMatrix(eye - 1 / n, eye[v], incidence, np.arange(m), m)
+    sums = sparse.csr_array(eye[v].T[: n if problem.self_weights == "nonnegative" else 0])
+    limits = LinearLimits(np.full(m, 0.0 if problem.nonnegative else -np.inf), high, sums, np.ones(sums.shape[0]))
+    program, inverse = Embedded(affine, limits), linalg.pinv(incidence)
+    program.basis = linalg.null_space(incidence.T)
+    for point in central_path(program, start, affine.norm(start)):
+        Y = -2 * point.duals[0][:n, n:]
+        Y -= Y.mean(axis=0)
+        left, values, right = np.linalg.svd(Y - Y.mean(axis=1, keepdims=True))
+        scale = values.sum() or 1.0  # of an exact average, Y is 0
+        prices = limits.prices(point.multipliers) / scale if sums.shape[0] else np.zeros(n)
+        # The multipliers of the column sums are what the equations of the dual leave over.
+        potentials = inverse @ (affine.inner(Y) - limits.slope.T @ point.multipliers) / scale
+        certificate = partial(Certificate, problem, left * values, right.T, prices, potentials)
+        upper = affine.norm(point.x)
+        yield Iterate(point.x, upper, certificate().bound(upper), certificate)
+
+
+def rebalanced(problem: WeightProblem, weights: FloatArray) -> FloatArray:
+    """Return the nearest circulation on the edges that have weight, scaled down to where no self weight is negative."""
+    eye, (u, v) = np.eye(problem.nodes), problem.edges.T
+    incidence = (eye[u] - eye[v]) * (weights != 0)[:, None]
+    found: FloatArray = weights - incidence @ np.linalg.lstsq(incidence, weights)[0]
+    return found / max(1.0, float(problem.node_sums(found).max()))

@@ -10,8 +10,6 @@ from topokit.spectral import laplacian_extremes, slem
 from topokit.weights.optimal.certificate import Certificate, Iterate
 from topokit.weights.optimal.problem import WeightProblem
 
-__all__ = ["one_weight", "simple_weights"]
-
 SAME = 1e-9  # relative distance of eigenvalues that are one
 KEPT = 1e-12  # what a limit may be missed by
 
@@ -63,7 +61,7 @@ def simple_weights(problem: WeightProblem) -> tuple[FloatArray, float] | None:
     degree = problem.degrees()
     larger, most = degree[problem.edges].max(axis=1), np.inf if problem.upper is None else problem.upper
     choices = []
-    for weights in (2 / (low + high), 1 / degree.max(), 1 / larger, 1 / (1.0 + larger)):
+    for weights in (2 / (low + high), 1 / degree.max(), 1 / larger, problem.metropolis_weights()):
         cut = np.minimum(np.resize(weights, larger.size), most)
         if problem.excess(cut) <= KEPT:
             choices.append((cut, slem(problem.matrix(cut))))

@@ -12,7 +12,7 @@ from below without conditions is how far values can travel in a period.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import reduce
 from typing import Any, Literal, NamedTuple, TypeAlias
@@ -28,16 +28,14 @@ from topokit.graphs.messages import messages_of, require_connected
 from topokit.kinds import Cyclic
 from topokit.matrix import EPS, FloatArray, IntArray, MixingMatrix
 from topokit.schedule import Schedule
-from topokit.search import Clock
+from topokit.search import Search, TellValue, deadline_of
 from topokit.threads import few_threads
 from topokit.weights.optimal.affine import AffineMatrix, least_affine_norm
 from topokit.weights.optimal.central_path import LinearLimits
 from topokit.weights.optimal.problem import WeightProblem
 
-__all__ = ["PeriodWeights", "period_norm", "period_weights"]
-
-Stopped: TypeAlias = Literal["exact", "optimum of every round", "time", "interrupt"]
 RoundLike: TypeAlias = "MixingMatrix | GraphLike | IntArray"
+Weights: TypeAlias = list[FloatArray]  # of each round
 
 STOPPED = {"time": "time was up", "interrupt": "interrupted"}
 LARGEST_PERIOD = 2000  # nodes; a step takes seconds from 300 on
@@ -53,20 +51,16 @@ class PeriodWeights:
     ----------
     rounds : tuple of MixingMatrix
         Round 0 first; edges of weight 0 are left out.
-    norm : float
-        ||W_(p-1) ... W_0 - J||_2: errors shrink at least by this in a period.
-    norm_before : float
-        The same of the start.
+    norm, norm_before : float
+        ||W_(p-1) ... W_0 - J||_2, by which errors shrink at least in a period; the same of the start.
     lower : float
         No weights on these edges have a smaller norm, as far as values can travel in a period.
     bounds : tuple of float
         For each round, no weights of it have a smaller norm while the other rounds stay as they are.
     exact : bool
         Whether the norm is 0 up to rounding: at most 1e-9/n.
-    stopped : {"exact", "optimum of every round", "time", "interrupt"}
     steps : int
         Convex problems solved.
-    seconds : float
     """
 
     rounds: tuple[MixingMatrix, ...]
@@ -75,7 +69,7 @@ class PeriodWeights:
     lower: float
     bounds: tuple[float, ...]
     exact: bool
-    stopped: Stopped
+    stopped: Literal["exact", "optimum of every round", "time", "interrupt"]
     steps: int
     seconds: float
 
@@ -118,7 +112,7 @@ def period_weights(
     tolerance: float = 1e-6,
     starts: int = 1,
     seed: int = 0,
-    progress: Callable[[float, float], None] | None = None,
+    progress: TellValue | None = None,
 ) -> PeriodWeights:
     """Choose the weights of all rounds of a period so that the norm of their product is small.
 
@@ -132,21 +126,17 @@ def period_weights(
         Where the rounds are arrays of edges; by default one more than the largest.
     nonnegative : bool, default True
         Whether all weights, self weights too, are to be at least 0. Else they are at most 100 in size.
-    time_limit : float, optional
-        Seconds.
     tolerance : float, default 1e-6
         Ends where no round can be changed alone to gain more than this part of the norm.
-    starts : int, default 1
+    starts, seed : int
         Starts beyond the first are drawn at random. Where all rounds are on one graph, Chebyshev weights are tried too.
-    seed : int, default 0
-        Of these.
     progress : callable, optional
         Called with the norm and the seconds, whenever it is smaller.
 
     Returns
     -------
     PeriodWeights
-        Never worse than the start. Interrupted (``KeyboardInterrupt``), the best so far.
+        Never worse than the start. After Ctrl-C or `time_limit` seconds, the best so far.
 
     Raises
     ------
@@ -162,57 +152,41 @@ def period_weights(
 
     Examples
     --------
-    >>> import networkx as nx
     >>> found = period_weights([np.array([[0, 1], [2, 3]]), np.array([[1, 2], [0, 3]])])
     >>> found.exact, found.rounds[0].to_dense()[0].tolist()
     (True, [0.5, 0.5, 0.0, 0.0])
     """
-    clock = Clock(time_limit)
+    deadline = deadline_of(time_limit)
     if starts < 1 or not tolerance > 0:
         raise InputError(f"starts is at least 1 and the tolerance above 0, got {starts} and {tolerance}")
     matrices = _start_matrices(rounds, nodes)
     n = matrices[0].nodes
     if n > LARGEST_PERIOD:
         raise InputError(f"weights of a period are optimised for at most {LARGEST_PERIOD} nodes, got {n}")
-    patterns = [_Pattern.of(W, t) for t, W in enumerate(matrices)]
+    patterns, first = zip(*(_pattern_of(W, t, nonnegative) for t, W in enumerate(matrices)), strict=True)
     edges = np.concatenate([pattern.graph.edges for pattern in patterns])
     try:
         require_connected(adjacency_of_edges(n, np.unique(np.sort(edges, axis=1), axis=0)))
     except GraphError as error:
         raise GraphError(f"no weights of these rounds can mix: together {error}") from None
-    first = [
-        pattern.weights_of(W, t, nonnegative) for t, (W, pattern) in enumerate(zip(matrices, patterns, strict=True))
-    ]
-    search = _Search(patterns, nonnegative, tolerance, clock, progress)
-    stopped: Stopped = "optimum of every round"
+    search = _PeriodSearch(patterns, nonnegative, tolerance, deadline, progress)
+    start = list(first)
+    with search.running(n):
+        search.measure(start)
+        for weights in search.starts(start, starts, np.random.default_rng(seed)):
+            search.improve(weights)
+            if search.timed_out or search.cost <= TOLERANCE / n:
+                break
+    found = tuple(matrices)  # with exact fractions, where they are known
+    if search.best is not start:
+        found = tuple(pattern.graph.matrix(w[pattern.group]) for pattern, w in zip(patterns, search.best, strict=True))
     with few_threads(n):
-        before = search.offer(first)
-        try:
-            for weights in search.starts(first, starts, np.random.default_rng(seed)):
-                stopped = search.run(weights)
-                if stopped != "optimum of every round" or search.norm <= TOLERANCE / n:
-                    break
-        except KeyboardInterrupt:
-            stopped = "interrupt"
-        found = tuple(matrices)  # with exact fractions, where they are known
-        if search.best is not first:
-            found = tuple(
-                pattern.graph.matrix(w[pattern.group]) for pattern, w in zip(patterns, search.best, strict=True)
-            )
-        norm = period_norm(found)
+        norm, before, lower = period_norm(found), period_norm(matrices), _reach_bound(patterns)
     exact = norm <= TOLERANCE / n
-    bounds = search.bounds if search.bounds_of is search.best else [search.lower] * len(patterns)
-    return PeriodWeights(
-        rounds=found,
-        norm=norm,
-        norm_before=norm if search.best is first else before,
-        lower=search.lower,
-        bounds=tuple(min(norm, max(bound, search.lower)) for bound in bounds),
-        exact=exact,
-        stopped="exact" if exact else stopped,
-        steps=search.steps,
-        seconds=clock.seconds,
-    )
+    proved = search.bounds if search.bounds_of is search.best else [lower] * len(patterns)
+    bounds = tuple(min(norm, max(bound, lower)) for bound in proved)
+    stopped: Any = "exact" if exact else "optimum of every round" if search.stopped == "end" else search.stopped
+    return PeriodWeights(found, norm, before, lower, bounds, exact, stopped, search.steps, search.seconds)
 
 
 class _Pattern(NamedTuple):
@@ -229,44 +203,9 @@ class _Pattern(NamedTuple):
         """Number of different weights."""
         return int(self.group.max(initial=-1)) + 1
 
-    @classmethod
-    def of(cls, W: MixingMatrix, t: int) -> _Pattern:
-        """Say what the weights of round t act on; refuse directed ones that are no permutation."""
-        n = W.nodes
-        apart = (W.target != W.source) & (W.weight != 0)
-        target, source = W.target[apart], W.source[apart]
-        if np.array_equal(np.sort(target * n + source), np.sort(source * n + target)):
-            edges = np.stack((source, target), axis=1)[target < source]
-            return cls(WeightProblem(n, edges), np.arange(len(edges)))
-        heard, sent = W.in_degree, W.out_degree
-        if (heard > 1).any() or (heard != sent).any():
-            i = int(np.flatnonzero((heard > 1) | (heard != sent))[0])
-            raise GraphError(
-                f"round {t} is directed, and node {i} hears {heard[i]} and sends to {sent[i]}; in a directed round "
-                "every node hears one and sends to one, or none, as in one-peer exponential rounds"
-            )
-        links = sparse.csr_array((np.ones(target.size), (target, source)), shape=(n, n))
-        _, group = np.unique(connected_components(links, directed=False)[1][target], return_inverse=True)
-        return cls(WeightProblem(n, np.stack((source, target), axis=1), directed=True), group.astype(np.int64))
-
     def csr(self, weights: FloatArray) -> sparse.csr_array:
         """Return W, zeros included."""
         return sparse.csr_array(sparse.eye_array(self.graph.nodes) - self.graph.sparse_laplacian(weights[self.group]))
-
-    def weights_of(self, W: MixingMatrix, t: int, nonnegative: bool) -> FloatArray:
-        """Take the weights of round t as they are, one for each group, or refuse them."""
-        given = W.to_csr()
-        weights = np.zeros(self.groups)
-        if self.groups:
-            weights[self.group] = given[self.graph.edges[:, 1], self.graph.edges[:, 0]]
-        if abs(self.csr(weights) - given).max() > 1e-9:
-            raise InputError(
-                f"the weights of round {t} are no start: expected a symmetric matrix, or one weight along each cycle "
-                "of messages, and rows that sum to 1"
-            )
-        if nonnegative and W.weight.min() < 0:
-            raise InputError(f"round {t} has a weight of {W.weight.min():g}; nonnegative=False allows negative weights")
-        return weights
 
     def factors(self, after: FloatArray, before: FloatArray) -> tuple[FloatArray, FloatArray]:
         """Return `after` left_i and right_i^T `before` as rows, shape (terms, n) each."""
@@ -283,6 +222,36 @@ class _Pattern(NamedTuple):
         sums = sparse.csr_array((0, self.groups)) if self.graph.directed else self.graph.sums
         sums = sparse.csr_array(sums[np.diff(sums.indptr) > 1])
         return LinearLimits(0 * ones, ones, sums, np.ones(sums.shape[0]))
+
+
+def _pattern_of(W: MixingMatrix, t: int, nonnegative: bool) -> tuple[_Pattern, FloatArray]:
+    """Return what the weights of round t act on, and these weights, one for each group."""
+    n, given = W.nodes, W.to_csr()
+    apart = (W.target != W.source) & (W.weight != 0)
+    target, source = W.target[apart], W.source[apart]
+    edges = np.stack((source, target), axis=1)
+    if np.array_equal(np.sort(target * n + source), np.sort(source * n + target)):
+        pattern = _Pattern(WeightProblem(n, edges[target < source]), np.arange(len(edges) // 2))
+    else:
+        heard, sent = W.in_degree, W.out_degree
+        if (wrong := np.flatnonzero((heard > 1) | (heard != sent))).size:
+            i = wrong[0]
+            raise GraphError(
+                f"round {t} is directed, and node {i} hears {heard[i]} and sends to {sent[i]}; in a directed round "
+                "every node hears one and sends to one, or none, as in one-peer exponential rounds"
+            )
+        cycle = connected_components(adjacency_of_edges(n, edges), directed=False)[1]
+        pattern = _Pattern(WeightProblem(n, edges, directed=True), np.unique(cycle[target], return_inverse=True)[1])
+    weights = np.zeros(pattern.groups)
+    weights[pattern.group] = given.toarray().T[*pattern.graph.edges.T]
+    if abs(pattern.csr(weights) - given).max() > 1e-9:
+        raise InputError(
+            f"the weights of round {t} are no start: expected a symmetric matrix, or one weight along each cycle "
+            "of messages, and rows that sum to 1"
+        )
+    if nonnegative and W.weight.min() < 0:
+        raise InputError(f"round {t} has a weight of {W.weight.min():g}; nonnegative=False allows negative weights")
+    return pattern, weights
 
 
 def _start_matrices(rounds: Schedule | Sequence[RoundLike], nodes: int | None) -> list[MixingMatrix]:
@@ -322,58 +291,53 @@ def _equal_weights(graph: Any, t: int, nodes: int) -> MixingMatrix:
     return MixingMatrix.from_matrix(sparse.csr_array(A + sparse.diags_array(1 - A.sum(axis=1))))
 
 
-class _Search:
-    """Weights under improvement, the best found so far, and what is proved about them."""
+def _reach_bound(patterns: Sequence[_Pattern]) -> float:
+    """Bound the norm by how far values travel: k entries of sum 1 are at least sqrt(1/k - 1/n) off 1/n."""
+    n = patterns[0].graph.nodes
+    reached: Any = sparse.eye_array(n, format="csr")
+    for pattern in patterns:
+        reached = (abs(pattern.csr(np.full(pattern.groups, 0.1 / n))) @ reached > 0).astype(np.float64)
+    off = np.maximum(0.0, 1 / np.array([reached.sum(axis=0), reached.sum(axis=1)]) - 1 / n)
+    return float(np.sqrt(max(off.max(), off.sum(axis=1).max() / max(1, n - 1))) * (1 - 8 * EPS))
+
+
+class _PeriodSearch(Search[Weights]):
+    """The search for the least norm. `bounds` of single rounds hold for the weights `bounds_of`."""
 
     def __init__(
         self,
         patterns: Sequence[_Pattern],
         nonnegative: bool,
         tolerance: float,
-        clock: Clock,
-        progress: Callable[[float, float], None] | None,
+        deadline: float,
+        progress: TellValue | None,
     ) -> None:
+        super().__init__(deadline)
         self.nodes, self.patterns, self.tolerance = patterns[0].graph.nodes, patterns, tolerance
-        self.clock, self.progress = clock, progress
+        self.progress, self.steps = progress, 0
         self.limits = [pattern.limits(nonnegative) for pattern in patterns]
-        self.lower = self._reach_bound()
         self.zero = 64 * EPS * len(patterns) * float(np.sqrt(self.nodes))
-        self.steps, self.norm = 0, np.inf
-        self.best: list[FloatArray] = []
         self.bounds: list[float] = []
-        self.bounds_of: list[FloatArray] | None = None
+        self.bounds_of: Weights | None = None
 
-    def _reach_bound(self) -> float:
-        """Bound the norm by how far values travel: k entries of sum 1 are at least sqrt(1/k - 1/n) off 1/n."""
-        reached: Any = sparse.eye_array(self.nodes, format="csr")
-        for pattern in self.patterns:
-            reached = (abs(pattern.csr(np.full(pattern.groups, 0.1 / self.nodes))) @ reached > 0).astype(np.float64)
-        bound = 0.0
-        for axis in (0, 1):
-            off = np.maximum(0.0, 1 / reached.sum(axis=axis) - 1 / self.nodes)
-            bound = max(bound, float(off.max()), float(off.sum()) / max(1, self.nodes - 1))
-        return float(np.sqrt(bound) * (1 - 8 * EPS))
-
-    def offer(self, weights: list[FloatArray]) -> float:
+    def measure(self, weights: Weights) -> float:
         """Compute the norm, and keep the weights if they are the best."""
         norm = self._norm(weights)
-        if norm < self.norm:
-            self.best, self.norm = weights, norm
-            if self.progress is not None:
-                self.progress(norm, self.clock.seconds)
+        if self.offer(weights, norm) and self.progress is not None:
+            self.progress(norm, self.seconds)
         return norm
 
-    def _norm(self, weights: list[FloatArray]) -> float:
+    def _norm(self, weights: Weights) -> float:
         return float(np.linalg.norm(self._before(weights)[-1] - 1 / self.nodes, 2))
 
-    def _before(self, weights: list[FloatArray]) -> list[FloatArray]:
+    def _before(self, weights: Weights) -> list[FloatArray]:
         """Return the products of the rounds before each, and of all."""
         products = [np.eye(self.nodes)]
         for pattern, w in zip(self.patterns, weights, strict=True):
             products.append(pattern.csr(w) @ products[-1])
         return products
 
-    def starts(self, first: list[FloatArray], count: int, rng: np.random.Generator) -> Iterator[list[FloatArray]]:
+    def starts(self, first: Weights, count: int, rng: np.random.Generator) -> Iterator[Weights]:
         """Yield the first start, that of Chebyshev where all rounds are on one graph, and random ones."""
         yield first
         one, others = self.patterns[0], self.patterns[1:]
@@ -384,7 +348,7 @@ class _Search:
             crowded = [max(1.0, float((L.sums @ np.ones(L.low.size)).max(initial=1.0))) for L in self.limits]
             yield [rng.uniform(0.1, 0.9, P.groups) / k for P, k in zip(self.patterns, crowded, strict=True)]
 
-    def _chebyshev(self) -> list[FloatArray]:
+    def _chebyshev(self) -> Weights:
         """Return weights 1/x of all edges of a round, x a root of the Chebyshev polynomial on the Laplacian's spectrum.
 
         Of constant weights of any sign, these are the best known (Golub, Varga 1961).
@@ -397,38 +361,33 @@ class _Search:
         most = 1 / float(np.diag(L).max()) if self.limits[0].low.min() >= 0 else LARGEST
         return [np.full(one.groups, min(1 / root, most)) for root in roots]
 
-    def run(self, weights: list[FloatArray]) -> Stopped:
+    def improve(self, weights: Weights) -> None:
         """Improve weights until no round can be changed alone to any gain."""
-        norm = self.offer(weights)
-        while norm > self.zero:
+        norm, again = self.measure(weights), True
+        while again and norm > self.zero and not self.timed_out:
             weights, norm = self._together(weights, norm)
             weights, norm = self._tidied(weights, norm)
             weights, norm, again = self._one_by_one(weights, norm)
-            if self.clock.is_up:
-                return "time"
-            if not again:
-                break
-        return "optimum of every round"
 
-    def _together(self, weights: list[FloatArray], norm: float) -> tuple[list[FloatArray], float]:
+    def _together(self, weights: Weights, norm: float) -> tuple[Weights, float]:
         """Improve all rounds at once: minimise the norm of the product to first order, within a radius."""
         every, radius = range(len(weights)), 0.25
-        while norm > self.zero and radius > 1e-9 and not self.clock.is_up:
+        while norm > self.zero and radius > 1e-9 and not self.timed_out:
             trial, model, _ = self._least(weights, every, radius, 0.05 * norm)
             after = self._norm(trial)
             kept = (norm - after) / max(norm - model, EPS * norm)
             radius = radius / 4 if kept < 0.25 else 2 * radius if kept > 0.75 else radius
             if after < norm * (1 - self.tolerance):
-                weights, norm = trial, self.offer(trial)
+                weights, norm = trial, self.measure(trial)
             elif after < norm or norm - model <= 0.1 * self.tolerance * norm:
                 break  # smaller gains are left: weights that are optimal already stay as they are
         return weights, norm
 
-    def _one_by_one(self, weights: list[FloatArray], norm: float) -> tuple[list[FloatArray], float, bool]:
+    def _one_by_one(self, weights: Weights, norm: float) -> tuple[Weights, float, bool]:
         """Improve the rounds one at a time, each to its optimum, and say whether any gained."""
         again, bounds = False, []
         for t, pattern in enumerate(self.patterns):
-            if norm <= self.zero or self.clock.is_up:
+            if norm <= self.zero or self.timed_out:
                 return weights, norm, again
             if not pattern.groups:
                 bounds.append(norm)
@@ -437,12 +396,12 @@ class _Search:
             bounds.append(bound)
             # Here too, so that all bounds hold for the same weights.
             if self._norm(trial) < norm * (1 - self.tolerance):
-                weights, norm, again = trial, self.offer(trial), True
+                weights, norm, again = trial, self.measure(trial), True
         if not again and self.best is weights:
             self.bounds, self.bounds_of = bounds, weights
         return weights, norm, again
 
-    def _tidied(self, weights: list[FloatArray], norm: float) -> tuple[list[FloatArray], float]:
+    def _tidied(self, weights: Weights, norm: float) -> tuple[Weights, float]:
         """Round weights near their limits to them, where it costs nothing: edges of weight 0 send no messages."""
         trial = []
         for w, limits in zip(weights, self.limits, strict=True):
@@ -452,11 +411,11 @@ class _Search:
             return weights, norm
         if self.best is weights:
             self.best = trial
-        return trial, self.offer(trial)
+        return trial, self.measure(trial)
 
     def _least(
-        self, weights: list[FloatArray], chosen: Sequence[int], radius: float, scale: float
-    ) -> tuple[list[FloatArray], float, float]:
+        self, weights: Weights, chosen: Sequence[int], radius: float, scale: float
+    ) -> tuple[Weights, float, float]:
         """Minimise the norm of the product, to first order in the weights of some rounds, and bound it from below."""
         self.steps += 1
         before, after = self._before(weights), [np.eye(self.nodes)]
@@ -466,21 +425,14 @@ class _Search:
         left, right = (np.concatenate(side) for side in zip(*factors, strict=True))
         parts = np.cumsum([0, *(self.patterns[t].groups for t in chosen)])
         group = np.concatenate([self.patterns[t].group + k for t, k in zip(chosen, parts[:-1], strict=True)])
-        affine, w = (
-            AffineMatrix(before[-1], left, right, group, int(parts[-1])),
-            np.concatenate([weights[t] for t in chosen]),
-        )
+        affine = AffineMatrix(before[-1], left, right, group, int(parts[-1]))
+        w = np.concatenate([weights[t] for t in chosen])
         affine = affine._replace(constant=before[-1] - 1 / self.nodes - affine.change(w))
         limits = [self.limits[t] for t in chosen]
         low, high, most = (np.concatenate([getattr(L, name) for L in limits]) for name in ("low", "high", "most"))
         sums = sparse.csr_array(sparse.block_diag([L.sums for L in limits], format="csr"))
-        found, model, bound = least_affine_norm(
-            affine,
-            LinearLimits(low, high, sums, most).near(w, radius),
-            w,
-            tolerance=scale * self.tolerance,
-            clock=self.clock,
-        )
+        region = LinearLimits(np.maximum(low, w - radius), np.minimum(high, w + radius), sums, most)
+        found, model, bound = least_affine_norm(affine, region, w, scale * self.tolerance, self.deadline)
         trial = list(weights)
         for t, own in zip(chosen, np.split(found, parts[1:-1]), strict=True):
             trial[t] = own

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, Literal
 
 import numpy as np
@@ -13,8 +13,6 @@ from topokit.errors import GraphError, InputError
 from topokit.graphs.adjacency import GraphLike
 from topokit.graphs.messages import messages_of
 from topokit.matrix import EPS, FloatArray, IntArray, MixingMatrix
-
-__all__ = ["NO_WEIGHTS", "SelfWeights", "WeightProblem", "numbers_of", "weight_problem"]
 
 SelfWeights = Literal["free", "nonnegative", "zero"]
 
@@ -28,10 +26,10 @@ NO_WEIGHTS = (
 class WeightProblem:
     """Minimise ||W - J||_2 over W = I - sum_e w_e (the Laplacian of e alone), within limits.
 
+    FDLA leaves all weights free. FMMC wants all of them, self weights too, to be at least 0.
+
     Attributes
     ----------
-    nodes : int
-        Number of nodes n.
     edges : ndarray of int64, shape (m, 2)
         Undirected edges, each once; of a directed problem, (u, v) says that u sends to v.
     nonnegative : bool
@@ -40,12 +38,6 @@ class WeightProblem:
         What 1 - (sum of the weights at a node) may be.
     upper : ndarray of float64, shape (m,), or None
         Largest weight of each edge.
-    directed : bool
-
-    Notes
-    -----
-    Fastest distributed linear averaging (FDLA) leaves all weights free; the fastest mixing Markov chain (FMMC) wants
-    all of them, self weights too, to be at least 0.
     """
 
     nodes: int
@@ -83,6 +75,10 @@ class WeightProblem:
     def degrees(self) -> IntArray:
         """Count the edges at each node; of a directed problem, those that end there."""
         return np.rint(self.node_sums(np.ones(len(self.edges)))).astype(np.int64)
+
+    def metropolis_weights(self) -> FloatArray:
+        """Return Metropolis-Hastings weights, with which every node keeps a part of its value."""
+        return np.asarray(1 / (1.0 + self.degrees()[self.edges].max(axis=1)))
 
     def laplacian(self, weights: FloatArray) -> FloatArray:
         """Return the dense matrix I - W."""
@@ -134,17 +130,13 @@ class WeightProblem:
 
     def excess(self, weights: FloatArray) -> float:
         """Return the most by which weights leave their limits; 0 where they keep all of them."""
-        worst = 0.0
-        if self.nonnegative:
-            worst = max(worst, float(-weights.min(initial=0.0)))
-        if self.upper is not None:
-            worst = max(worst, float((weights - self.upper).max(initial=0.0)))
         selves = 1 - self.node_sums(weights)
-        if self.self_weights == "nonnegative":
-            worst = max(worst, float(-selves.min(initial=0.0)))
-        if self.self_weights == "zero":
-            worst = max(worst, float(np.abs(selves).max(initial=0.0)))
-        return worst
+        beyond = [np.zeros(1), {"free": 0 * selves, "nonnegative": -selves, "zero": abs(selves)}[self.self_weights]]
+        if self.nonnegative:
+            beyond.append(-weights)
+        if self.upper is not None:
+            beyond.append(weights - self.upper)
+        return float(np.concatenate(beyond).max())
 
 
 def weight_problem(
@@ -162,7 +154,7 @@ def weight_problem(
         Connected, nodes 0 to n - 1, without self-loops. Of an adjacency matrix, only the pattern counts. An edge u -> v
         of a directed graph says that u sends to v.
     objective : {"fdla", "fmmc"}
-        Weights of any sign, or none negative.
+        Weights of any sign, or none negative, self weights included.
     upper : float, array of shape (m,), or mapping of pairs to float, optional
         Largest weight of an edge: one for all, one for each edge of `problem.edges` (sorted, smaller node first), or
         one for some pairs.
@@ -188,33 +180,28 @@ def weight_problem(
     once = (messages.source < messages.target) | messages.directed
     order = np.lexsort((messages.target[once], messages.source[once]))
     edges = np.stack((messages.source[once][order], messages.target[once][order]), axis=1)
-    problem = WeightProblem(
-        messages.nodes,
-        edges,
-        nonnegative=objective == "fmmc",
-        self_weights="zero" if not self_loops else "nonnegative" if objective == "fmmc" else "free",
-        upper=None if upper is None else _upper(edges, upper, messages.directed),
-        directed=messages.directed,
-    )
-    if problem.nonnegative and problem.upper is not None:
-        usable = problem.upper > 0
-        if edges.size and not usable.any():
+    bounds = None if upper is None else _upper(edges, upper, messages.directed)
+    nonnegative = objective == "fmmc"
+    if nonnegative and bounds is not None:
+        if edges.size and not bounds.any():
             raise GraphError("no weights within the limits mix: all are bounded by 0; raise the bounds")
-        problem = replace(problem, edges=problem.edges[usable], upper=problem.upper[usable])
-    return problem
+        edges, bounds = edges[bounds > 0], bounds[bounds > 0]
+    selves: SelfWeights = "zero" if not self_loops else "nonnegative" if nonnegative else "free"
+    return WeightProblem(messages.nodes, edges, nonnegative, selves, bounds, messages.directed)
 
 
 def _upper(edges: IntArray, upper: Any, directed: bool) -> FloatArray:
-    if isinstance(upper, Mapping):
-        place = {_pair(pair, directed): k for k, pair in enumerate(edges.tolist())}
-        values = np.full(len(edges), np.inf)
-        for pair, bound in upper.items():
-            if _pair(pair, directed) not in place:
-                raise InputError(f"there is a bound for {pair!r}, which is no edge of the graph")
-            k = place[_pair(pair, directed)]
-            values[k] = numbers_of(edges[k : k + 1], bound, "the largest weight")[0]
-        return values
-    return numbers_of(edges, upper, "the largest weight")
+    if not isinstance(upper, Mapping):
+        return numbers_of(edges, upper, "the largest weight")
+    index = {(u, v): k for k, (u, v) in enumerate(edges.tolist())}
+    if not directed:
+        index |= {(v, u): k for (u, v), k in index.items()}
+    values = np.full(len(edges), np.inf)
+    for pair, bound in upper.items():
+        if pair not in index:
+            raise InputError(f"there is a bound for {pair!r}, which is no edge of the graph")
+        values[[index[pair]]] = numbers_of(edges[[index[pair]]], bound, "the largest weight")
+    return values
 
 
 def numbers_of(places: IntArray, values: Any, what: str, *, positive: bool = False) -> FloatArray:
@@ -232,11 +219,3 @@ def numbers_of(places: IntArray, values: Any, what: str, *, positive: bool = Fal
         expected = "positive number" if positive else "number of at least 0"
         raise InputError(f"{what} of {kind} {place} is {numbers[k]:g}; expected a {expected}")
     return numbers
-
-
-def _pair(pair: Any, directed: bool) -> Any:
-    try:
-        u, v = pair
-    except (TypeError, ValueError):
-        return None
-    return (u, v) if directed else (min(u, v), max(u, v))

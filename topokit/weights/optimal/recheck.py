@@ -17,15 +17,9 @@ from topokit.spectral import beta
 from topokit.weights.optimal.certificate import Certificate, width
 from topokit.weights.optimal.problem import WeightProblem
 
-__all__ = ["KEY", "Optimality", "check_optimality", "summary"]
-
 KEY = "optimality"  # in the provenance
 SEARCHED = ("network", "period")  # weights that were searched, with figures that no certificate proves
-STOPPED = {
-    "time": "; stopped when time was up",
-    "interrupt": "; interrupted",
-    "end": "; the solver could do no better",
-}
+STOPPED = {"time": "; stopped when time was up", "interrupt": "; interrupted", "end": "; the solver could do no better"}
 HUGE = 1e6  # what no SLEM of a file can be
 NARROW = 1e-6  # width that is near enough, however the solver ended
 TOLERANCE = 1e-9  # on limits, bounds and claims
@@ -90,8 +84,16 @@ def check_optimality(schedule: Schedule) -> Optimality | None:
         )
     found = beta(schedule.rule.rounds[0])
     lower = min(certificate.bound(found), found)
-    _compare("lower", stored, lower)
-    _compare("slem", stored, found)
+    if (claimed := _claimed(stored, "lower")) > lower + TOLERANCE:
+        raise ScheduleError(
+            f"the certificate is rejected: the file claims that no weights have a SLEM below {claimed:.10g}, but what "
+            f"it holds proves no more than {lower:.10g}"
+        )
+    if abs((claimed := _claimed(stored, "slem")) - found) > TOLERANCE:
+        raise ScheduleError(
+            f"the file claims a SLEM of {claimed:.10g} for its optimal weights; its matrix has {found:.10g}"
+        )
+    limits = {"without self-loops": problem.self_weights == "zero", "within their bounds": problem.upper is not None}
     return Optimality(
         problem.name,
         found,
@@ -100,25 +102,17 @@ def check_optimality(schedule: Schedule) -> Optimality | None:
         str(stored.get("method", "unknown method")),
         len(problem.edges),
         int((weights == 0).sum()),
-        _limits(problem),
+        ", ".join(words for words, holds in limits.items() if holds),
         str(stored.get("stopped", "")),
         problem.directed,
     )
 
 
-def _compare(name: str, stored: Mapping[str, Any], found: float) -> None:
+def _claimed(stored: Mapping[str, Any], name: str) -> float:
     claimed = stored.get(name)
     if isinstance(claimed, bool) or not isinstance(claimed, (int, float)) or abs(claimed) > HUGE:
         raise ScheduleError(f"the file gives no number for {name} of its optimal weights, got {claimed!r}")
-    if name == "lower" and claimed > found + TOLERANCE:
-        raise ScheduleError(
-            f"the certificate is rejected: the file claims that no weights have a SLEM below {claimed:.10g}, but what "
-            f"it holds proves no more than {found:.10g}"
-        )
-    if name == "slem" and abs(claimed - found) > TOLERANCE:
-        raise ScheduleError(
-            f"the file claims a SLEM of {claimed:.10g} for its optimal weights; its matrix has {found:.10g}"
-        )
+    return claimed
 
 
 def _weights(W: MixingMatrix, problem: WeightProblem) -> FloatArray:
@@ -138,12 +132,3 @@ def _weights(W: MixingMatrix, problem: WeightProblem) -> FloatArray:
         target, source = (int(ends[strange[0]]) for ends in others.coords)
         raise ScheduleError(f"the certificate is about a graph without the edge {source}-{target} of the schedule")
     return np.asarray(A[v, u], dtype=np.float64).ravel()
-
-
-def _limits(problem: WeightProblem) -> str:
-    limits = []
-    if problem.self_weights == "zero":
-        limits.append("without self-loops")
-    if problem.upper is not None:
-        limits.append("within their bounds")
-    return ", ".join(limits)

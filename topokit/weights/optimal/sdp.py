@@ -14,10 +14,8 @@ from topokit.matrix import FloatArray
 from topokit.weights.optimal.certificate import Certificate, Iterate, compact
 from topokit.weights.optimal.problem import WeightProblem
 
-__all__ = ["sdp_weights"]
 
-
-def sdp_weights(problem: WeightProblem, time_limit: float | None = None) -> Iterate:
+def sdp_weights(problem: WeightProblem, time_limit: float | None) -> Iterate:
     """Solve a weight problem by the solver for semidefinite programs that cvxpy brings."""
     try:
         cp: Any = import_module("cvxpy")

@@ -4,39 +4,34 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 import numpy as np
 
 from topokit.errors import ConvergenceError, GraphError, InputError
 from topokit.graphs.adjacency import GraphLike
 from topokit.matrix import FloatArray, IntArray, MixingMatrix
-from topokit.search import Clock, News, Tell
+from topokit.search import News, Search, Tell, deadline_of
 from topokit.spectral import beta
 from topokit.threads import few_threads
 from topokit.weights.optimal.certificate import UNUSED, Certificate, Iterate, compact
 from topokit.weights.optimal.certificate import width as width_of
 from topokit.weights.optimal.characters import cayley_shape, character_weights
-from topokit.weights.optimal.circulations import best_circulation, rebalanced
 from topokit.weights.optimal.first_order import first_order
-from topokit.weights.optimal.interior_point import interior_point
+from topokit.weights.optimal.interior_point import interior_point, rebalanced
 from topokit.weights.optimal.one_weight import one_weight, simple_weights
 from topokit.weights.optimal.problem import WeightProblem, weight_problem
-
-__all__ = ["METHODS", "OptimalWeights", "optimal_weights"]
+from topokit.weights.optimal.sdp import sdp_weights
 
 METHODS = ("auto", "closed-form", "characters", "interior-point", "first-order", "sdp")
 WIDTH = 1e-6
-HARDLY = 1e-5  # the same, where no weights were found either
-NEVER = 1e-10  # distance of the bound from 1 at which it is 1
+NEVER, HARDLY = 1e-10, 1e-5  # distance of the bound from 1 at which it is 1; the same where no weights were found
 MANY_NUMBERS = 1_500_000  # in a certificate, from which on it is worth while to look for fewer: megabytes of a file
 ROUNDED = 1e-9  # of the spectral gap, that leaving tiny weights out may cost
 # An iteration of the interior-point method takes too long beyond so many nodes or edges; on fewer, no method is faster.
 MOST_NODES, MOST_EDGES, FEW_NODES = 2500, 10_000, 250
 CHECKPOINTS = ((400, 1e-2), (1000, 0.0))  # iterations of the first-order method, and widths that it should have then
 
-Steps: TypeAlias = "Iterator[tuple[str, Iterate]]"
-"""What a solver has reached after each iteration, and the name of its method."""
 Stop = Literal["width", "end", "time", "interrupt"]
 
 
@@ -54,18 +49,12 @@ class OptimalWeights:
 
     Attributes
     ----------
-    problem : WeightProblem
     weights : ndarray of float64, shape (m,)
         Of the edges ``problem.edges``.
     slem : float
         ||W - J||_2, recomputed by an eigensolver.
     lower : float
-        No weights within the limits of the problem have a smaller one: the bound of the certificate.
-    certificate : Certificate
-        From which anyone can compute `lower` again.
-    method : str
-    iterations : int
-    seconds : float
+        No weights within the limits of the `problem` have a smaller one. Anyone can recompute it from `certificate`.
     stopped : {"width", "end", "time", "interrupt"}
         Whether the certificate became tight enough, the solver could do no better, time was up, or Ctrl-C was pressed.
     """
@@ -134,35 +123,26 @@ def optimal_weights(
 ) -> OptimalWeights:
     """Find the symmetric weights with the smallest SLEM, and prove how small it can be.
 
+    The problems are FDLA (Xiao, Boyd 2004) and FMMC (Boyd, Diaconis, Xiao 2004).
     A directed graph gets the doubly stochastic weights with the smallest beta = ||W - J||_2, which bounds the SLEM.
 
     Parameters
     ----------
-    graph : networkx.Graph, sparse array of shape (n, n), or WeightProblem
-        Connected, nodes 0 to n - 1; or a problem, which then says what the next parameters but the time do.
-    objective : {"fdla", "fmmc"}
-        Weights of any sign (fastest distributed linear averaging), or none negative, self weights included (fastest
-        mixing Markov chain).
+    graph, objective, upper, self_loops
+        As in `weight_problem`. `graph` may also be such a problem, which then stands for all four.
     width : float
         Stop when (SLEM - bound)/(1 - SLEM) is no more.
     time_limit : float, optional
         Stop after this many seconds, at the end of an iteration, with the best weights so far. Ctrl-C does the same.
-    upper : float, array or mapping, optional
-        Largest weights of the edges; see `weight_problem`.
-    self_loops : bool, default True
-        Whether a node may keep a part of its own value.
     method : {"auto", "closed-form", "characters", "interior-point", "first-order", "sdp"}
-        By default the fastest that proves an optimum: a linear program over the characters of an abelian group,
-        the closed form where one weight for all edges is, the interior-point method, and for more than some hundred
-        nodes the first-order method. "sdp" needs cvxpy.
+        By default the fastest that proves an optimum. "sdp" needs cvxpy.
     progress : callable, optional
         Called after every iteration with what has a `sentence`, and the `upper` and `lower` bound.
 
     Returns
     -------
     OptimalWeights
-        With ``matrix``, ``slem``, the bound ``lower`` and its ``certificate``. A schedule that carries the proof is
-        ``Schedule.cyclic([found.matrix], provenance={"optimality": found.provenance()})``.
+        ``Schedule.cyclic([found.matrix], provenance={"optimality": found.provenance()})`` carries the proof.
 
     Raises
     ------
@@ -170,11 +150,6 @@ def optimal_weights(
         If the method does not exist or does not suit the graph, or a number is out of range.
     GraphError
         If the graph is not connected, or no weights within the limits can mix.
-
-    References
-    ----------
-    .. [1] L. Xiao, S. Boyd, "Fast linear iterations for distributed averaging", Systems & Control Letters 53, 2004.
-    .. [2] S. Boyd, P. Diaconis, L. Xiao, "Fastest mixing Markov chain on a graph", SIAM Review 46(4), 2004.
 
     Examples
     --------
@@ -187,50 +162,43 @@ def optimal_weights(
     """
     if not isinstance(width, (int, float)) or not 0 < width < 1:
         raise InputError(f"the certificate width must be between 0 and 1, got {width}")
-    clock = Clock(time_limit)
-    problem = (
-        graph
-        if isinstance(graph, WeightProblem)
-        else weight_problem(graph, objective, upper=upper, self_loops=self_loops)
-    )
+    search: Search[Iterate] = Search(deadline_of(time_limit))
+    problem = graph
+    if not isinstance(problem, WeightProblem):
+        problem = weight_problem(problem, objective, upper=upper, self_loops=self_loops)
     if problem.nodes == 1:
         alone = Certificate.symmetric(problem, np.zeros((1, 0)), np.zeros((1, 0)), np.zeros(1))
         return OptimalWeights(problem, np.zeros(0), 0.0, 0.0, alone, "closed-form")
-    best: Iterate | None = None
-    name, iterations = method, 0
-    stopped: Stop = "end"
+    with search.running(problem.nodes):
+        for iterations, (name, found) in enumerate(_iterates(problem, method, search)):
+            search.offer(found, found.upper - found.lower)
+            if progress is not None:
+                said = f"{name} {iterations}: SLEM {found.upper:.8g}, no weights below {found.lower:.8g}"
+                progress(Reached(search.seconds, said, found.upper, found.lower))
+            if _near(found, width) and _near(_as_stored(found), width):
+                search.stopped = "bound"
+                break
+            if found.lower > 1 + NEVER or search.timed_out:
+                break
+    stopped: Stop = "width" if search.stopped == "bound" else search.stopped
     with few_threads(problem.nodes):
-        try:
-            for name, best in _steps(problem, method, clock):
-                if progress is not None:
-                    said = f"{name} {iterations}: SLEM {best.upper:.8g}, no weights below {best.lower:.8g}"
-                    progress(Reached(clock.seconds, said, best.upper, best.lower))
-                if _near(best, width) and _near(best := _as_stored(best), width):
-                    stopped = "width"
-                    break
-                if best.lower > 1 + NEVER:
-                    break
-                if clock.is_up:
-                    stopped = "time"
-                    break
-                iterations += 1
-        except KeyboardInterrupt:
-            if best is None:
-                raise
-            stopped = "interrupt"
-        if best is None:
-            raise ConvergenceError(f"{name} found no weights; try another method")
-        return _measured(problem, best, name, iterations, clock, stopped, width)
+        weights, reached = _without_unused(problem, search.best, width if name == "interior-point" else None)
+        if stopped != "width" and not problem.directed and (simple := simple_weights(problem)) is not None:
+            weights, reached = min((weights, reached), simple, key=lambda pair: pair[1])
+        certificate = _as_stored(search.best).certificate()
+    lower = min(certificate.bound(reached), reached)
+    _require_mixing(problem, weights, reached, lower, stopped)
+    return OptimalWeights(problem, weights, reached, lower, certificate, name, iterations, search.seconds, stopped)
 
 
-def _steps(problem: WeightProblem, method: str, clock: Clock) -> Steps:
-    """Choose a method, and go through its iterations."""
+def _iterates(problem: WeightProblem, method: str, search: Search[Iterate]) -> Iterator[tuple[str, Iterate]]:
+    """Choose a method, and yield its name and what it has reached after each iteration."""
     if method not in METHODS:
         raise InputError(f"unknown method {method!r} of optimal weights; known: {', '.join(METHODS)}")
     if method in ("auto", "characters"):
         shape = cayley_shape(problem)
         if shape is not None:
-            yield "characters", character_weights(problem, shape, clock)
+            yield "characters", character_weights(problem, shape, search.deadline)
             return
         if method == "characters":
             raise InputError(
@@ -240,16 +208,13 @@ def _steps(problem: WeightProblem, method: str, clock: Clock) -> Steps:
     if problem.directed:
         if method not in ("auto", "interior-point"):
             raise InputError(f"the method {method} needs an undirected graph; auto finds the method that suits")
-        yield from (("interior-point", found) for found in best_circulation(problem))
-        return
+        method = "interior-point"
     if method == "sdp":
-        from topokit.weights.optimal.sdp import sdp_weights
-
-        yield method, sdp_weights(problem, None if clock.limit == np.inf else clock.limit - clock.seconds)
+        yield method, sdp_weights(problem, search.time_left)
         return
     if method == "closed-form" or (method == "auto" and problem.nodes <= 1000):
         found = one_weight(problem)
-        if width_of(found.upper, found.lower) <= 1e-7 and problem.excess(found.weights) <= 1e-12:
+        if found.width <= 1e-7 and problem.excess(found.weights) <= 1e-12:
             yield "closed-form", found
             return
         if method == "closed-form":
@@ -260,18 +225,16 @@ def _steps(problem: WeightProblem, method: str, clock: Clock) -> Steps:
     # Seconds of an interior-point iteration on one thread of 2 GHz; there should be time for five.
     n, m = problem.nodes / 1024, len(problem.edges) / 2048
     possible = problem.nodes <= MOST_NODES and len(problem.edges) <= MOST_EDGES
-    possible = possible and 5 * (0.4 * n**3 + 0.3 * m**2 + 0.2 * m**3) <= clock.limit - clock.seconds
+    possible = possible and 5 * (0.4 * n**3 + 0.3 * m**2 + 0.2 * m**3) <= (search.time_left or np.inf)
     best: Iterate | None = None
     if problem.self_weights == "zero":  # sums of 1 at every node are for the interior-point method
-        possible, method = True, "interior-point"
+        method = "interior-point"
     if method == "first-order" or (method == "auto" and not (possible and problem.nodes <= FEW_NODES)):
         for k, best in enumerate(first_order(problem)):
             yield "first-order", best
             # Where it is slow, as on graphs with hubs, an interior point takes over. That is told by iterations, not by
             # time, so that the same problem has the same answer.
-            late = any(
-                k >= iterations and width_of(best.upper, best.lower) > wanted for iterations, wanted in CHECKPOINTS
-            )
+            late = any(k >= iterations and best.width > wanted for iterations, wanted in CHECKPOINTS)
             if late and possible and method == "auto":
                 break
         if not possible or method == "first-order":
@@ -281,7 +244,7 @@ def _steps(problem: WeightProblem, method: str, clock: Clock) -> Steps:
 
 
 def _near(found: Iterate, wanted: float) -> bool:
-    return width_of(found.upper, found.lower) <= wanted or found.upper <= found.lower
+    return found.width <= wanted or found.upper <= found.lower
 
 
 def _as_stored(found: Iterate) -> Iterate:
@@ -293,24 +256,20 @@ def _as_stored(found: Iterate) -> Iterate:
     return replace(found, lower=min(found.lower, stored.bound(found.upper)), certificate=lambda: stored)
 
 
-def _measured(
-    problem: WeightProblem, best: Iterate, name: str, iterations: int, clock: Clock, stopped: Stop, width: float
-) -> OptimalWeights:
-    """Measure the weights anew, by an eigensolver that the method did not use, and the bound from what is stored."""
+def _without_unused(problem: WeightProblem, best: Iterate, width: float | None) -> tuple[FloatArray, float]:
+    """Set tiny weights to 0 where that costs nothing, and measure by an eigensolver that the method did not use.
+
+    The weights of a directed interior point have to be rebalanced, which may use up the `width`.
+    """
     weights, reached = best.weights, beta(problem.matrix(best.weights))
     if problem.nonnegative and problem.self_weights != "zero":
         used = np.where(weights < UNUSED, 0.0, weights)
         most = reached + ROUNDED * (1 - reached)
-        if problem.directed and name == "interior-point":
+        if problem.directed and width is not None:
             used, most = rebalanced(problem, used), max(most, (best.lower + width) / (1 + width))
         if problem.excess(used) <= 1e-9 and (found := beta(problem.matrix(used))) <= most:
-            weights, reached = used, found
-    if stopped != "width" and not problem.directed and (simple := simple_weights(problem)) is not None:
-        weights, reached = min((weights, reached), simple, key=lambda pair: pair[1])
-    certificate = _as_stored(best).certificate()
-    lower = min(certificate.bound(reached), reached)
-    _require_mixing(problem, weights, reached, lower, stopped)
-    return OptimalWeights(problem, weights, reached, lower, certificate, name, iterations, clock.seconds, stopped)
+            return used, found
+    return weights, reached
 
 
 def _require_mixing(problem: WeightProblem, weights: FloatArray, reached: float, lower: float, stopped: Stop) -> None:

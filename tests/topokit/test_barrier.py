@@ -6,19 +6,16 @@ import time
 import networkx as nx
 import numpy as np
 import pytest
-from small_graphs import OPTIMAL, least_cost
+from small_graphs import OPTIMAL, least_cost, small_graphs
 
 from topokit.learned import Limits, learn
-from topokit.learned.local_search import Barrier, local_search
+from topokit.learned.barrier import Barrier, barrier_search
 from topokit.learned.moves import State, candidate_moves
 from topokit.learned.objectives import SPECTRAL
 from topokit.learned.starts import random_start
-from topokit.spectral import fiedler_value, slem
-from topokit.weights import laplacian_weights, metropolis_hastings_weights
 from topokit.weights.optimal import optimal_weights
 
 ALL = 10**6
-PETERSEN = State.of(10, np.array(nx.petersen_graph().edges))
 
 
 def potential(laplacian, low, high):
@@ -32,108 +29,47 @@ def potential(laplacian, low, high):
     return total
 
 
-def levels_around(laplacian, slack):
-    values = np.linalg.eigvalsh(laplacian)
-    return values[1] * (1 - slack), values[-1] * (1 + slack)
-
-
-def ends_beyond(laplacian, low, high):
-    """How near an eigenvalue comes to a level: what is nearer than rounding may count as beyond or not."""
-    values = np.linalg.eigvalsh(laplacian)
-    return min(
-        abs(values[1] - low) if low is not None else 1.0,
-        abs(values[-1] - high) if high is not None else 1.0,
-    )
-
-
-def assert_gains(levels, before, after, gains):
-    for L, gain in zip(after, gains, strict=True):
-        if ends_beyond(L, *levels) < 1e-7:
-            continue
-        expected = potential(before, *levels) - potential(L, *levels)
-        if expected == -math.inf:
-            assert gain == -math.inf
-        else:
-            assert gain == pytest.approx(expected, abs=1e-6)
-
-
 KINDS = {"swaps": (2, 2), "exchanges": (1, 1), "additions": (0, 1), "deletions": (1, 0)}
 
 
-def of_kind(moves, kind):
-    gone, new = ((part[:, :, 0] >= 0).sum(axis=1) for part in moves)
-    return moves.take((gone == KINDS[kind][0]) & (new == KINDS[kind][1]))
+def moves_of(kind, state, rng):
+    moves = candidate_moves(state, Limits(state.nodes), rng, ALL)
+    counts = (moves[:, :, 0] >= 0).reshape(-1, 2, 2).sum(axis=2)
+    return rng.permutation(moves[(counts == KINDS[kind]).all(axis=1)])
 
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("sides", ["both", "low", "high"])
 def test_gains_are_those_of_all_eigenvalues(kind, sides):
     rng = np.random.default_rng(list(KINDS).index(kind))
-    limits = Limits(9, edges=17)
-    state = random_start(limits, rng)
-    moves = of_kind(candidate_moves(state, limits, rng, ALL), kind)
-    if kind == "additions":
-        limits = Limits(9)
-        moves = of_kind(candidate_moves(state, limits, rng, ALL), kind)
-    assert len(moves.removed) >= 15
-    moves = moves.take(rng.permutation(len(moves.removed))[:80])
-    before = state.laplacian()
-    low, high = levels_around(before, 0.02)
-    levels = (low if sides != "high" else None, high if sides != "low" else None)
-    barrier = Barrier(before, *levels)
-    states = [state.after(moves, k) for k in range(len(moves.removed))]
-    after = [s.laplacian() for s in states]
-    assert_gains(levels, before, after, barrier.gains(moves))
+    state = random_start(Limits(9, edges=17), rng)
+    moves, before, (low, high) = moves_of(kind, state, rng)[:80], state.laplacian(), state.ends()
+    assert len(moves) >= 15
+    levels = (0.98 * low if sides != "high" else None, 1.02 * high if sides != "low" else None)
+    expected = [potential(before, *levels) - potential(state.after(move).laplacian(), *levels) for move in moves]
+    np.testing.assert_allclose(Barrier(before, *levels).gains(moves), expected, atol=1e-6)
 
 
 def test_resolvents_follow_many_moves():
     rng = np.random.default_rng(5)
-    limits = Limits(12, edges=30, min_edges=14)
-    state = random_start(limits, rng)
-    before = state.laplacian()
-    levels = 1e-3, 40.0
-    barrier = Barrier(before, *levels)
-    kinds = set()
-    for _ in range(60):
-        moves = candidate_moves(state, limits, rng, ALL)
-        kind = list(KINDS)[int(rng.integers(4))]
-        moves = of_kind(moves, kind)
-        gains = barrier.gains(moves)
-        keep = np.flatnonzero(gains > -10)
-        if not keep.size:
-            continue
-        k = int(rng.choice(keep))
-        kinds.add(kind)
-        barrier.apply(moves, k)
-        state = state.after(moves, k)
-    assert kinds == set(KINDS)
-    fresh = Barrier(state.laplacian(), *levels)
-    moves = candidate_moves(state, limits, rng, ALL)
-    np.testing.assert_allclose(barrier.gains(moves), fresh.gains(moves), atol=1e-6)
-
-
-# Objectives
+    state = random_start(Limits(12, edges=30), rng)
+    barrier = Barrier(state.laplacian(), 1e-3, 40.0)
+    for kind in [*KINDS] * 15:
+        moves = moves_of(kind, state, rng)
+        move = moves[barrier.gains(moves) > -10][0]
+        barrier.apply(move)
+        state = state.after(move)
+    moves = candidate_moves(state, Limits(12), rng, ALL)
+    np.testing.assert_allclose(barrier.gains(moves), Barrier(state.laplacian(), 1e-3, 40.0).gains(moves), atol=1e-6)
 
 
 @pytest.mark.parametrize("name", SPECTRAL)
-def test_costs_are_those_of_the_weights(name):
-    rng = np.random.default_rng(1)
+def test_costs_are_those_of_dense_matrices(name):
     objective = SPECTRAL[name]
-    assert objective.name == name
-    for n in (4, 6, 9):
-        state = random_start(Limits(n, edges=n + 2), rng)
+    for graph, costs in small_graphs(5):
+        state = State(5, np.array(graph.edges))
         low, high = state.ends()
-        graph = nx.from_numpy_array(state.adjacency.astype(int))
-        constant = slem(laplacian_weights(graph))
-        mu = np.linalg.eigvalsh(nx.laplacian_matrix(graph).toarray().astype(float))
-        expected = {
-            "laplacian": constant,
-            "metropolis-hastings": slem(metropolis_hastings_weights(graph)),
-            "fiedler": fiedler_value(graph),
-            "eigenratio": mu[-1] / mu[1],
-            "mixing-time": 1 / (1 - constant**2),
-        }[name]
-        assert objective.value(objective.cost(state, low, high)) == pytest.approx(expected, rel=1e-9)
+        assert objective.cost(state, low, high) == pytest.approx(costs[name], abs=1e-9)
         below, above = objective.levels(low, high, 0.2)
         assert below < low
         assert above is None if name == "fiedler" else above > high
@@ -145,7 +81,7 @@ def test_costs_are_those_of_the_weights(name):
 
 def searched(objective, start, limits, rng, **options):
     """The best graph of a search, and its cost."""
-    found = list(local_search(SPECTRAL[objective], start, limits, rng, **options))
+    found = list(barrier_search(SPECTRAL[objective], start, limits, rng, **options))
     costs = [cost for _, cost in found]
     assert costs == sorted(costs, reverse=True)
     return found[-1]

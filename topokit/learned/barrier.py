@@ -28,7 +28,6 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Iterator
-from typing import NamedTuple
 
 import numpy as np
 
@@ -36,8 +35,6 @@ from topokit.learned.limits import Limits
 from topokit.learned.moves import Moves, State, candidate_moves
 from topokit.learned.objectives import Objective
 from topokit.matrix import FloatArray, IntArray
-
-__all__ = ["Barrier", "local_search"]
 
 WIDE, NARROW = 0.15, 0.01  # slack of the levels at the beginning of a cycle and at its end
 WIDEST, WIDER = 0.95, 1.5  # where no move is possible
@@ -50,7 +47,7 @@ BETTER = 1e-9  # relative: what counts as an improvement
 FAR = 1e-12  # of a determinant that is taken for 0
 
 
-def local_search(
+def barrier_search(
     objective: Objective,
     start: State,
     limits: Limits,
@@ -87,33 +84,15 @@ def local_search(
             temperature = hot * (COLD / hot) ** done
             barrier = Barrier(state.laplacian(), *objective.levels(low, high, slack))
             for step in range(steps):
-                moved = _step(state, limits, rng, barrier, temperature)
-                if moved is None:
+                moves = candidate_moves(state, limits, rng, MOST_MOVES)
+                gains = barrier.gains(moves) + temperature * rng.gumbel(size=len(moves))
+                if gains.max(initial=-math.inf) == -math.inf:
                     # No move keeps behind the barrier: it steps back until one does.
                     widened *= WIDER if step == 0 else 1
                     break
-                state, widened = moved, max(1.0, widened / WIDER)
-
-
-def _step(state: State, limits: Limits, rng: np.random.Generator, barrier: Barrier, temperature: float) -> State | None:
-    """Make one move behind the barrier, a good one; None where there is none."""
-    moves = candidate_moves(state, limits, rng, MOST_MOVES)
-    gains = barrier.gains(moves)
-    if not gains.size:
-        return None
-    k = int((gains + temperature * rng.gumbel(size=gains.size)).argmax())
-    if gains[k] == -math.inf:
-        return None
-    barrier.apply(moves, k)
-    return state.after(moves, k)
-
-
-class _Change(NamedTuple):
-    """U K U^T: the two pairs of nodes of U, shape (B, 2) each, and whether K is that of a swap."""
-
-    first: IntArray
-    second: IntArray
-    swap: np.ndarray
+                move = moves[gains.argmax()]
+                barrier.apply(move)
+                state, widened = state.after(move), max(1.0, widened / WIDER)
 
 
 class Barrier:
@@ -130,41 +109,30 @@ class Barrier:
 
     def gains(self, moves: Moves) -> FloatArray:
         """Return by how much each move lowers the potential; minus infinity where an eigenvalue passes a level."""
-        change = _change(moves)
-        total = np.zeros(len(change.swap))
-        for resolvent in self.resolvents:
-            ratio = _ratio(resolvent, change)
+        a, b, x, y, swap = _change(moves)
+        total = np.zeros(len(moves))
+        for R in self.resolvents:
+            own = R.diagonal()
+            one, other = own[a] + own[b] - 2 * R[a, b], own[x] + own[y] - 2 * R[x, y]
+            both = R[a, x] - R[a, y] - R[b, x] + R[b, y]
+            # det(L + U K U^T - level I) / det(L - level I)
+            ratio = np.where(swap, (1 + both) ** 2 - one * other, (1 - one) * (1 + other) + both**2)
             with np.errstate(divide="ignore"):
                 total += np.log(np.where(ratio > FAR, ratio, 0.0))
         return total
 
-    def apply(self, moves: Moves, which: int) -> None:
-        """Make one of the moves."""
-        (a, b), (x, y), swap = (part[which] for part in _change(moves))
-        for resolvent in self.resolvents:
-            columns = np.stack((resolvent[a] - resolvent[b], resolvent[x] - resolvent[y]), axis=1)
+    def apply(self, move: IntArray) -> None:
+        """Update the resolvents by a move."""
+        a, b, x, y, swap = (part[0] for part in _change(move[None]))
+        for R in self.resolvents:
+            columns = np.stack((R[a] - R[b], R[x] - R[y]), axis=1)
             middle = np.stack((columns[a] - columns[b], columns[x] - columns[y]))
             middle += np.array([[0.0, 1.0], [1.0, 0.0]]) if swap else np.diag([-1.0, 1.0])
-            resolvent -= columns @ np.linalg.solve(middle, columns.T)
+            R -= columns @ np.linalg.solve(middle, columns.T)
 
 
-def _change(moves: Moves) -> _Change:
-    """Return the change of the Laplacian: of a swap of a-b and x-y by the differences of a and y, b and x."""
-    removed, added = np.maximum(moves.removed, 0), np.maximum(moves.added, 0)
-    swap = moves.removed[:, 1, 0] >= 0
-    # An edge that is not there is a pair of node 0 with itself, whose difference is 0.
-    first = np.where(swap[:, None], np.stack((removed[:, 0, 0], removed[:, 1, 1]), axis=1), removed[:, 0])
-    second = np.where(swap[:, None], np.stack((removed[:, 0, 1], removed[:, 1, 0]), axis=1), added[:, 0])
-    return _Change(first, second, swap)
-
-
-def _ratio(resolvent: FloatArray, change: _Change) -> FloatArray:
-    """Return det(L + U K U^T - level I) / det(L - level I)."""
-    (a, b), (x, y) = change.first.T, change.second.T
-    own = resolvent.diagonal()
-    one = own[a] + own[b] - 2 * resolvent[a, b]
-    other = own[x] + own[y] - 2 * resolvent[x, y]
-    both = resolvent[a, x] - resolvent[a, y] - resolvent[b, x] + resolvent[b, y]
-    swapped = (1 + both) ** 2 - one * other
-    exchanged = (1 - one) * (1 + other) + both**2
-    return np.asarray(np.where(change.swap, swapped, exchanged))
+def _change(moves: Moves) -> tuple[np.ndarray, ...]:
+    """Return the nodes a, b, x, y of the columns e_a - e_b and e_x - e_y of U, and whether K is that of a swap."""
+    swap = moves[:, 1, 0] >= 0
+    nodes = np.maximum(moves, 0).reshape(-1, 8).T  # a missing edge is node 0 with itself, whose difference is 0
+    return (*np.where(swap, nodes[[0, 3, 1, 2]], nodes[[0, 1, 4, 5]]), swap)
