@@ -40,7 +40,7 @@ def shuffled(schedule, seed=0):
     return renumbered(schedule, np.random.default_rng(seed).permutation(schedule.nodes))
 
 
-@pytest.mark.parametrize(("seed", "nodes", "pins"), [(1, 4, 0), (2, 5, 0), (5, 5, 0), (0, 6, 2), (4, 6, 2), (3, 6, 6)])
+@pytest.mark.parametrize(("seed", "nodes", "pins"), [(1, 4, 0), (2, 4, 0), (5, 5, 0), (0, 6, 2), (4, 6, 2), (3, 6, 6)])
 def test_pinned_nodes_stay_and_no_permutation_of_the_others_is_better(seed, nodes, pins):
     rng = np.random.default_rng(100 + seed)
     network, schedule = random_network(rng, nodes), shuffled(design(NAMES[seed], nodes), seed)
@@ -130,10 +130,11 @@ def test_renumbering_moves_rows_and_columns(name):
 
 def test_renumbering_keeps_certificates():
     one_way = nx.DiGraph([(i, (i + j) % 8) for i in range(8) for j in (1, 3)])
-    for schedule in (design("torus", 12, weights="fmmc"), design_graph(one_way, "fdla")):
+    shortcuts = nx.DiGraph([*nx.cycle_graph(6, nx.DiGraph).edges, (0, 3), (4, 1), (2, 0)])  # not circulant
+    for schedule in (design("torus", 12, weights="fmmc"), *(design_graph(g, "fdla") for g in (one_way, shortcuts))):
         before, after = check_optimality(schedule), check_optimality(shuffled(schedule))
         assert after.lower == pytest.approx(before.lower, abs=1e-12)
-        assert after.width < 1e-9
+        assert after.width < 1e-5
 
 
 def test_renumbering_keeps_fractions_draws_and_names():

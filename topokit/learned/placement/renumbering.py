@@ -103,4 +103,5 @@ def _certificate(nodes: int, content: dict[str, Any], new: IntArray) -> dict[str
         edges = np.sort(edges, axis=1)
     order = np.argsort(new)
     problem = replace(old.problem, edges=edges)
-    return Certificate(problem, old.left[order], old.right[order], old.prices[order]).to_dict()
+    potentials = None if old.potentials is None else old.potentials[order]
+    return Certificate(problem, old.left[order], old.right[order], old.prices[order], potentials).to_dict()
