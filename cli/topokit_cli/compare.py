@@ -24,8 +24,16 @@ from topokit_cli.options import (
     refuse,
 )
 from topokit_cli.output import Ticker, out
-from topokit_cli.registries import weight_options, weightings
-from topokit_cli.sources import check_figure, check_labels, name_or_file, read_own_graph, read_schedule, write_figure
+from topokit_cli.sources import (
+    check_figure,
+    check_labels,
+    name_or_file,
+    read_own_graph,
+    read_schedule,
+    weight_options,
+    weightings,
+    write_figure,
+)
 
 PAGE = 8  # columns that fit a page
 NAMES = argument(

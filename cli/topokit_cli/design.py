@@ -14,8 +14,7 @@ from topokit_cli.options import refuse
 from topokit_cli.output import out
 from topokit_cli.places import on_machines, pinned_nodes, placed
 from topokit_cli.plans import numbered, show_plans
-from topokit_cli.registries import topologies
-from topokit_cli.sources import check_schedule, read_own_graph, write_schedule
+from topokit_cli.sources import check_schedule, read_own_graph, topologies, write_schedule
 
 if TYPE_CHECKING:
     from topokit.matrix import Graph

@@ -8,7 +8,7 @@ from typing import Any, Literal
 
 from topokit_cli.network_options import NetworkOptions
 from topokit_cli.options import GRAPH, JSON, SEED, TIME_LIMIT, WIDTH, option, refuse
-from topokit_cli.registries import topologies, weight_options
+from topokit_cli.sources import topologies, weight_options
 
 SEARCH_SHARE = 0.8  # of the time, where optimal weights or places follow
 NEEDS = {  # options that serve one other alone

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from topokit.tables import show
 from topokit_cli.options import JSON, argument, refuse
 from topokit_cli.output import out
-from topokit_cli.registries import topologies, weightings
+from topokit_cli.sources import topologies, weightings
 
 if TYPE_CHECKING:
     from topokit.registry import Topology

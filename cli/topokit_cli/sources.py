@@ -1,23 +1,53 @@
-"""Where schedules come from and go to: files, standard input and output, and graphs of a user's own."""
+"""Where schedules come from and go to: names, files, standard input and output, and graphs of a user's own."""
 
 from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import topokit
 from topokit.errors import GraphError, InputError, count
 from topokit.tables import distinct
-from topokit_cli.output import out
-from topokit_cli.registries import topologies
+from topokit_cli.options import refuse
+from topokit_cli.output import Ticker, out
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
     from topokit.matrix import Graph
+    from topokit.registry import TopologyRegistry, Weighting
+
+FLAGS = {"upper": "--max-weight", "self_loops": "--no-self-loops", "time_limit": "--time-limit"}
+
+
+def topologies() -> TopologyRegistry:
+    """Return the registry of topologies; filling it is too slow for ``--help``, so it is imported here."""
+    import topokit.designer  # noqa: F401
+    from topokit.registry import TOPOLOGIES
+
+    return TOPOLOGIES
+
+
+def weightings() -> Mapping[str, Weighting]:
+    """Return the registry of weightings."""
+    import topokit.designer  # noqa: F401
+    from topokit.registry import WEIGHTS
+
+    return WEIGHTS
+
+
+def weight_options(weights: str | None, **options: Any) -> dict[str, Any]:
+    """Return the options of an optimisation that are not None; refuse them for weights that are no optimum."""
+    given = {name: value for name, value in options.items() if value is not None}
+    if weights is not None and weightings()[weights].optimise is not None:
+        return {"progress": Ticker(), **given}
+    for name in given:
+        searches = ", or `topokit design` with --learn or --place" if name == "time_limit" else ""
+        refuse(FLAGS.get(name, f"--{name}"), f"it is for optimal weights: --weights fdla, fmmc or auto{searches}")
+    return {}
 
 
 def read_schedule(source: str) -> topokit.Schedule:

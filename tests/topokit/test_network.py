@@ -293,6 +293,7 @@ def test_mistakes_are_said_in_a_sentence(attempt, message):
     [
         Network.uniform(2, "100B/s", 1.0, duplex="half"),
         Network.uniform(2, "100B/s", 1.0),
+        Network.loads("site,nodes,both\nhome,0,10B/s\nfrom,to,bandwidth,latency\n*,*,100B/s,1s", nodes=2),
         Network((Host("a", (0,), 50.0, 100.0), Host("b", (1,), 100.0, 25.0)), (Link(None, None, math.inf, 2.0),)),
         Network(
             (Host("a", (0, 1), math.inf, math.inf, inside=100.0),), (Link(None, None, math.inf, 1.0),), overhead=5.0

@@ -273,13 +273,15 @@ def least_seconds(network: Network, rounds: list[tuple[MessageList, float]], tra
 
 def pair_seconds(network: Network, pairs: IntArray, size: float) -> tuple[FloatArray, FloatArray]:
     """Return the seconds of transfer, and of latency and overhead, when only one of the pairs (m, 2) exchanges."""
-    u, v = pairs.T
-    _check_links(network, np.append(u, v), np.append(v, u))
-    bandwidth, latency = (np.stack(both) for both in zip(network.link(u, v), network.link(v, u), strict=True))
-    one, other = network.host_of[pairs].T
-    card, inside = card_rates(network), np.array([host.inside for host in network.hosts])
-    shared = np.where(one == other, inside[one] / 2, np.minimum(np.minimum(card[one], card[other]), network.fabric / 2))
-    return size / np.minimum(bandwidth.min(axis=0), shared), latency.max(axis=0) + network.overhead
+    source, target = pairs.T.ravel(), pairs.T[::-1].ravel()
+    _check_links(network, source, target)
+    bandwidth, latency = (values.reshape(2, -1) for values in network.link(source, target))
+    rate = bandwidth.min(axis=0)
+    for shared in shared_things(network, source, target):
+        used = shared.used.reshape(-1, len(pairs))  # a column for each pair
+        messages = (used == used[:, None]).sum(axis=0)  # of that pair, through the same thing
+        rate = np.minimum(rate, np.where(used >= 0, shared.rate[used] / messages, np.inf).min(axis=0))
+    return size / rate, latency.max(axis=0) + network.overhead
 
 
 def _event_seconds(rule: Pairwise, network: Network, size: float) -> RoundCost:

@@ -12,9 +12,8 @@ from typing import Any, TypeAlias
 import numpy as np
 
 from topokit.errors import InputError, located
-from topokit.files import as_text, read_table
+from topokit.files import Row, as_text, matrix_rows, read_table
 from topokit.graphs.files import SOURCE_NAMES, TARGET_NAMES
-from topokit.network.matrices import without_matrices
 from topokit.network.parts import RESERVED, End, Host, Link, LinkTable, Site, index_of
 from topokit.network.quantities import RATES, TIMES, format_rate, format_seconds, parse_rate, parse_seconds
 
@@ -109,7 +108,7 @@ def _tables(text: str, notes: list[str]) -> tuple[dict[str, Rows], dict[str, int
     headers: dict[str, int] = {}
     table, columns, units = "", list[str](), list[str]()
     rows, separator, _ = read_table(text)
-    rows = without_matrices(rows, notes)
+    rows = _without_matrices(rows, notes)
     decimal_comma = separator == ";" or (
         separator == "\t" and any(re.search("[0-9],[0-9]", cell) for _, cells in rows for cell in cells)
     )
@@ -138,6 +137,51 @@ def _tables(text: str, notes: list[str]) -> tuple[dict[str, Rows], dict[str, int
                     named[name] = number + unit if number[-1].isdigit() else number
             tables[table].append((line, named))
     return tables, headers
+
+
+def _without_matrices(rows: list[Row], notes: list[str]) -> list[Row]:
+    """Replace the matrices among the rows of a links file by a table of links, each from its row to its column."""
+    others: list[Row] = []
+    names: list[str] = []
+    links: dict[tuple[str, str], tuple[int, dict[str, str]]] = {}
+    k = 0
+    while k < len(rows):
+        line, (corner, *above) = rows[k]
+        unit = next((word for word in re.split(r"[\s()\[\]]+", corner) if word in RATES | TIMES), "")
+        matrix = matrix_rows(rows, k)
+        if not matrix:
+            beside = [cells[0] for _, cells in rows[k + 1 : k + 1 + len(above)]]
+            if unit and {*beside} & {*above}:
+                odd = (name for name in above + beside if not above.count(name) == beside.count(name) == 1)
+                rule = "a matrix has the same names above and beside it, each once"
+                raise InputError(f"line {line}: {rule}; see {next(odd, unit)!r}")
+            others.append(rows[k])
+            k += 1
+            continue
+        if others and len(others[-1][1]) == 1:
+            notes.append(f"what stands above the header in line {line} was left out")
+            others.pop()
+        names = names or above
+        for below, (source, *cells) in matrix:
+            for target, cell in zip(above, cells, strict=False):
+                if cell and target != source:
+                    text = cell + unit if cell[-1].isdigit() else cell
+                    what = "latency" if text.lstrip("0123456789.,eE+- ") in TIMES else "bandwidth"
+                    links.setdefault((source, target), (below, {}))[1][what] = text
+        k += 1 + len(matrix)
+    if not links:
+        return others
+    given = {what for _, found in links.values() for what in found}
+    if "bandwidth" not in given:
+        raise InputError("a matrix of latencies needs one of bandwidths below it, with Mbit/s in its first cell")
+    if "latency" not in given:
+        notes.append("latencies were taken for 0; a second matrix, with ms in its first cell, gives them")
+    if not all(map(str.isdecimal, names)) and not any(cells[0].lower() == "host" for _, cells in others):
+        others += [(0, ["host", "nodes"]), *((0, [name, str(node)]) for node, name in enumerate(names))]
+    others.append((0, ["from", "to", "bandwidth", "latency"]))
+    return others + [
+        (line, [*pair, found.get("bandwidth", ""), found.get("latency", "0s")]) for pair, (line, found) in links.items()
+    ]
 
 
 def _header(cells: Sequence[str]) -> tuple[str, list[str], list[str]] | None:
