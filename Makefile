@@ -111,21 +111,12 @@ reproduce-topologies: .venv/ready
 	$(BIN)/python tests/reproductions/reproduce_topologies.py
 	$(BIN)/pytest tests/reproductions/test_reproductions.py
 
-# Training experiments on MNIST, whose results docs/reproductions.md keeps: make reproduce-training MNIST=FOLDER
-# What the results file holds is not run again; OPTIONS="--only b --seeds 1" runs a part.
-reproduce-training: .venv/ready
-	OMP_NUM_THREADS=1 $(BIN)/python tests/reproductions/reproduce_training.py --mnist "$(MNIST)" $(OPTIONS)
-	$(BIN)/pytest tests/reproductions/test_reproductions.py
-
-# Accuracy against the bytes that a node sends, on MNIST: make reproduce-compression MNIST=FOLDER, as above.
-reproduce-compression: .venv/ready
-	OMP_NUM_THREADS=1 $(BIN)/python tests/reproductions/reproduce_compression.py --mnist "$(MNIST)" $(OPTIONS)
-	$(BIN)/pytest tests/reproductions/test_reproductions.py
-
-# A²CiD² against gossip at twice the rate, on MNIST with virtual nodes: make reproduce-acid MNIST=FOLDER, as above.
-reproduce-acid: .venv/ready
-	OMP_NUM_THREADS=1 $(BIN)/python tests/reproductions/reproduce_acid.py --mnist "$(MNIST)" $(OPTIONS)
-	$(BIN)/pytest tests/reproductions/test_reproductions.py
+# Experiments on MNIST, whose results docs/reproductions.md keeps: make reproduce-training MNIST=FOLDER
+# Published methods; accuracy against bytes; A²CiD² against gossip at twice the rate; weights on learned graphs.
+# What the results file holds is not run again; OPTIONS="--seeds 1" runs a part.
+reproduce-training reproduce-compression reproduce-acid reproduce-learned: reproduce-%: .venv/ready
+	OMP_NUM_THREADS=1 $(BIN)/python tests/reproductions/reproduce_$*.py --mnist "$(MNIST)" $(OPTIONS)
+	$(BIN)/pytest tests/reproductions/test_reproductions.py tests/reproductions/test_reproduce_learned.py
 
 # Seconds to a loss by outer steps, on 8 network-namespace hosts with one slow link: make bench-outer TEXT=FOLDER; needs root.
 bench-outer: .venv/ready
@@ -144,11 +135,6 @@ reproduce-outer: .venv/ready
 reproduce-plans: .venv/ready
 	OMP_NUM_THREADS=1 $(BIN)/python tests/reproductions/reproduce_plans.py --mnist "$(MNIST)" --text "$(TEXT)" $(OPTIONS)
 	$(BIN)/pytest tests/reproductions/test_reproduce_plans.py
-
-# Laplacian against Metropolis-Hastings weights on learned graphs: make reproduce-learned MNIST=FOLDER, as above.
-reproduce-learned: .venv/ready
-	OMP_NUM_THREADS=1 $(BIN)/python tests/reproductions/reproduce_learned.py --mnist "$(MNIST)" $(OPTIONS)
-	$(BIN)/pytest tests/reproductions/test_reproduce_learned.py
 
 # What is generated from the code (the command-line reference, the picture of the README, the test vectors), and the site
 # of all pages: build/site/index.html.

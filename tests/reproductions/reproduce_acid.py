@@ -9,73 +9,42 @@ that each gradient draws anew, not a force that lasts.
 of docs/reproductions.md from it.
 """
 
-from __future__ import annotations
-
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
+from itertools import product
 from math import sqrt
-from typing import TYPE_CHECKING, Any
 
-from results_page import Reproduction, command, parser, run, seeds_of
-from training_runs import DOCS, Result, Results, Run, Spread, Table, draw_means
+from matplotlib.figure import Figure
+from results_page import Reproduction, command, parser, run, seeds_of, verdict
+from training_runs import DOCS, Result, Results, Run, Spread, Table, mean_curve
 
 from topokit.pictures.style import line_styles
 
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
-
-# Averagings for each gradient, and whether they are accelerated.
-METHODS = {
-    (PLAIN := "gossip, 1 averaging"): (1, False),
-    (ACID := "A²CiD², 1 averaging"): (1, True),
-    (TWICE := "gossip, 2 averagings"): (2, False),
-}
+PLAIN, ACID, TWICE = "gossip, 1 averaging", "A²CiD², 1 averaging", "gossip, 2 averagings"
 GRAPHS = {"ring": (PLAIN, ACID, TWICE), "complete": (PLAIN, ACID)}
 RIVALS = {"ring": TWICE, "complete": PLAIN}
 SIZES = (16, 32, 64)
-DEALS = ((0.9, 0.02, "iid"), (0.9, 0.02, "dirichlet"), (0.0, 0.1, "iid"))  # momentum, learning rate, split of the data
-FULL: dict[str, Any] = {"steps": 400, "every": 20, "hidden": 32, "batch_size": 8}
+LEARNING_RATES = {("iid", 0.9): 0.02, ("dirichlet", 0.9): 0.02, ("iid", 0.0): 0.1}  # by split of the data and momentum
+SETTING = {"experiment": "acid", "steps": 400, "every": 20, "hidden": 32, "batch_size": 8}
+CELLS = [(*case, graph, nodes) for case, graph, nodes in product(LEARNING_RATES, GRAPHS, SIZES)]
 
 
-def plan(
-    seeds: Sequence[int],
-    setting: dict[str, Any] = FULL,
-    sizes: Sequence[int] = SIZES,
-    deals: Sequence[tuple[float, float, str]] = DEALS,
-) -> list[Run]:
+def plan(seeds: Sequence[int], partition: str, momentum: float, graph: str, nodes: int) -> list[Run]:
+    """The runs of a cell."""
     return [
         Run(
-            experiment="acid",
             method=method,
             algorithm="async-gossip",
             topology="pairwise",
-            parameters={"graph": graph, "rate": METHODS[method][0]},
+            parameters={"graph": graph, "rate": 2 if method == TWICE else 1},
             nodes=nodes,
-            lr=lr,
+            lr=LEARNING_RATES[partition, momentum],
             partition=partition,
             seed=seed,
-            options={"lr_schedule": "cosine", "momentum": momentum} | ({"acid": True} if METHODS[method][1] else {}),
-            **setting,
+            options={"lr_schedule": "cosine", "momentum": momentum} | ({"acid": True} if method == ACID else {}),
+            **SETTING,
         )
-        for seed in seeds
-        for momentum, lr, partition in deals
-        for graph, methods in GRAPHS.items()
-        for nodes in sizes
-        for method in methods
+        for seed, method in product(seeds, GRAPHS[graph])
     ]
-
-
-Cell = tuple[str, str, str, int]
-"""How data is split, momentum, graph and number of nodes, as tables have them."""
-
-
-def cells(results: Results, runs: Sequence[Run]) -> dict[Cell, dict[str, list[Result]]]:
-    """What has been run, by cell and method."""
-    planned: dict[Cell, list[Run]] = {}
-    for one in runs:
-        cell = one.partition, f"{one.options['momentum']:g}", one.parameters["graph"], one.nodes
-        planned.setdefault(cell, []).append(one)
-    return {cell: results.by(some, "method") for cell, some in planned.items()}
 
 
 def settled(done: Sequence[Result]) -> Spread:
@@ -84,47 +53,27 @@ def settled(done: Sequence[Result]) -> Spread:
     return Spread([sqrt(sum((value or 0) ** 2 for value in half) / len(half)) for half in halves])
 
 
-@dataclass(frozen=True)
-class Claim:
-    """What A²CiD² with one averaging is worth against a rival.
-
-    `ratio` is its consensus distance over the rival's; `behind` what it loses in accuracy (points, nodes' models), and
-    `error` the standard error of that loss over the seeds.
-    """
-
-    ratio: float
-    behind: float
-    error: float
-
-    @property
-    def consensus_met(self) -> bool:
-        return self.ratio <= 1.1
-
-    @property
-    def accuracy_met(self) -> bool:
-        return self.behind <= self.error
+def claim(acid: Sequence[Result], rival: Sequence[Result]) -> list[str]:
+    """Consensus distance over a rival's, and points of the nodes' models over its, each with whether that will do."""
+    ratio = settled(acid).mean / settled(rival).mean
+    models = [Spread.of(done, "node_accuracy_mean", 100).values for done in (acid, rival)]
+    gains = Spread([a - b for a, b in zip(*models, strict=True)])
+    error = gains.deviation / sqrt(len(gains.values))
+    return [f"{ratio:.3f}", verdict(ratio <= 1.1), f"{gains.mean:+.2f} ± {error:.2f}", verdict(gains.mean >= -error)]
 
 
-def claim(acid: Sequence[Result], rival: Sequence[Result]) -> Claim:
-    models = [Spread.of(done, "node_accuracy_mean", 100).values for done in (rival, acid)]
-    losses = Spread([a - b for a, b in zip(*models, strict=True)])
-    return Claim(settled(acid).mean / settled(rival).mean, losses.mean, losses.deviation / sqrt(len(losses.values)))
-
-
-def tables(results: Results, seeds: Sequence[int], runs: Sequence[Run] | None = None) -> dict[str, Table]:
+def tables(results: Results, seeds: Sequence[int]) -> dict[str, Table]:
     """All tables that can be made of what has been run, by name."""
     rows, claims = [], []
-    for (partition, momentum, graph, nodes), found in cells(results, runs or plan(seeds)).items():
-        where = [partition, momentum, graph, str(nodes)]
+    for partition, momentum, graph, nodes in CELLS:
+        found = results.by(plan(seeds, partition, momentum, graph, nodes), "method")
+        where = [partition, f"{momentum:g}", graph, str(nodes)]
         for method, done in found.items():
             averagings, consensus = Spread.of(done, "averagings_per_gradient").text(3), settled(done).text(4)
             accuracies = [Spread.of(done, column, 100).text(2) for column in ("accuracy", "node_accuracy_mean")]
             rows.append([*where, method, averagings, consensus, *accuracies, str(len(done))])
         if found.keys() >= {ACID, RIVALS[graph]}:
-            one = claim(found[ACID], found[RIVALS[graph]])
-            outcome = ["met" if met else "not met" for met in (one.consensus_met, one.accuracy_met)]
-            points = f"{-one.behind:+.2f} ± {one.error:.2f}"
-            claims.append([*where, RIVALS[graph], f"{one.ratio:.3f}", outcome[0], points, outcome[1]])
+            claims.append([*where, RIVALS[graph], *claim(found[ACID], found[RIVALS[graph]])])
     head = ["data", "momentum", "graph", "n"]
     figures = ["averagings a gradient", "consensus distance", "averaged model, %", "nodes' models, %", "seeds"]
     against = ["A²CiD², 1 averaging, against", "consensus distance, ratio", "at most 1.1"]
@@ -135,29 +84,24 @@ def tables(results: Results, seeds: Sequence[int], runs: Sequence[Run] | None = 
     }
 
 
-def figures(results: Results, seeds: Sequence[int], runs: Sequence[Run] | None = None) -> dict[str, Figure]:
+def figures(results: Results, seeds: Sequence[int]) -> dict[str, Figure]:
     """Consensus distance and accuracy of the largest ring over time, with momentum."""
-    from matplotlib.figure import Figure
-
-    found = cells(results, runs or plan(seeds))
-    largest = max(nodes for *_, nodes in found)
-    shown = {cell[0]: some for cell, some in found.items() if cell[1:] == ("0.9", "ring", largest)}
-    drawn = Figure(figsize=(8.5, 5.5))
-    panels = drawn.subplots(2, len(shown), squeeze=False)
-    for (above, below), (partition, methods) in zip(panels.T, shown.items(), strict=True):
+    drawn, largest = Figure(figsize=(8.5, 5.5)), max(SIZES)
+    panels = drawn.subplots(2, 2)
+    for (above, below), partition in zip(panels.T, ("iid", "dirichlet"), strict=True):
+        methods = results.by(plan(seeds, partition, 0.9, "ring", largest), "method")
         for (method, done), style in zip(methods.items(), line_styles(len(methods)), strict=True):
-            draw_means(above, done, "consensus_distance", label=method, **style)
-            draw_means(below, done, "node_accuracy_mean", 100, **style)
+            above.plot(mean_curve(done, "step"), mean_curve(done, "consensus_distance"), label=method, **style)
+            below.plot(mean_curve(done, "step"), mean_curve(done, "node_accuracy_mean", 100), **style)
         above.set(title=f"ring {largest}, {partition} data: consensus distance", ylim=(0, None))
         below.set(title="accuracy of the nodes' models", ylabel="test accuracy, %", xlabel="time, gradients")
     panels[0, 0].legend(loc="lower right", fontsize=8)
     return {"acid-ring.png": drawn}
 
 
-def stages(results: Results, seeds: Sequence[int]) -> Iterator[list[Run]]:
+def stages(results: Results, seeds: Sequence[int]) -> list[list[Run]]:
     """One seed after the other, so that there is something to compare early."""
-    for seed in seeds:
-        yield plan([seed])
+    return [[one for cell in CELLS for one in plan([seed], *cell)] for seed in seeds]
 
 
 REPRODUCTION = Reproduction("reproduce-acid", DOCS / "acid-results.jsonl", stages, seeds_of, tables, figures)

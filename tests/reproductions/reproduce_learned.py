@@ -7,8 +7,6 @@ Metropolis-Hastings weights, and that both beat ring lattices with Metropolis-Ha
 draws the tables and the picture of docs/reproductions.md from it. A graph that was learned is a line of that file.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator, Sequence
@@ -17,39 +15,39 @@ from datetime import date
 from functools import cache
 from itertools import product
 from math import inf, sqrt
+from operator import itemgetter
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import networkx as nx
 import numpy as np
+from matplotlib.figure import Figure
 from results_page import Reproduction, command, parser, run
 from scipy.stats import spearmanr
 from scipy.stats import t as student
-from training_runs import DOCS, Result, Results, Run, Spread, Table, edges_in, schedule_of
+from training_runs import ACCURACIES, DOCS, Result, Results, Run, Spread, Table, edges_in, schedule_of
 
 from topokit.learned import Limits, learn
 from topokit.learned.starts import random_start
-from topokit.pictures.style import line_styles, styled
+from topokit.pictures.style import line_styles
 from topokit.spectral import slem
-
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
 
 RESULTS = DOCS / "learned-results.jsonl"
 LAPLACIAN, METROPOLIS = "laplacian", "metropolis-hastings"
 SHORT = {LAPLACIAN: "Laplacian", METROPOLIS: "MH", "fmmc": "FMMC"}
-LEARNED = {"learned for Laplacian": LAPLACIAN, "learned for MH": METROPOLIS}  # by their objectives
-LATTICE, RANDOM = "ring lattice", "random"
+FOR_LAPLACIAN, FOR_METROPOLIS, LATTICE, RANDOM = "learned for Laplacian", "learned for MH", "ring lattice", "random"
+LEARNED = {FOR_LAPLACIAN: LAPLACIAN, FOR_METROPOLIS: METROPOLIS}  # by their objectives
+SETTING = {"algorithm": "dsgd", "topology": "edges", "steps": 400, "every": 100, "lr": 0.02, "batch_size": 8}
 SEARCHES, RADIUS = 4, 0.35
 OUTCOMES = {"node_accuracy_mean": "accuracy of the nodes' models", "consensus_distance": "consensus distance"}
 
 Method = tuple[str, str]  # a graph, and the weights of its links
-BEST, SAME_GRAPH, RIVAL = (*LEARNED.items(),)[0], ("learned for Laplacian", METROPOLIS), (LATTICE, METROPOLIS)
+BEST, SAME_GRAPH, RIVAL = (FOR_LAPLACIAN, LAPLACIAN), (FOR_LAPLACIAN, METROPOLIS), (LATTICE, METROPOLIS)
 METHODS: tuple[Method, ...] = (
     BEST,
     SAME_GRAPH,
-    ("learned for Laplacian", "fmmc"),
-    ("learned for MH", METROPOLIS),
+    (FOR_LAPLACIAN, "fmmc"),
+    (FOR_METROPOLIS, METROPOLIS),
     RIVAL,
     (LATTICE, LAPLACIAN),
     (RANDOM, METROPOLIS),
@@ -113,25 +111,21 @@ def text_of(edges: np.ndarray) -> str:
     return " ".join(f"{u}-{v}" for u, v in edges.tolist())
 
 
-def learned(path: Path) -> dict[str, dict[str, Any]]:
-    """The learned graphs of a results file, by what was asked for."""
+def learned(path: Path) -> dict[tuple[str, str, int], dict[str, Any]]:
+    """The learned graphs of a results file, by case, objective and seed."""
     records = map(json.loads, path.read_text().splitlines() if path.exists() else ())
-    return {json.dumps(record["graph"], sort_keys=True): record for record in records if "graph" in record}
-
-
-def asked(case: Case, objective: str, seed: int) -> dict[str, Any]:
-    return {"case": case.name, "objective": objective, "searches": SEARCHES, "seed": seed}
+    graphs = [record for record in records if "graph" in record and record["graph"]["searches"] == SEARCHES]
+    return {itemgetter("case", "objective", "seed")(record["graph"]): record for record in graphs}
 
 
 def search(path: Path, case: Case, objective: str, seed: int) -> None:
     """Learn a graph, unless the results file holds it."""
-    wanted = asked(case, objective, seed)
-    if json.dumps(wanted, sort_keys=True) in learned(path):
+    if (case.name, objective, seed) in learned(path):
         return
     started = time.perf_counter()
     found = learn(case.limits, objective, seed=seed, searches=SEARCHES)
     record = {
-        "graph": wanted,
+        "graph": {"case": case.name, "objective": objective, "searches": SEARCHES, "seed": seed},
         "edges": text_of(found.edges),
         "value": round(found.value, 6),
         "method": found.method,
@@ -150,30 +144,24 @@ def planned(path: Path, seed: int) -> Iterator[tuple[Case, Method, Run]]:
     """
     known = learned(path)
     for (case, deal), (kind, weights) in product(TRAINED, METHODS):
-        if kind in LEARNED:
-            record = known.get(json.dumps(asked(case, LEARNED[kind], seed), sort_keys=True))
-            if record is None:
-                continue
+        if kind not in LEARNED:
+            edges = case.graph(kind, seed)
+        elif record := known.get((case.name, LEARNED[kind], seed)):
             edges = edges_in(record["edges"])
         else:
-            edges = case.graph(kind, seed)
+            continue
         edges = np.sort(np.random.default_rng(seed).permutation(case.nodes)[edges], axis=1)
         trained = Run(
             experiment="learned",
             method=f"{case.name}: {kind}, {SHORT[weights]} weights",
-            algorithm="dsgd",
-            topology="edges",
             parameters={"edges": text_of(edges[np.lexsort(edges.T[::-1])])},
             weights=weights,
             nodes=case.nodes,
-            steps=400,
-            every=100,
-            lr=0.02,
-            batch_size=8,
             partition=deal,
             seed=seed,
             hidden=16,
             options={"momentum": 0.9},
+            **SETTING,
         )
         yield case, (kind, weights), trained
 
@@ -196,7 +184,7 @@ class Line:
     done: tuple[Result, ...]
 
     def spread(self, column: str, scale: float = 100) -> Spread:
-        return Spread([scale * result.last(column) for result in self.done])
+        return Spread.of(self.done, column, scale)
 
     @property
     def speeds(self) -> np.ndarray:
@@ -246,18 +234,12 @@ def headline_table(found: Sequence[Line]) -> Table:
 
 
 def training_table(found: Sequence[Line]) -> Table:
-    rows = [
-        [
-            line.case.name,
-            line.deal,
-            line.name,
-            *(f"{mean:.3f}" for mean in line.speeds.mean(axis=0)),
-            *(line.spread(column).text(1) for column in ("accuracy", "node_accuracy_mean", "node_accuracy_worst")),
-            line.spread("consensus_distance", 1).text(3),
-            str(len(line.done)),
-        ]
-        for line in found
-    ]
+    rows = []
+    for line in found:
+        speeds = [f"{mean:.3f}" for mean in line.speeds.mean(axis=0)]
+        accuracies = [line.spread(column).text(1) for column in ACCURACIES]
+        consensus = line.spread("consensus_distance", 1).text(3)
+        rows.append([line.case.name, line.deal, line.name, *speeds, *accuracies, consensus, str(len(line.done))])
     head = ["limits", "data", "graph and weights", "SLEM", "own weight", "averaged model, %", "nodes' models, %"]
     return Table([*head, "worst node, %", "consensus distance", "seeds"], rows)
 
@@ -283,27 +265,24 @@ def tables(results: Results, seeds: Sequence[int]) -> dict[str, Table]:
 
 def figures(results: Results, seeds: Sequence[int]) -> dict[str, Figure]:
     """Accuracy of the nodes' models by SLEM and by own weight, for both ways of dealing the data."""
-    from matplotlib.figure import Figure
-
     found, kinds = lines(results, seeds), (*LEARNED, LATTICE, RANDOM)
-    with styled():
-        drawn = Figure(figsize=(8.5, 6.5))
-        panels = drawn.subplots(2, 2, sharey="row", sharex="col")
-        for (down, deal), across in product(enumerate(dict.fromkeys(deal for _, deal in TRAINED)), (0, 1)):
-            for kind, style in zip(kinds, line_styles(len(kinds)), strict=True):
-                some = [line for line in found if (line.deal, line.method[0]) == (deal, kind)]
-                x = [speed for line in some for speed in line.speeds[:, across]]
-                y = [accuracy for line in some for accuracy in line.spread("node_accuracy_mean").values]
-                panels[down, across].scatter(x, y, label=kind, s=14, **style)
-            panels[down, across].set(title=f"{deal} data: accuracy of the nodes' models, %")
-            panels[1, across].set(xlabel=("SLEM", "own weight")[across])
-        panels[0, 0].legend(loc="lower left", fontsize=8)
-        return {"learned-accuracy.png": drawn}
+    drawn = Figure(figsize=(8.5, 6.5))
+    panels = drawn.subplots(2, 2, sharey="row", sharex="col")
+    for (down, deal), across in product(enumerate(dict.fromkeys(deal for _, deal in TRAINED)), (0, 1)):
+        for kind, style in zip(kinds, line_styles(len(kinds)), strict=True):
+            some = [line for line in found if (line.deal, line.method[0]) == (deal, kind)]
+            x = [speed for line in some for speed in line.speeds[:, across]]
+            y = [accuracy for line in some for accuracy in line.spread("node_accuracy_mean").values]
+            panels[down, across].scatter(x, y, label=kind, s=14, **style)
+        panels[down, across].set(title=f"{deal} data: accuracy of the nodes' models, %")
+        panels[1, across].set(xlabel=("SLEM", "own weight")[across])
+    panels[0, 0].legend(loc="lower left", fontsize=8)
+    return {"learned-accuracy.png": drawn}
 
 
 def seeds_of(results: Results) -> list[int]:
     """The seeds that graphs have been learned for."""
-    return sorted({record["graph"]["seed"] for record in learned(results.path).values()})
+    return sorted({seed for _, _, seed in learned(results.path)})
 
 
 REPRODUCTION = Reproduction("reproduce-learned", RESULTS, staged, seeds_of, tables, figures)

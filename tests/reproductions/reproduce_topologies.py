@@ -4,10 +4,7 @@
 for them, into docs/results.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
-from functools import cache
 
 from results_page import documented
 from training_runs import DOCS, Table
@@ -20,7 +17,6 @@ from topokit.errors import GraphError
 from topokit.matrix import MixingMatrix
 from topokit.matrix.traffic import traffic
 from topokit.registry import TOPOLOGIES
-from topokit.schedule import Schedule
 from topokit.spectral import beta
 from topokit.topologies.equitopo import d_equistatic, u_equistatic
 
@@ -35,39 +31,22 @@ DRAWN = ((64, 6), (64, 20), (300, 9), (300, 28))  # nodes and shifts: the degree
 MOST_ROUNDS = 5000
 
 
-@cache
-def schedule_of(name: str, nodes: int) -> Schedule:
-    return design(name, nodes)
-
-
-@cache
-def contraction(name: str, nodes: int) -> float:
-    """||period - J||_2, 0 where exact averaging is proved (or true up to rounding)."""
-    schedule = schedule_of(name, nodes)
-    if schedule.claims.exact_averaging:
-        return 0.0
-    return run_contraction(schedule.rounds)
-
-
-def comparison(name: str, nodes: int) -> tuple[int, int, float, int]:
-    """Most peers in a round, rounds of a period, contraction of a period, rounds that shrink every error 1000 times."""
-    schedule = schedule_of(name, nodes)
-    degree = max(int(traffic(W, schedule.copies).in_degree.max()) for W in schedule.rounds)
-    left = contraction(name, nodes)
-    rounds = len(schedule.rounds) if left == 0 else worst_case_rounds(schedule.rounds, 1000)
-    assert rounds is not None
-    return degree, len(schedule.rounds), left, rounds
-
-
 def comparison_cell(name: str, nodes: int) -> str:
-    degree, period, left, rounds = comparison(name, nodes)
-    contracted = "0" if left == 0 else f"{left:.4f}" if left > 0.998 else f"{left:.3f}"
-    shown = f">{MOST_ROUNDS}" if rounds > MOST_ROUNDS else str(rounds)
-    return f"{degree}/{period}/{contracted.replace('0.', '.', 1) if left else '0'}/{shown}"
+    """Most peers in a round, rounds of a period, ||period - J||_2, rounds that shrink every error 1000 times."""
+    schedule = design(name, nodes)
+    degree = max(int(traffic(W, schedule.copies).in_degree.max()) for W in schedule.rounds)
+    period = len(schedule.rounds)
+    left = 0 if schedule.claims.exact_averaging else run_contraction(schedule.rounds)
+    if left == 0:
+        return f"{degree}/{period}/0/{period}"
+    rounds = worst_case_rounds(schedule.rounds, 1000)
+    contraction = f"{left:.4f}" if left > 0.998 else f"{left:.3f}"
+    shown = f">{MOST_ROUNDS}" if rounds > MOST_ROUNDS else rounds
+    return f"{degree}/{period}/{contraction.removeprefix('0')}/{shown}"
 
 
 def time_cell(name: str, nodes: int) -> str:
-    return f"{float(f'{effective_mixing_time(schedule_of(name, nodes)).value:.3g}'):g}"
+    return f"{float(f'{effective_mixing_time(design(name, nodes)).value:.3g}'):g}"
 
 
 def drawn(family: Callable[..., MixingMatrix], nodes: int, shifts: int, tries: int, seeds: int) -> list[str]:
@@ -111,17 +90,16 @@ def families() -> Table:
     return Table(head, [[str(getattr(entry, column)) for column in head] for entry in entries])
 
 
-def main() -> None:
-    made = {
+def tables() -> dict[str, Table]:
+    """All tables but that of EquiStatic graphs, which is slow."""
+    return {
         "names": names(),
         "topologies": families(),
         "comparison": table(COMPARED, COMPARED_AT, comparison_cell),
         "mixing-times": table(TIMED, TIMED_AT, time_cell),
-        "equistatic": equistatic(),
     }
-    for path, text in documented(made, PAGE).items():
-        path.write_text(text)
 
 
 if __name__ == "__main__":
-    main()
+    for path, text in documented(tables() | {"equistatic": equistatic()}, PAGE).items():
+        path.write_text(text)

@@ -9,84 +9,36 @@ c  one-peer exponential rounds against the static exponential graph and a ring
 d  the number of active nodes that the parallel search finds, against an exhaustive sweep
 """
 
-from __future__ import annotations
-
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from functools import partial
 
 import training_heterogeneity
 import training_one_peer
 import training_search
 import training_teleportation
+from matplotlib.figure import Figure
 from results_page import Reproduction, command, parser, run, seconds, seeds_of
-from training_runs import RESULTS, Results, Run, Table
+from training_runs import DOCS, Results, Run, Table
 
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
-
-EXPERIMENTS = {
-    "a": training_heterogeneity,
-    "b": training_teleportation,
-    "c": training_one_peer,
-    "d": training_search,
-}
-RATES = {"heterogeneity": 0.05, "heterogeneity-published-rate": 0.01}
+# Each module has plan(seeds), tables(results, seeds) and figure(results, seeds).
+EXPERIMENTS = {"a": training_heterogeneity, "b": training_teleportation, "c": training_one_peer, "d": training_search}
 
 
-def plans(wanted: str, seeds: Sequence[int]) -> dict[str, list[Run]]:
-    """The runs of the experiments that are wanted, by letter."""
-    planned = {letter: EXPERIMENTS[letter].plan(seeds) for letter in wanted}
-    if "a" in planned:
-        planned["a"] += training_heterogeneity.plan(seeds[:1], training_heterogeneity.PUBLISHED_RATE)
-    return planned
+def stages(results: Results, seeds: Sequence[int], wanted: str = "abcd") -> list[list[Run]]:
+    return [EXPERIMENTS[letter].plan(seeds) for letter in wanted]
 
 
-def heterogeneous(results: Results, planned: dict[str, list[Run]], lr: float) -> training_heterogeneity.Lines:
-    """What has been run of the first experiment at a learning rate."""
-    return training_heterogeneity.lines(results, [run for run in planned["a"] if run.lr == lr])
+def tables(results: Results, seeds: Sequence[int]) -> dict[str, Table]:
+    made = {name: table for module in EXPERIMENTS.values() for name, table in module.tables(results, seeds).items()}
+    return made | {"training-seconds": seconds(results)}
 
 
-def tables(results: Results, planned: dict[str, list[Run]]) -> dict[str, Table]:
-    """All tables, by name."""
-    found = {lr: heterogeneous(results, planned, lr) for lr in RATES.values()}
-    found = {lr: lines for lr, lines in found.items() if lines}
-    return {
-        **{name: training_heterogeneity.table(found[lr]) for name, lr in RATES.items() if lr in found},
-        "heterogeneity-correlation": training_heterogeneity.correlation_table(found),
-        **training_teleportation.tables(training_teleportation.cells(results, planned["b"])),
-        "one-peer": training_one_peer.table(results, planned["c"]),
-        "search": training_search.table(training_search.losses(results, planned["d"])),
-        "training-seconds": seconds(results),
-    }
+def figures(results: Results, seeds: Sequence[int]) -> dict[str, Figure]:
+    return {f"training-{module.EXPERIMENT}.png": module.figure(results, seeds) for module in EXPERIMENTS.values()}
 
 
-def figures(results: Results, planned: dict[str, list[Run]]) -> dict[str, Figure]:
-    """All pictures, by file name."""
-    cells = training_teleportation.cells(results, planned["b"])
-    return {
-        "training-heterogeneity.png": training_heterogeneity.figure(heterogeneous(results, planned, 0.05)),
-        "training-teleportation.png": training_teleportation.figure(cells),
-        "training-one-peer.png": training_one_peer.figure(results, planned["c"]),
-        "training-search.png": training_search.figure(training_search.losses(results, planned["d"])),
-    }
-
-
-def stages(results: Results, seeds: Sequence[int], wanted: str = "abcd") -> Iterator[list[Run]]:
-    """The runs of the experiments that are wanted, each experiment announced."""
-    for letter, runs in plans(wanted, seeds).items():
-        print(f"{letter}: {EXPERIMENTS[letter].EXPERIMENT}", flush=True)
-        yield runs
-
-
-REPRODUCTION = Reproduction(
-    "reproduce-training",
-    RESULTS,
-    stages,
-    seeds_of,
-    lambda results, seeds: tables(results, plans("abcd", seeds)),
-    lambda results, seeds: figures(results, plans("abcd", seeds)),
-)
+REPRODUCTION = Reproduction("reproduce-training", DOCS / "training-results.jsonl", stages, seeds_of, tables, figures)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -95,7 +47,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parsed = options.parse_args(arguments)
     if not set(parsed.only) <= set(EXPERIMENTS):
         options.error(f"--only takes letters of {''.join(EXPERIMENTS)}, got {parsed.only!r}")
-    return run(replace(REPRODUCTION, stages=lambda results, seeds: stages(results, seeds, parsed.only)), parsed)
+    return run(replace(REPRODUCTION, stages=partial(stages, wanted=parsed.only)), parsed)
 
 
 if __name__ == "__main__":

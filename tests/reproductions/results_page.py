@@ -1,21 +1,16 @@
 """What the commands of the training experiments have in common: options, runs, and the page that keeps the tables."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from matplotlib.figure import Figure
 from training_runs import DOCS, FIGURES, Results, Run, Table, perform_all
 
 from topokit.errors import InputError
 from topokit.pictures.style import save_figure, styled
-
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
 
 PAGE = DOCS / "reproductions.md"
 TABLES = DOCS / "results"
@@ -120,6 +115,10 @@ def documented(tables: Mapping[str, Table], path: Path = PAGE) -> dict[Path, str
         else:
             files[TABLES / f"{name}.csv"] = table.csv
     return {path: page, **files}
+
+
+def verdict(met: bool) -> str:
+    return "met" if met else "not met"
 
 
 def seconds(results: Results) -> Table:

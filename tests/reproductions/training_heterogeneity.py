@@ -6,19 +6,14 @@ of 0.01 that falls to a tenth after 8,000 and after 11,000. Their `log_softmax` 
 batch of one class it takes away what tells classes apart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
 
+from matplotlib.figure import Figure
 from scipy.stats import spearmanr
 from training_runs import Result, Results, Run, Spread, Table
 
 from topokit.pictures.style import COLOURS, MUTED
-
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
 
 EXPERIMENT = "heterogeneity"
 
@@ -49,36 +44,37 @@ METHODS = (
     # Not published: D2 as it is run where nothing else is asked for, the ring mixed as (I + W)/2.
     Method("ring, D2 with (I + W)/2", "exact-diffusion", "ring", None),
 )
-FULL: dict[str, Any] = {"nodes": 24, "steps": 2600, "start": 2000, "hidden": 32, "lr": 0.05, "batch_size": 8}
 # A small perceptron is hardly hurt at the published learning rate; one seed shows what becomes of the order there.
-PUBLISHED_RATE = FULL | {"steps": 6500, "lr": 0.01}
-SMALL = FULL | {"nodes": 6, "steps": 13, "start": 20, "hidden": 4, "data": "digits"}
+RATE, PUBLISHED_RATE = 0.05, 0.01
+STEPS = {RATE: 2600, PUBLISHED_RATE: 6500}
+TABLES = {RATE: "heterogeneity", PUBLISHED_RATE: "heterogeneity-published-rate"}
+SETTING = {"experiment": EXPERIMENT, "nodes": 24, "start": 2000, "hidden": 32, "batch_size": 8, "partition": "sorted"}
 Lines = dict[Method, list[Result]]
 
 
-def plan(seeds: Sequence[int], setting: dict[str, Any] = FULL) -> list[Run]:
-    part = setting["steps"] // 13
+def plan(seeds: Sequence[int]) -> list[Run]:
     return [
         Run(
-            experiment=EXPERIMENT,
             method=method.name,
             algorithm=method.algorithm,
             topology=method.topology,
             weights=method.weights,
-            every=part,
-            decay=(8 * part, 11 * part) if method.decays else (),
-            partition="sorted",
+            lr=lr,
+            steps=steps,
+            every=steps // 13,
+            decay=(steps * 8 // 13, steps * 11 // 13) if method.decays else (),
             seed=seed,
-            **setting,
+            **SETTING,
         )
-        for seed in seeds
+        for lr, steps in STEPS.items()
+        for seed in (seeds if lr == RATE else seeds[:1])
         for method in METHODS
     ]
 
 
-def lines(results: Results, runs: Sequence[Run]) -> Lines:
-    """What has been run, method by method."""
-    found = results.by(runs, "method")
+def lines(results: Results, seeds: Sequence[int], lr: float = RATE) -> Lines:
+    """What has been run at a learning rate, method by method."""
+    found = results.by([run for run in plan(seeds) if run.lr == lr], "method")
     return {method: found[method.name] for method in METHODS if method.name in found}
 
 
@@ -115,19 +111,22 @@ def table(found: Lines) -> Table:
     return Table(head, rows)
 
 
-def figure(found: Lines) -> Figure:
-    from matplotlib.figure import Figure
+def tables(results: Results, seeds: Sequence[int]) -> dict[str, Table]:
+    found = {lr: some for lr in STEPS if (some := lines(results, seeds, lr))}
+    made = {TABLES[lr]: table(some) for lr, some in found.items()}
+    return made | {"heterogeneity-correlation": correlation_table(found)}
 
+
+def figure(results: Results, seeds: Sequence[int]) -> Figure:
     drawn = Figure(figsize=(7, 4))
-    axes = drawn.subplots()
-    names = [method.name for method in found]
+    axes, found = drawn.subplots(), lines(results, seeds)
     here = {method.name: Spread.of(done, "accuracy", 100) for method, done in found.items()}
     published = {method.name: method.published for method in found if method.published is not None}
     axes.plot(list(published.values()), list(published), "o", color=MUTED, label="published")
     for name, spread in here.items():
         axes.plot(spread.values, [name] * len(spread.values), "|", color=COLOURS[0], markersize=9)
-    means = [here[name].mean for name in names]
-    axes.plot(means, names, "s", color=COLOURS[0], label="here: mean, and each seed")
+    means = [spread.mean for spread in here.values()]
+    axes.plot(means, list(here), "s", color=COLOURS[0], label="here: mean, and each seed")
     axes.invert_yaxis()
     axes.set(xlabel="test accuracy of the averaged model, %", title="Sorted by label, 24 nodes")
     axes.legend(loc="upper left")

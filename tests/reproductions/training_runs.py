@@ -19,7 +19,7 @@ from functools import cache, partial
 from math import cos, inf, pi, prod
 from pathlib import Path
 from statistics import stdev
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import networkx as nx
 import numpy as np
@@ -40,21 +40,11 @@ from topokit_trainer.local.optimizers import configured_optimizer
 from topokit_trainer.local.text import read_texts
 from topokit_trainer.specs import text_length
 
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
-
 DOCS = Path(__file__).parents[2] / "docs"
-RESULTS = DOCS / "training-results.jsonl"
 FIGURES = DOCS / "figures"
-KEPT = (
-    "step",
-    "loss",
-    "accuracy",
-    "node_accuracy_mean",
-    "node_accuracy_worst",
-    "consensus_distance",
-    "bytes_sent_per_node",
-)
+COMMON = {"checkpoint_every": 0, "gradients": "vmap"}  # settings of all runs
+ACCURACIES = ("accuracy", "node_accuracy_mean", "node_accuracy_worst")  # averaged model, nodes' models, worst node
+KEPT = ("step", "loss", *ACCURACIES, "consensus_distance", "bytes_sent_per_node")
 # Kept where there is anything in them: what some methods tell besides.
 KEPT_TOO = (
     "messages_per_node",
@@ -98,7 +88,7 @@ class Run:
 
     @property
     def key(self) -> str:
-        record = asdict(self)
+        record = dict(vars(self))
         if not self.options:
             del record["options"]  # results of runs that have none were written without
         return json.dumps(record, sort_keys=True)
@@ -121,12 +111,8 @@ class Result:
 
     def first_step(self, column: str, reached: Callable[[float], bool]) -> float:
         """First iteration at which a column is as wanted, infinity if there is none."""
-        found = (
-            step
-            for step, value in zip(self.columns["step"], self.columns[column], strict=True)
-            if step is not None and value is not None and reached(value)
-        )
-        return next(found, inf)
+        pairs = zip(self.columns["step"], self.columns[column], strict=True)
+        return next((step for step, value in pairs if value is not None and reached(value)), inf)
 
 
 class Results:
@@ -149,14 +135,13 @@ class Results:
 
     def of(self, runs: Iterable[Run]) -> list[Result]:
         """What there is of these runs."""
-        return [self.found[run.key] for run in runs if run.key in self.found]
+        return [result for run in runs if (result := self.found.get(run.key))]
 
     def by(self, runs: Iterable[Run], name: str) -> dict[Any, list[Result]]:
         """What there is of these runs, by a field of theirs, in their order."""
         found: dict[Any, list[Result]] = {}
-        for run in runs:
-            if run.key in self.found:
-                found.setdefault(getattr(run, name), []).append(self.found[run.key])
+        for result in self.of(runs):
+            found.setdefault(result.run[name], []).append(result)
         return found
 
     def add(self, result: Result) -> None:
@@ -203,16 +188,8 @@ def perceptron(data: Data, hidden: int) -> nn.Module:
 @cache
 def centrally_trained(data: Data, hidden: int, seed: int, iterations: int) -> dict[str, Tensor]:
     """State of a model after iterations of one machine; two nodes with an all-reduce and 4 samples each are one."""
-    config = TrainConfig(
-        algorithm="allreduce",
-        steps=iterations,
-        eval_every=iterations,
-        checkpoint_every=0,
-        batch_size=4,
-        lr=4e-4,
-        seed=seed,
-        gradients="vmap",
-    )
+    settings = {"steps": iterations, "eval_every": iterations, "batch_size": 4, "lr": 4e-4, "seed": seed}
+    config = TrainConfig(algorithm="allreduce", **COMMON, **settings)
     model = train(design("complete", 2), config, data=data, model=lambda: perceptron(data, hidden)).model
     return {name: value.detach().clone() for name, value in model.state_dict().items()}
 
@@ -264,15 +241,13 @@ def perform(run: Run, folder: Path | None) -> Result:
         "algorithm": run.algorithm,
         "steps": run.steps,
         "eval_every": run.every,
-        "checkpoint_every": 0,
         "batch_size": run.batch_size,
         "lr": run.lr,
         "partition": run.partition,
         "alpha": 0.1,
         "seed": run.seed,
-        "gradients": "vmap",
     }
-    config = TrainConfig(**(settings | run.options))
+    config = TrainConfig(**(COMMON | settings | run.options))
     lines: list[str] = []
     started = time.perf_counter()
     result = train(
@@ -343,32 +318,20 @@ class Table:
         return text.getvalue()
 
 
-def draw_means(
-    axes: Axes, done: Sequence[Result], column: str, scale: float = 1, over: str = "step", **style: Any
-) -> None:
-    """Draw a column over another one, each the mean of several runs, without the first evaluation."""
-
-    def means(column: str, scale: float) -> list[float]:
-        return [
-            Spread([scale * (v or 0) for v in row]).mean for row in zip(*(r.columns[column] for r in done), strict=True)
-        ]
-
-    axes.plot(means(over, 1 if over == "step" else 1e-6)[1:], means(column, scale)[1:], **style)
+def mean_curve(done: Sequence[Result], column: str, scale: float = 1) -> np.ndarray:
+    """The mean of a column over several runs, without the first evaluation."""
+    return scale * np.mean([[value or 0 for value in result.columns[column][1:]] for result in done], axis=0)
 
 
 def rounded(value: float | None) -> float | None:
     return None if value is None else value if isinstance(value, int) else float(f"{value:.5g}")
 
 
-Outcome = tuple[Run, Callable[[], Result]]
-
-
-def one_by_one(runs: Sequence[Run], folder: Path | None) -> Iterator[Outcome]:
-    for run in runs:
-        yield run, partial(perform, run, folder)
-
-
-def side_by_side(runs: Sequence[Run], folder: Path | None, processes: int) -> Iterator[Outcome]:
+def outcomes(runs: Sequence[Run], folder: Path | None, processes: int) -> Iterator[tuple[Run, Callable[[], Result]]]:
+    """Give each run with a function that returns its result, or raises its error."""
+    if processes == 1:
+        yield from ((run, partial(perform, run, folder)) for run in runs)
+        return
     with ProcessPoolExecutor(processes, mp_context=multiprocessing.get_context("spawn")) as executor:
         under_way = {executor.submit(perform, run, folder): run for run in runs}
         try:
@@ -384,8 +347,7 @@ def perform_all(
     """Do the runs that the results file does not hold yet, several at once; give what went wrong, a line a run."""
     missing = [run for run in runs if run.key not in results.found]
     failed: list[str] = []
-    outcomes = one_by_one(missing, folder) if processes == 1 else side_by_side(missing, folder, processes)
-    for number, (run, outcome) in enumerate(outcomes, 1):
+    for number, (run, outcome) in enumerate(outcomes(missing, folder, processes), 1):
         what = f"{run.method}, n = {run.nodes}, {run.partition}, lr {run.lr:g}, seed {run.seed}"
         told = f"[{number}/{len(missing)}] {run.experiment} {what}"
         try:

@@ -1,28 +1,22 @@
 """The number of active nodes that one parallel search finds, against all numbers tried one by one."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from math import inf
-from typing import TYPE_CHECKING, Any
 
+from matplotlib.figure import Figure
 from training_runs import Results, Run, Spread, Table
 
 from topokit.pictures.style import COLOURS
 from topokit.topologies.teleportation import search_plan
 
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
-
 EXPERIMENT = "search"
-FULL: dict[str, Any] = {"nodes": 32, "steps": 500, "every": 100, "lr": 0.1, "hidden": 16, "batch_size": 8}
-SMALL = FULL | {"nodes": 8, "steps": 4, "every": 2, "hidden": 4, "data": "digits"}
+NODES = 32
+SETTING = {"steps": 500, "every": 100, "lr": 0.1, "hidden": 16, "batch_size": 8, "partition": "dirichlet"}
 
 
-def plan(seeds: Sequence[int], setting: dict[str, Any] = FULL) -> list[Run]:
+def plan(seeds: Sequence[int]) -> list[Run]:
     """Each seed's search (candidates side by side; k = n is a run of its own, also of the sweep), then the sweep."""
-    nodes = setting["nodes"]
     return [
         Run(
             experiment=EXPERIMENT,
@@ -30,12 +24,12 @@ def plan(seeds: Sequence[int], setting: dict[str, Any] = FULL) -> list[Run]:
             algorithm="teleportation",
             topology="teleportation",
             parameters={"active": team, "inner": "ring"},
-            partition="dirichlet",
+            nodes=NODES,
             seed=seed,
-            **setting,
+            **SETTING,
         )
         for seed in seeds
-        for team in [list(search_plan(nodes)), *([k] for k in range(1, nodes + 1))]
+        for team in [list(search_plan(NODES)), *([k] for k in range(1, NODES + 1))]
     ]
 
 
@@ -48,28 +42,28 @@ class Losses:
 
     @property
     def found(self) -> int:
-        return min(self.searched, key=lambda k: self.searched[k])
+        return min(self.searched, key=self.searched.get)
 
     @property
     def best(self) -> int:
-        return min(self.swept, key=lambda k: self.swept[k])
+        return min(self.swept, key=self.swept.get)
 
     @property
     def factor(self) -> float:
         return max(self.found / self.best, self.best / self.found)
 
 
-def losses(results: Results, runs: Sequence[Run]) -> dict[int, Losses]:
+def losses(results: Results, seeds: Sequence[int]) -> dict[int, Losses]:
     """By seed, for the seeds whose search and sweep are complete."""
     found = {}
-    for seed, done in results.by(runs, "seed").items():
-        if len(done) < sum(run.seed == seed for run in runs):
+    for seed, done in results.by(plan(seeds), "seed").items():
+        if len(done) <= NODES:
             continue
         swept = {one.run["parameters"]["active"][0]: one.last("loss") for one in done if not one.teams}
         teams = {team: columns["loss"][-1] for one in done for team, columns in one.teams.items()}
         searched = {int(team.removeprefix("k=")): inf if last is None else last for team, last in teams.items()}
         # The search is two runs: the candidates side by side, then k = n, which the sweep does as well.
-        found[seed] = Losses(searched | {max(swept): swept[max(swept)]}, swept)
+        found[seed] = Losses(searched | {NODES: swept[NODES]}, swept)
     return found
 
 
@@ -82,7 +76,8 @@ def mean_losses(found: Sequence[Losses]) -> Losses:
     return Losses(mean([one.searched for one in found]), mean([one.swept for one in found]))
 
 
-def table(found: dict[int, Losses]) -> Table:
+def tables(results: Results, seeds: Sequence[int]) -> dict[str, Table]:
+    found = losses(results, seeds)
     named = {f"seed {seed}": one for seed, one in found.items()}
     if len(found) > 1:
         named["mean of the seeds"] = mean_losses(list(found.values()))
@@ -91,14 +86,12 @@ def table(found: dict[int, Losses]) -> Table:
         search = [str(one.found), f"{one.searched[one.found]:.4f}", f"{one.swept[one.found]:.4f}"]
         rows.append([name, *search, str(one.best), f"{one.swept[one.best]:.4f}", f"{one.factor:.2f}"])
     head = ["", "k found", "its loss in the search", "its loss alone", "best k alone", "its loss", "factor"]
-    return Table(head, rows)
+    return {EXPERIMENT: Table(head, rows)}
 
 
-def figure(found: dict[int, Losses]) -> Figure:
-    from matplotlib.figure import Figure
-
+def figure(results: Results, seeds: Sequence[int]) -> Figure:
     drawn = Figure(figsize=(7, 4.5))
-    axes = drawn.subplots()
+    axes, found = drawn.subplots(), losses(results, seeds)
     mean = mean_losses(list(found.values()))
     for name, label, marker, colour in (
         ("swept", "every k by itself", ".", COLOURS[0]),

@@ -1,59 +1,34 @@
 """TELEPORTATION against D-SGD as nodes are added, on data split by Dirichlet draws, at the best of a few step sizes."""
 
-from __future__ import annotations
-
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from itertools import product
+from math import inf
+from typing import Any
 
+from matplotlib.figure import Figure
 from training_runs import Result, Results, Run, Spread, Table
 
 from topokit.pictures.style import MUTED, line_styles
 
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
-
 EXPERIMENT = "teleportation"
 TARGET = 0.85
+TELEPORTATION = {"algorithm": "teleportation", "topology": "teleportation"}
 METHODS: dict[str, dict[str, Any]] = {
     "ring, D-SGD": {"algorithm": "dsgd", "topology": "ring"},
     "exponential, D-SGD": {"algorithm": "dsgd", "topology": "exponential"},
-    **{
-        f"TELEPORTATION, {active} on {words}": {
-            "algorithm": "teleportation",
-            "topology": "teleportation",
-            "parameters": {"active": [active], "inner": inner},
-        }
-        for active, words, inner in (
-            (4, "a ring", "ring"),
-            (8, "a ring", "ring"),
-            (8, "an exponential graph", "exponential"),
-        )
-    },
+    "TELEPORTATION, 4 on a ring": TELEPORTATION | {"parameters": {"active": [4], "inner": "ring"}},
+    "TELEPORTATION, 8 on a ring": TELEPORTATION | {"parameters": {"active": [8], "inner": "ring"}},
+    "TELEPORTATION, 8 on an exponential graph": TELEPORTATION | {"parameters": {"active": [8], "inner": "exponential"}},
 }
-SIZES, RATES = (8, 16, 32, 64, 128, 256), (0.3, 0.1, 0.03)
-FULL: dict[str, Any] = {"steps": 500, "every": 20, "hidden": 16, "batch_size": 8, "test_every": 4}
-SMALL = FULL | {"steps": 4, "every": 2, "hidden": 4, "data": "digits"}
+SIZES, RATES, STEPS = (8, 16, 32, 64, 128, 256), (0.3, 0.1, 0.03), 500
+SETTING = {"steps": STEPS, "every": 20, "hidden": 16, "batch_size": 8, "test_every": 4, "partition": "dirichlet"}
 
 
-def plan(
-    seeds: Sequence[int], setting: dict[str, Any] = FULL, sizes: Sequence[int] = SIZES, rates: Sequence[float] = RATES
-) -> list[Run]:
+def plan(seeds: Sequence[int], sizes: Sequence[int] = SIZES, methods: Iterable[str] = METHODS) -> list[Run]:
     return [
-        Run(
-            experiment=EXPERIMENT,
-            method=name,
-            nodes=nodes,
-            lr=lr,
-            partition="dirichlet",
-            seed=seed,
-            **method,
-            **setting,
-        )
-        for seed in seeds
-        for nodes in sizes
-        for name, method in METHODS.items()
-        for lr in rates
+        Run(experiment=EXPERIMENT, method=name, nodes=nodes, lr=lr, seed=seed, **METHODS[name], **SETTING)
+        for seed, nodes, name, lr in product(seeds, sizes, methods, RATES)
     ]
 
 
@@ -75,12 +50,12 @@ class Cell:
     averaged_rate: float
 
 
-def cell(by_rate: dict[float, list[Result]], target: float = TARGET) -> Cell:
+def cell(by_rate: dict[float, list[Result]]) -> Cell:
     """Sum up the runs of one method at one number of nodes, by step size."""
 
     def steps(done: Sequence[Result]) -> tuple[Spread, int]:
-        first = [r.first_step("node_accuracy_mean", lambda value: value >= target) for r in done]
-        return Spread([min(f, r.run["steps"]) for f, r in zip(first, done, strict=True)]), first.count(float("inf"))
+        first = [r.first_step("node_accuracy_mean", lambda value: value >= TARGET) for r in done]
+        return Spread([min(step, STEPS) for step in first]), first.count(inf)
 
     def best(column: str) -> tuple[Spread, float]:
         spreads = {rate: Spread.of(done, column, 100) for rate, done in by_rate.items()}
@@ -91,26 +66,21 @@ def cell(by_rate: dict[float, list[Result]], target: float = TARGET) -> Cell:
     return Cell(*steps(by_rate[soonest]), soonest, *best("node_accuracy_mean"), *best("accuracy"))
 
 
-Cells = dict[tuple[str, int], Cell]
-
-
-def cells(results: Results, runs: Sequence[Run]) -> Cells:
+def cells(results: Results, seeds: Sequence[int]) -> dict[tuple[str, int], Cell]:
     """All that has been run, by method and number of nodes."""
-    grouped: dict[tuple[str, int], list[Run]] = {(name, nodes): [] for name in METHODS for nodes in SIZES}
-    for run in runs:
-        grouped.setdefault((run.method, run.nodes), []).append(run)
-    found = {key: results.by(some, "lr") for key, some in grouped.items()}
+    found = {(name, nodes): results.by(plan(seeds, [nodes], [name]), "lr") for name, nodes in product(METHODS, SIZES)}
     return {key: cell(by_rate) for key, by_rate in found.items() if by_rate}
 
 
-def tables(found: Cells, steps: int = FULL["steps"]) -> dict[str, Table]:
+def tables(results: Results, seeds: Sequence[int]) -> dict[str, Table]:
     """Iterations to the target, and accuracies of the nodes' models and of their mean."""
+    found = cells(results, seeds)
     sizes = sorted({nodes for _, nodes in found})
 
     def told(one: Cell) -> str:
         if one.missed == len(one.steps.values):
-            return f"not in {steps}"
-        few = f", {one.missed} not in {steps}" if one.missed else ""
+            return f"not in {STEPS}"
+        few = f", {one.missed} not in {STEPS}" if one.missed else ""
         return f"{one.steps.text(0)}{few} ({one.steps_rate:g})"
 
     def laid_out(text: Callable[[Cell], str]) -> Table:
@@ -125,9 +95,8 @@ def tables(found: Cells, steps: int = FULL["steps"]) -> dict[str, Table]:
     }
 
 
-def figure(found: Cells, steps: int = FULL["steps"]) -> Figure:
-    from matplotlib.figure import Figure
-
+def figure(results: Results, seeds: Sequence[int]) -> Figure:
+    found = cells(results, seeds)
     drawn = Figure(figsize=(9.5, 4))
     left, right = drawn.subplots(1, 2)
     for name, style in zip(METHODS, line_styles(len(METHODS)), strict=True):
@@ -136,13 +105,12 @@ def figure(found: Cells, steps: int = FULL["steps"]) -> Figure:
             spreads = [getattr(one, what) for one in mine.values()]
             deviations = [spread.deviation for spread in spreads]
             axes.errorbar(list(mine), [spread.mean for spread in spreads], deviations, label=name, capsize=2, **style)
-    left.axhline(steps, color=MUTED, linewidth=1, linestyle=":")
+    left.axhline(STEPS, color=MUTED, linewidth=1, linestyle=":")
     left.set(title=f"Iterations to {100 * TARGET:.0f} % (dotted: not reached)", ylabel="iterations")
-    right.set(title=f"Accuracy of the nodes' models after {steps} iterations", ylabel="test accuracy, %")
-    sizes = sorted({nodes for _, nodes in found})
+    right.set(title=f"Accuracy of the nodes' models after {STEPS} iterations", ylabel="test accuracy, %")
     for axes in (left, right):
         axes.set_xscale("log", base=2)
-        axes.set_xticks(sizes, [str(n) for n in sizes])
+        axes.set_xticks(SIZES, [str(n) for n in SIZES])
         axes.set_xlabel("nodes")
     right.legend(loc="lower left", fontsize=8)
     return drawn
