@@ -5,8 +5,6 @@
 The nodes are on a ring. An event is a gradient of a node, on 16 samples of 784 values, or an averaging of a pair.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from functools import partial

@@ -9,8 +9,6 @@ perceptron by the trainer itself, with little to compute (small batches), and ta
 The hosts share the processors of this machine: see docs/benchmarks.md for what that does to the figures.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from math import isqrt

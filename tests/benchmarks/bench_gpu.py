@@ -7,8 +7,6 @@ DDP, and from four ranks on beside FSDP2, as `bench_step` times it; and the memo
 CPUs ranks talk through gloo, and memory is measured a second time with tensors laid out as on a GPU.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Sequence

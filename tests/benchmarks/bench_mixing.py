@@ -5,8 +5,6 @@
 Mixing has to read each row once and write it once, as a copy does.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Sequence
 from typing import Any

@@ -9,37 +9,26 @@ behind the gradient, along its topologies::
     python tests/benchmarks/bench_network_training.py --rates 50 --slowest 0.1 --plot seconds.png
 """
 
-from __future__ import annotations
-
-import argparse
 import os
-import signal
-import statistics
 import sys
-import time
 from collections.abc import Callable, Mapping, Sequence
 from math import inf
 from pathlib import Path
 from typing import Any
 
 import torch
+from bench_step import peers_folder
+from timing import emulated_hosts, options, ranks_in_turns, show, stepper
 from torch import nn
 from torch.nn import functional
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "support"))
-
-from bench_step import peers_folder
-from hosts import namespaces_allowed, network_hosts
-
 from topokit.designer import design
-from topokit.network import format_seconds
+from topokit.pictures.style import new_figure, save_figure, styled
 from topokit.planner import plan
 from topokit_trainer import TrainConfig, Trainer, train
 from topokit_trainer.launch.step_cost import measure_step
 from topokit_trainer.ranks.measure import MeasureSettings, measure
 from topokit_trainer.ranks.process_group import open_world
-
-__all__ = ["SUBJECTS", "made", "on_hosts", "steps_to_loss"]
 
 Subject = tuple[str, str, Mapping[str, Any]]  # schedule, algorithm, its options
 PLANNED = "topokit's plan"
@@ -50,6 +39,7 @@ SUBJECTS: dict[str, Subject] = {
 }
 DECENT_DP = {"decent-dp, one-peer": ("one-peer-exp", ONE_PEER), "decent-dp, ring": ("ring", RING)}
 TASK: dict[str, Any] = {"batch_size": 16, "lr": 0.02, "momentum": 0.9, "device": "cpu", "checkpoint_every": 0}
+TURN = 4  # steps in a turn of a subject that communicates in each
 STEPS, EVERY, REFERENCE = 240, 10, 100  # at most, between evaluations, and of the all-reduce that gives the loss
 
 
@@ -62,8 +52,8 @@ def made() -> nn.Module:
 
 def steps_to_loss(subject: Subject, nodes: int, loss: float) -> float:
     """Count the steps until the averaged model has a test loss; infinity if it takes too many."""
-    topology, algorithm, options = subject
-    config = TrainConfig(algorithm=algorithm, steps=STEPS, eval_every=EVERY, average_only=True, **TASK, **options)
+    topology, algorithm, own = subject
+    config = TrainConfig(algorithm=algorithm, steps=STEPS, eval_every=EVERY, average_only=True, **TASK, **own)
     rows = train(design(topology, nodes), config, model=made).metrics
     return next((row["step"] for row in rows if row["loss"] <= loss), inf)
 
@@ -79,41 +69,24 @@ def on_hosts(peers: Path | None, turns: int, time_limit: float) -> dict[str, Any
         of_all = [one for one in plans.plans if one.schedule.nodes == world.size and not one.method.extrapolated]
         chosen = next(one for one in of_all if one.algorithm != "async-gossip")
         planned = chosen.schedule.provenance["topology"], chosen.algorithm, dict(chosen.options)
-        steps: dict[str, Callable[[int], object]] = {}
-        finish = []
-        for name, (topology, algorithm, options) in (SUBJECTS | {PLANNED: planned}).items():
-            settings = TrainConfig(algorithm=algorithm, **TASK, **options)
+        trainers, steps = {}, dict.fromkeys(DECENT_DP, TURN)
+        for name, (topology, algorithm, own) in (SUBJECTS | {PLANNED: planned}).items():
             schedule = chosen.schedule if name == PLANNED else design(topology, world.size)
-            trainer = Trainer(schedule, settings, world, model=made)
-            steps[name] = lambda number, trainer=trainer: trainer.algorithm.step(trainer.nodes, number)
-            finish.append(trainer.algorithm.finish)
+            trainers[name] = Trainer(schedule, TrainConfig(algorithm=algorithm, **TASK, **own), world, model=made)
+            steps[name] = 32 if name == PLANNED else own.get("local_steps", TURN)  # with their exchange
+        subjects = {name: stepper(trainer, steps[name]) for name, trainer in trainers.items()}
         if peers is not None:
             sys.path.insert(0, str(peers))
-            steps |= {name: _decent_dp(topology) for name, (topology, _) in DECENT_DP.items()}
-        seconds: dict[str, list[float]] = {name: [] for name in steps}
-        taken = dict.fromkeys(steps, 0)
-        for turn in range(turns + 1):
-            for name, step in steps.items():
-                # So many that local steps come with their exchange.
-                several = 30 if "every" in name else 32 if name == PLANNED else 4
-                world.barrier()
-                began = time.perf_counter()
-                for number in range(taken[name], taken[name] + several):
-                    step(number)
-                taken[name] += several
-                if turn:  # the first warms up
-                    seconds[name].append(max(world.gather(time.perf_counter() - began)) / several)
-                else:
-                    world.gather(0.0)
-        for end in finish:
-            end()
+            subjects |= {name: _decent_dp(topology) for name, (topology, _) in DECENT_DP.items()}
+        found = {name: seconds / steps[name] for name, seconds in ranks_in_turns(world, subjects, turns).items()}
+        for trainer in trainers.values():
+            trainer.algorithm.finish()
         world.barrier()
-    found = {name: statistics.median(several) for name, several in seconds.items()}
     return {"seconds": found, "planned": planned, "label": chosen.label, "predicted": chosen.step_seconds, "cost": cost}
 
 
-def _decent_dp(topology: str) -> Callable[[int], object]:
-    """Return a step of decent-dp, which steps in the backward pass."""
+def _decent_dp(topology: str) -> Callable[[], object]:
+    """Return a turn of decent-dp, which steps in the backward pass."""
     from decent_dp.ddp import DecentralizedDataParallel
 
     torch.manual_seed(0)
@@ -122,71 +95,59 @@ def _decent_dp(topology: str) -> Callable[[int], object]:
         made(), optim_fn=lambda named: torch.optim.SGD([p for _, p in named], **rates), topology=topology
     )
     inputs, targets = torch.randn(TASK["batch_size"], 64), torch.randint(10, (TASK["batch_size"],))
-    return lambda number: functional.cross_entropy(model(inputs), targets).backward()
+    return lambda: [functional.cross_entropy(model(inputs), targets).backward() for _ in range(TURN)]
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Print a table for each rate, and draw them."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = options(__doc__, turns=3)
     parser.add_argument("--rates", type=float, nargs="+", default=[50.0, 200.0, 1000.0], help="Mbit/s of the links")
     parser.add_argument("--slowest", type=float, default=0.5, help="rate of one host's link, as a share of the others'")
     parser.add_argument("--hosts", type=int, default=8)
-    parser.add_argument("--turns", type=int, default=3)
     parser.add_argument("--time-limit", type=float, default=30.0, help="seconds for measuring the links")
     parser.add_argument("--peers", type=Path, metavar="FOLDER", help="where decent-dp is installed")
     parser.add_argument("--plot", type=Path, metavar="FILE", help="picture of the seconds to the loss")
-    options = parser.parse_args(arguments)
-    if not namespaces_allowed():
-        sys.exit("this machine or this user may not make network namespaces; run as root where iproute2 is installed")
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit("stopped"))  # takes the hosts down
-    os.environ |= {"TORCH_CPP_LOG_LEVEL": "ERROR", "LOGURU_LEVEL": "ERROR"}
-    folders = [str(Path(__file__).parent), os.environ.get("PYTHONPATH", "")]
-    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, folders))
-    peers, nodes = peers_folder(options.peers), options.hosts
+    given = parser.parse_args(arguments)
+    os.environ["LOGURU_LEVEL"] = "ERROR"  # of decent-dp
+    peers, nodes = peers_folder(given.peers), given.hosts
     reference = TrainConfig(algorithm="allreduce", steps=REFERENCE, eval_every=EVERY, average_only=True, **TASK)
     loss = min(row["loss"] for row in train(design(ONE_PEER, nodes), reference, model=made).metrics)
     hidden = {name: (topology, "dsgd", {"order": "awc"}) for name, (_, topology) in DECENT_DP.items()}
     steps = {name: steps_to_loss(subject, nodes, loss) for name, subject in (SUBJECTS | hidden).items()}
     totals: dict[str, dict[str, float]] = {}
-    for rate in options.rates:
-        rates = [rate * 1e6] * nodes
-        rates[nodes // 2] *= options.slowest
-        with network_hosts(rates) as up:
-            found = up.run(on_hosts, peers, options.turns, options.time_limit, timeout=1800.0)[0]
+    for rate in given.rates:
+        rates = [rate] * nodes
+        rates[nodes // 2] *= given.slowest
+        with emulated_hosts(rates) as up:
+            found = up.run(on_hosts, peers, given.turns, given.time_limit, timeout=1800.0)[0]
         steps[PLANNED] = steps_to_loss(found["planned"], nodes, loss)
         seconds = found["seconds"]
         total = totals[f"{rate:g} Mbit/s"] = {name: steps[name] * seconds[name] for name in seconds}
-        print(f"\n{nodes} hosts at {rate:g} Mbit/s, one at {rates[nodes // 2] / 1e6:g}; loss {loss:.3f}")
-        computing, predicted = (round(x, 4) for x in (found["cost"].step_seconds, found["predicted"]))
-        print(f"a step computes for {format_seconds(computing)}; the plan is {found['label']}")
-        print(f"predicted to take {format_seconds(predicted)} a step\n")
-        print("| | steps | s a step | s to the loss | over DDP |\n| --- | --- | --- | --- | --- |")
-        for name in sorted(total, key=total.__getitem__):
-            print(
-                f"| {name} | {steps[name]:g} | {seconds[name]:.3f} | {total[name]:.1f} "
-                f"| {total['DDP'] / total[name]:.2f} times faster |",
-                flush=True,
-            )
-    if options.plot is not None:
-        draw(totals, options.plot)
+        print(
+            f"\nhosts at {rates} Mbit/s; loss {loss:.3f}; a step computes for {found['cost'].step_seconds:.4f} s\n"
+            f"the plan is {found['label']}, predicted to take {found['predicted']:.4f} s a step",
+            file=sys.stderr,
+        )
+        rows = [
+            {"": name, "steps": steps[name], "s a step": seconds[name], "s to the loss": total[name]}
+            for name in sorted(total, key=total.get)
+        ]
+        show([row | {"times faster than DDP": total["DDP"] / row["s to the loss"]} for row in rows], given.json)
+    if given.plot is not None:
+        draw(totals, given.plot)
 
 
 def draw(totals: Mapping[str, Mapping[str, float]], path: Path) -> None:
     """Draw how many times sooner than DDP each subject is at the loss, by network."""
-    from matplotlib.figure import Figure
-
-    from topokit.pictures.style import save_figure, styled
-
     names = [name for name in next(iter(totals.values())) if name != "DDP"]
     with styled():
-        figure = Figure(figsize=(7, 3.2))
+        figure = new_figure(7, 3.2)
         axes = figure.add_subplot()
         width = 0.8 / len(names)
         for k, name in enumerate(names):
             heights = [total["DDP"] / total[name] for total in totals.values()]
-            axes.bar(
-                [place + (k - (len(names) - 1) / 2) * width for place in range(len(totals))], heights, width, label=name
-            )
+            offset = (k - (len(names) - 1) / 2) * width
+            axes.bar([place + offset for place in range(len(totals))], heights, width, label=name)
         axes.axhline(1, color="0.6", lw=1)
         axes.set_xticks(range(len(totals)), list(totals))
         axes.set_yscale("log")

@@ -6,8 +6,6 @@ A link of r bytes a second takes 4 d / r for d uncompressed numbers, and as much
 of packing comes on top.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from itertools import count

@@ -3,11 +3,8 @@
 OMP_NUM_THREADS=1 python tests/benchmarks/bench_proofs.py [PART OF A NAME]
 """
 
-from __future__ import annotations
-
 import sys
 import time
-from collections.abc import Iterator
 
 import numpy as np
 
@@ -18,8 +15,6 @@ from topokit.topologies.exponential import one_peer_exponential, one_peer_hyperc
 from topokit.topologies.null_cascade import null_cascade
 from topokit.topologies.two_copies import ceca_1p, ceca_2p
 
-__all__ = ["CASES", "measure"]
-
 
 def renumbered(schedule: Cyclic) -> Cyclic:
     """Permute the nodes at random, which hides that rounds are invariant under a shift."""
@@ -29,33 +24,29 @@ def renumbered(schedule: Cyclic) -> Cyclic:
     return Cyclic(rounds, copies=copies, mixing=schedule.mixing)
 
 
-def _base(nodes: int, peers: int) -> Cyclic:
-    return Cyclic(base_graph(nodes, peers))
-
-
 CASES = {
     "one-peer-exponential of 8192": lambda: Cyclic(one_peer_exponential(8192)),
     "one-peer-exponential of 10000": lambda: Cyclic(one_peer_exponential(10000)),
     "one-peer-hypercube of 8192": lambda: Cyclic(one_peer_hypercube(8192)),
-    "base-2 of 9999": lambda: _base(9999, 1),
-    "base-2 of 9999, renumbered": lambda: renumbered(_base(9999, 1)),
-    "base-5 of 10000": lambda: _base(10000, 4),
+    "base-2 of 9999": lambda: Cyclic(base_graph(9999, 1)),
+    "base-2 of 9999, renumbered": lambda: renumbered(Cyclic(base_graph(9999, 1))),
+    "base-5 of 10000": lambda: Cyclic(base_graph(10000, 4)),
     "ceca-1p of 10000": lambda: ceca_1p(10000),
     "ceca-2p of 10000, renumbered": lambda: renumbered(ceca_2p(10000)),
     "null-cascade of 9999": lambda: Cyclic(null_cascade(9999, 2)),
 }
 
 
-def measure(only: str = "") -> Iterator[tuple[str, str, float]]:
-    """Yield name, status and seconds of the proofs whose name contains a text."""
-    for name, build in CASES.items():
-        if only in name:
-            schedule = build()
-            start = time.perf_counter()
-            proof = prove_exact_averaging(schedule.rounds, copies=schedule.copies)
-            yield name, proof.status, time.perf_counter() - start
+def measure(name: str) -> tuple[str, float]:
+    """Give the status of a proof, and its seconds."""
+    schedule = CASES[name]()
+    start = time.perf_counter()
+    proof = prove_exact_averaging(schedule.rounds, copies=schedule.copies)
+    return proof.status, time.perf_counter() - start
 
 
 if __name__ == "__main__":
-    for name, status, seconds in measure(*sys.argv[1:]):
-        print(f"{name:34} {status:8} {seconds:8.2f} s", flush=True)
+    for name in CASES:
+        if "".join(sys.argv[1:]) in name:
+            status, seconds = measure(name)
+            print(f"{name:34} {status:8} {seconds:8.2f} s", flush=True)

@@ -3,8 +3,6 @@
 OMP_NUM_THREADS=1 python tests/benchmarks/bench_spectral.py [NODES ...]
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Iterator
@@ -14,8 +12,6 @@ from scipy import sparse
 from scipy.sparse.linalg import LinearOperator, eigsh
 
 from topokit.spectral import spectrum
-
-__all__ = ["grid", "measure", "random_regular"]
 
 MOST = {"eigvalsh": 4000, "eigsh": 20_000}  # nodes that the peers are tried with
 

@@ -7,8 +7,6 @@ gradients per second of the seven others over those of a run without a straggler
 the ratio is taken within a turn, and its median over the turns is shown: machines are noisy.
 """
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from collections.abc import Sequence

@@ -6,8 +6,6 @@ Both do the whole step: fetch the batch, forward, backward, optimizer; the nodes
 exponential graph.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import count
 from typing import Any

@@ -1,7 +1,5 @@
 """How benchmarks time what takes turns, on one machine or on hosts, and how they print it."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os
@@ -10,6 +8,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from itertools import count, islice, product
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -25,6 +24,7 @@ from topokit.designer import design
 from topokit.tables import format_table
 from topokit_trainer import TrainConfig, Trainer
 from topokit_trainer.ranks.process_group import open_world
+from topokit_trainer.ranks.world import World
 
 Seconds = dict[str, np.ndarray[Any, Any]]
 
@@ -89,6 +89,31 @@ def emulated_hosts(rates: Sequence[float]) -> Iterator[Hosts]:
         yield up
 
 
+def slowest(world: World, subject: Callable[[], object]) -> float:
+    """On a rank: give the seconds that the slowest rank takes for what all call."""
+    world.barrier()
+    start = time.perf_counter()
+    subject()
+    return max(world.gather(time.perf_counter() - start))
+
+
+def ranks_in_turns(world: World, subjects: Mapping[str, Callable[[], object]], turns: int) -> dict[str, float]:
+    """On a rank: give the median seconds of each subject; a first turn touches memory and opens connections."""
+    times = [{name: slowest(world, subject) for name, subject in subjects.items()} for _ in range(turns + 1)]
+    return {name: median(turn[name] for turn in times[1:]) for name in subjects}
+
+
+def stepper(trainer: Trainer, steps: int) -> Callable[[], None]:
+    """Give a function that lets a trainer take so many further steps."""
+    numbers = count()
+
+    def run() -> None:
+        for number in islice(numbers, steps):
+            trainer.algorithm.step(trainer.nodes, number)
+
+    return run
+
+
 def time_training(
     subjects: Mapping[str, TrainConfig], topology: str, turns: int, make: Callable[[], dict[str, Any]] = dict
 ) -> dict[str, dict[str, float]]:
@@ -100,20 +125,15 @@ def time_training(
     with open_world(TrainConfig(device="cpu", timeout=900)) as world:
         made = make()
         trainers = {n: Trainer(design(topology, world.size), config, world, **made) for n, config in subjects.items()}
-        taken, seconds = dict.fromkeys(subjects, 0), {name: list[float]() for name in subjects}
-        sent = dict.fromkeys(subjects, 0.0)
-        for turn in range(turns + 1):  # the first warms up
-            for name, trainer in trainers.items():
-                steps = 2 * subjects[name].local_steps  # what is left of an exchange is waited for within the time
-                world.barrier()
-                start, before = time.perf_counter(), _bytes_sent()
-                for _ in range(steps):
-                    trainer.algorithm.step(trainer.nodes, taken[name])
-                    taken[name] += 1
-                took = max(world.gather(time.perf_counter() - start)) / steps
-                if turn:
-                    seconds[name].append(took)
-                    sent[name] += (_bytes_sent() - before) / steps / turns
+        # Two exchanges a turn: what is left of the first is waited for within the time.
+        steps = {name: 2 * config.local_steps for name, config in subjects.items()}
+        runs = {name: stepper(trainer, steps[name]) for name, trainer in trainers.items()}
+        seconds, sent = {name: list[float]() for name in subjects}, dict.fromkeys(subjects, 0.0)
+        for turn, name in product(range(turns + 1), subjects):
+            before, took = _bytes_sent(), slowest(world, runs[name])
+            if turn:  # the first warms up
+                seconds[name].append(took / steps[name])
+                sent[name] += (_bytes_sent() - before) / steps[name] / turns
         for trainer in trainers.values():
             trainer.algorithm.finish()
     return {name: {"seconds": median(found), "bytes": sent[name]} for name, found in seconds.items()}

@@ -5,8 +5,6 @@ it receives are each limited to its rate, as by the network card of a real machi
 Hosts of a site have a bridge of their own, behind an uplink. Firewalls drop the packets that open a TCP connection.
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import os
@@ -24,8 +22,6 @@ from functools import cache
 from typing import Any
 
 from ranks import run_ranks
-
-__all__ = ["Hosts", "Uplink", "namespaces_allowed", "network_hosts"]
 
 INTERFACE = "eth0"
 PORT = 29500  # every host has ports of its own
@@ -52,13 +48,7 @@ class Uplink:
 
 @dataclass(frozen=True)
 class Hosts:
-    """Hosts that are up.
-
-    Attributes
-    ----------
-    names : tuple of str
-        Names of the namespaces.
-    """
+    """Hosts that are up, by the names of their namespaces."""
 
     names: tuple[str, ...]
 
@@ -115,14 +105,8 @@ def network_hosts(
             segment = int(min(max(burst / 2, SEGMENTS[0]), SEGMENTS[1]))
             _ip([f"link add {INTERFACE} netns {name} type veth peer name port{k} netns {switch}"])
             _ip([f"link set port{k} gso_max_size {segment} master bridge{bridge.get(k, 0)} up"], switch)
-            _ip(
-                [
-                    f"link set {INTERFACE} gso_max_size {segment} up",
-                    f"addr add 10.77.0.{k + 1}/24 dev {INTERFACE}",
-                    "link set lo up",
-                ],
-                name,
-            )
+            _ip([f"link set {INTERFACE} gso_max_size {segment} up", "link set lo up"], name)
+            _ip([f"addr add 10.77.0.{k + 1}/24 dev {INTERFACE}"], name)
             _call("ip", "netns", "exec", name, "sysctl", "-qw", f"net.ipv4.tcp_congestion_control={CONGESTION}")
             for place, device in ((name, INTERFACE), (switch, f"port{k}")):
                 _shape(place, device, rate, max(2 * segment, int(burst)))
@@ -142,7 +126,7 @@ def _shape(place: str, device: str, rate: float, burst: int) -> None:
     cards prevent.
     """
     bucket = f"ceil {rate:.0f}bit burst {burst} cburst {burst} quantum 60000"
-    for line in (
+    lines = (
         f"qdisc add dev {device} root handle 1: htb default 2",
         f"class add dev {device} parent 1: classid 1:10 htb rate {rate:.0f}bit {bucket}",
         f"class add dev {device} parent 1:10 classid 1:1 htb rate {rate / 4:.0f}bit {bucket} prio 0",
@@ -151,19 +135,19 @@ def _shape(place: str, device: str, rate: float, burst: int) -> None:
         f"qdisc add dev {device} parent 1:2 handle 22: bfifo limit {QUEUE}",
         # Packets of less than 128 bytes, headers included.
         f"filter add dev {device} parent 1: protocol ip prio 2 u32 match u16 0x0000 0xff80 at 2 flowid 1:1",
-    ):
-        _call("tc", "-n", place, *line.split())
+    )
+    _call("tc", "-n", place, "-batch", "-", lines=lines)
 
 
 def _drop_incoming(place: str, device: str) -> None:
     """Put TCP packets with SYN and without ACK into a queue that holds nothing."""
     opening = "match ip protocol 6 0xff match u8 0x02 0x12 at 33"
-    for line in (
+    lines = (
         f"class add dev {device} parent 1: classid 1:3 htb rate 1mbit",
         f"qdisc add dev {device} parent 1:3 handle 23: bfifo limit 1",
         f"filter add dev {device} parent 1: protocol ip prio 1 u32 {opening} flowid 1:3",
-    ):
-        _call("tc", "-n", place, *line.split())
+    )
+    _call("tc", "-n", place, "-batch", "-", lines=lines)
 
 
 @contextmanager
@@ -200,10 +184,11 @@ def _long_cable(place: str, devices: Sequence[str], latency: float) -> Iterator[
 
 def _ip(commands: Sequence[str], namespace: str | None = None) -> None:
     place = ["-n", namespace] if namespace else []
-    _call("ip", *place, "-batch", "-", text="\n".join(commands) + "\n")
+    _call("ip", *place, "-batch", "-", lines=commands)
 
 
-def _call(*words: str, text: str = "") -> None:
+def _call(*words: str, lines: Sequence[str] = ()) -> None:
+    text = "".join(f"{line}\n" for line in lines)
     subprocess.run(words, input=text, text=True, check=True, capture_output=True, timeout=10)
 
 

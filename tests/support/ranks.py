@@ -1,7 +1,5 @@
 """Real ranks for tests: forked processes that talk through gloo, started in a tenth of a second."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import queue as queues
@@ -15,10 +13,9 @@ from functools import cache
 from importlib import import_module
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 from topokit_trainer.launch import forked
-
-__all__ = ["KILL", "STOP", "Ranks", "in_turn", "mortal_ranks", "run_ranks", "start_server"]
 
 KILL, STOP = signal.SIGKILL, signal.SIGSTOP
 
@@ -28,24 +25,15 @@ _context = multiprocessing.get_context("forkserver")
 @cache
 def start_server() -> None:
     """Start the process that ranks are forked from, with what tests need; it finds modules by the environment only."""
-    before = os.environ.get("PYTHONPATH")
-    os.environ["PYTHONPATH"] = os.pathsep.join(path for path in (str(Path(__file__).parent), before) if path)
-    try:
+    paths = os.pathsep.join(filter(None, [str(Path(__file__).parent), os.environ.get("PYTHONPATH")]))
+    with mock.patch.dict(os.environ, PYTHONPATH=paths):
         forked.start_server("warm_ranks")
-    finally:
-        if before is None:
-            del os.environ["PYTHONPATH"]
-        else:
-            os.environ["PYTHONPATH"] = before
 
 
 class Ranks:
     """Ranks under way, which a test can kill, stop, wake and start again.
 
-    Attributes
-    ----------
-    store : torch.distributed.Store
-        The one that the ranks see through ``open_store``: a test and its ranks leave word for one another in it.
+    `store` is the one that the ranks see through ``open_store``: a test and its ranks signal one another by its keys.
     """
 
     def __init__(self, function: Callable[..., Any], size: int, arguments: tuple[Any, ...], timeout: float) -> None:
@@ -76,7 +64,7 @@ class Ranks:
             self.processes[rank].join()
 
     def word(self, *names: str) -> None:
-        """Wait until ranks have left word."""
+        """Wait until ranks have set these keys."""
         self.store.wait(list(names))
 
     def results(self, *wanted: int) -> list[Any]:
@@ -105,34 +93,26 @@ class Ranks:
 
 
 @contextmanager
-def mortal_ranks(function: Callable[..., Any], size: int, *arguments: Any, timeout: float = 110.0) -> Iterator[Ranks]:
-    """Run a function of an importable module on ranks; all are gone at the end."""
+def mortal_ranks(
+    function: Callable[..., Any], size: int, *arguments: Any, timeout: float = 110.0, loaded: Sequence[str] = ()
+) -> Iterator[Ranks]:
+    """Run a function of an importable module on ranks, with the environment of torchrun; all are gone at the end.
+
+    Modules that take seconds to import can be `loaded` once, before the ranks are forked.
+    """
     group = Ranks(function, size, arguments, timeout)
     try:
-        for rank in range(size):
-            group.start(rank)
+        for rank in range(1 if loaded else size):
+            group.start(rank, loaded)
         yield group
     finally:
         group.end()
 
 
-def run_ranks(
-    function: Callable[..., Any], size: int, *arguments: Any, timeout: float = 110.0, loaded: Sequence[str] = ()
-) -> list[Any]:
-    """Run a function of an importable module on ``size`` ranks; give their results, or raise the first failure.
-
-    Every rank gets the environment that torchrun would give it. Processes that outlive the time-out are killed. Modules
-    that take seconds to load can be loaded once, before the ranks part.
-    """
-    if not loaded:
-        with mortal_ranks(function, size, *arguments, timeout=timeout) as group:
-            return group.results()
-    group = Ranks(function, size, arguments, timeout)
-    try:
-        group.start(0, loaded)
+def run_ranks(function: Callable[..., Any], size: int, *arguments: Any, **options: Any) -> list[Any]:
+    """Give the results of `mortal_ranks`, or raise the first failure."""
+    with mortal_ranks(function, size, *arguments, **options) as group:
         return group.results()
-    finally:
-        group.end()
 
 
 def _load_and_part(modules: Sequence[str], size: int, *common: Any) -> None:
