@@ -21,8 +21,6 @@ from topokit_trainer import Trainer
 from topokit_trainer.ranks.process_group import open_world
 from topokit_trainer.ranks.world import World
 
-__all__ = ["CASES", "HYPERCUBE", "case_of", "push_pull", "train_cases"]
-
 STEPS = 14
 OWN = own_schedules(4, active=2)
 ADAM = {"optimizer": "adam", "momentum": 0.0, "lr": 0.01}

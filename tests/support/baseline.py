@@ -14,8 +14,6 @@ from topokit.schedule import Schedule
 from topokit_trainer import TrainConfig, Trainer
 from topokit_trainer.ranks.process_group import open_world
 
-__all__ = ["MODELS", "make", "reduce_all"]
-
 
 class Unused(nn.Module):
     """Has a layer that no sample passes, and one that is tied to another."""

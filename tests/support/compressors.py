@@ -14,20 +14,6 @@ from topokit_trainer.gossip.compression import Compressor
 from topokit_trainer.gossip.compression.quantize import uniform_numbers
 from topokit_trainer.gossip.compression.sparse import drawn_places
 
-__all__ = [
-    "DTYPES",
-    "EACH",
-    "EXACT",
-    "RANDOM",
-    "SHAPE",
-    "UNIT",
-    "by_hand",
-    "bytes_by_hand",
-    "normal",
-    "round_trip",
-    "stable",
-]
-
 DTYPES = {"float64": torch.float64, "float32": torch.float32, "bfloat16": torch.bfloat16}
 UNIT = {torch.float64: 2.0**-53, torch.float32: 2.0**-24, torch.bfloat16: 2.0**-8}  # of rounding
 EXACT = [

@@ -21,8 +21,6 @@ from topokit_trainer.gossip.compression.codec import drawn_seeds
 from topokit_trainer.local.seeding import keyed_generator
 from topokit_trainer.specs import parse_outer_step, parse_trigger
 
-__all__ = ["EQUATIONS", "ByHand", "Outer", "dsgd", "power_gossip"]
-
 
 class ByHand:
     """The nodes of a trainer that has not run yet, with their batches and optimizers.

@@ -11,8 +11,6 @@ from scipy.linalg import expm
 
 from topokit_trainer import Data
 
-__all__ = ["run_by_hand", "two_groups"]
-
 
 def two_groups(model):
     """Give SGD with momentum, weights and biases in groups of their own: the parameters are two stacks."""
@@ -36,19 +34,10 @@ class Node:
 
 
 def run_by_hand(trainer, start, eta=0.0, alpha_tilde=0.5, late=False, outer=None):
-    """Give the final parameters and second copies of softmax regression, each of shape (nodes, parameters).
+    """Give the final parameters and second copies of softmax regression, on the events and batches of a trainer.
 
-    Parameters
-    ----------
-    trainer : Trainer
-        Gives the configuration, the events and the batches.
-    start : ndarray
-    eta, alpha_tilde : float
-        No acceleration by default.
-    late : bool
-        AD-PSGD: the gradient applied is that of the parameters read at the node's last event.
-    outer : (float, float), optional
-        Learning rate and Nesterov momentum of an outer step after the local steps, which are one event.
+    late: AD-PSGD: the gradient applied is that of the parameters read at the node's last event
+    outer: learning rate and Nesterov momentum of an outer step after the local steps, which are one event
     """
     config, batches = trainer.config, trainer.nodes.batches
     problem = Softmax(Data(batches.dataset, batches.dataset))

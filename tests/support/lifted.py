@@ -14,26 +14,13 @@ from __future__ import annotations
 import numpy as np
 from scipy.linalg import eig
 
-__all__ = ["Lifted"]
-
 
 class Lifted:
-    """The lifted operator of a graph with rates, on differences between nodes.
+    """The lifted operator of a graph with rates, on differences between nodes; no second copy where eta is 0.
 
-    Parameters
-    ----------
-    edges : array of int, shape (m, 2)
-    rates : array of float, shape (m,)
-    eta, alpha, alpha_tilde : float
-        No second copy where eta is 0.
-
-    Attributes
-    ----------
-    rate : float
-        Decay of E||z||^2.
-    slowest : ndarray, shape (copies * n, r)
-        A start that decays with this rate from the first moment: F with F F^T the eigenvector. Its columns are values
-        of z, sum over the nodes to 0, and have together the norm 1.
+    rate: of the decay of E||z||^2
+    slowest: shape (copies * n, r); a start that decays with this rate from the first moment: F with F F^T the
+        eigenvector. Its columns are values of z, sum over the nodes to 0, and have together the norm 1.
     """
 
     def __init__(self, nodes, edges, rates, eta=0.0, alpha=0.5, alpha_tilde=0.5):

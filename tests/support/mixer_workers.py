@@ -322,12 +322,7 @@ def average_apart(steps: list[int]) -> str:
 def resumed(steps: list[int]) -> list[str]:
     """Go on from states that were saved after other steps on each rank; give what it is told."""
     mixer = GossipMixer([own_vector()], "ring", broadcast=False)
-    states = [mixer.state_dict()]
-    for _ in range(max(steps)):
-        mixer.mix()
-        states.append(mixer.state_dict())
-    mixer = GossipMixer([own_vector()], "ring", broadcast=False)
-    mixer.load_state_dict(states[steps[rank()]])
+    mixer.load_state_dict(mixer.state_dict() | {"steps": steps[rank()], "rounds": steps[rank()]})
     return said(mixer.mix)
 
 
@@ -393,7 +388,7 @@ def beside_other_groups(kind: str) -> tuple[list[str], bool]:
 
 
 def watched() -> tuple[bool, bool]:
-    """Whether the thread that looks at the store is there with the mixer, and after it."""
+    """Whether the watchdog is there with the mixer, and after it."""
     mixer = GossipMixer(Model(), "ring")
     mixer.mix()
     thread = mixer._coordinator._watchdog

@@ -14,8 +14,6 @@ from torch import Tensor
 from topokit_trainer.algorithms.power_gossip import Blocks
 from topokit_trainer.gossip.compression import make_compressor
 
-__all__ = ["decoded", "elsewhere", "turned"]
-
 # PyTorch without vector instructions, the kernels of MKL, OpenBLAS and numba for other processors than this.
 OTHER = {
     "ATEN_CPU_CAPABILITY": "default",

@@ -9,8 +9,6 @@ from topokit.designer import design, design_graph
 from topokit.matrix import MixingMatrix
 from topokit.schedule import Schedule
 
-__all__ = ["ASYNCHRONOUS", "NEEDED", "PACKED", "directed", "own_schedules"]
-
 # Options that algorithms cannot do without; on several ranks clocks are real, unless simulated ones are asked for.
 NEEDED = {
     "squarm-sgd": {"momentum": 0.9},

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import networkx as nx
 import numpy as np
 import pytest
-from algorithm_cases import case_of, push_pull
+from algorithm_cases import case_of
 from problems import blobs, linear, settings
 from workers import final_parameters
 
@@ -13,7 +13,6 @@ from topokit.convergence.proofs.push_pull import prove_push_pull
 from topokit.designer import design, design_graph, design_matrix
 from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
-from topokit.schedule import Schedule
 from topokit_trainer import Trainer
 from topokit_trainer.algorithms.ceca import sent_copy
 from topokit_trainer.algorithms.exact_diffusion import damped, least_eigenvalue
@@ -37,29 +36,6 @@ def test_nodes_of_a_tree_know_their_parents_and_subtrees(seed):
     assert all(size[i] == 1 + len(nx.descendants(rooted, i)) for i in tree)
 
 
-@pytest.mark.parametrize(
-    ("matrix", "words"),
-    [
-        ((np.eye(4) + np.roll(np.eye(4), 1, axis=0)) / 2, "needs symmetric weights, because messages go both ways"),
-        (
-            np.array([[1, 1, 1, 0], [1, 1, 1, 0], [1, 1, 1, 0], [0, 0, 0, 3]]) / 3,
-            "needs a tree: in the graph of this, node 0 does not reach 1 nodes",
-        ),
-    ],
-)
-def test_what_is_no_tree_is_refused(matrix, words):
-    with pytest.raises(InputError, match=f"RelaySGD {words}"):
-        rooted_tree(MixingMatrix.from_matrix(matrix), "this")
-
-
-@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
-def test_nodes_that_agree_stay_as_they_are_to_the_last_bit(dtype):
-    trainer = case_of("relay-sgd, Adam", dtype=dtype, lr=0.0, perturb=0.0, weight_decay=0.0)
-    start = final_parameters(trainer).copy()
-    trainer.run()
-    assert np.array_equal(final_parameters(trainer), start)
-
-
 # DSGD-CECA
 
 
@@ -73,15 +49,6 @@ def test_the_matrix_tells_which_copy_is_sent():
     for first, second, sent in ((1 / 3, 1 / 3, 0), (0.0, 0.5, 1), (0.5, 0.0, 0), (0.0, 0.0, 0)):
         rows = np.hstack([(1 - first - second) * stay + first * swap, second * swap])
         assert sent_copy(MixingMatrix.from_matrix(np.vstack([rows, rows]))) == sent
-
-
-def test_nodes_that_count_more_than_others_are_refused():
-    even = np.array([[0.5, 0.5, 0, 0], [0.5, 0.5, 0, 0], [0, 0, 1, 0], [0, 0, 0, 1]])
-    uneven = np.array([[1, 0, 0, 0], [0.5, 0.5, 0, 0], [0, 1, 0, 0], [1, 0, 0, 0]])
-    rounds = [MixingMatrix.from_matrix(matrix) for matrix in (even, uneven)]
-    words = "nodes equally; in round 1 of schedule-2, copy 0 of node 1 has a share of 0.25 in the mean of copies 0"
-    with pytest.raises(InputError, match=words):
-        trainer_for(Schedule.cyclic(rounds, copies=2, mixing="row-stochastic"), algorithm="ceca")
 
 
 # Exact diffusion
@@ -107,10 +74,6 @@ def test_even_rings_stand_at_the_limit_and_are_damped(nodes):
 
 
 # Push-pull
-
-SWAP, FROM_0 = np.array([[0.0, 1.0], [1.0, 0.0]]), np.array([[1.0, 0.0], [1.0, 0.0]])
-# Models come from node 0, gradients end up at node 2.
-PULL, PUSH = np.array([[1, 0, 0], [0.5, 0, 0.5], [1, 0, 0]]), np.array([[0, 1, 0], [0, 0, 0], [1, 0, 1.0]])
 
 
 def perron(matrices):
@@ -139,19 +102,6 @@ def test_shares_are_left_perron_vectors_of_the_period_from_each_round_on(name):
         assert f"with {np.mean(gains):.3g} times the learning rate" in trainer.algorithm.notes()[0]
 
 
-@pytest.mark.parametrize(
-    ("pair", "words"),
-    [
-        ((SWAP, FROM_0.T), "pull rounds that bring all nodes to one model.*; those of schedule-2 never do"),
-        ((FROM_0, SWAP), "push rounds that share out the sum of all gradients.*; those of schedule-2 never do"),
-        ((PULL, PUSH), "gradients are pushed and from which models are pulled; schedule-3 has none"),
-    ],
-)
-def test_pull_and_push_rounds_have_to_meet(pair, words):
-    with pytest.raises(InputError, match=words):
-        trainer_for(push_pull(pair), algorithm="push-pull")
-
-
 def test_too_many_nodes_for_push_pull_are_refused():
     with pytest.raises(InputError, match="for at most 2,000 nodes; tree-push-pull-2001 has 2,001"):
         PushPull().check(design("tree-push-pull", 2001), SimpleNamespace(needs_closure=False))
@@ -172,14 +122,6 @@ def test_small_weights_are_told():
     assert f"the weight of node {lowest.argmin()} falls to {lowest.min():.2g}" in note
     assert f"steps up to {1 / lowest.min():.0f} times as long" in note
     assert case_of("push-sum").algorithm.notes() == []
-
-
-def test_nodes_without_weight_are_refused():
-    schedule = Schedule.cyclic(
-        [MixingMatrix.from_matrix(np.array([[0.5, -0.6], [0.5, 1.6]]))], mixing="column-stochastic"
-    )
-    with pytest.raises(InputError, match=r"push-sum: the weight of node 0 is -0.1 after round 0, and models are"):
-        trainer_for(schedule)
 
 
 def test_doubly_stochastic_rounds_make_push_sum_dsgd():

@@ -8,19 +8,20 @@ from functools import cache
 import numpy as np
 import pytest
 import torch
-from algorithm_cases import CASES, case_of, train_cases
+from algorithm_cases import CASES, HYPERCUBE, case_of, push_pull, train_cases
 from breaking import break_off
 from equations import EQUATIONS, ByHand, dsgd
 from exact import exact_gradients, optimum
 from own_schedules import ASYNCHRONOUS, PACKED
 from problems import CLASSES, FEATURES, blobs, linear, settings
 from ranks import run_ranks
+from scipy.linalg import block_diag
 from torch import optim
 from workers import final_parameters
 
 from topokit.designer import design
 from topokit.errors import InputError
-from topokit.kinds import Drawn, Pairwise, Teleport
+from topokit.kinds import Cyclic, Drawn, Pairwise, Teleport
 from topokit.matrix import MixingMatrix
 from topokit.schedule import Schedule
 from topokit_trainer import Trainer
@@ -206,6 +207,15 @@ def test_1000_steps_in_float32_stay_with_those_in_float64(name):
     assert np.abs(found[1] - found[0]).max() < 3e-5
 
 
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+@pytest.mark.parametrize("name", ["dsgd, plain", "relay-sgd, Adam", "power-gossip"])
+def test_nodes_that_agree_stay_as_they_are_to_the_last_bit(name, dtype):
+    trainer = case_of(name, dtype=dtype, lr=0.0, perturb=0.0)
+    start = final_parameters(trainer).copy()
+    trainer.run()
+    assert np.array_equal(final_parameters(trainer), start)
+
+
 # What is counted and measured
 
 
@@ -237,7 +247,18 @@ def test_rounds_are_counted_and_their_contraction_is_measured(order, rounds):
 
 # What is refused
 
-COLUMNS = Schedule.cyclic([MixingMatrix.from_matrix(np.array([[0.5, 0.25], [0.5, 0.75]]))], mixing="column-stochastic")
+
+def cyclic(*matrices, **claims):
+    return Schedule.cyclic([MixingMatrix.from_matrix(np.array(matrix, dtype=float)) for matrix in matrices], **claims)
+
+
+COLUMNS = cyclic([[0.5, -0.6], [0.5, 1.6]], mixing="column-stochastic")
+NEGATIVE = cyclic([[0.6, 0.6, -0.2], [0.6, 0.0, 0.4], [-0.2, 0.4, 0.8]])
+TRIANGLE = Schedule(Cyclic([MixingMatrix.from_matrix(block_diag(np.full((3, 3), 1 / 3), 1))]))  # and a node alone
+UNEVEN = cyclic([[1, 0, 0, 0], [0.5, 0.5, 0, 0], [0, 1, 0, 0], [1, 0, 0, 0]], copies=2, mixing="row-stochastic")
+SWAP, FROM_0 = np.array([[0.0, 1.0], [1.0, 0.0]]), np.array([[1.0, 0.0], [1.0, 0.0]])
+# Models come from node 0, gradients end up at node 2.
+APART = push_pull((np.array([[1, 0, 0], [0.5, 0, 0.5], [1, 0, 0]]), np.array([[0, 1, 0], [0, 0, 0], [1, 0, 1.0]])))
 TELEPORT = Schedule.of(Teleport(4, [design("ring", 2).rounds], seed=0))
 PAIRWISE = Schedule.of(Pairwise(3, [(0, 1), (1, 2)], [1, 1], seed=0))
 
@@ -258,6 +279,14 @@ PAIRWISE = Schedule.of(Pairwise(3, [(0, 1), (1, 2)], [1, 1], seed=0))
         ("relay-sgd", design("base-2", 5), "RelaySGD needs the same matrix in every round, and base-2-5 has"),
         ("choco-sgd", design("exponential", 8), "^CHOCO-SGD needs symmetric mixing matrices, and those of .* are not"),
         ("power-gossip", Schedule.of(Drawn(6, "matching", {}, seed=4)), "PowerGossip: every node keeps track of those"),
+        ("power-gossip", NEGATIVE, "PowerGossip needs weights of at least 0 between nodes.* has -0.2"),
+        ("push-sum", COLUMNS, "push-sum: the weight of node 0 is -0.1 after round 0, and models are"),
+        ("relay-sgd", design("exponential", 5), "RelaySGD needs symmetric weights, because messages go both ways"),
+        ("relay-sgd", TRIANGLE, "RelaySGD needs a tree: in the graph of schedule-4, node 0 does not reach 1 nodes"),
+        ("ceca", UNEVEN, "in round 0 of schedule-2, copy 0 of node 1 has a share of 0.25 in the mean of copies 0"),
+        ("push-pull", push_pull((SWAP, FROM_0.T)), "pull rounds that bring all nodes to one model.* never do"),
+        ("push-pull", push_pull((FROM_0, SWAP)), "push rounds that share out the sum of all gradients.* never do"),
+        ("push-pull", APART, "gradients are pushed and from which models are pulled; schedule-3 has none"),
     ],
 )  # fmt: skip
 def test_schedules_that_do_not_fit_are_refused(algorithm, schedule, words):
@@ -287,13 +316,17 @@ def test_optimizers_that_do_not_fit_are_refused(algorithm, changes, words):
 
 
 @pytest.mark.parametrize(
-    ("changes", "words"),
+    ("name", "changes", "words"),
     [
-        ({"order": "awc", "momentum_mixing": "mixed"}, "mixed needs --order atc or cta: awc sends before"),
-        ({"momentum_mixing": "mixed"}, "mixed needs --optimizer sgd with --momentum above 0; .*.stacked SGD."),
-        ({"order": "cta", "local_steps": 4, "outer_every": 6}, "--outer-every must be a multiple of --local-steps 4"),
+        ("dsgd, mixed momentum", {"order": "awc"}, "mixed needs --order atc or cta: awc sends before"),
+        ("dsgd, mixed momentum", {"momentum": 0.0}, "mixed needs --optimizer sgd with --momentum above 0; .*stacked"),
+        ("dsgd, outer steps", {"local_steps": 4}, "--outer-every must be a multiple of --local-steps 4"),
+        ("choco-sgd, low rank", {"compress_by": "model"}, "^--compressor low-rank .* needs --compress-by tensor$"),
+        ("choco-sgd", {"schedule": HYPERCUBE, "consensus_step": "theory"}, "^--consensus-step theory is for one matr"),
+        ("choco-sgd", {"schedule": cyclic(SWAP), "consensus_step": "theory"}, "needs a spectral gap.* eigenvalue -1"),
+        ("squarm-sgd", {"momentum": 0.0}, "^squarm-sgd needs Nesterov momentum: .*; sparq-sgd takes any optimizer$"),
     ],
 )
-def test_options_of_dsgd_that_do_not_go_together_are_refused(changes, words):
+def test_options_that_do_not_go_together_are_refused(name, changes, words):
     with pytest.raises(InputError, match=words):
-        Trainer(design("ring", 4), settings(**changes), model=linear, data=blobs())
+        case_of(name, **changes)

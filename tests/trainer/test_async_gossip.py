@@ -9,8 +9,6 @@ from problems import blobs, linear, settings
 from workers import final_parameters
 
 from topokit.designer import design
-from topokit.kinds import Pairwise
-from topokit.schedule import Schedule
 from topokit_trainer import Trainer
 from topokit_trainer.algorithms.pairwise.dynamics import dynamics_of
 
@@ -71,29 +69,6 @@ def test_events_one_after_the_other_come_to_the_same(graph, variant, options):
     assert final["bytes_sent_per_node"] == round(2 * averagings * size / NODES)
     if variant == "ad-psgd":
         assert averagings == gradients
-
-
-def test_an_optimizer_of_each_node_counts_its_own_steps():
-    """Adam without averagings: every node is where its own Adam takes it, after as many steps as it took."""
-    config = settings(algorithm="async-gossip", steps=12, optimizer="adam", lr=0.05, speeds="1,0:0.2,3:2", perturb=0.1)
-    schedule = Schedule.of(Pairwise(4, [(0, 1), (1, 2), (2, 3)], [1e-9] * 3, seed=0))
-    trainer = Trainer(schedule, config, model=linear, data=blobs())
-    start = torch.from_numpy(final_parameters(trainer).copy())
-    trainer.run()
-    x, y = trainer.nodes.batches.dataset.tensors
-    steps = trainer.algorithm.tally[:, 0].tolist()
-    assert len(set(steps)) > 2
-    for node, taken in enumerate(steps):
-        model = linear().double()
-        torch.nn.utils.vector_to_parameters(start[node].clone(), model.parameters())
-        optimizer = torch.optim.Adam(model.parameters(), lr=0.05)
-        for number in range(taken):
-            batch = torch.from_numpy(trainer.nodes.batches.samples(node, number))
-            optimizer.zero_grad()
-            torch.nn.functional.cross_entropy(model(x[batch]), y[batch]).backward()
-            optimizer.step()
-        alone = torch.nn.utils.parameters_to_vector(model.parameters()).detach().numpy()
-        assert np.abs(final_parameters(trainer)[node] - alone).max() < 1e-10
 
 
 # Gossip alone

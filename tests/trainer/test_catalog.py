@@ -30,9 +30,9 @@ def given(name):
     return {"consensus_step": "0.3"} if "consensus_step" in ALGORITHMS[name].options else {}
 
 
-def trainer_for(name, **changes):
+def trainer_for(name, schedule=None, **changes):
     config = settings(algorithm=name, steps=STEPS, **(given(name) | NEEDED.get(name, {}) | changes))
-    return Trainer(SCHEDULES[name], config, model=linear, data=blobs())
+    return Trainer(schedule or SCHEDULES[name], config, model=linear, data=blobs())
 
 
 def copy_rows(trainer):
@@ -148,6 +148,7 @@ VARIANTS = {  # options, models kept for each row, models in a message, all-redu
     "mixed": ("dsgd", {"momentum_mixing": "mixed", **MOMENTUM}, 0, 2, 0, "two with mixed momentum"),
     "outer": ("dsgd", {"outer_every": 2}, 2, 1, 1 + STEPS // 2, "two with outer steps"),
     "outer push-sum": ("push-sum", {"outer_every": 3}, 3, 1, 1 + STEPS // 3, "two besides with outer steps"),
+    "push-sum as dsgd": ("push-sum", {"schedule": SCHEDULES["dsgd"]}, 0, 1, 0, "none on doubly stochastic rounds"),
     "cta": ("dsgd", {"order": "cta"}, 0, 1, 0, "none"),
     "awc, at rest": ("dsgd", {"order": "awc"}, 0, 1, 0, "none"),
 }
@@ -171,14 +172,6 @@ def test_awc_keeps_one_model_while_a_round_is_under_way():
         held.append(copy_rows(trainer) / NODES)
     assert held == [1, 1, 0, 1, 1, 0]
     assert "during a round of awc" in ALGORITHMS["dsgd"].memory
-
-
-def test_push_sum_on_doubly_stochastic_rounds_keeps_nothing():
-    config = settings(algorithm="push-sum", steps=STEPS)
-    trainer = Trainer(SCHEDULES["dsgd"], config, model=linear, data=blobs())
-    trainer.run()
-    assert copy_rows(trainer) == 0
-    assert "none on doubly stochastic rounds" in ALGORITHMS["push-sum"].memory
 
 
 @pytest.mark.parametrize(("handover", "carried"), [("travel", 1), ("reset", 0)])

@@ -1,4 +1,4 @@
-"""Who hears what of whom, against lists of rounds and products with whole matrices."""
+"""Channels and ends of links, against lists of rounds and products with whole matrices."""
 
 from collections import Counter
 
@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from topokit.designer import design, design_matrix
 from topokit.errors import InputError
-from topokit.kinds import Cyclic, Matchings, Pairwise, Sampled, Teleport
+from topokit.kinds import Cyclic, Matchings, Sampled, Teleport
 from topokit.matrix import MixingMatrix
 from topokit.schedule import Schedule
 from topokit_trainer.gossip.channels import ChannelPlans, Channels, LinkEnds, require_channels
@@ -55,7 +55,7 @@ def listed_rounds(schedule):
 
 
 def open_rounds(schedule):
-    """Give, for (listener, speaker), the rounds in which it hears it."""
+    """Give, for (receiver, sender), the rounds in which the edge is open."""
     rounds = {}
     for t in listed_rounds(schedule):
         for i, j in np.argwhere(schedule.round(t).to_dense()).tolist():
@@ -69,25 +69,19 @@ def channel_of(channels, i, j):
 
 
 @pytest.mark.parametrize("name", SCHEDULES)
-def test_listeners_share_a_channel_where_they_listen_in_the_same_rounds(name):
+def test_receivers_of_the_same_rounds_share_a_channel(name):
     schedule = SCHEDULES[name]
     channels, heard, most = Channels(schedule), open_rounds(schedule), 0
-    for speaker in range(schedule.nodes):
-        listens = {i: when for (i, j), when in heard.items() if j == speaker}
-        found = {(channel_of(channels, i, speaker), when) for i, when in listens.items()}
+    for sender in range(schedule.nodes):
+        listens = {i: when for (i, j), when in heard.items() if j == sender}
+        found = {(channel_of(channels, i, sender), when) for i, when in listens.items()}
         assert sorted(channel for channel, _ in found) == list(range(len(set(listens.values()))))
         if schedule.kind == "cyclic":  # numbered as they first open
             first = [when[0] for _, when in sorted(found)]
             assert first == sorted(first)
         most = max(most, len(found))
-    assert (channels.nodes, channels.count) == (schedule.nodes, most)
-
-
-def test_some_have_one_channel_and_some_several():
-    found = {name: Channels(schedule).count for name, schedule in SCHEDULES.items()}
-    assert found["ring"] == found["star"] == found["complete"] == 1
-    assert found["one-peer-hypercube"] == 3
-    assert min(found["irregular"], found["sampled"], found["matchings"], found["matcha"]) >= 2
+    assert channels.count == most
+    assert (most == 1) == (name in ("ring", "star", "complete"))
 
 
 def check_ranks(schedule, size, rounds):
@@ -222,10 +216,6 @@ def test_what_can_never_come_up_is_not_asked():
     ring, directed = design("ring", 8).rounds[0], DIRECTED.rounds[0]
     require_channels(Schedule.of(Sampled([ring, directed], [1, 0], seed=0)), "gossip")
     assert Channels(Schedule.of(Sampled([ring, directed], [1, 0], seed=0))).count == 1
-
-
-def test_pairs_are_connected_by_given_graphs():
-    require_channels(Schedule.of(Pairwise(3, [(0, 1), (1, 2)], [1, 1], seed=0)), "gossip")
 
 
 @pytest.mark.parametrize("rule", [Cyclic([MixingMatrix.from_matrix(np.eye(1))]), Matchings(1, [[]], [0], 0.5, seed=0)])

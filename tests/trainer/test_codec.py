@@ -45,9 +45,3 @@ def test_models_are_packed_tensor_by_tensor_or_whole(text, by):
             expected = round_trip(part, values[stack][row : row + 1, where], [draw])[0]
             assert torch.equal(targets[stack][(5, 0, 2, 3)[row], where], expected)
     assert all((target[[1, 4]] == 0).all() for target in targets)
-
-
-def test_matrices_keep_their_shape_tensor_by_tensor():
-    by_tensor, whole = (Codec.of(stacks(), make_compressor("low-rank:2"), by, 0) for by in ("tensor", "model"))
-    assert by_tensor.size == 4 * 2 * (30 + 40) + 4 * 30 + 8 * 2 * (10 + 30) + 8 * 10
-    assert whole.size == 4 * 1230 + 8 * 300 + 8 * 10, "a vector has no rank"

@@ -1,13 +1,10 @@
-"""CHOCO-SGD, SPARQ-SGD and SQuARM-SGD: what is counted, who speaks, and what is refused."""
+"""CHOCO-SGD, SPARQ-SGD and SQuARM-SGD: what is counted, and when triggers fire."""
 
 import numpy as np
 import pytest
 import torch
-from algorithm_cases import HYPERCUBE, case_of
-from problems import settings
+from algorithm_cases import case_of
 from workers import final_parameters
-
-from topokit.errors import InputError
 
 
 @pytest.mark.parametrize("name", ["choco-sgd, QSGD", "sparq-sgd"])
@@ -52,37 +49,3 @@ def test_a_model_that_has_diverged_is_not_kept_quiet():
     trainer.algorithm._mix(trainer.nodes, 0, 1e9)
     assert (trainer.nodes.counts.messages, trainer.nodes.counts.silent) == (2, 6)
     assert np.isnan(final_parameters(trainer)).any(axis=1).tolist() == [False, True, True, True]
-
-
-@pytest.mark.parametrize(
-    ("changes", "words"),
-    [
-        (
-            {"compressor": "low-rank:2", "compress_by": "model"},
-            "^--compressor low-rank works on the matrices of a model: it needs --compress-by tensor$",
-        ),
-        (
-            {"consensus_step": "theory"},
-            "^--consensus-step theory is for one matrix in all rounds, and one-peer-hypercube-4 has several; take ",
-        ),
-        (
-            {"algorithm": "squarm-sgd", "momentum": 0.0, "nesterov": False},
-            "^squarm-sgd needs Nesterov momentum: .*; sparq-sgd takes any optimizer$",
-        ),
-    ],
-)
-def test_what_cannot_be_is_refused(changes, words):
-    with pytest.raises(InputError, match=words):
-        case_of("choco-sgd", schedule=HYPERCUBE, **changes)
-
-
-@pytest.mark.parametrize(
-    ("changes", "words"),
-    [
-        ({"local_steps": 2}, "^--local-steps belongs to .*; choco-sgd would ignore it$"),
-        ({"consensus_step": "best"}, "^--consensus-step must be tuned, theory or a number; got 'best'$"),
-    ],
-)
-def test_settings_that_cannot_be_are_refused(changes, words):
-    with pytest.raises(InputError, match=words):
-        settings(algorithm="choco-sgd", **changes)

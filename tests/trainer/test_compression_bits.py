@@ -9,13 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from topokit_trainer.gossip.compression import bits as module
-from topokit_trainer.gossip.compression.bits import (
-    bytes_of,
-    numbers_of,
-    pack_places,
-    places_bits,
-    unpack_places,
-)
+from topokit_trainer.gossip.compression.bits import bytes_of, numbers_of, pack_places, places_bits, unpack_places
 
 
 @pytest.fixture(params=["numpy", "torch"])

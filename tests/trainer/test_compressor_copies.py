@@ -1,10 +1,9 @@
-"""All holders of a compressed row get the same bits: alone or among others, with any threads, on any device."""
+"""All holders of a compressed row get the same bits: alone or among others, with any threads, on any path."""
 
-from __future__ import annotations
-
+import numpy as np
 import pytest
 import torch
-from compressors import DTYPES, EACH, SHAPE, UNIT, normal, round_trip
+from compressors import DTYPES, EACH, SHAPE, UNIT, normal, round_trip, stable
 
 from topokit_trainer.gossip.compression import bits, make_compressor, quantize, sign, sparse
 
@@ -111,3 +110,68 @@ def test_the_rows_are_left_as_they_are(text, dtype):
     assert torch.equal(packed, sent)
     packed.zero_()
     assert torch.equal(x, before)
+
+
+# Fast paths
+
+
+@pytest.mark.parametrize("columns", [quantize.LONG + 1, 2 * quantize.LONG - 5, 2 * quantize.LONG + 8 * 1024])
+@pytest.mark.parametrize(("levels", "bucket"), [(1, 1024), (15, 1024), (4, 100), (127, 7), (3, 1 << 17)])
+def test_compiled_kernels_of_qsgd_give_the_same_bits(columns, levels, bucket, monkeypatch):
+    compressor, draws = quantize.Quantize((columns,), torch.float32, levels, bucket), [5, 6, 7]
+    x = torch.randn((3, columns), generator=torch.Generator().manual_seed(1))
+    x[0, :2000] = 0
+    x[0, 1500:1900] = -0.0
+    x[1, 2048:3000] *= 1e30
+    x[2, ::3] = -x[2, ::3].abs() * 1e-30
+    x[2, -1] = float("inf")
+    wide = torch.cat([x, x], dim=1)
+    target = torch.randn((4, 2 * columns), generator=torch.Generator().manual_seed(2))
+    rows = torch.tensor([3, 0, 2])
+    assert quantize.cpu_kernels() is not None
+    results = []
+    for kernels in (quantize.cpu_kernels(), None):
+        monkeypatch.setattr(quantize, "cpu_kernels", lambda kernels=kernels: kernels)
+        packed, into = compressor.encode(wide[:, columns:], draws), target.clone()
+        compressor.add_(into[:, 10 : 10 + columns], rows, packed, draws)
+        results.append((packed, into))
+    assert torch.equal(results[0][0], results[1][0])
+    assert torch.equal(results[0][1].nan_to_num(7.25), results[1][1].nan_to_num(7.25))
+    assert not torch.equal(results[0][1], target)
+
+
+@pytest.mark.parametrize("kind", ["normal", "few values", "nearly zeros", "sorted", "misleading"])
+@pytest.mark.parametrize("k", [1, 3000, 200_000])
+def test_the_largest_of_many_are_exact(kind, k):
+    rng, d = np.random.default_rng(k), 300_001
+    x = {
+        "normal": lambda: rng.standard_normal(d),
+        "few values": lambda: rng.integers(-3, 4, d).astype(float),
+        "nearly zeros": lambda: np.where(rng.random(d) < 1e-4, rng.standard_normal(d), 0),
+        "sorted": lambda: np.arange(d) / d,
+        # What the sample consists of is larger than all else.
+        "misleading": lambda: rng.random(d) + np.isin(np.arange(d), sparse._sample(d)),
+    }[kind]()
+    x32 = x.astype(np.float32)
+    assert (sparse.largest_places(torch.from_numpy(x32).unsqueeze(0), k).numpy() == stable(x32, k)).all()
+
+
+def test_both_ways_to_find_the_largest_agree():
+    x = normal(6, 500).float()
+    x[0], x[1], x[2] = 0, x[1].round(), -1
+    x[3, 5], x[3, 9], x[4, 7] = float("nan"), float("inf"), -float("inf")
+    for dtype in (torch.float64, torch.float32, torch.bfloat16, torch.float16):
+        rows = x.to(dtype)
+        bits = rows.view(sparse.INTEGERS[dtype.itemsize])
+        for k in (1, 3, 250, 499, 500):
+            assert torch.equal(sparse._largest_anywhere(bits, k), sparse.largest_places(rows, k))
+        part = rows[:, 10:490]
+        assert torch.equal(sparse.largest_places(part, 250), sparse.largest_places(part.clone(), 250))
+
+
+@pytest.mark.parametrize(
+    ("fraction", "d", "k"),
+    [(0.1, 1000, 100), (0.07, 100, 7), (0.3, 10, 3), (0.001, 10, 1), (1, 5, 5), (1e-05, 200_001, 3)],
+)
+def test_the_fraction_is_meant_as_it_is_written(fraction, d, k):
+    assert make_compressor(f"top-k:{fraction}")((d,), torch.float32).kept == k

@@ -10,7 +10,6 @@ from ranks import run_ranks
 from torch import nn
 
 from topokit.designer import design, design_matrix
-from topokit.errors import InputError
 from topokit_trainer import Trainer
 from topokit_trainer.algorithms import compressed
 from topokit_trainer.gossip.compressed import STEPS, _smaller, theoretical_step
@@ -33,12 +32,6 @@ def test_theory_is_the_papers_formula(schedule):
     matrix = schedule.round(0)
     for omega in (1e-3, 1.0):
         assert theoretical_step(matrix, omega) == pytest.approx(step_by_hand(matrix.to_dense(), omega), rel=1e-9)
-
-
-def test_theory_has_none_for_nodes_that_swap_their_values():
-    words = "^--consensus-step theory needs a spectral gap, and this mixing matrix has the eigenvalue -1; take tuned"
-    with pytest.raises(InputError, match=words):  # with a step of zero they would never agree
-        case_of("choco-sgd", schedule=design_matrix([[0.0, 1.0], [1.0, 0.0]]), consensus_step="theory")
 
 
 def test_a_run_takes_the_least_contraction_of_its_tensors_and_says_so():

@@ -4,6 +4,7 @@ from math import sqrt
 
 import pytest
 import torch
+from compressors import DTYPES, SHAPE, normal
 
 from topokit_trainer.gossip.compression import make_compressor
 from topokit_trainer.gossip.compression.bits import (
@@ -19,15 +20,9 @@ from topokit_trainer.gossip.compression.sparse import largest_places
 
 pytestmark = [pytest.mark.gpu, pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")]
 
-DTYPES = {"float64": torch.float64, "float32": torch.float32, "bfloat16": torch.bfloat16}
 SAME = ["identity", "bf16", "fp16", "top-k:0.1", "top-k:0.4+bf16", "top-k:0.8+fp16", "rand-k:0.1", "rand-k:0.7+bf16"]
 CLOSE = ["sign", "top-k:0.07+sign", "rand-k:0.5+sign", "low-rank:1", "low-rank:3"]  # sums are rounded otherwise
 DRAWN = ["qsgd:1", "qsgd:4,32", "qsgd:300,7", "top-k:0.3+qsgd:4"]  # with other random numbers
-SHAPE = (24, 17)
-
-
-def normal(*shape, dtype=torch.float64):
-    return torch.randn(shape, generator=torch.Generator().manual_seed(0), dtype=torch.float64).to(dtype)
 
 
 def test_bits_integers_and_places_are_the_same_bytes():

@@ -149,7 +149,7 @@ def test_a_late_rank_holds_up_its_peers_only(done):
 
 
 @pytest.mark.dist
-def test_the_thread_that_looks_at_the_store_ends_with_the_mixer(done):
+def test_the_watchdog_ends_with_the_mixer(done):
     assert set(done["watched"]) == {(True, False)}
 
 

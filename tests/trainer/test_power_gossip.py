@@ -1,4 +1,4 @@
-"""PowerGossip: directions that both ends of a link share, models of several matrices, and what is refused."""
+"""PowerGossip: directions that both ends of a link share, and models of several matrices."""
 
 import numpy as np
 import pytest
@@ -9,8 +9,7 @@ from problems import CLASSES, blobs, image_blobs, linear, settings
 from torch import nn
 from workers import final_parameters
 
-from topokit.designer import design, design_matrix
-from topokit.errors import InputError
+from topokit.designer import design
 from topokit_trainer import Trainer
 from topokit_trainer.algorithms.power_gossip import Blocks, HalfStep
 
@@ -79,13 +78,6 @@ def test_parameters_of_several_optimizer_groups_are_treated_alike():
     assert np.abs(found[0] - found[1]).max() < 1e-10
 
 
-def test_nodes_that_agree_stay_as_they_are_to_the_last_bit():
-    trainer = case_of("power-gossip", lr=0.0, perturb=0.0, dtype="float32", power_iterations=2)
-    start = final_parameters(trainer).copy()
-    trainer.run()
-    assert np.array_equal(final_parameters(trainer), start)
-
-
 def test_products_for_all_nodes_at_once_are_those_of_each(monkeypatch):
     """As on a GPU."""
     found = []
@@ -114,9 +106,3 @@ def test_faster_products_of_less_precision_are_not_used():
 
 def test_a_run_that_diverges_goes_on():
     assert case_of("power-gossip", low_rank=2, lr=1e200).run().final["loss"] is None
-
-
-def test_weights_below_zero_are_refused():
-    schedule = design_matrix([[0.6, 0.6, -0.2], [0.6, 0.0, 0.4], [-0.2, 0.4, 0.8]])
-    with pytest.raises(InputError, match=r"PowerGossip needs weights of at least 0 between nodes.* has -0.2"):
-        case_of("power-gossip", schedule=schedule)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, TypeAlias
 
 import torch
 import torch.distributed as dist
@@ -15,6 +15,8 @@ from topokit_trainer.gossip.rounds import Route
 from topokit_trainer.gossip.shared_memory import SharedMemory
 from topokit_trainer.local.timing import copied
 from topokit_trainer.ranks.world import World, collective
+
+Parts: TypeAlias = Sequence[tuple[Route, Sequence[Tensor]]]  # tensors whose rows travel, and by which route
 
 CROWDED = (
     "start() waits for the messages of gossip, because NCCL also carries those of the model's shards, and may do one "
@@ -35,15 +37,8 @@ class Exchange:
         self._room = -1  # bytes that were asked for, the last time that memory was to be shared
         self._inboxes: dict[tuple[int, torch.Size, torch.dtype], Tensor] = {}
 
-    def start(
-        self,
-        parts: Sequence[tuple[Route, Sequence[Tensor]]],
-        *,
-        lockstep: bool = False,
-        keep: bool = False,
-        mark: bool = False,
-    ) -> Messages:
-        """Start one round of messages, which carry the rows of some tensors, each along its route.
+    def start(self, parts: Parts, *, lockstep: bool = False, keep: bool = False, mark: bool = False) -> Messages:
+        """Start one round of messages, all in one phase.
 
         lockstep: all ranks call this together, with tensors of the same shapes. This allows shared memory.
             `Messages.done` has to be called before the next round.

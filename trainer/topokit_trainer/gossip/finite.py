@@ -1,11 +1,8 @@
 """Values that are not finite stay out of gossip: one bad batch must not end the work of all.
 
-A rank looks at its own parameters as it sends them (`Exchange.start`). Where one of them is not finite, it puts a NaN
-in front, so that its peers look at a single number of what they receive. They keep their own values in place of such a
-message, and the rank takes the mean of theirs.
-
-On a GPU, nothing waits for the answer: peers leave the message out all the same, and the rank comes to know of it, and
-takes their values, in one of its next rounds.
+A rank checks its own parameters as it sends them (`Exchange.start`). If one is not finite, it puts a NaN in front, so
+that its peers check a single number. They keep their own values in place of such a message, and the rank takes the
+mean of theirs. On a GPU the check is asynchronous: the rank learns its result, and recovers, in one of its next rounds.
 """
 
 from __future__ import annotations
@@ -29,7 +26,7 @@ def finite_rows(stacks: Sequence[Tensor]) -> Tensor:
     for stack in stacks:
         if stack.numel():  # a shard may have none
             if stack.device.type == "cpu" and bool(torch.stack([row.sum() for row in stack]).isfinite().all()):
-                continue  # the fastest look; a sum can also overflow
+                continue  # the fastest check; a sum can also overflow
             # The extremes of a whole tensor are found as fast as it is read; those along one of its axes are not.
             ends = [torch.stack(row.aminmax()) for row in stack]
             fine &= torch.stack(ends).isfinite().all(dim=1, keepdim=True)
@@ -62,15 +59,12 @@ def mark_(stacks: Sequence[Tensor], copies: Sequence[Tensor], *, known: bool) ->
 def rows_or(x: Tensor, fine: Tensor, other: Tensor) -> Tensor:
     """Return rows where they are fine, shape (rows, 1), and others in their place; on a GPU `x` itself, changed."""
     if x.device.type != "cpu":
-        return torch.where(fine, x, other, out=x)  # without a look at the answer, for which the GPU would be waited
+        return torch.where(fine, x, other, out=x)  # reading `fine` would synchronize with the GPU
     return x if bool(fine.all()) else torch.where(fine, x, other)
 
 
 class FiniteOnly:
-    """Keeps the values of a rank out of rounds where they are not finite, and gives it those of its peers.
-
-    replaced: whether the last round has given this rank other values in place of its own
-    """
+    """Keeps a rank's values out of rounds where they are not finite; `replaced` says that the last round did so."""
 
     def __init__(self, rank: int) -> None:
         self.rank, self.replaced = rank, False

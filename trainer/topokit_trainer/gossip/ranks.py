@@ -79,11 +79,10 @@ def schedule_for(schedule: str | Path | Schedule, size: int) -> Schedule | None:
         schedule = Schedule.load(schedule)
     if isinstance(schedule, str):
         TOPOLOGIES.resolve(schedule)
-        if size == 1:
-            return None
-        schedule = design(schedule, size)
     if size == 1:
         return None
+    if isinstance(schedule, str):
+        schedule = design(schedule, size)
     if schedule.nodes != size:
         raise InputError(
             f"{schedule.name} has {schedule.nodes} nodes, and {size} ranks gossip; start {schedule.nodes} ranks, or "

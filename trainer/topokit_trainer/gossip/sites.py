@@ -16,10 +16,9 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from topokit_trainer.gossip.exchange import Exchange, Messages
+from topokit_trainer.gossip.exchange import Exchange, Messages, Parts
 from topokit_trainer.gossip.finite import mark_
 from topokit_trainer.gossip.ranks import world_of
-from topokit_trainer.gossip.rounds import Route
 from topokit_trainer.ranks.raw_bytes import fingerprint
 from topokit_trainer.ranks.world import World
 
@@ -46,14 +45,7 @@ class SiteExchange(Exchange):
         self._site: World | None = None
         self._searched = self._warned = False
 
-    def start(
-        self,
-        parts: Sequence[tuple[Route, Sequence[Tensor]]],
-        *,
-        lockstep: bool = False,
-        keep: bool = False,
-        mark: bool = False,
-    ) -> Messages:
+    def start(self, parts: Parts, *, lockstep: bool = False, keep: bool = False, mark: bool = False) -> Messages:
         """Start one round of messages, as `Exchange.start` does."""
         site = self._site_that_sends([x for _, several in parts for x in several])
         if site is None:

@@ -49,8 +49,7 @@ class Sparse(Compressor):
             return
         if rows is None:
             rows = torch.arange(len(target), device=target.device)
-        rows = rows.unsqueeze(1)
-        target[rows, places] += values
+        target[rows.unsqueeze(1), places] += values
 
     @abstractmethod
     def _decode(self, packed: Tensor, draws: Sequence[int]) -> tuple[Tensor, Tensor]:
