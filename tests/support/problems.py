@@ -11,7 +11,7 @@ from torch.utils.data import TensorDataset
 
 from topokit_trainer import Data, TrainConfig
 
-__all__ = ["CLASSES", "FEATURES", "Softmax", "blobs", "image_blobs", "linear", "settings"]
+__all__ = ["CLASSES", "FEATURES", "Softmax", "batch_norm", "blobs", "dropout", "image_blobs", "linear", "settings"]
 
 FEATURES, CLASSES = 5, 3
 
@@ -45,6 +45,14 @@ def image_blobs(samples: int = 160, size: int = 8) -> Data:
 def linear() -> nn.Module:
     """Softmax regression."""
     return nn.Linear(FEATURES, CLASSES)
+
+
+def dropout() -> nn.Module:
+    return nn.Sequential(nn.Linear(FEATURES, 8), nn.ReLU(), nn.Dropout(0.5), nn.Linear(8, CLASSES))
+
+
+def batch_norm() -> nn.Module:
+    return nn.Sequential(nn.Linear(FEATURES, 8), nn.BatchNorm1d(8), nn.ReLU(), nn.Linear(8, CLASSES))
 
 
 def settings(**changes: Any) -> TrainConfig:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import os
-import signal
 import time
 from typing import Any
 
 import torch
 import torch.distributed as dist
+from breaking import without_time
 from problems import blobs, linear
 from workers import train_on
 
@@ -19,23 +19,12 @@ from topokit_trainer.loop import RunResult
 from topokit_trainer.ranks.process_group import open_world
 from topokit_trainer.ranks.run_store import open_store
 
-__all__ = [
-    "break_off_and_go_on",
-    "end_of_sum",
-    "meet_again",
-    "refusal_in_own_group",
-    "train_in_order",
-    "train_in_own_group",
-]
-
 PARTS = {"model": linear, "data": blobs()}
 
 
 def essence(result: RunResult) -> tuple[list[dict[str, Any]], list[list[float]]]:
     """Evaluations without times, and the parameters of the averaged model."""
-    rows = [{name: value for name, value in row.items() if name != "seconds"} for row in result.metrics]
-    assert result.final == result.metrics[-1]
-    return rows, [parameter.flatten().tolist() for parameter in result.model.parameters()]
+    return without_time(result.metrics), [parameter.flatten().tolist() for parameter in result.model.parameters()]
 
 
 def train_in_order(runs: list[tuple[Schedule, TrainConfig]], environment: dict[str, str] | None = None) -> list[Any]:
@@ -106,6 +95,3 @@ def end_of_sum(lost: int, number: int, late: int, seconds: float, timeout: float
     except TopokitError as error:
         return str(error)
     return "no error"
-
-
-KILL, STOP = signal.SIGKILL, signal.SIGSTOP

@@ -18,7 +18,7 @@ class Heartbeats:
         self.changed = Condition(RLock())
         self.status = {rank: {} for rank in range(size)}
         self.lost: set[frozenset[int]] = set()
-        self.dead: set[int] = set()
+        self.dead: set[int] = set()  # the others know when they probe them
         self.peers = [Heard(self, rank) for rank in range(size)]
         self.agreements = [Agreement(peers) for peers in self.peers]
 
@@ -26,10 +26,6 @@ class Heartbeats:
         with self.changed:
             self.lost.add(frozenset((a, b)))
             self.changed.notify_all()
-
-    def die(self, rank):
-        """The process has ended; the others know when they probe it."""
-        self.dead.add(rank)
 
 
 class Heard:
@@ -63,8 +59,8 @@ class Heard:
             return self.beats.changed.wait_for(predicate, timeout)
 
 
-def reach(beats, ranks, done=(0,) * 8, members=None):
-    members = members or tuple(range(len(beats.peers)))
+def reach(beats, ranks, done=(0,) * 8):
+    members = tuple(range(len(beats.peers)))
     with ThreadPoolExecutor(8) as pool:
         futures = [pool.submit(beats.agreements[rank].reach, members, 0, done[rank]) for rank in ranks]
         return [future.exception(20) or future.result() for future in futures]
@@ -78,8 +74,7 @@ def test_all_live_and_agree_on_what_any_of_them_knows_to_be_done():
 @pytest.mark.parametrize("gone", [(3,), (0,), (0, 1, 2)])
 def test_processes_that_are_gone_are_not_waited_for(gone):
     beats = Heartbeats(4)
-    for rank in gone:
-        beats.die(rank)
+    beats.dead.update(gone)
     left = tuple(rank for rank in range(4) if rank not in gone)
     assert reach(beats, left) == [Outcome(1, left, 0)] * len(left)
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 from breaking import KilledError, break_off, without_time
-from problems import CLASSES, FEATURES, blobs, linear, settings
+from problems import CLASSES, FEATURES, batch_norm, blobs, dropout, linear, settings
 from ranks import run_ranks
 from safetensors.torch import load_file
 from torch import nn, optim
@@ -29,14 +29,6 @@ STEPS = 10
 
 def network():
     return nn.Sequential(nn.Linear(FEATURES, 6), nn.Tanh(), nn.Linear(6, CLASSES))
-
-
-def dropout():
-    return nn.Sequential(nn.Linear(FEATURES, 6), nn.ReLU(), nn.Dropout(0.3), nn.Linear(6, CLASSES))
-
-
-def batch_norm():
-    return nn.Sequential(nn.Linear(FEATURES, 6), nn.BatchNorm1d(6), nn.ReLU(), nn.Linear(6, CLASSES))
 
 
 def lbfgs(model):

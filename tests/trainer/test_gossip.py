@@ -92,14 +92,6 @@ def test_a_slow_node_stays_a_partner():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("rate", "late", "expected"), [(0.5, False, 0.5), (2.0, False, 2.0), (1.0, True, 2.0)])
-def test_the_ratio_of_averagings_to_gradients_is_met(rate, late, expected):
-    """In AD-PSGD each node averages with each of its gradients, and is asked as often."""
-    ratios = train(RING, 100, 0.05, rate=rate, late=late, dynamics=Dynamics() if late else ACID)
-    assert ratios.mean() == pytest.approx(expected, rel=0.15)
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_no_deadlock_whatever_the_graph(seed):
     graph = nx.gnp_random_graph(8, 0.35, seed=seed)

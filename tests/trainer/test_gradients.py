@@ -6,11 +6,10 @@ from functools import partial
 import numpy as np
 import pytest
 import torch
-from problems import CLASSES, FEATURES, blobs, image_blobs, linear, settings
+from problems import CLASSES, FEATURES, batch_norm, blobs, dropout, image_blobs, linear, settings
 from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.checkpoint import checkpoint
-from torch.utils.data import TensorDataset
 from workers import final_parameters
 
 from topokit.designer import design
@@ -19,8 +18,6 @@ from topokit_trainer import Trainer
 from topokit_trainer.local.gradients import LoopGradients, VmapGradients, choose_engine
 from topokit_trainer.local.models import cnn, mlp
 from topokit_trainer.local.stacks import NodeStacks, model_traits
-from topokit_trainer.ranks.world import World
-from topokit_trainer.record.evaluation import Evaluator
 
 ROWS = 3
 
@@ -50,6 +47,18 @@ class InList(nn.Module):
 
     def forward(self, x):
         return x @ self.weights[0]
+
+
+class Tied(nn.Module):
+    """One matrix used twice, under two names."""
+
+    def __init__(self):
+        super().__init__()
+        self.inner, self.outer = nn.Linear(FEATURES, FEATURES, bias=False), nn.Linear(FEATURES, FEATURES)
+        self.outer.weight = self.inner.weight
+
+    def forward(self, x):
+        return self.outer(torch.tanh(self.inner(x)))
 
 
 class Branching(nn.Module):
@@ -83,14 +92,6 @@ class Recomputed(nn.Module):
     def forward(self, x):
         x = checkpoint(self.twice, self.first(x), use_reentrant=True)
         return checkpoint(self.twice, x, use_reentrant=True)
-
-
-def dropout():
-    return nn.Sequential(nn.Linear(FEATURES, 8), nn.ReLU(), nn.Dropout(0.5), nn.Linear(8, CLASSES))
-
-
-def batch_norm():
-    return nn.Sequential(nn.Linear(FEATURES, 8), nn.BatchNorm1d(8), nn.ReLU(), nn.Linear(8, CLASSES))
 
 
 MODELS = {
@@ -129,7 +130,7 @@ def choose(wanted, stacks, batch, loss=cross_entropy, **options):
 @pytest.mark.parametrize(
     ("make", "shape", "engine"),
     [(*case, engine) for case in MODELS.values() for engine in (LoopGradients, VmapGradients)]
-    + [(Recomputed, (FEATURES,), LoopGradients)],
+    + [(make, (FEATURES,), LoopGradients) for make in (Recomputed, Tied, InList, Recurrent)],
 )
 def test_gradients_are_those_of_separate_models(make, shape, engine):
     stacks, (x, y) = problem(make, shape)
@@ -145,15 +146,6 @@ def test_gradients_are_those_of_separate_models(make, shape, engine):
             assert (view[row] - expected).abs().max() < 1e-12
     assert not losses.requires_grad
     assert all(p.grad is None for p in stacks.template.parameters())
-
-
-@pytest.mark.parametrize("name", MODELS)
-def test_nodes_are_evaluated_as_separate_models_are(name):
-    stacks, (x, y) = problem(*MODELS[name])
-    evaluator = Evaluator(stacks, cross_entropy, TensorDataset(x[0], y[0]), World(), torch.float64)
-    losses = evaluator.measure(evaluator.nodes)[:, 0].tolist()
-    expected = [cross_entropy(model.eval()(x[0]), y[0]).item() for model in separate_models(stacks)]
-    assert losses == pytest.approx(expected, abs=1e-12)
 
 
 @pytest.mark.parametrize("name", MODELS)

@@ -73,28 +73,15 @@ ALL = ELEMENTWISE | PER_NODE
 TOLERANCE = {"lbfgs": 1e-5, "muon": 1e-3}
 
 
-def model_for(name):
-    return without_biases if name == "muon" else model
-
-
-def fresh_stacks(name, dtype=torch.float64):
-    template = model_for(name)().to(dtype)
-    return NodeStacks(template, 1, group_names(template, ALL[name](template)))
-
-
-@pytest.mark.parametrize("name", ALL)
-def test_it_is_found_out_which_optimizers_are_elementwise(name):
-    stacks = fresh_stacks(name)
+@pytest.mark.parametrize("name", ["sgd", "momentum", "adam", "coupled", "lbfgs"])
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
+def test_the_trial_for_elementwise_optimizers_takes_any_type_and_changes_nothing(name, dtype):
+    template = model().to(dtype)
+    stacks = NodeStacks(template, 1, group_names(template, ALL[name](template)))
     before, state = stacks.stacks[0].detach().clone(), torch.get_rng_state()
     assert is_elementwise(stacks, ALL[name]) is (name in ELEMENTWISE)
     assert torch.equal(stacks.stacks[0].detach(), before)
     assert torch.equal(torch.get_rng_state(), state)
-
-
-@pytest.mark.parametrize("name", ["sgd", "momentum", "adam", "lbfgs"])
-@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
-def test_the_type_of_the_parameters_does_not_matter_for_that(name, dtype):
-    assert is_elementwise(fresh_stacks(name, dtype), ALL[name]) is (name in ELEMENTWISE)
 
 
 def by_hand(trainer, factory, start, scheduler=None):
@@ -146,7 +133,8 @@ def by_hand(trainer, factory, start, scheduler=None):
 )
 def test_runs_are_those_of_separate_models(name, clip):
     config = settings(steps=STEPS, perturb=0.1, clip=clip)
-    trainer = Trainer(design("ring", NODES), config, model=model_for(name), data=blobs(), optimizer=ALL[name])
+    make = without_biases if name == "muon" else model
+    trainer = Trainer(design("ring", NODES), config, model=make, data=blobs(), optimizer=ALL[name])
     assert isinstance(trainer.nodes.optimizer, StackedOptimizer if name in ELEMENTWISE else PerNodeOptimizer)
     start = final_parameters(trainer).copy()
     result = trainer.run()
@@ -211,14 +199,8 @@ SCHEDULES = {
 )
 def test_learning_rate_schedules(name, optimizer):
     config = settings(steps=STEPS, eval_every=1)
-    trainer = Trainer(
-        design("ring", NODES),
-        config,
-        model=model,
-        data=blobs(),
-        optimizer=ALL[optimizer],
-        scheduler=SCHEDULES[name],
-    )
+    parts = {"optimizer": ALL[optimizer], "scheduler": SCHEDULES[name]}
+    trainer = Trainer(design("ring", NODES), config, model=model, data=blobs(), **parts)
     start = final_parameters(trainer).copy()
     metrics = trainer.run().metrics
     alone = ALL[optimizer](model())

@@ -44,13 +44,7 @@ def test_nodes_start_alike_unless_perturbed():
     trainer = Trainer(RING, settings(), model=linear, data=blobs())
     start = final_parameters(trainer)
     assert np.array_equal(start, np.tile(start[0], (4, 1)))
-    wide = Trainer(
-        RING,
-        settings(perturb=0.3),
-        model=lambda: nn.Linear(FEATURES, CLASSES * 400),
-        data=blobs(),
-        loss=lambda o, y: o.mean(),
-    )
+    wide = Trainer(RING, settings(perturb=0.3), model=lambda: nn.Linear(FEATURES, CLASSES * 400), data=blobs())
     centre = torch.cat([p.detach().ravel() for p in wide.nodes.stacks.template.parameters()]).numpy()
     noise = final_parameters(wide) - centre
     assert noise.std(axis=1) == pytest.approx([0.3] * 4, rel=0.05)

@@ -19,6 +19,7 @@ from topokit_trainer.record.telemetry import read_metrics
 from topokit_trainer.search import plan_search, search_active
 
 PARTS = {"model": linear, "data": blobs()}
+SCHEDULE = design("teleportation", 8, active=[2], inner="ring")
 
 
 def test_candidates_are_disjoint_and_fit():
@@ -53,14 +54,12 @@ def test_schedules_that_do_not_say_how_are_refused(schedule, message):
 
 def test_the_best_candidate_is_that_of_separate_runs(tmp_path):
     config = settings(steps=20, lr=0.1, partition="dirichlet", out=tmp_path / "search", seed=3)
-    schedule = design("teleportation", 8, active=[2], inner="ring")
     lines = []
-    result = search_active(schedule, config, report=lines.append, **PARTS)
+    result = search_active(SCHEDULE, config, report=lines.append, **PARTS)
     together = design("teleportation", 8, active=[1, 2, 4], inner="ring")
     teams = Trainer(together, replace(config, out=None), **PARTS).run().final["teams"]
-    everyone = Trainer(
-        design("teleportation", 8, active=[8], inner="ring"), replace(config, out=None), **PARTS
-    ).run().final  # fmt: skip
+    all_active = design("teleportation", 8, active=[8], inner="ring")
+    everyone = Trainer(all_active, replace(config, out=None), **PARTS).run().final
     losses = {int(name[2:]): row["loss"] for name, row in teams.items()} | {8: everyone["loss"]}
     assert {c.active: c.loss for c in result.candidates} == losses
     assert result.best.active == min(losses, key=losses.get)
@@ -78,10 +77,9 @@ def test_the_best_candidate_is_that_of_separate_runs(tmp_path):
 
 def test_a_search_goes_on_where_it_was(tmp_path):
     config = settings(steps=12, lr=0.1, checkpoint_every=5, out=tmp_path / "search")
-    schedule = design("teleportation", 8, active=[2], inner="ring")
-    first = search_active(schedule, config, **PARTS)
+    first = search_active(SCHEDULE, config, **PARTS)
     lines = []
-    again = search_active(schedule, config, report=lines.append, **PARTS)
+    again = search_active(SCHEDULE, config, report=lines.append, **PARTS)
     assert again.candidates == first.candidates
     assert sum("finished already" in line for line in lines) == 2
     assert len(read_metrics(tmp_path / "search" / "together")) == 2
@@ -99,9 +97,8 @@ def first_row_bursts():
 
 
 def test_candidates_that_diverge_are_not_the_best(tmp_path):
-    schedule = design("teleportation", 8, active=[2], inner="ring")
     out = tmp_path / "search"
-    result = search_active(schedule, settings(steps=20, lr=0.1, out=out), loss=first_row_bursts(), **PARTS)
+    result = search_active(SCHEDULE, settings(steps=20, lr=0.1, out=out), loss=first_row_bursts(), **PARTS)
     losses = {c.active: c.loss for c in result.candidates}
     assert losses[1] is None
     assert result.best.active != 1
@@ -116,21 +113,20 @@ def test_a_search_in_which_all_diverge_ends_in_a_sentence():
         return torch.nn.functional.cross_entropy(outputs, targets) * (np.nan if torch.is_grad_enabled() else 1)
 
     with pytest.raises(TopokitError, match="no candidate ended with a finite loss"):
-        search_active(design("teleportation", 8, active=[2], inner="ring"), settings(steps=3), loss=burst, **PARTS)
+        search_active(SCHEDULE, settings(steps=3), loss=burst, **PARTS)
 
 
 def test_a_search_and_a_run_do_not_share_a_folder(tmp_path):
-    schedule = design("teleportation", 8, active=[2], inner="ring")
     config = settings(steps=4, out=tmp_path / "one", checkpoint_every=2)
-    Trainer(schedule, config, **PARTS).run()
+    Trainer(SCHEDULE, config, **PARTS).run()
     before = (tmp_path / "one" / "averaged-model.pt").read_bytes()
     with pytest.raises(InputError, match="holds a run of its own; give the search another --out"):
-        search_active(schedule, config, **PARTS)
+        search_active(SCHEDULE, config, **PARTS)
     assert (tmp_path / "one" / "averaged-model.pt").read_bytes() == before
     other = replace(config, out=tmp_path / "two")
-    search_active(schedule, other, **PARTS)
+    search_active(SCHEDULE, other, **PARTS)
     with pytest.raises(InputError, match="holds a search for active nodes; give this run another --out"):
-        Trainer(schedule, other, **PARTS)
+        Trainer(SCHEDULE, other, **PARTS)
 
 
 def test_a_single_run_does_not_search():
@@ -141,9 +137,8 @@ def test_a_single_run_does_not_search():
 @pytest.mark.dist
 def test_ranks_search_together(tmp_path):
     config = settings(steps=6, lr=0.1)
-    schedule = design("teleportation", 8, active=[2], inner="ring")
-    alone = search_active(schedule, config, **PARTS)
-    for found in run_ranks(search_here, 2, schedule, replace(config, out=tmp_path / "search")):
+    alone = search_active(SCHEDULE, config, **PARTS)
+    for found in run_ranks(search_here, 2, SCHEDULE, replace(config, out=tmp_path / "search")):
         assert [c.active for c in found] == [c.active for c in alone.candidates]
         for here, there in zip(alone.candidates, found, strict=True):
             assert there.loss == pytest.approx(here.loss, rel=1e-10)

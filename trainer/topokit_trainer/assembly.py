@@ -5,6 +5,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import torch
@@ -16,9 +17,10 @@ from topokit_trainer.algorithms import Algorithm
 from topokit_trainer.config import TrainConfig
 from topokit_trainer.local.calls import NamedTensors, take_by_name
 from topokit_trainer.local.data import Data, NodeBatches, given_data, load_data, split_validation
+from topokit_trainer.local.gpt import GPT
 from topokit_trainer.local.gradients import GradientEngine, choose_engine
 from topokit_trainer.local.losses import cross_entropy, loss_of_logits
-from topokit_trainer.local.models import ModelFactory, import_object, model_factory
+from topokit_trainer.local.models import ModelFactory, cnn, import_object, mlp
 from topokit_trainer.local.optimizers import (
     OptimizerFactory,
     SchedulerFactory,
@@ -51,25 +53,19 @@ class Overrides:
 
 @dataclass(frozen=True)
 class Assembly:
-    """The nodes of this rank, at their common starting point.
-
-    engine_for: gives another gradient engine by name, and the reason for it
-    given: the classes or functions that a program gave instead of the configuration's, by what they are
-    """
+    """The nodes of this rank, at their common starting point."""
 
     data: Data
     nodes: Nodes
     evaluator: Evaluator
-    engine_for: Callable[[str], tuple[GradientEngine, str]]
+    engine_for: Callable[[str], tuple[GradientEngine, str]]  # another gradient engine by name, and the reason for it
     reason: str
     notes: tuple[str, ...]
-    given: dict[str, str]
+    given: dict[str, str]  # names of what a program gave instead of the configuration's
 
 
 def misplaced(schedule: Schedule, world: World) -> str | None:
     """Say which node runs on another rank than the schedule's placement has it on; None where all are in their places.
-
-    One process that holds all nodes has no places to keep.
 
     Examples
     --------
@@ -170,7 +166,14 @@ def _named_model(name: str, data: Data, inputs: Any) -> ModelFactory:
         wanted, other = ("tokens", "no tokens") if name == "gpt" else ("images", "tokens, which --model gpt takes")
         found = "several inputs" if isinstance(inputs, NamedTensors) else other
         raise InputError(f"--model {name} takes {wanted}, and the data has {found}")
-    return model_factory(name, data.sample_shape, data.classes)
+    shape, classes = data.sample_shape, data.classes
+    if name == "cnn" and len(shape) != 3:
+        raise InputError(f"--model cnn needs images (channels, height, width); the data has shape {shape}")
+    if name == "gpt" and len(shape) != 1:
+        raise InputError(f"--model gpt needs sequences of tokens, as --data text has; the data has shape {shape}")
+    if name == "gpt":
+        return partial(GPT, classes, shape[0])
+    return partial(cnn if name == "cnn" else mlp, shape, classes)
 
 
 def _fresh(make: ModelFactory, config: TrainConfig, device: torch.device, dtype: torch.dtype) -> nn.Module:

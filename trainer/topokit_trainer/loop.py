@@ -1,7 +1,4 @@
-"""The training loop: set up, go on from a checkpoint, step, evaluate, save.
-
-Reading order: `Trainer.run` is the whole story; `Trainer._set_up` shows how the parts meet.
-"""
+"""The training loop: set up, go on from a checkpoint, step, evaluate, save."""
 
 from __future__ import annotations
 
@@ -49,23 +46,20 @@ Result = TypeVar("Result")
 def train(schedule: Schedule | str | Path, config: TrainConfig | None = None, **parts: Any) -> RunResult:
     """Train along a schedule; under a launcher every rank calls this with the same arguments.
 
+    A process group that the program has made is used and left open. Without one, the ranks make their own for the time
+    of the run. A program may train any number of times.
+
     Parameters
     ----------
     schedule : Schedule, or path of a schedule file
     config : TrainConfig, optional
     **parts
-        ``data``, ``model``, ``optimizer``, ``scheduler``, ``loss``, ``evaluate``, ``on_evaluation``, ``on_step``,
-        ``report``: as `Trainer`.
+        The keyword arguments of `Trainer`.
 
     Returns
     -------
     RunResult
-        The same evaluations and the same averaged model on every rank.
-
-    Notes
-    -----
-    A process group that the program has made is used and left open. Without one, the ranks that the launcher announces
-    make their own for the time of the run. A program may train any number of times.
+        The same on every rank.
 
     Examples
     --------
@@ -171,23 +165,22 @@ class Trainer:
             self.nodes.pace = pace_of(config, schedule.nodes, world)
         self.engine_reason = f"{self.nodes.engine.name} ({'as before' if saved else assembly.reason})"
         self.progress.engine = self.nodes.engine.name
-        for note in assembly.notes:
-            self.report(f"note: {note}")
         self.algorithm.place(self.nodes, saved.step if saved else 0)
         perturb(self.nodes, config)
         self.algorithm.prepare(self.nodes, saved.step if saved else 0)
+        notes = list(assembly.notes)
         if not self.algorithm.rounds(config.steps) and schedule.nodes > 1 and config.algorithm not in ASYNCHRONOUS:
-            self.report(f"note: nodes never average: --local-steps {config.local_steps} are more than --steps")
-        for note in self.algorithm.notes():
-            self.report(f"note: {note}")
+            notes.append(f"nodes never average: --local-steps {config.local_steps} are more than --steps")
+        notes += self.algorithm.notes()
         if saved and self.checkpoints:
-            self.checkpoints.load(self.nodes)
+            revived = self.checkpoints.load(self.nodes)
             self.progress = saved
-            for note in notes_on_more_steps(self.checkpoints.planned, config, self.given):
-                self.report(f"note: {note}")
-            if self.checkpoints.revived:
-                who = " and ".join(f"node {node}" for node in self.checkpoints.revived)
-                self.report(f"note: {who}, lost before, again: from the mean of the others")
+            notes += notes_on_more_steps(self.checkpoints.planned, config, self.given)
+            if revived:
+                who = " and ".join(f"node {node}" for node in revived)
+                notes.append(f"{who}, lost before, again: from the mean of the others")
+        for note in notes:
+            self.report(f"note: {note}")
 
     def _checkpoints(self) -> Checkpoints | None:
         out = self.config.out
@@ -219,9 +212,8 @@ class Trainer:
                     )
         # Which engine is faster is measured, and may come out differently here and there.
         if self.progress.engine != everyone[0]["engine"]:
-            engine, _ = self._engine_for(everyone[0]["engine"])
-            self.nodes.engine = engine
-            self.progress.engine = engine.name
+            self.nodes.engine, _ = self._engine_for(everyone[0]["engine"])
+            self.progress.engine = self.nodes.engine.name
 
     def run(self) -> RunResult:
         """Train to the last step and give the result; a run that was interrupted goes on where it was saved.
@@ -391,17 +383,14 @@ class Trainer:
     def _finish(self) -> None:
         self._meet("finish")
         model = self._average()
-        if self.config.out is not None and self.world.rank == 0:
-            self._sum_up(self.config.out, model)
+        if (out := self.config.out) is not None and self.world.rank == 0:
+            write_state_dict(out / "averaged-model.pt", full_state_dict(model))
+            summary = {"finished": True, "engine": self.engine_reason, "ranks": self.world.size, **self.folder.rows[-1]}
+            if self.recovery is not None:
+                summary["lost"] = self.lost
+            telemetry.write_json(out / "summary.json", summary)
         # All ranks end with the same evaluations, and not before the folder of the run is complete.
         self.folder.rows = self.world.first(self.folder.rows)
-
-    def _sum_up(self, out: Path, model: nn.Module) -> None:
-        write_state_dict(out / "averaged-model.pt", full_state_dict(model))
-        summary = {"finished": True, "engine": self.engine_reason, "ranks": self.world.size, **self.folder.rows[-1]}
-        if self.recovery is not None:
-            summary["lost"] = self.lost
-        telemetry.write_json(out / "summary.json", summary)
 
     def _go_on_without(self, world: World, left: Survivors, seconds: float) -> None:
         """Take over the ranks and rounds that are left; rank 0's work, where this one is the lowest now."""

@@ -15,7 +15,6 @@ import shutil
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
 from math import inf
-from pathlib import Path
 from typing import Any
 
 from topokit.designer import design
@@ -33,12 +32,7 @@ __all__ = ["Candidate", "SearchPlan", "SearchResult", "plan_search", "search_act
 
 @dataclass(frozen=True)
 class Candidate:
-    """A number of active nodes, and what came of it.
-
-    active: number of active nodes k
-    loss, accuracy, consensus_distance: of its averaged model on the test set, and of its tokens, at the end; None where
-        not finite
-    """
+    """A number of active nodes, and the last evaluation of its averaged model; None where it is not finite."""
 
     active: int
     loss: float | None
@@ -48,18 +42,13 @@ class Candidate:
 
 @dataclass(frozen=True)
 class SearchPlan:
-    """The runs of a search.
-
-    inner: the topology among the active nodes
-    together: all candidates side by side
-    everyone: all nodes active; None where the topology does not exist for so many
-    """
+    """The runs of a search."""
 
     nodes: int
-    inner: str
+    inner: str  # the topology among the active nodes
     seed: int
-    together: Schedule
-    everyone: Schedule | None
+    together: Schedule  # all candidates side by side
+    everyone: Schedule | None  # all nodes active; None where the topology does not exist for so many
 
     def schedule(self, active: int) -> Schedule:
         """Return the schedule with one number of active nodes."""
@@ -68,13 +57,7 @@ class SearchPlan:
 
 @dataclass(frozen=True)
 class SearchResult:
-    """What a search found.
-
-    candidates: in order of k
-    best: the one with the least loss
-    schedule: with that number of active nodes
-    metrics: the evaluations of the run that it came from
-    """
+    """All candidates, by their active nodes; the one with the least loss, its schedule and its evaluations."""
 
     candidates: list[Candidate]
     best: Candidate
@@ -113,7 +96,6 @@ def plan_search(schedule: Schedule) -> SearchPlan:
             f"{weights} weights; design a schedule with --topology teleportation --param inner={name}"
         )
     together = design("teleportation", n, active=list(search_plan(n)), inner=name, seed=seed)
-    everyone: Schedule | None
     try:
         everyone = design("teleportation", n, active=[n], inner=name, seed=seed)
     except InputError:
@@ -167,28 +149,16 @@ def search_active(
     came_from = "everyone" if best.active == plan.nodes and "everyone" in found else "together"
     result = SearchResult(candidates, best, plan.schedule(best.active), metrics[came_from])
     if config.out and world.rank == 0:
-        _write(config.out, plan, result, came_from)
+        result.schedule.save(config.out / "schedule.json")
+        shutil.copyfile(config.out / came_from / "averaged-model.pt", config.out / "averaged-model.pt")
+        content = {"nodes": plan.nodes, "inner": plan.inner, "best": best.active}
+        write_json(config.out / "search.json", content | {"candidates": [asdict(one) for one in candidates]})
     return result
 
 
 def _candidates(plan: SearchPlan, found: dict[str, Metrics]) -> list[Candidate]:
-    def candidate(active: int, row: Metrics) -> Candidate:
-        return Candidate(active, row["loss"], row["accuracy"], row["consensus_distance"])
-
     teams = found["together"].get("teams") or {"k=1": found["together"]}
-    result = [candidate(int(name.removeprefix("k=")), row) for name, row in teams.items()]
-    if "everyone" in found and plan.nodes not in {c.active for c in result}:
-        result.append(candidate(plan.nodes, found["everyone"]))
-    return result
-
-
-def _write(out: Path, plan: SearchPlan, result: SearchResult, came_from: str) -> None:
-    result.schedule.save(out / "schedule.json")
-    shutil.copyfile(out / came_from / "averaged-model.pt", out / "averaged-model.pt")
-    content = {
-        "nodes": plan.nodes,
-        "inner": plan.inner,
-        "best": result.best.active,
-        "candidates": [asdict(candidate) for candidate in result.candidates],
-    }
-    write_json(out / "search.json", content)
+    rows = {int(name.removeprefix("k=")): row for name, row in teams.items()}
+    if "everyone" in found:
+        rows.setdefault(plan.nodes, found["everyone"])
+    return [Candidate(k, row["loss"], row["accuracy"], row["consensus_distance"]) for k, row in rows.items()]

@@ -80,7 +80,7 @@ class ReducedGradients(LoopGradients):
         model = copy.deepcopy(self.stacks.template)
         parameters = dict(model.named_parameters())
         trained = [parameters[slot.name] for slot in self.stacks.slots]
-        with torch.random.fork_rng(devices=[x.device] if x.is_cuda else []):
+        with torch.random.fork_rng(devices=[y.device] if y.is_cuda else []):
             if not _has_static_graph(model):
                 return False
             with torch.enable_grad():

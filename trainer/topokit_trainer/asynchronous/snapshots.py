@@ -21,7 +21,6 @@ from topokit_trainer.record.checkpoint import read_header, read_state, require_s
 from topokit_trainer.record.telemetry import make_folder, refuse_search, write_json
 
 VERSION = 1
-STOPPED = "stopped"
 Snapshot = dict[str, Any]
 
 
@@ -100,7 +99,7 @@ class Snapshots:
         return self.folder / f"{step:08d}" / f"rank-{rank:05d}.pt"
 
     def _stopped(self, rank: int) -> Path:
-        return self.folder / STOPPED / f"rank-{rank:05d}.pt"
+        return self.folder / "stopped" / f"rank-{rank:05d}.pt"
 
     @staticmethod
     def _write(path: Path, snapshot: Snapshot) -> None:

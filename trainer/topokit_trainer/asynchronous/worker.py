@@ -92,9 +92,8 @@ class Worker:
         self.late = config.algorithm == "ad-psgd"
         # Averagings that an average node is to take part in for each of its gradients.
         self.rate = 2.0 if self.late else 2 * float(sum(schedule.rule.rates)) / schedule.nodes / config.local_steps
-        self.recorder = Recorder(
-            schedule, config, self.out, assembly.evaluator, assembly.nodes.batches.batches_per_epoch
-        )
+        epoch = assembly.nodes.batches.batches_per_epoch
+        self.recorder = Recorder(schedule, config, self.out, assembly.evaluator, epoch)
         self.snapshots = self.recorder.snapshots
         self.counts = [0] * world.size  # gradients of each rank; those of a lost rank stay done
         self.step = -1  # of the last snapshot
@@ -241,8 +240,6 @@ class Worker:
         rows = self.recorder.rows()
         return RunResult(rows, self.recorder.evaluator.average, rows[-1]["seconds"], self.engine)
 
-    # Snapshots
-
     def _save_if_due(self) -> None:
         """Where a snapshot is due, leave it; it takes the time of going through the test set."""
         done = self._known // self.schedule.nodes
@@ -288,8 +285,6 @@ class Worker:
         if 2 * len(living) < size or (2 * len(living) == size and living[0] > 0):
             return waited > 2 * self.config.lost_after
         return waited > SNAPSHOT_TIMEOUT or all(self.peers.status_of(rank).get("step", -1) >= step for rank in living)
-
-    # What happens to ranks
 
     def _catch_up(self) -> None:
         """Take over a neighbour's parameters after an absence; the optimizer starts anew with them."""

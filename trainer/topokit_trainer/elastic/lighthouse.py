@@ -1,4 +1,4 @@
-"""Who is there: torchft's lighthouse knows it by heartbeats, and hands every site the reports of all."""
+"""The client of torchft's lighthouse, which knows the living sites by heartbeats and hands each the reports of all."""
 
 from __future__ import annotations
 

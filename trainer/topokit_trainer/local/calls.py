@@ -27,16 +27,6 @@ class NamedTensors:
         """Index every tensor."""
         return NamedTensors({name: tensor[index] for name, tensor in self.tensors.items()})
 
-    @property
-    def device(self) -> torch.device:
-        """Where they are."""
-        return next(iter(self.tensors.values())).device
-
-    @property
-    def is_cuda(self) -> bool:
-        """Whether they are on a CUDA device."""
-        return self.device.type == "cuda"
-
 
 def stacked(parts: Sequence[Any]) -> Any:
     """Stack tensors, or `NamedTensors` name by name."""

@@ -209,11 +209,7 @@ def dirichlet_partition(labels: IntArray, nodes: int, alpha: float, seed: int) -
 
     Each class is spread over the nodes by one draw from a symmetric Dirichlet distribution; the nodes' lists, one after
     the other, are then cut again into equal parts, slightly less skewed than the draws. This is the partition of the
-    RelaySGD and quasi-global-momentum experiments, without their grouping of nodes by ten.
-
-    References
-    ----------
-    T. Lin et al., Quasi-global momentum: accelerating decentralized deep learning on heterogeneous data, ICML 2021.
+    RelaySGD and quasi-global-momentum experiments, without their grouping of nodes by ten (Lin et al., ICML 2021).
     """
     rng = keyed_generator(seed, "partition")
     owned: list[list[IntArray]] = [[] for _ in range(nodes)]

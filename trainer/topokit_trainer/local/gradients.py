@@ -67,7 +67,7 @@ class LoopGradients:
                 if self.random_key is None:
                     loss = self.loss(module(x), y)
                 else:
-                    with torch.random.fork_rng(devices=[x.device] if x.is_cuda else []):
+                    with torch.random.fork_rng(devices=[y.device] if y.is_cuda else []):
                         torch.manual_seed(self.random_key(row, step))
                         loss = self.loss(module(x), y)
                 loss.backward()
@@ -215,15 +215,12 @@ def _vmap_obstacle(
     return None
 
 
-def _measure(engines: Sequence[GradientEngine], batch: tuple[Any, Tensor], budget: float = 3.0) -> dict[str, float]:
-    """Time the engines in turn, and give the best of each in seconds: whatever disturbs only ever adds time.
-
-    Five turns, or fewer (at least two) where those would take longer than the budget in seconds.
-    """
+def _measure(engines: Sequence[GradientEngine], batch: tuple[Any, Tensor]) -> dict[str, float]:
+    """Time the engines in two to five turns; return the least seconds of each, as disturbances only add time."""
     times: dict[str, list[float]] = {engine.name: [] for engine in engines}
     started = time.perf_counter()
     for turn in range(5):
-        if turn >= 2 and time.perf_counter() - started > budget:
+        if turn >= 2 and time.perf_counter() - started > 3.0:  # seconds
             break
         for engine in engines:
             engine(*batch, 0)  # back in the caches, and the first time memory is allocated

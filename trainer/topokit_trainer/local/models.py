@@ -12,7 +12,6 @@ from typing import Any
 from torch import nn
 
 from topokit.errors import InputError
-from topokit_trainer.local.gpt import GPT
 
 ModelFactory = Callable[[], nn.Module]
 
@@ -59,16 +58,3 @@ def import_object(path: str, option: str) -> Any:
         return getattr(importlib.import_module(module), name)
     except (ImportError, AttributeError) as error:
         raise InputError(f"{option} {path} cannot be imported: {error}") from error
-
-
-def model_factory(name: str, shape: tuple[int, ...], classes: int) -> ModelFactory:
-    """Return a function that makes one fresh model of those that come with the trainer, for inputs of this shape."""
-    if name == "mlp":
-        return lambda: mlp(shape, classes)
-    if name == "cnn":
-        if len(shape) != 3:
-            raise InputError(f"--model cnn needs images (channels, height, width); the data has shape {shape}")
-        return lambda: cnn(shape, classes)
-    if len(shape) != 1:
-        raise InputError(f"--model gpt needs sequences of tokens, as --data text has; the data has shape {shape}")
-    return lambda: GPT(classes, shape[0])

@@ -31,7 +31,7 @@ def model_traits(model: nn.Module, inputs: Any) -> ModelTraits:
     """Find out by one forward pass of a copy, in training mode, what the model does besides computing."""
     trial = copy.deepcopy(model).train()
     before = {name: b.clone() for name, b in trial.named_buffers()}
-    devices = [inputs.device] if inputs.is_cuda else []
+    devices = list({p.device for p in trial.parameters() if p.is_cuda})
 
     def generator_states() -> list[Tensor]:
         return [torch.get_rng_state(), *(torch.cuda.get_rng_state(d) for d in devices)]

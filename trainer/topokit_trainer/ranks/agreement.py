@@ -1,9 +1,9 @@
-"""Who is left, and what is done: how ranks agree when some are lost, without the process group that broke.
+"""How the survivors agree on who they are and on what is committed, without the process group that broke.
 
-Each rank says, in its heartbeats, that it looks for a new generation of the group, and how much it knows to be done by
-all. When every rank has said so or is lost, each says whom it takes to be left; they go on when all of those say the
-same, and with the next generation otherwise. What a rank says of one generation it does not take back, so whoever sees
-that all said the same knows that the others will see it, too.
+Each rank publishes in its heartbeats that it looks for a new generation of the group, and how many operations it knows
+to be committed. When every rank has done so or is lost, each publishes whom it takes to be left. They go on if all of
+those agree, and try the next generation otherwise. No rank takes back what it has published of a generation, so a rank
+that sees the agreement knows that the others will see it, too.
 """
 
 from __future__ import annotations

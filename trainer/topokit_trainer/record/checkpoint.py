@@ -45,17 +45,14 @@ class Progress:
 
 
 class Checkpoints:
-    """Checkpoints in one folder.
+    """Checkpoints in one folder, of which the newest ``keep`` stay.
 
     trajectory: settings that decide the trajectory, and the schedule's hash; a checkpoint made with others is refused
-    keep: how many of the newest stay
-    revived: nodes that were lost in the checkpoint that was loaded, and start again
     planned: steps that the run in the folder was to have, as far as `progress` has told
     """
 
     def __init__(self, folder: Path, world: World, trajectory: dict[str, Any], keep: int) -> None:
         self.folder, self.world, self.trajectory, self.keep = folder, world, trajectory, keep
-        self.revived: tuple[int, ...] = ()
         self.planned = trajectory["steps"]
 
     def open(self) -> None:
@@ -125,13 +122,13 @@ class Checkpoints:
         self.planned = require_same_settings(self.folder.parent, header["trajectory"], self.trajectory)
         return Progress(**header["progress"])
 
-    def load(self, nodes: Nodes) -> None:
-        """Load the newest checkpoint. Nodes that were lost before it restart from the mean of the others."""
+    def load(self, nodes: Nodes) -> list[int]:
+        """Load the newest checkpoint; return the nodes lost before it, which restart from the mean of the others."""
         path = self._complete()[-1]
         header = self._header(path)
         places: dict[str, list[int]] = header["places"]
         mine = set(nodes.keys)
-        self.revived = tuple(header.get("lost", ()))
+        revived: list[int] = header.get("lost", [])
         same_ranks = len(places) == self.world.size
         found: dict[int, Any] = {}
         for rank, (name, keys) in enumerate(sorted(places.items())):
@@ -143,14 +140,15 @@ class Checkpoints:
             nodes.bytes_per_node, nodes.contraction = content["bytes_per_node"], content["contraction"]
             if same_ranks and rank == self.world.rank:
                 _load_counts(nodes, [content])
-        if mine.intersection(self.revived):
+        if mine.intersection(revived):
             states = [state for name in sorted(places) for state in self._read(path / name)["nodes"].values()]
-            found |= dict.fromkeys(self.revived, _mean(states))
+            found |= dict.fromkeys(revived, _mean(states))
         if missing := [key for key in nodes.keys if key not in found]:
             raise InputError(f"{path} holds no state of node {missing[0]}; remove it to go on from an older checkpoint")
         load_node_states(nodes, [found[key] for key in nodes.keys], next(iter(found.values())))
         if not same_ranks and self.world.rank == 0:  # sums over the ranks: whoever has them
             _load_counts(nodes, [self._read(path / name) for name in sorted(places)])
+        return revived
 
     def _header(self, path: Path) -> dict[str, Any]:
         way_on = f"remove {path} to go on from an older one"
