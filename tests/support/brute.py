@@ -37,9 +37,25 @@ def wrong_entries(rounds, copies=1):
     return [(i, j, P[i, j]) for j in range(n * copies) for i in range(n) if P[i, j] != expected[j]]
 
 
-def brute_force(rounds, copies=1):
-    """The first of the wrong entries, or None."""
-    return next(iter(wrong_entries(rounds, copies)), None)
+def dense_product(rounds):
+    """The product in floating point."""
+    result = np.eye(rounds[0].nodes)
+    for matrix in rounds:
+        result = matrix.to_dense() @ result
+    return result
+
+
+def dense_norm(rounds, copies=1):
+    """The norm of the first block row of the product minus [J, 0], by singular values."""
+    n = rounds[0].nodes // copies
+    error = dense_product(rounds)[:n]
+    error[:, :n] -= 1 / n
+    return np.linalg.norm(error, 2)
+
+
+def floats(W):
+    """The same weights without the fractions."""
+    return MixingMatrix.from_entries(W.nodes, W.target, W.source, W.weight)
 
 
 def random_rounds(nodes, seed, largest=30):
@@ -63,9 +79,4 @@ def renumbered(rounds, seed, copies=1):
     nodes = rounds[0].nodes // copies
     number = np.random.default_rng(seed).permutation(nodes)
     row = (np.arange(copies)[:, None] * nodes + number).ravel()
-    return [
-        MixingMatrix.from_entries(
-            W.nodes, row[W.target], row[W.source], W.weight, numerator=W.numerator, denominator=W.denominator
-        )
-        for W in rounds
-    ]
+    return [W.between(W.nodes, row[W.target], row[W.source]) for W in rounds]

@@ -1,3 +1,5 @@
+"""The constants of A²CiD² and effective resistances, against tables, closed forms and pseudo-inverses."""
+
 from fractions import Fraction
 from math import cos, pi, sin, sqrt
 
@@ -7,14 +9,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-import topokit.convergence.acid
-from topokit.convergence.acid import acid_constants, acid_constants_of, natural_rates
+from topokit.convergence import acid
+from topokit.convergence.acid import acid_constants, acid_constants_of, effective_resistances, natural_rates
 from topokit.designer import design
 from topokit.errors import ConvergenceError, GraphError, InputError, ScheduleError
 from topokit.kinds import Cyclic, Matchings, Sampled
 from topokit.matrix import MixingMatrix
 from topokit.registry import TOPOLOGIES
-from topokit.spectral import limits
+from topokit.spectral import laplacians
 from topokit.topologies import one_peer_exponential
 from topokit.weights import metropolis_hastings_weights
 
@@ -27,21 +29,11 @@ def exponential(nodes):
     return nx.circulant_graph(nodes, [1 << j for j in range((nodes - 1).bit_length())])
 
 
-def rates_of(graph):
-    """Every node averages once in a unit of time where all degrees are equal."""
-    degree = dict(graph.degree)
-    return [Fraction(1, 2 * degree[u]) + Fraction(1, 2 * degree[v]) for u, v in graph.edges]
-
-
-def constants(graph):
-    return acid_constants(len(graph), list(graph.edges), rates_of(graph))
-
-
 def authors_exponential(nodes):
     """Simple, with the rates of a list of neighbours that names the opposite node twice."""
-    graph = exponential(nodes)
+    edges = list(exponential(nodes).edges)
     neighbours = 2 * (nodes - 1).bit_length()
-    return graph, [Fraction(2 if abs(u - v) == nodes // 2 else 1, neighbours) for u, v in graph.edges]
+    return nodes, edges, [Fraction(2 if abs(u - v) == nodes // 2 else 1, neighbours) for u, v in edges]
 
 
 # n, chi1, chi2, sqrt(chi1 chi2), eta, alpha_tilde, sqrt(chi1 / chi2)
@@ -66,8 +58,7 @@ TABLE = {
 @pytest.mark.parametrize("name", TABLE)
 def test_table_of_constants(name):
     graph, chi1, chi2, mean, eta, alpha_tilde, ratio = TABLE[name]
-    graph, rates = graph if isinstance(graph, tuple) else (graph, rates_of(graph))
-    found = acid_constants(len(graph), list(graph.edges), rates)
+    found = acid_constants(*graph) if isinstance(graph, tuple) else acid_constants_of(graph)
     assert found.exact
     assert found.acceleration == pytest.approx(ratio, abs=5.1e-4)
     assert (found.chi1, found.chi2) == pytest.approx((chi1, chi2), abs=5.1e-5)
@@ -87,7 +78,7 @@ def test_dense_matrices_and_iterations_give_the_constants_of_networkx(nodes, see
     mu2 = np.linalg.eigvalsh(nx.laplacian_matrix(graph, weight="rate").toarray())[1]
     for limit in (1, 1000):
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(limits, "DENSE_LIMIT", limit)
+            patch.setattr(laplacians, "DENSE_LIMIT", limit)
             found = acid_constants(nodes, edges, rates)
             scaled = acid_constants(nodes, edges, 2 * rates)
         assert found.chi1 == pytest.approx(1 / mu2, rel=1e-9)
@@ -96,22 +87,37 @@ def test_dense_matrices_and_iterations_give_the_constants_of_networkx(nodes, see
         assert (scaled.eta, scaled.alpha_tilde) == pytest.approx((2 * found.eta, found.alpha_tilde), rel=1e-9)
 
 
+@pytest.mark.parametrize(
+    ("graph", "method"),
+    [(nx.cycle_graph(7), "Fourier"), (numbered(nx.hypercube_graph(4)), "Fourier"), (nx.karate_club_graph(), "dense")],
+)
+def test_resistances_are_those_of_the_pseudo_inverse(graph, method, monkeypatch):
+    inverse = np.linalg.pinv(nx.laplacian_matrix(graph).toarray(), hermitian=True, rcond=1e-10)
+    largest = max(inverse[u, u] + inverse[v, v] - 2 * inverse[u, v] for u, v in graph.edges)
+    found = effective_resistances(nx.to_scipy_sparse_array(graph))
+    assert (found.method, found.largest) == (method, pytest.approx((largest, largest), rel=1e-10))
+    assert found.kirchhoff == pytest.approx(len(graph) * np.trace(inverse), rel=1e-10)
+    monkeypatch.setattr(acid, "LARGEST", 1)
+    low, high = effective_resistances(nx.to_scipy_sparse_array(graph)).largest
+    assert low - 1e-12 <= largest <= high + 1e-12
+
+
 def test_large_graphs():
     grid = numbered(nx.grid_2d_graph(20, 25))
     edges = np.array(grid.edges)
     found = acid_constants(500, edges, np.full(len(edges), 0.5))
     assert found.chi1 == pytest.approx(1 / (1 - cos(pi / 25)), rel=1e-9)
     assert found.method == "dense"
-    ring = constants(nx.cycle_graph(5000))
+    ring = acid_constants_of(nx.cycle_graph(5000))
     assert ring.chi1 == pytest.approx(0.5 / sin(pi / 5000) ** 2, rel=1e-12)
     assert ring.chi2 == pytest.approx(4999 / 5000, rel=1e-12)
-    torus = constants(numbered(nx.grid_2d_graph(36, 36, periodic=True)))
+    torus = acid_constants_of(numbered(nx.grid_2d_graph(36, 36, periodic=True)))
     assert torus.chi1 == pytest.approx(2 / (1 - cos(2 * pi / 36)), rel=1e-12)
     assert torus.chi2 == pytest.approx(1295 / 1296, rel=1e-12)
 
 
 def test_what_takes_too_long_is_given_up(monkeypatch):
-    monkeypatch.setattr(topokit.convergence.acid, "SECONDS", 0.0)
+    monkeypatch.setattr(acid, "GOAL", acid.GOAL._replace(max_seconds=0))
     graph = nx.connected_watts_strogatz_graph(3000, 4, 0.01, seed=1)
     with pytest.raises(ConvergenceError, match="the algebraic connectivity of 3000 nodes is only known to be from"):
         acid_constants_of(graph)
@@ -152,20 +158,17 @@ def rates_by_edge(source, rate=None):
 def test_a_graph_has_the_rates_of_its_pairwise_schedule(name):
     schedule = design("pairwise", 16, graph=name, rate=0.5)
     _, edges, rates = natural_rates(schedule)
-    assert dict(zip(map(tuple, edges.tolist()), rates.tolist(), strict=True)) == pytest.approx(
-        rates_by_edge(TOPOLOGIES[name].build(16), 0.5)
-    )
+    own = dict(zip(map(tuple, edges.tolist()), rates.tolist(), strict=True))
+    assert rates_by_edge(TOPOLOGIES[name].build(16), 0.5) == pytest.approx(own)
     assert acid_constants_of(schedule) == acid_constants(16, edges, rates)
-    if name in ("ring", "torus", "hypercube", "complete"):  # regular: the same from the mixing matrix
-        assert rates_by_edge(design(name, 16), 0.5) == pytest.approx(
-            dict(zip(map(tuple, edges.tolist()), rates.tolist(), strict=True))
-        )
+    if name not in ("star", "path"):  # regular: the same from the mixing matrix
+        assert rates_by_edge(design(name, 16), 0.5) == pytest.approx(own)
 
 
 @pytest.mark.parametrize("nodes", [16, 64])
 def test_the_exponential_schedules_are_the_authors_graph(nodes):
-    graph, rates = authors_exponential(nodes)
-    wanted = {tuple(sorted(edge)): float(rate) for edge, rate in zip(graph.edges, rates, strict=True)}
+    _, edges, rates = authors_exponential(nodes)
+    wanted = {tuple(sorted(edge)): float(rate) for edge, rate in zip(edges, rates, strict=True)}
     for name in ("exponential", "one-peer-exponential"):
         assert rates_by_edge(design(name, nodes)) == pytest.approx(wanted)
 

@@ -4,6 +4,7 @@ from functools import cache
 
 import numpy as np
 import pytest
+from brute import dense_norm
 
 from topokit.designer import design
 from topokit.errors import InputError
@@ -20,10 +21,7 @@ def dense_time(name, k):
     if k == 1 or not TOPOLOGIES.exists(name, k):
         return 1.0 if k == 1 else np.inf
     rounds = design(name, k).rounds
-    product = np.eye(k)
-    for W in rounds:
-        product = W.to_csr() @ product
-    return len(rounds) / (1 - np.linalg.norm(product - 1 / k, 2) ** 2)
+    return len(rounds) / (1 - dense_norm(rounds) ** 2)
 
 
 @pytest.mark.parametrize("name", [*INNER, "null-cascade", "erdos-renyi"])

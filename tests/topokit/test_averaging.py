@@ -6,26 +6,19 @@ from math import ceil, log2, pi
 import networkx as nx
 import numpy as np
 import pytest
-from brute import from_rows, random_rounds
+from brute import dense_norm, floats, from_rows, random_rounds
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from topokit import topologies as graphs
 from topokit.convergence import consensus
-from topokit.convergence.averaging import (
-    Witness,
-    consensus_distance,
-    one_peer_exponential_contraction,
-    prove_exact_averaging,
-    simulate_consensus,
-    simulated_rounds,
-    worst_case_rounds,
-)
+from topokit.convergence.averaging import Witness, one_peer_exponential_contraction, prove_exact_averaging
+from topokit.convergence.consensus import consensus_distance, simulate_consensus, simulated_rounds, worst_case_rounds
 from topokit.convergence.proofs.exact import ExactProducts
+from topokit.designer import design
 from topokit.errors import ConvergenceError, InputError
 from topokit.matrix import MixingMatrix
-from topokit.topologies import one_peer_exponential, one_peer_hypercube
-from topokit.topologies.base_k import base_graph
+from topokit.topologies import base_graph, one_peer_exponential, one_peer_hypercube
 from topokit.weights import laplacian_weights, metropolis_boyd_weights, metropolis_hastings_weights, uniform_weights
 
 
@@ -38,7 +31,7 @@ def test_powers_of_two_are_proved(n):
 
 
 def test_floats():
-    dyadic = [MixingMatrix.from_matrix(W.to_dense()) for W in one_peer_exponential(8)]
+    dyadic = [floats(W) for W in one_peer_exponential(8)]
     assert prove_exact_averaging(dyadic).status == "proved"
     thirds = MixingMatrix.from_matrix(np.full((3, 3), 1 / 3))
     proof = prove_exact_averaging([thirds])
@@ -64,8 +57,7 @@ def test_a_witness_from_the_second_copy():
         "not exact after 1 round: node 1 holds 1/7 of node 2's second value instead of 0; the period contracts errors "
         "to 0.1429"
     )
-    floats = [MixingMatrix.from_matrix(W.to_dense()) for W in rounds]
-    assert prove_exact_averaging(floats, copies=2).witness == Witness(1, 2, 1 / 7, Fraction(0), copy=1)
+    assert prove_exact_averaging([floats(rounds[0])], copies=2).witness == Witness(1, 2, 1 / 7, Fraction(0), copy=1)
 
 
 def test_a_period_is_refuted_within_any_limit_of_work():
@@ -84,11 +76,7 @@ def test_a_period_is_refuted_within_any_limit_of_work():
 @pytest.mark.parametrize("n", [*range(2, 10), 12, 16, 31, 33, 100])
 def test_closed_form_of_the_one_peer_exponential(n):
     rounds = one_peer_exponential(n)
-    product = np.eye(n)
-    for matrix in rounds:
-        product = matrix.to_dense() @ product
-    norm = np.linalg.norm(product - 1 / n, 2)
-    assert one_peer_exponential_contraction(n) == pytest.approx(norm, abs=1e-13)
+    assert one_peer_exponential_contraction(n) == pytest.approx(dense_norm(rounds), abs=1e-13)
     proof = prove_exact_averaging(rounds)
     assert proof.closed_form == one_peer_exponential_contraction(n)
     assert (proof.status == "proved") == (n & (n - 1) == 0)
@@ -106,12 +94,8 @@ def test_closed_form_of_the_one_peer_exponential(n):
     ],
 )
 def test_reference_rounds_to_shrink_a_thousandfold(n, ring, torus, exponential, one_peer):
-    for build, expected in (
-        (graphs.ring_graph, ring),
-        (graphs.torus_graph, torus),
-        (graphs.exponential_graph, exponential),
-    ):
-        assert worst_case_rounds([uniform_weights(build(n))]) == expected
+    for name, expected in (("ring", ring), ("torus", torus), ("exponential", exponential)):
+        assert worst_case_rounds(design(name, n).rounds) == expected
     assert worst_case_rounds(one_peer_exponential(n)) == one_peer
 
 
@@ -171,10 +155,11 @@ def test_large_counts_cost_nothing():
     [
         [uniform_weights(graphs.ring_graph(16))],
         [metropolis_hastings_weights(graphs.grid_graph(20))],
+        [uniform_weights(graphs.torus_graph(30))],
         one_peer_exponential(24),
         [*one_peer_hypercube(8)[:2], metropolis_hastings_weights(graphs.path_graph(8))],
     ],
-    ids=["circulant", "symmetric", "circulant sequence", "stepped"],
+    ids=["circulant", "symmetric", "torus", "circulant sequence", "stepped"],
 )
 def test_simulations(rounds):
     count = simulated_rounds(rounds, 100, dim=5, seed=2)
@@ -194,10 +179,7 @@ def test_simulations(rounds):
         (lambda: worst_case_rounds([]), "at least one round"),
         (lambda: prove_exact_averaging(one_peer_exponential(5), copies=2), "rounds of 5 rows do not hold 2 copies"),
         (lambda: prove_exact_averaging(one_peer_exponential(5), copies=0), "1 or 2 copies of its values, got 0"),
-        (
-            lambda: worst_case_rounds([MixingMatrix.from_matrix(np.eye(2) / 2)]),
-            "round 0 is not doubly stochastic: its row",
-        ),
+        (lambda: worst_case_rounds([from_rows([[2]])]), "round 0 is not doubly stochastic: its row"),
         (lambda: simulate_consensus(one_peer_exponential(4), -1), "must not be negative"),
         (lambda: simulate_consensus(one_peer_exponential(4), 1, start=np.ones(3)), "one row for each of the 4 nodes"),
         (lambda: one_peer_exponential_contraction(1), "at least 2 nodes"),
@@ -218,14 +200,14 @@ def test_floats_that_converge_are_not_called_exact(repeats):
 
 
 def test_a_witness_of_hundreds_of_digits_is_shown_short():
-    rounds = [MixingMatrix.from_fractions(2, [0, 0, 1, 1], [0, 1, 0, 1], [p, 1 - p, 1 - p, p])
-              for p in (Fraction(k, 10**6 + k) for k in range(1, 40))]  # fmt: skip
+    shares = [Fraction(k, 10**6 + k) for k in range(1, 40)]
+    rounds = [from_rows([[p, 1 - p], [1 - p, p]]) for p in shares]
     sentence = prove_exact_averaging(rounds).sentence()
     assert len(sentence) < 200
     assert "instead of 1/2" in sentence
 
 
 def test_floats_that_arrive_at_one_stroke_are_numerical():
-    thirds = [MixingMatrix.from_matrix(W.to_dense()) for W in base_graph(12, peers=2)]
+    thirds = [floats(W) for W in base_graph(12, peers=2)]
     for period in (thirds, [*thirds, *thirds]):
         assert prove_exact_averaging(period).status == "numerical"

@@ -4,7 +4,7 @@ from fractions import Fraction
 
 import numpy as np
 import pytest
-from brute import from_rows, product, random_rounds, renumbered, to_rows, wrong_entries
+from brute import dense_product, floats, from_rows, product, random_rounds, renumbered, to_rows, wrong_entries
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -14,10 +14,7 @@ from topokit.convergence.proofs.exact import ExactProducts, exact_rounds
 from topokit.convergence.proofs.numerical import wrong_float_column
 from topokit.errors import ConvergenceError
 from topokit.matrix import MixingMatrix
-from topokit.topologies.base_k import base_graph
-from topokit.topologies.exponential import one_peer_exponential, one_peer_hypercube
-from topokit.topologies.hypercuboid import hyper_hypercube
-from topokit.topologies.two_copies import ceca_1p, ceca_2p
+from topokit.topologies import base_graph, ceca_1p, ceca_2p, hyper_hypercube, one_peer_exponential, one_peer_hypercube
 
 HALF, TINY = Fraction(1, 2), Fraction(1, 10**15)
 EXACT = {
@@ -150,14 +147,12 @@ def test_short_binary_fractions_are_exact():
 
 @pytest.mark.parametrize("copies", [1, 2])
 def test_floating_point_products_are_probed(copies):
-    rounds = list(base_graph(45, 1)) if copies == 1 else list(ceca_2p(45).rounds)
-    floats = [MixingMatrix.from_entries(W.nodes, W.target, W.source, W.weight) for W in rounds]
-    assert wrong_float_column(floats, 1e-9 / 45, copies=copies) is None
-    weight = floats[2].weight.copy()
-    weight[7] += 1e-7
-    floats[2] = MixingMatrix.from_entries(floats[2].nodes, floats[2].target, floats[2].source, weight)
-    P = np.linalg.multi_dot([W.to_dense() for W in reversed(floats)])[:45]
+    rounds = [floats(W) for W in (base_graph(45, 1) if copies == 1 else ceca_2p(45).rounds)]
+    assert wrong_float_column(rounds, 1e-9 / 45, copies=copies) is None
+    W = rounds[2]
+    rounds[2] = MixingMatrix.from_entries(W.nodes, W.target, W.source, W.weight + 1e-7 * (np.arange(W.nonzeros) == 7))
+    P = dense_product(rounds)[:45]
     J = np.hstack([np.full((45, 45), 1 / 45), np.zeros((45, P.shape[1] - 45))])
-    column, values = wrong_float_column(floats, 1e-9 / 45, copies=copies)
+    column, values = wrong_float_column(rounds, 1e-9 / 45, copies=copies)
     assert column == (abs(P - J) > 1e-9 / 45).any(axis=0).argmax()
     assert values == pytest.approx(P[:, column], abs=1e-15)

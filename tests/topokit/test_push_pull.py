@@ -5,37 +5,21 @@ from fractions import Fraction
 import networkx as nx
 import numpy as np
 import pytest
-from brute import to_rows
+from brute import floats, from_rows, to_rows
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from topokit.convergence.proofs.push_pull import StillApart, prove_push_pull
-from topokit.errors import GraphError, InputError
-from topokit.kinds.faults import mixing_fault
-from topokit.matrix import MixingMatrix
-from topokit.topologies import one_peer_exponential
-from topokit.topologies.two_copies import tree_push_pull
+from topokit.errors import InputError
+from topokit.topologies import de_bruijn, one_peer_exponential, tree_push_pull
+
+ROOT = to_rows(de_bruijn(9, 3))  # of J: two rounds are exact
 
 
-def depth(nodes, arity):
-    deepest, steps = nodes - 1, 0
-    while deepest:
-        deepest, steps = (deepest - 1) // arity, steps + 1
-    return steps
-
-
-def pair(R, C):
-    """The round of a pull and a push matrix, given as lists of rows of fractions."""
-    n = len(R)
-    entries = [(i, j, Fraction(R[i][j])) for i in range(n) for j in range(n) if R[i][j]]
-    entries += [(n + i, n + j, Fraction(C[i][j])) for i in range(n) for j in range(n) if C[i][j]]
-    target, source, weights = zip(*entries, strict=True)
-    return MixingMatrix.from_fractions(2 * n, target, source, list(weights))
-
-
-def floats(W):
-    """The same weights without the fractions."""
-    return MixingMatrix.from_entries(W.nodes, W.target, W.source, W.weight)
+def pair(R, C=None):
+    """The round of a pull and a push matrix of fractions; by default the latter is the transpose."""
+    R, zero = np.array(R, dtype=object), np.zeros((len(R), len(R)), dtype=object)
+    return from_rows(np.block([[R, zero], [zero, R.T if C is None else np.array(C, dtype=object)]]))
 
 
 def brute_force(rounds, limit):
@@ -72,49 +56,27 @@ def assert_agrees(rounds, limit=None):
 def test_trees_pull_from_and_push_to_the_root_in_their_depth(nodes, arity):
     kind = tree_push_pull(nodes, arity)
     assert (kind.copies, kind.mixing, kind.period, kind.nodes) == (2, "push-pull", 1, nodes)
-    [W] = kind.rounds
-    assert mixing_fault(W, "push-pull", copies=2) is None
-    R, C = W.to_dense()[:nodes, :nodes], W.to_dense()[nodes:, nodes:]
     tree = nx.full_rary_tree(arity, nodes)
     expected = np.zeros((nodes, nodes))
     expected[0, 0] = 1
     for child, parent in nx.bfs_predecessors(tree, 0):
         expected[child, parent] = 1
-    np.testing.assert_array_equal(R, expected)
-    np.testing.assert_array_equal(C, R.T)
+    np.testing.assert_array_equal(kind.round(0).to_dense(), pair(expected).to_dense())
     proof = assert_agrees(kind.rounds)
-    deep = nx.eccentricity(tree, 0)
-    assert proof.pull_rounds == proof.push_rounds == deep == depth(nodes, arity)
+    assert proof.pull_rounds == proof.push_rounds == nx.eccentricity(tree, 0)
     assert proof.pull_weights == proof.push_shares == {0: 1}
 
 
-@pytest.mark.parametrize(("nodes", "arity"), [(10_000, 2), (10_000, 7), (10_000, 9_999), (100, 1)])
-def test_large_trees(nodes, arity):
+@pytest.mark.parametrize(("nodes", "arity", "depth"), [(10_000, 2, 13), (10_000, 7, 5), (999, 998, 1), (100, 1, 99)])
+def test_large_trees(nodes, arity, depth):
     proof = prove_push_pull(tree_push_pull(nodes, arity).rounds)
     assert proof.status == "proved"
-    assert proof.pull_rounds == proof.push_rounds == depth(nodes, arity)
+    assert proof.pull_rounds == proof.push_rounds == depth
     assert proof.pull_weights == proof.push_shares == {0: Fraction(1)}
 
 
-def test_trees_that_do_not_exist():
-    with pytest.raises(GraphError, match="tree-push-pull needs at least 2 nodes, got 1"):
-        tree_push_pull(1)
-    with pytest.raises(InputError, match="arity must be at least 1, got 0"):
-        tree_push_pull(4, arity=0)
-
-
-def de_bruijn(nodes, base):
-    rows = [[Fraction(0)] * nodes for _ in range(nodes)]
-    for i in range(nodes):
-        for r in range(base):
-            rows[i][(base * i + r) % nodes] += Fraction(1, base)
-    return rows
-
-
 def test_rounds_of_several_peers():
-    # A root of J on both sides: 3^2 nodes, two rounds.
-    W = de_bruijn(9, 3)
-    proof = assert_agrees([pair(W, W)])
+    proof = assert_agrees([pair(ROOT, ROOT)])
     assert (proof.pull_rounds, proof.push_rounds) == (2, 2)
     assert proof.pull_weights == proof.push_shares == dict.fromkeys(range(9), Fraction(1, 9))
     # A period of three rounds; the numbers of rounds of the two parts differ.
@@ -129,9 +91,8 @@ def test_rounds_of_several_peers():
 
 
 def test_pairs_that_never_agree():
-    identity = [[int(i == j) for j in range(5)] for i in range(5)]
-    tree = tree_push_pull(5).rounds[0].to_dense().astype(int).tolist()
-    R, C = [row[:5] for row in tree[:5]], [row[5:] for row in tree[5:]]
+    identity, tree = np.eye(5, dtype=int), to_rows(tree_push_pull(5).round(0))
+    R, C = tree[:5, :5], tree[5:, 5:]
     pull_fails = assert_agrees([pair(identity, C)])
     assert pull_fails.apart == StillApart("pull", 0, 1)
     assert (pull_fails.push_rounds, pull_fails.pull_rounds, pull_fails.never) == (2, None, True)
@@ -148,10 +109,6 @@ def test_pairs_that_never_agree():
     assert assert_agrees(six).searched == 15
 
 
-def columns(rows):
-    return [list(column) for column in zip(*rows, strict=True)]
-
-
 @st.composite
 def stochastic(draw, nodes):
     """A matrix with rows of sum 1: mostly of single entries, so that products do become equal."""
@@ -162,7 +119,7 @@ def stochastic(draw, nodes):
         if draw(st.booleans()) and draw(st.booleans()):
             numbers[draw(st.integers(0, nodes - 1))] += draw(st.sampled_from([1, 2, -3]))
         rows.append([Fraction(x, sum(numbers)) for x in numbers])
-    return rows
+    return np.array(rows)
 
 
 @settings(max_examples=6, deadline=None)
@@ -170,32 +127,25 @@ def stochastic(draw, nodes):
 def test_random_pairs_against_brute_force(data):
     nodes = data.draw(st.integers(1, 5))
     period = data.draw(st.integers(1, 3))
-    rounds = [pair(data.draw(stochastic(nodes)), columns(data.draw(stochastic(nodes)))) for _ in range(period)]
+    rounds = [pair(data.draw(stochastic(nodes)), data.draw(stochastic(nodes)).T) for _ in range(period)]
     proof = assert_agrees(rounds)
     if proof.never:  # one more period than is said to be enough
         (pull, push), _ = brute_force(rounds, proof.searched + period)
-        assert (None if pull is None else pull[0], None if push is None else push[0]) == (
-            proof.pull_rounds,
-            proof.push_rounds,
-        )
+        assert (pull and pull[0], push and push[0]) == (proof.pull_rounds, proof.push_rounds)
 
 
 def test_floating_point_weights_are_decided_up_to_rounding():
-    third = floats(pair(de_bruijn(9, 3), de_bruijn(9, 3)))
+    third = floats(pair(ROOT, ROOT))
     proof = prove_push_pull([third])
     assert (proof.status, proof.pull_rounds, proof.push_rounds) == ("numerical", 2, 2)
     assert proof.pull_weights == pytest.approx(dict.fromkeys(range(9), 1 / 9))
     assert proof.push_shares == pytest.approx(dict.fromkeys(range(9), 1 / 9))
     assert "up to rounding" in proof.sentence()
-    skew = [
-        [Fraction(1, 3), Fraction(2, 3), 0],
-        [Fraction(1, 3), Fraction(2, 3), 0],
-        [0, Fraction(1, 3), Fraction(2, 3)],
-    ]
-    proof = prove_push_pull([floats(pair(skew, columns(skew)))])
+    skew = np.array([[1, 2, 0], [1, 2, 0], [0, 1, 2]], dtype=object) * Fraction(1, 3)
+    proof = prove_push_pull([floats(pair(skew))])
     assert proof.status == "false"
     assert proof.apart == StillApart("pull", 0, 2)
-    proof = prove_push_pull([floats(pair(de_bruijn(3, 3), columns(skew)))])
+    proof = prove_push_pull([floats(pair(np.full((3, 3), Fraction(1, 3)), skew.T))])
     assert (proof.pull_rounds, proof.apart.part) == (1, "push")
     # Floats such as 0.5 are exact.
     halves = [floats(pair(to_rows(W), to_rows(W))) for W in one_peer_exponential(4)]
@@ -216,7 +166,7 @@ def test_proofs_as_json_values():
     [
         ([], None, "at least one round"),
         (tree_push_pull(3).rounds, 0, "limit must be at least 1 round, got 0"),
-        ([*tree_push_pull(3).rounds, *tree_push_pull(4).rounds], None, "round 1 has 8 rows, round 0 has 6"),
+        ([*tree_push_pull(3).rounds, *tree_push_pull(4).rounds], None, "round 1 has 8 nodes, round 0 has 6"),
         (one_peer_exponential(3), None, "round 0 is no push-pull round of two copies: it has an odd number of rows"),
         (one_peer_exponential(4), None, r"W\[.*\] mixes the two copies"),
         ([pair([[1, 1], [0, 1]], [[1, 0], [0, 1]])], None, "row 0 of the pull part sums to 2"),

@@ -6,6 +6,7 @@ from typing import NamedTuple
 import networkx as nx
 import numpy as np
 import pytest
+from brute import renumbered
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 from scipy import sparse
@@ -157,9 +158,8 @@ def test_exactness_does_not_depend_on_the_numbering(case):
     """The renumbered matrices are no longer circulant: this compares Fourier transforms with dense decompositions."""
     nodes = max(sizes(case))
     kind = case.kind(nodes)
-    rows = np.concatenate([order := np.random.default_rng(0).permutation(nodes)] + [order + nodes] * (kind.copies - 1))
-    renumbered = [W.between(W.nodes, rows[W.target], rows[W.source]) for W in kind.rounds]
-    one, other = (prove_exact_averaging(rounds, copies=kind.copies) for rounds in (kind.rounds, renumbered))
+    shuffled = renumbered(kind.rounds, 0, kind.copies)
+    one, other = (prove_exact_averaging(rounds, copies=kind.copies) for rounds in (kind.rounds, shuffled))
     assert other.status == one.status
     assert other.contraction == pytest.approx(one.contraction, abs=1e-9)
 

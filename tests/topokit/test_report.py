@@ -145,7 +145,7 @@ def test_a_matrix_that_never_averages_says_so():
 
 def test_what_is_too_expensive_is_left_out_with_a_reason(monkeypatch):
     monkeypatch.setattr(measurements, "MAX_SIMULATED_WORK", 10)
-    schedule = design("one-peer-hypercube", 16)
+    schedule = design("base-2", 6)
     with monkeypatch.context() as small:
         small.setattr(measurements, "MAX_PROOF_WORK", 10)
         report = analyze(schedule)

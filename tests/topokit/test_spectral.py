@@ -12,27 +12,11 @@ from topokit import topologies as graphs
 from topokit.convergence.proofs.numerical import run_contraction
 from topokit.errors import ConvergenceError, InputError
 from topokit.matrix import MixingMatrix
-from topokit.spectral import (
-    Interval,
-    beta,
-    centred,
-    eigenvalues,
-    fiedler_value,
-    is_normal,
-    is_symmetric,
-    iterative_norm,
-    lanczos,
-    laplacian_bounds,
-    limits,
-    one_matrix,
-    period_product,
-    periods,
-    slem,
-    spectral_gap,
-    spectrum,
-)
+from topokit.spectral import beta, fiedler_value, laplacians, one_matrix, periods, slem, spectral_gap, spectrum
+from topokit.spectral.bounds import Interval
 from topokit.spectral.groups import group_shape
-from topokit.spectral.lanczos import Lanczos
+from topokit.spectral.lanczos import Goal, lanczos
+from topokit.spectral.periods import centred, eigenvalues, iterative_norm, period_product
 from topokit.spectral.sparse_forms import as_csr
 from topokit.topologies import one_peer_exponential, one_peer_hypercube
 from topokit.weights import max_degree_weights, metropolis_hastings_weights, uniform_weights
@@ -71,9 +55,10 @@ MATRICES = {name: metropolis_hastings_weights(graph).to_dense() for name, graph 
 def method(request, monkeypatch):
     """Each way to a spectrum, on matrices of any size."""
     if request.param != "as usual":
-        monkeypatch.setattr(limits, "DENSE_LIMIT", 1)
-        monkeypatch.setattr(one_matrix, "group_shape", lambda W: None)
-        monkeypatch.setattr(lanczos, "_has_small_separators", lambda L: request.param == "factorised")
+        for module in (one_matrix, laplacians):
+            monkeypatch.setattr(module, "DENSE_LIMIT", 1)
+            monkeypatch.setattr(module, "group_shape", lambda W: None)
+        monkeypatch.setattr(laplacians, "_has_small_separators", lambda L: request.param == "factorised")
     return request.param
 
 
@@ -89,18 +74,18 @@ def test_every_method_against_numpy(name, method):
     if name in ("in two parts", "ring that swaps sides"):
         assert (result.slem, result.bounds.failure) == (1, 0)
     normal = np.abs(W @ W.T - W.T @ W).max() < 1e-11
-    assert result.normal == normal == is_normal(W)
-    assert is_symmetric(W) == (np.abs(W - W.T).max() < 1e-12)
+    assert result.normal == normal == one_matrix.is_normal(W)
+    assert one_matrix.is_symmetric(W) == (np.abs(W - W.T).max() < 1e-12)
     assert result.slem == (result.beta if normal else None)
-    if result.ends is not None and method == "as usual":
+    if result.ends is not None:
         values = np.sort(np.linalg.eigvalsh(W))
-        assert result.ends == pytest.approx((values[-2], values[0]), abs=1e-12)
+        assert result.ends == pytest.approx((values[-2], values[0]), abs=1e-12 if method == "as usual" else 1e-3)
 
 
 @pytest.mark.parametrize("name", GRAPHS)
 def test_laplacians_against_numpy(name, method):
     values = np.linalg.eigvalsh(nx.laplacian_matrix(GRAPHS[name]).toarray().astype(float))
-    found = laplacian_bounds(GRAPHS[name])
+    found = laplacians.laplacian_bounds(GRAPHS[name])
     for end, value in ((found.fiedler, values[1]), (found.largest, values[-1])):
         assert end.lower - 1e-12 <= value <= end.upper + 1e-12
         assert end.width <= 1.01e-3 * value
@@ -139,25 +124,24 @@ def test_groups_are_recognised_by_their_entries():
     assert group_shape(as_csr(torus[number][:, number])) is None
 
 
-def ends_of(values, seed, failure, steps):
-    run = Lanczos(lambda x: values * x, len(values), Interval(min(values) - 5, max(values) + 5), seed=seed)
-    run.advance(steps)
-    return run.ends(failure)
+def ends_of(values, seed, failure):
+    """The bounds after the first eight steps."""
+    within = Interval(min(values) - 5, max(values) + 5)
+    return lanczos(lambda x: values * x, len(values), within, lambda *_: False, 1, Goal(failure=failure, seed=seed))
 
 
 def test_bounds_fail_with_the_probability_stated():
-    # After one step on the spectrum {0, ..., 0, 1}, the bound is sharp: it fails where the mass at 1 is too small.
-    values = np.zeros(50)
-    values[7] = 1
-    wrong = sum(ends_of(values, seed, 0.5, 1)[1].upper < 1 for seed in range(200))
+    # The bound is sharp where the other eigenvalues are as many as the steps: it fails if the mass at 1.01 is small.
+    values = np.append(np.resize(np.linspace(-1, 1, 8), 49), 1.01)
+    wrong = sum(ends_of(values, seed, 0.5).high.upper < 1.01 for seed in range(200))
     mass = 0.25**2 * pi / 100  # the square of a component is Beta(1/2, (n - 1)/2)
     expected = 200 * betainc(0.5, 24.5, mass)
     assert 10 < expected < 50
     assert abs(wrong - expected) < 4 * sqrt(expected)
     soft = np.cos(np.linspace(0, pi, 300))
-    sure = [ends_of(soft, seed, 1e-9, 25) for seed in range(25)]
+    sure = [ends_of(soft, seed, 1e-9)[:2] for seed in range(25)]
     assert all(low.lower <= -1 < low.upper and high.lower < 1 <= high.upper for low, high in sure)
-    assert max(high.width for _, high in sure) < 100 * log(1e9) ** 2 / 25**2
+    assert max(high.width for _, high in sure) < log(1e9) ** 2 / 8**2
 
 
 def test_a_weak_link_between_expanders(monkeypatch):
@@ -167,7 +151,7 @@ def test_a_weak_link_between_expanders(monkeypatch):
     W[[0, 200], [200, 0]] += 1e-4
     W[[0, 200], [0, 200]] -= 1e-4
     gap = 1 - np.linalg.eigvalsh(W)[-2]
-    monkeypatch.setattr(limits, "DENSE_LIMIT", 1)
+    monkeypatch.setattr(one_matrix, "DENSE_LIMIT", 1)
     assert gap < 1e-6
     assert spectrum(W).gap == pytest.approx(gap, rel=1e-3)
 

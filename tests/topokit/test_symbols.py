@@ -5,19 +5,15 @@ from fractions import Fraction
 
 import numpy as np
 import pytest
-from brute import from_rows
+from brute import dense_norm, dense_product, from_rows
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 from topokit.convergence.averaging import prove_exact_averaging
-from topokit.convergence.proofs.exact import removed_modes, row_sum
+from topokit.convergence.proofs.exact import CirculantProducts
 from topokit.matrix import MixingMatrix
 from topokit.matrix.null_filter import NullFilter
 from topokit.topologies.null_cascade import null_cascade
-
-
-def circulant(row):
-    return from_rows([np.roll(row, i) for i in range(len(row))])
 
 
 @settings(max_examples=10, deadline=None)
@@ -32,21 +28,20 @@ def test_removed_modes_are_the_zeros_of_the_fourier_transform(nodes, seed):
         symbol *= np.fft.fft(factor)
     row = np.rint(np.fft.ifft(symbol).real).astype(int)
     assume(row.any())
-    W = circulant([Fraction(int(w), 6) for w in row])
-    removed = removed_modes(W)
+    W = from_rows([np.roll(row, i).astype(object) * Fraction(1, 6) for i in range(nodes)])
+    [removed], [row_sum] = CirculantProducts.of([W])
     values = np.abs(np.fft.fft(row))
     assert (removed[1:] == (values[1:] < 1e-9)).all()
     assert not removed[0]
-    assert row_sum(W) == Fraction(int(row.sum()), 6)
+    assert row_sum == Fraction(int(row.sum()), 6)
 
 
 @pytest.mark.parametrize("nodes", [5, 8, 9, 12])
 def test_filters_remove_what_they_say(nodes):
     for shift in range(1, (nodes + 1) // 2):
         for turn in {Fraction(k, q) for q in range(2, 13) for k in range(1, q // 2 + 1)}:
-            null = NullFilter(shift, turn)
-            removed = removed_modes(MixingMatrix.from_filter(nodes, null))
-            assert removed.tolist() == [null.removes(i, nodes) for i in range(nodes)]
+            W = MixingMatrix.from_filter(nodes, NullFilter(shift, turn))
+            assert (CirculantProducts.of([W]).removed == (np.abs(np.fft.fft(W.to_dense()[0])) < 1e-9)).all()
 
 
 @pytest.mark.parametrize("peers", [2, 3, 4])
@@ -56,31 +51,20 @@ def test_null_cascades_are_proved(peers):
         proof = prove_exact_averaging(rounds)
         assert (proof.status, proof.contraction, proof.witness) == ("proved", 0.0, None)
         if len(rounds) > 1:
-            error = np.linalg.multi_dot([np.eye(nodes), *(W.to_dense() for W in rounds[1:])]) - 1 / nodes
             proof = prove_exact_averaging(rounds[1:])
             assert proof.status == "false"
-            assert proof.contraction == pytest.approx(np.linalg.norm(error, 2), rel=1e-6)
-
-
-def filtered_period():
-    rounds = null_cascade(14, 2)  # a moving average of 2, and filters for the prime 7
-    assert [W.filter is None for W in rounds].count(False) == 3
-    return rounds
+            assert proof.contraction == pytest.approx(dense_norm(rounds[1:]), rel=1e-6)
 
 
 def test_rational_rounds_beside_filters_are_decided_by_their_zeros():
-    rounds = filtered_period()
-    rational = next(t for t, W in enumerate(rounds) if W.filter is None)
-    proof = prove_exact_averaging([*rounds[:rational], *rounds[rational + 1 :]])
+    rounds = mean, *filters = null_cascade(14)  # a moving average of 2, and filters for the prime 7
+    proof, expected = prove_exact_averaging(filters), dense_product(filters)
     assert proof.status == "false"
-    expected = np.eye(14)
-    for W in rounds[:rational] + rounds[rational + 1 :]:
-        expected = W.to_dense() @ expected
     w = proof.witness
     assert w.value == pytest.approx(expected[w.target, w.source], abs=1e-15)
     assert abs(w.value - 1 / 14) > 1e-3
     # A float of few binary digits is a fraction; its period average sums to 1/2, and doubling makes up for it.
-    halved = MixingMatrix.from_matrix(rounds[rational].to_dense() / 2)
+    halved = MixingMatrix.from_matrix(mean.to_dense() / 2)
     doubled = from_rows(np.eye(14, dtype=int) * 2)
     assert prove_exact_averaging([*rounds, halved]).status == "false"
     assert prove_exact_averaging([*rounds, halved, doubled]).status == "proved"
@@ -89,9 +73,9 @@ def test_rational_rounds_beside_filters_are_decided_by_their_zeros():
 @settings(max_examples=8, deadline=None)
 @given(st.integers(0), st.sampled_from([1e-15, -1e-15, 3e-15]))
 def test_a_filter_with_one_weight_changed_proves_nothing(seed, change):
-    rounds = list(filtered_period())
+    rounds = list(null_cascade(14))
     rng = np.random.default_rng(seed)
-    t = int(rng.choice([t for t, W in enumerate(rounds) if W.filter is not None]))
+    t = int(rng.integers(1, 4))
     W = rounds[t]
     weight = W.weight.copy()
     weight[rng.integers(weight.size)] += change

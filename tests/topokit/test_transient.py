@@ -1,7 +1,10 @@
+"""Effective mixing times against dense products, and transient iterations against the terms of the rate."""
+
 from math import inf, isinf
 
 import numpy as np
 import pytest
+from brute import dense_norm
 from hypothesis import given
 from hypothesis import strategies as st
 from scipy.optimize import brentq
@@ -15,10 +18,7 @@ from topokit.topologies import one_peer_exponential
 
 
 def dense_time(rounds):
-    product = np.eye(rounds[0].nodes)
-    for W in rounds:
-        product = W.to_dense() @ product
-    return len(rounds) / (1 - np.linalg.norm(product - 1 / len(product), 2) ** 2)
+    return len(rounds) / (1 - dense_norm(rounds) ** 2)
 
 
 @pytest.mark.parametrize("name", ["ring", "torus", "star", "exponential", "one-peer-exponential", "grid", "path"])
@@ -35,25 +35,20 @@ def test_times_of_periods(name, nodes):
         assert effective_mixing_time(schedule.rounds[0]) == effective_mixing_time(schedule.rule)
 
 
-@pytest.mark.parametrize(("name", "nodes", "period"), [("base-2", 25, 9), ("base-4", 100, 6), ("complete", 7, 1)])
-def test_exact_schedules_take_their_period(name, nodes, period):
-    found = effective_mixing_time(design(name, nodes))
-    assert (found.value, found.period, found.p, found.method) == (period, period, 1.0, "exact averaging")
-    assert effective_mixing_time(design(name, nodes).rule) == found
-
-
-@pytest.mark.parametrize(("name", "nodes", "value"), [("od-equidyn", 64, 1.97), ("random-matching", 8, 1.75)])
-def test_times_of_random_rounds(name, nodes, value):
-    found = effective_mixing_time(design(name, nodes))
-    assert found.value == pytest.approx(value, rel=2e-3)
-    assert found.period == 1
-    assert "expected contraction" in found.method
-
-
-def test_one_de_bruijn_round_contracts_nothing():
-    found = effective_mixing_time(design("de-bruijn", 8))
-    assert (found.value, found.period, found.p) == (4, 4, 1)
-    assert found.method == "norm of 4 periods"
+@pytest.mark.parametrize(
+    ("name", "nodes", "value", "period", "method"),
+    [
+        ("base-2", 25, 9, 9, "exact averaging"),
+        ("complete", 7, 1, 1, "exact averaging"),
+        ("od-equidyn", 64, 1.97, 1, "expected contraction"),
+        ("random-matching", 8, 1.75, 1, "expected contraction"),
+        ("de-bruijn", 8, 4, 4, "norm of 4 periods"),  # one round contracts nothing
+    ],
+)
+def test_times_that_are_known(name, nodes, value, period, method):
+    schedule = design(name, nodes)
+    for found in map(effective_mixing_time, (schedule, schedule.rule)):
+        assert (found.value, found.period, found.method) == (pytest.approx(value, rel=2e-3), period, method)
 
 
 def test_what_never_mixes_takes_for_ever():

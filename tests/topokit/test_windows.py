@@ -4,7 +4,7 @@ from fractions import Fraction
 
 import numpy as np
 import pytest
-from brute import from_rows, product, random_rounds, renumbered, wrong_entries
+from brute import dense_norm, from_rows, product, random_rounds, renumbered, wrong_entries
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -15,12 +15,7 @@ from topokit.convergence.proofs.numerical import run_contraction
 from topokit.convergence.proofs.windows import Windows
 from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
-from topokit.topologies.base_k import base_graph
-from topokit.topologies.de_bruijn import de_bruijn
-from topokit.topologies.exponential import one_peer_exponential, one_peer_hypercube
-from topokit.topologies.hypercuboid import hyper_hypercube
-from topokit.topologies.null_cascade import null_cascade
-from topokit.topologies.two_copies import ceca_1p, ceca_2p
+from topokit.topologies import base_graph, ceca_1p, ceca_2p, de_bruijn, one_peer_exponential, one_peer_hypercube
 from topokit.weights import uniform_weights
 
 HALF = Fraction(1, 2)
@@ -30,50 +25,33 @@ def run(rounds, start, length):
     return [rounds[t % len(rounds)] for t in range(start, start + length)]
 
 
-def by_trying(rounds, copies, limit):
-    """T and whether each start is exact after T - 1 rounds, by products of fractions."""
-    exact = [
-        {t for t in range(1, limit + 1) if not wrong_entries(run(rounds, s, t), copies)} for s in range(len(rounds))
-    ]
+def check(rounds, limit, copies=1):
+    """Hold the answers against products of fractions of every start and length, and against singular values."""
+    starts = range(len(rounds))
+    exact = [{t for t in range(1, limit + 1) if not wrong_entries(run(rounds, s, t), copies)} for s in starts]
     length = min(set.intersection(*exact), default=None)
-    return length, {s for s in range(len(rounds)) if length is not None and length - 1 not in exact[s]}
-
-
-def norm(rounds, copies=1):
-    P, n = np.eye(rounds[0].nodes), rounds[0].nodes // copies
-    for W in rounds:
-        P = W.to_dense() @ P
-    return np.linalg.norm(P[:n] - np.hstack([np.full((n, n), 1 / n), np.zeros((n, len(P) - n))]), 2)
-
-
-def largest_norm(rounds, copies=1):
-    norms = [norm(run(rounds, s, len(rounds)), copies) for s in range(len(rounds))]
-    return max(norms), norms
-
-
-@pytest.mark.parametrize(("n", "peers"), [(3, 1), (5, 1), (6, 1), (5, 2)])
-def test_base_graphs_agree_with_trying_every_window(n, peers):
-    rounds = base_graph(n, peers)
-    found = worst_window(rounds)
-    length, starts = by_trying(rounds, 1, 2 * len(rounds) - 1)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(windows, "SEARCHED", limit)
+        found = worst_window(rounds, copies=copies)
     assert found.rounds_to_exact == length
-    assert found.start in starts
-    largest, norms = largest_norm(rounds)
-    assert found.contraction == pytest.approx(largest, rel=1e-9)
-    assert norms[found.contraction_start] == pytest.approx(largest, rel=1e-9)
-    assert exact_after(rounds) == len(rounds)
+    assert length in (None, 1) or length - 1 not in exact[found.start]
+    norms = [dense_norm(run(rounds, s, len(rounds)), copies) for s in starts]
+    assert (found.contraction, norms[found.contraction_start]) == pytest.approx((max(norms),) * 2, rel=1e-9, abs=1e-14)
+    assert exact_after(rounds, copies=copies, limit=limit) == min(exact[0], default=None)
+    return length, min(exact[0], default=None)
 
 
 @pytest.mark.parametrize(
-    "rounds",
-    [
-        one_peer_exponential(16),
-        one_peer_hypercube(16),
-        hyper_hypercube(24, 2),
-        hyper_hypercube(36, 3),
-        null_cascade(30),
-    ],
-    ids=["one-peer exponential", "one-peer hypercube", "hyper-hypercube", "hyper-hypercube of 3", "null cascade"],
+    ("rounds", "copies"),
+    [(base_graph(3), 1), (base_graph(5), 1), (base_graph(6), 1), (base_graph(5, 2), 1), (ceca_2p(6).rounds, 2)],
+)
+def test_exact_periods_take_longer_from_elsewhere(rounds, copies):
+    anywhere, from_the_start = check(rounds, 2 * len(rounds), copies)
+    assert from_the_start == len(rounds) != anywhere
+
+
+@pytest.mark.parametrize(
+    "rounds", [one_peer_exponential(16), one_peer_hypercube(16), graphs.hyper_hypercube(24, 2), graphs.null_cascade(30)]
 )
 @pytest.mark.parametrize("seed", [None, 0])
 def test_rounds_that_commute_do_not_mind_where_they_start(rounds, seed):
@@ -88,10 +66,7 @@ def test_runs_longer_than_needed_are_exact_only_where_sums_are_one():
     J = from_rows([[HALF, HALF], [HALF, HALF]])
     doubled = from_rows([[2, 0], [0, 2]])
     halved = from_rows([[HALF, 0], [0, HALF]])
-    rounds = [J, doubled, halved]
-    assert exact_after(rounds) == 1
-    found = worst_window(rounds)
-    assert (found.rounds_to_exact, by_trying(rounds, 1, 6)[0]) == (3, 3)
+    assert check([J, doubled, halved], 6) == (3, 1)
     # No length does: whoever starts with J has doubled at lengths 2, 5, ..., and ends too small otherwise.
     assert worst_window([J, doubled]).rounds_to_exact is None
 
@@ -99,29 +74,7 @@ def test_runs_longer_than_needed_are_exact_only_where_sums_are_one():
 @settings(max_examples=4, deadline=None)
 @given(st.integers(2, 4), st.integers(0, 10**6))
 def test_random_rounds_agree_with_trying(nodes, seed):
-    rounds = random_rounds(nodes, seed)
-    limit = max(2 * len(rounds) - 1, 12)
-    length, starts = by_trying(rounds, 1, limit)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(windows, "SEARCHED", limit)
-        found = worst_window(rounds)
-    assert found.rounds_to_exact == length
-    assert length in (None, 1) or found.start in starts
-    assert found.contraction == pytest.approx(largest_norm(rounds)[0], rel=1e-9, abs=1e-14)
-    first = next((t for t in range(1, limit + 1) if not wrong_entries(run(rounds, 0, t))), None)
-    assert exact_after(rounds, limit=limit) == first
-
-
-def test_two_copies():
-    rounds = ceca_2p(6).rounds
-    assert exact_after(rounds, copies=2) == len(rounds)
-    found = worst_window(rounds, copies=2)
-    length, _ = by_trying(rounds, 2, 2 * len(rounds))
-    assert found.rounds_to_exact == length
-    assert found.contraction == pytest.approx(largest_norm(rounds, 2)[0], rel=1e-9)
-    # What the second copies hold does not matter at the start, but it does in mid-period.
-    assert not wrong_entries(run(rounds, 0, len(rounds)), 2)
-    assert wrong_entries(run(rounds, 1, len(rounds)), 2)
+    check(random_rounds(nodes, seed), 12)
 
 
 @pytest.mark.parametrize(("base", "power"), [(2, 3), (2, 5), (3, 2), (3, 3), (4, 2), (2, 7)])
@@ -153,7 +106,7 @@ def test_only_exact_weights_count():
     found = worst_window([thirds, thirds])
     assert (found.rounds_to_exact, found.start) == (None, None)
     assert found.contraction < 1e-15
-    assert worst_window(renumbered(null_cascade(15), 0)).rounds_to_exact is None
+    assert worst_window(renumbered(graphs.null_cascade(15), 0)).rounds_to_exact is None
 
 
 @pytest.mark.parametrize(
@@ -167,6 +120,8 @@ def test_bad_input(copies, message):
             call([])
 
 
+ANY = MixingMatrix.from_matrix(np.random.default_rng(0).standard_normal((12, 12)))
+ANY_CIRCULANT = MixingMatrix.from_matrix(np.array([np.roll(ANY.weight[:12], i) for i in range(12)]))
 CASES = {
     "circulant": (one_peer_exponential(12), 1),
     "hypercube": (one_peer_hypercube(16)[:2], 1),
@@ -176,6 +131,8 @@ CASES = {
     "two copies, no symmetry": (renumbered(ceca_2p(13).rounds[1:], 0, copies=2), 2),
     "one round": (random_rounds(9, 1)[:1], 1),
     "exact": (base_graph(25, 1), 1),
+    **{f"any sums, circulant, {copies}": ([ANY_CIRCULANT] * 2, copies) for copies in (1, 2)},
+    **{f"any sums, {copies}": ([ANY, ANY_CIRCULANT, ANY], copies) for copies in (1, 2)},
 }
 
 
@@ -188,21 +145,11 @@ def test_every_path_agrees_with_singular_values(path, monkeypatch):
     if path == "applied":
         monkeypatch.setattr(numerical, "DENSE_LIMIT", 0)
     for case, (rounds, copies) in CASES.items():
-        assert run_contraction(rounds, copies=copies) == pytest.approx(norm(rounds, copies), rel=1e-9, abs=1e-14), case
-
-
-@pytest.mark.parametrize("copies", [1, 2])
-def test_nothing_is_assumed_of_sums(copies):
-    rng = np.random.default_rng(0)
-    row = rng.standard_normal(12)
-    circulant = MixingMatrix.from_matrix(np.array([np.roll(row, i) for i in range(12)]))
-    plain = MixingMatrix.from_matrix(rng.standard_normal((12, 12)))
-    for rounds in ([circulant, circulant], [plain, circulant, plain]):
-        assert run_contraction(rounds, copies=copies) == pytest.approx(norm(rounds, copies), rel=1e-9)
+        assert run_contraction(rounds, copies=copies) == pytest.approx(
+            dense_norm(rounds, copies), rel=1e-9, abs=1e-14
+        ), case
 
 
 def test_a_norm_that_takes_too_long_is_left_out(monkeypatch):
-    rounds = base_graph(25, 1)[1:]
     monkeypatch.setattr(numerical, "DENSE_LIMIT", 0)
-    assert run_contraction(rounds, max_work=1000) is None
-    assert run_contraction(rounds) == pytest.approx(norm(rounds, 1), rel=1e-9)
+    assert run_contraction(base_graph(25, 1)[1:], max_work=1000) is None

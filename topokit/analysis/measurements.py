@@ -22,16 +22,15 @@ from topokit.convergence.proofs.push_pull import PushPullProof, prove_push_pull
 from topokit.convergence.proofs.windows import Windows, exact_after, worst_window
 from topokit.convergence.transient import MixingTime, Transient, effective_mixing_time, transient_iterations
 from topokit.errors import ConvergenceError, InputError, ScheduleError
-from topokit.graphs.adjacency import weighted_laplacian
+from topokit.graphs.adjacency import adjacency_of_edges
 from topokit.kinds import Cyclic, Kind, Pairwise, Teleport
 from topokit.kinds.faults import EXPECTED, check_connected, first_fault
 from topokit.matrix import IntArray, MixingMatrix
-from topokit.matrix.circulant import circulant_row
 from topokit.matrix.traffic import Traffic, traffic
 from topokit.network.messages import DRAWN
 from topokit.schedule.claims import averages, compute_claims
 from topokit.spectral import DENSE_LIMIT, Spectrum, eigenvalues, fiedler_value, is_symmetric, spectrum
-from topokit.spectral.sparse_forms import Weighted
+from topokit.spectral.periods import squared_symbols
 
 # Beyond these, what has no shortcut would take minutes.
 MAX_PROOF_WORK = 2e10  # multiplications
@@ -150,7 +149,7 @@ class Measurements:
     def resistance(self) -> ResistanceSummary | None:
         def found() -> ResistanceSummary:
             nodes, edges, _ = natural_rates(self.rule)
-            graph = Weighted.of(-weighted_laplacian(nodes, edges, np.ones(len(edges))))
+            graph = adjacency_of_edges(nodes, edges)
             return ResistanceSummary.of(effective_resistances(graph), nodes, len(edges))
 
         return self.attempt("the effective resistance", found) if self._one_graph else None
@@ -321,7 +320,7 @@ class OfPeriod(Measurements):
         if self.exact_averaging is not None and self.exact_averaging.status != "false":
             worst = min(worst or self.period, self.period)
         one_symmetric = self.period == 1 and "symmetric" not in self.faults
-        shortcut = all(circulant_row(W) is not None for W in rounds) or (one_symmetric and self.nodes <= 1000)
+        shortcut = (self.plain and squared_symbols(rounds) is not None) or (one_symmetric and self.nodes <= 1000)
         entries = sum(W.nonzeros for W in rounds) / len(rounds)
         if not shortcut and min(worst or 20_000, 20_000) * entries * SIMULATED_DIM > MAX_SIMULATED_WORK:
             self._notes.append("consensus is not simulated: it would take too many rounds at this size")

@@ -26,24 +26,20 @@ from topokit.graphs.messages import require_connected
 from topokit.kinds import Cyclic, Kind, Matchings, Pairwise, Sampled
 from topokit.kinds.kind import number
 from topokit.matrix import FloatArray, Graph, IntArray, MixingMatrix
-from topokit.spectral import Interval
 from topokit.spectral.groups import group_shape, laplacian_modes
-from topokit.spectral.laplacians import weighted_bounds
-from topokit.spectral.sparse_forms import Weighted
+from topokit.spectral.lanczos import Goal
+from topokit.spectral.laplacians import laplacian_of, off_diagonal, weighted_connectivity
+from topokit.spectral.sparse_forms import as_csr
 
 if TYPE_CHECKING:
     from topokit.schedule import Schedule
 
-__all__ = [
-    "AcidConstants",
-    "Resistances",
-    "acid_constants",
-    "acid_constants_of",
-    "effective_resistances",
-    "natural_rates",
-]
+__all__ = ["AcidConstants", "acid_constants", "acid_constants_of", "natural_rates"]
 
 LARGEST = 5000  # nodes: 200 MB a matrix, and some seconds
+GOAL = Goal(tolerance=1e-4, max_seconds=20.0)  # for mu_2, of whose bounds the one that is used is far nearer to it
+WIDEST = 1e-2  # relative width of these bounds, beyond which nothing is said
+IN_TRAINING = 2  # times the averagings that it is worth, as measured on rings (docs/reproductions.md)
 
 
 @dataclass(frozen=True)
@@ -52,7 +48,7 @@ class Resistances:
 
     largest: its bounds; twice the same number where it is exact up to rounding
     method: "Fourier" and "dense" are exact, "bounds" need no equation to be solved
-    kirchhoff: kirchhoff index, the sum of the resistances between all pairs of nodes, where they are exact
+    kirchhoff: Kirchhoff index, the sum of the resistances between all pairs of nodes, where they are exact
     """
 
     largest: tuple[float, float]
@@ -60,43 +56,27 @@ class Resistances:
     kirchhoff: float | None = None
 
 
-def effective_resistances(graph: Weighted) -> Resistances:
-    """Compute the largest effective resistance of an edge, (e_u - e_v)^T L^+ (e_u - e_v), and the Kirchhoff index.
-
-    graph: connected; its weights are the conductances, which are positive. Exact are graphs that look the same from
-        every node, and others of at most 5000 nodes
-
-    Examples
-    --------
-    >>> import networkx as nx
-    >>> found = effective_resistances(Weighted.of(nx.to_scipy_sparse_array(nx.cycle_graph(8), dtype=float)))
-    >>> found.method, round(found.largest[1], 12), round(found.kirchhoff, 9)
-    ('Fourier', 0.875, 42.0)
-    """
-    n, half = graph.nodes, sparse.triu(graph.weights, 1, format="coo")
+def effective_resistances(graph: sparse.csr_array) -> Resistances:
+    """Compute the largest (e_u - e_v)^T L^+ (e_u - e_v) of an edge, in a connected graph of positive conductances."""
+    graph = as_csr(graph)
+    n, half = graph.shape[0], sparse.triu(graph, 1, format="coo")
     (u, v), alone = half.coords, 1 / half.data  # no way round an edge makes its resistance larger than that
-    if (shape := group_shape(graph.weights)) is not None:
-        inverse = np.append(0.0, 1 / laplacian_modes(graph.weights, shape)[1:])
+    if (shape := group_shape(graph)) is not None:
+        inverse = np.append(0.0, 1 / laplacian_modes(graph, shape)[1:])
         green = np.fft.ifftn(inverse.reshape(shape)).real.ravel()
-        largest = 2 * float((green[0] - green[graph.weights[[0]].indices]).max())
+        largest = 2 * float((green[0] - green[graph[[0]].indices]).max())
         return Resistances((largest, largest), "Fourier", n * float(inverse.sum()))
     if n > LARGEST:
         foster = (n - 1) / half.data.sum()  # conductance times resistance adds up to n - 1
         return Resistances((float(foster), float(alone.max())), "bounds")
     # The inverse without node 0, of which LAPACK gives the lower half.
-    factor, failed = lapack.dpotrf(graph.laplacian()[1:, 1:].toarray(), lower=True)
+    factor, failed = lapack.dpotrf(laplacian_of(graph)[1:, 1:].toarray(), lower=True)
     if failed:
         raise ConvergenceError("the graph is too badly conditioned for its effective resistances to be computed")
     inverse = np.pad(lapack.dpotri(factor, lower=True)[0], ((1, 0), (1, 0)))
     diagonal = inverse.diagonal()
     largest = float(np.minimum(diagonal[u] + diagonal[v] - 2 * inverse[v, u], alone).max())
     return Resistances((largest, largest), "dense", float((n + 1) * diagonal.sum() - 2 * inverse.sum()))
-
-
-TOLERANCE = 1e-4  # relative width of the bounds of mu_2, of which the side that is used is far nearer to the truth
-WIDEST = 1e-2  # beyond which nothing is said
-IN_TRAINING = 2  # times the averagings that it is worth, as measured on rings (docs/reproductions.md)
-SECONDS = 20.0  # that an eigenvalue may take
 
 
 @dataclass(frozen=True)
@@ -109,7 +89,7 @@ class AcidConstants:
     eta: rate at which the two values of a node mix with each other: 1 / (2 sqrt(chi1 chi2))
     alpha, alpha_tilde: how far an averaging moves the value of a node, 1/2, and its other value, sqrt(chi1 / chi2) / 2
     chi2_bounds: between which chi2 lies; twice the same number where it is exact up to rounding
-    method: how the resistances were found, see `topokit.convergence.acid.Resistances`
+    method: how the resistances were found, see `Resistances`
     confidence: kept for callers of the first release
     chi1_bounds: between which chi1 lies, but for a probability of one in a million
     """
@@ -156,13 +136,10 @@ def acid_constants(
 ) -> AcidConstants:
     """Compute chi1 and chi2 of a graph with rates, and the parameters of A²CiD².
 
-    nodes: number of nodes n, at least 2
     edges: shape (m, 2); undirected edges, each once
     rates: shape (m,); expected averagings of each edge in one unit of time; positive numbers, or fractions
     max_work, seed: kept for callers of the first release
 
-    Notes
-    -----
     chi2 is exact for rings, tori and hypercubes with equal rates, numbered as topokit numbers them, and for others of
     at most 5000 nodes. Beyond, only bounds are known, which the result says.
 
@@ -187,9 +164,9 @@ def acid_constants(
     sound = len(pairs) == len(values) and (np.isfinite(values) & (values > 0) & (u >= 0) & (u < v) & (v < nodes)).all()
     if not sound or np.unique(u * nodes + v).size < len(pairs):
         Pairwise(nodes, pairs.tolist(), list(np.asarray(rates)), seed=0)  # says what is wrong
-    graph = Weighted.of(-weighted_laplacian(nodes, pairs, values))
-    require_connected(graph.weights)
-    mu2 = _connectivity(graph)
+    graph = off_diagonal(-weighted_laplacian(nodes, pairs, values))
+    require_connected(graph)
+    mu2 = weighted_connectivity(graph, GOAL, WIDEST)
     chi1 = 1 / mu2.upper
     found = effective_resistances(graph)
     low, chi2 = (bound / 2 for bound in found.largest)
@@ -198,17 +175,6 @@ def acid_constants(
     return AcidConstants(
         chi1, chi2, eta, 0.5, alpha_tilde, (min(low, chi2), chi2), found.method, None, (chi1, 1 / mu2.lower)
     )
-
-
-def _connectivity(graph: Weighted) -> Interval:
-    """Bound mu_2 of the Laplacian; the upper end is a Rayleigh quotient, and the best estimate."""
-    low = weighted_bounds(graph, TOLERANCE, 1e-6, 0, SECONDS, both=False).fiedler
-    if low.lower <= 0 or low.width > WIDEST * low.upper:
-        raise ConvergenceError(
-            f"the algebraic connectivity of {graph.nodes} nodes is only known to be from {max(low.lower, 0):.3g} to "
-            f"{low.upper:.3g} after {SECONDS:g} seconds"
-        )
-    return low
 
 
 def acid_constants_of(
@@ -242,21 +208,13 @@ def natural_rates(
 ) -> tuple[int, IntArray, FloatArray]:
     """Return nodes, edges and rates of the asynchronous gossip that is closest to a graph or a schedule.
 
-    ==================  ==============================================================================================
-    source              rate of the edge {i, j}
-    ==================  ==============================================================================================
-    graph               (rate / 2) (1 / d_i + 1 / d_j), as the topology ``pairwise`` has it
-    pairwise schedule   its own
-    MATCHA              proportional to the probability with which the edge is active
-    other schedules     proportional to W_ij + W_ji, in the mean over the rounds (by their probabilities)
-    ==================  ==============================================================================================
-
-    Proportional means that the rates add up to n rate / 2: a node averages `rate` times a gradient, in the mean.
+    The edge {i, j} of a graph has the rate (rate / 2) (1 / d_i + 1 / d_j), as in the topology ``pairwise``. A pairwise
+    schedule has its own. Of MATCHA, rates are proportional to the probabilities of the edges, and of other schedules to
+    the mean of W_ij + W_ji over the rounds. They add up to n rate / 2: a node averages `rate` times a gradient.
 
     source: a graph must be connected and undirected; the rounds of a schedule doubly stochastic and not negative off
         the diagonal. They need not be symmetric: whoever sends or receives takes part in an averaging.
     rate: 1 by default
-    returned: number of nodes, edges of shape (m, 2), and rates of shape (m,)
 
     Examples
     --------
@@ -287,23 +245,18 @@ def natural_rates(
         return kind.nodes, kind.edges, _floats(kind.rates)
     if not isinstance(kind, Kind) or kind.copies > 1 or kind.mixing != "doubly-stochastic":
         raise InputError("the constants of A²CiD² need a graph, or rounds that average one value a node")
-    edges, weights = _talk(kind)
+    edges, weights = _edge_use(kind)
     return kind.nodes, edges, weights * (kind.nodes * (rate or 1.0) / 2 / weights.sum())
 
 
-def _talk(kind: Kind) -> tuple[IntArray, FloatArray]:
+def _edge_use(kind: Kind) -> tuple[IntArray, FloatArray]:
     """Return the edges of a schedule and how much they are used."""
     if isinstance(kind, Matchings):
-        chances = np.array([float(p) for p in kind.probabilities])
-        used, edges = np.repeat(chances, [len(pairs) for pairs in kind.matchings]), np.concatenate(kind.matchings)
-        matrix = sparse.coo_array((used, tuple(edges.T)), shape=(kind.nodes, kind.nodes)).tocsr()
-    elif isinstance(kind, (Cyclic, Sampled)):
-        shares = [1.0] * len(kind.rounds) if isinstance(kind, Cyclic) else [float(p) for p in kind.probabilities]
-        matrix = sparse.csr_array((kind.nodes, kind.nodes))
-        for share, W in zip(shares, kind.rounds, strict=True):
-            matrix = matrix + share * W.to_csr()
-    else:
+        return kind.edges[kind.chances > 0], kind.chances[kind.chances > 0]
+    if not isinstance(kind, Cyclic | Sampled):
         raise InputError(f"a {kind.name} schedule draws its rounds from too many to list; take its graph instead")
+    shares = kind.probabilities if isinstance(kind, Sampled) else [1] * kind.period
+    matrix: Any = sum(float(share) * W.to_csr() for share, W in zip(shares, kind.rounds, strict=True))
     both = sparse.coo_array(sparse.triu(matrix + matrix.T, 1))
     both.eliminate_zeros()
     if (both.data < 0).any():

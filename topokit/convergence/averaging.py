@@ -5,18 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from fractions import Fraction
-from math import prod
 from typing import Any, Literal
 
 import numpy as np
 
 from topokit.convergence.consensus import consensus_distance, simulate_consensus, simulated_rounds, worst_case_rounds
-from topokit.convergence.proofs.exact import ExactProducts, exact_rounds, removed_modes, row_sum
-from topokit.convergence.proofs.numerical import TOLERANCE, arrival, mixed, run_contraction, wrong_float_column
+from topokit.convergence.proofs.exact import CirculantProducts, ExactProducts, exact_rounds
+from topokit.convergence.proofs.numerical import TOLERANCE, arrival, run_contraction, wrong_float_column
 from topokit.convergence.proofs.windows import Windows, exact_after, require_copies, worst_window
-from topokit.errors import ConvergenceError, InputError, by_name, factor
+from topokit.errors import ConvergenceError, InputError, by_name, count, factor
 from topokit.matrix import MixingMatrix
-from topokit.matrix.circulant import circulant_error, circulant_row
+from topokit.spectral.periods import mixed
 
 __all__ = [
     "AveragingProof",
@@ -92,7 +91,7 @@ class AveragingProof:
         >>> prove_exact_averaging(one_peer_exponential(16)).sentence()
         'exact after 4 rounds, proved'
         """
-        after = f"after {self.period} round{'s' if self.period > 1 else ''}"
+        after = f"after {count(self.period, 'round')}"
         if self.status == "proved":
             return f"exact {after}, proved"
         if self.status == "numerical":
@@ -132,11 +131,6 @@ def prove_exact_averaging(
         Give up rather than do more than about so many multiplications (1e9 take seconds). A period that is not exact
         is nearly always refuted within the time of a few simulated ones; without its contraction, if that takes more.
 
-    Returns
-    -------
-    AveragingProof
-        With a witness if the answer is no.
-
     Raises
     ------
     InputError
@@ -147,10 +141,8 @@ def prove_exact_averaging(
     Notes
     -----
     Weights are exact where the matrices carry fractions, where floats are multiples of 2^-20, and where all rounds are
-    circulant and the others are null filters. Products of fractions are multiplied in whole numbers
-    (`topokit.convergence.proofs.exact`). Circulant rounds with null filters are decided by the zeros of their symbols
-    (`topokit.convergence.proofs.exact`). Only where weights are floating-point numbers is there a tolerance, and then
-    the status is not "proved".
+    circulant and the others are null filters (`topokit.convergence.proofs.exact`). Only where weights are
+    floating-point numbers is there a tolerance, and then the status is not "proved".
 
     Examples
     --------
@@ -163,16 +155,12 @@ def prove_exact_averaging(
     """
     nodes = require_copies(rounds, copies)
     wrong: tuple[int, Sequence[Fraction | float]] | None
-    exact = exact_rounds(rounds)
-    # Which Fourier modes each round removes, where some are null filters and the others rational.
-    modes = [removed_modes(matrix) for matrix in rounds] if exact is None and copies == 1 else []
-    removed = [each for each in modes if each is not None]
-    if exact is not None:
+    if (exact := exact_rounds(rounds)) is not None:
         wrong = _wrong_column(exact, copies, max_work)
         proved = wrong is None
-    elif len(removed) == len(rounds):
-        proved = bool(np.any(removed, axis=0)[1:].all()) and prod(map(row_sum, rounds)) == 1
-        wrong = None if proved else (0, (circulant_error(rounds) + 1 / nodes).tolist())
+    elif copies == 1 and (circulant := CirculantProducts.of(rounds)) is not None:
+        proved = circulant.averages()
+        wrong = None if proved else (0, mixed(rounds, np.eye(1, nodes)[0]).tolist())
     else:
         proved = False
         found = wrong_float_column(rounds, TOLERANCE / nodes, copies=copies)
@@ -201,7 +189,7 @@ def _arrives(rounds: Sequence[MixingMatrix], copies: int) -> bool:
     def errors() -> Iterator[float]:
         state = np.eye(nodes * copies, min(nodes, PROBED_COLUMNS))
         for matrix in rounds:
-            state = matrix.to_csr() @ state
+            state = matrix @ state
             yield float(np.abs(state[:nodes] - 1 / nodes).max()) * nodes
 
     return arrival(errors()) is not None
@@ -237,8 +225,6 @@ def one_peer_exponential_contraction(nodes: int) -> float:
     r(n) = max over 0 < i < n of |sin(pi i 2^tau / n) / (2^tau sin(pi i / n))|, tau = ceil(log2 n): the norm of the
     product of the rounds minus J. It is 0 if and only if n is a power of two.
 
-    nodes: number of nodes, at least 2
-
     Examples
     --------
     >>> round(one_peer_exponential_contraction(12), 4), one_peer_exponential_contraction(16)
@@ -258,12 +244,9 @@ def one_peer_exponential_contraction(nodes: int) -> float:
 def _closed_form(rounds: Sequence[MixingMatrix]) -> float | None:
     """Return r(n) if the rounds are I/2 + P^(2^t)/2, or their transposes, each once and in any order."""
     nodes = rounds[0].nodes
-    offsets = []
-    for matrix in rounds:
-        row = circulant_row(matrix)
-        if row is None or row[0].size != 2 or row[0][0] != 0 or (matrix.weight != 0.5).any():
-            return None
-        offsets.append(int(row[0][1]))
+    if any(W.nonzeros != 2 * nodes or (W.weight != 0.5).any() for W in rounds):
+        return None
+    shifts = sorted(np.unique((W.source - W.target) % nodes).tolist() for W in rounds)
     powers = [1 << t for t in range((nodes - 1).bit_length())]
-    known = sorted(offsets) in (powers, sorted(nodes - p for p in powers))
+    known = shifts in ([[0, p] for p in powers], sorted([0, nodes - p] for p in powers))
     return one_peer_exponential_contraction(nodes) if known else None

@@ -5,9 +5,9 @@ The consensus distance of X, one row a node, is sqrt((1/n) sum_i ||x_i - mean||^
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from itertools import count, islice
-from typing import Any
+from bisect import bisect_left
+from collections.abc import Callable, Iterator
+from itertools import count, cycle, islice
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -15,34 +15,19 @@ from numpy.typing import ArrayLike
 from topokit.convergence.proofs.numerical import product_norm
 from topokit.errors import InputError
 from topokit.kinds import Cyclic, Kind, Teleport
-from topokit.matrix import FloatArray, MixingMatrix
-from topokit.matrix.circulant import period_symbol
-from topokit.spectral import (
-    DENSE_LIMIT,
-    centred,
-    is_symmetric,
-    iterative_norm,
-    period_product,
-    require_rounds,
-    spectrum,
-)
-
-__all__ = ["consensus_distance", "simulate_consensus", "simulated_rounds", "worst_case_rounds"]
+from topokit.matrix import FloatArray
+from topokit.spectral import DENSE_LIMIT, centred, is_symmetric, iterative_norm, period_product, spectrum
+from topokit.spectral.periods import Rounds, require_rounds, squared_symbols
 
 SLACK = 1 + 1e-9  # a norm that meets the factor up to rounding meets it
 PERIODS = 1 << 40  # beyond this many periods, or rounds, nothing is said to converge
-APPLIED = 1 << 14  # the same in rounds, where a product is only ever applied (large, neither circulant nor symmetric)
+APPLIED = 1 << 14  # the same in rounds, where a product is only ever applied (large, and without modes)
 DIVERGED = 1e30  # times the limit: an error of this size will not come back
 STEPPED = 20_000  # the same in rounds, where each is simulated
 
-Rounds = Sequence[MixingMatrix]
-Measure = Callable[[FloatArray], float]
-
 
 def consensus_distance(values: ArrayLike) -> float:
-    """Root mean square distance of the nodes from their mean, sqrt((1/n) sum_i ||x_i - mean||^2).
-
-    values: shape (n,); one row a node
+    """Root mean square distance of the nodes from their mean, one row a node.
 
     Examples
     --------
@@ -69,8 +54,8 @@ def worst_case_rounds(rounds: Rounds, factor: float = 1000, *, copies: int = 1) 
     -------
     int or None
         The smallest t with ||W^(t-1) ... W^(0) - J||_2 <= 1/factor. None if there is none: the norm stays above, or is
-        still above after 2^14 rounds where the product can only be applied (above 1,000 nodes, neither circulant nor a
-        single symmetric matrix) or where a round can enlarge an error.
+        still above after 2^14 rounds where the product can only be applied (above 1,000 nodes, without Fourier modes,
+        and no single normal matrix) or where a round can enlarge an error.
 
     Raises
     ------
@@ -83,16 +68,17 @@ def worst_case_rounds(rounds: Rounds, factor: float = 1000, *, copies: int = 1) 
     >>> [worst_case_rounds(one_peer_exponential(n)) for n in (16, 24)]
     [4, 24]
     """
-    nodes = _require(rounds, factor, doubly_stochastic=copies == 1)
+    nodes = require_rounds(rounds)
+    _require_factor(factor)
     limit = SLACK / factor
     if copies > 1:
         return _by_steps(rounds, limit, copies)
-    moduli = period_symbol(rounds)
-    if moduli is None and len(rounds) == 1:
-        single = spectrum(rounds[0])
-        moduli = np.array([[single.beta]]) if single.normal else None
-    if moduli is not None and moduli.max() <= SLACK:
-        return _by_modes(moduli, lambda m: float(m.max()), limit)
+    _require_sums(rounds)
+    squares = squared_symbols(rounds)
+    if squares is None and len(rounds) == 1 and (single := spectrum(rounds[0])).normal:
+        squares = np.array([[single.beta**2]])
+    if squares is not None and squares.max() <= SLACK**2:
+        return _by_modes(squares, np.max, limit)
     if not all((matrix.weight >= 0).all() or spectrum(matrix).beta <= SLACK for matrix in rounds):
         return _by_steps(rounds, limit)
     return _by_squaring(rounds, limit) if nodes <= DENSE_LIMIT else _by_applying(rounds, limit)
@@ -136,37 +122,27 @@ def simulate_consensus(
     """
     if steps < 0:
         raise InputError(f"the number of steps must not be negative, got {steps}")
-    walk = _Walk(rounds)
-    X = _start(walk.nodes, dim, seed, start)
-    return np.array([error / np.sqrt(walk.nodes) for error in islice(walk.errors(X), steps + 1)])
+    kind = _mixing(rounds)
+    X = _start(kind.nodes, dim, seed, start)
+    return np.array([error / np.sqrt(kind.nodes) for error in islice(_errors(kind, X), steps + 1)])
 
 
-class _Walk:
-    """The rounds of anything that has some, applied one after the other."""
+def _mixing(rounds: Rounds | Kind) -> Kind:
+    """Return the rounds as a kind of schedule; of TELEPORTATION, those among the tokens of the first team."""
+    if isinstance(rounds, Teleport):
+        return Cyclic(rounds.teams[0].rounds)
+    return rounds if isinstance(rounds, Kind) else Cyclic(rounds)
 
-    def __init__(self, rounds: Rounds | Kind) -> None:
-        if isinstance(rounds, Teleport):
-            rounds = rounds.teams[0].rounds
-        if isinstance(rounds, Kind) and not isinstance(rounds, Cyclic):
-            self.nodes, self.copies = rounds.nodes, rounds.copies
-            draw = rounds.round
-            self._matrix: Callable[[int], Any] = lambda t: draw(t).to_csr()
-            return
-        self.copies = rounds.copies if isinstance(rounds, Cyclic) else 1
-        period = rounds.rounds if isinstance(rounds, Cyclic) else rounds
-        self.nodes = require_rounds(period) // self.copies
-        matrices = [matrix.to_csr() for matrix in period]
-        self._matrix = lambda t: matrices[t % len(matrices)]
 
-    def errors(self, X: FloatArray) -> Iterator[float]:
-        """Yield the norm of the first copy's distance from the mean, before the first round and after each."""
-        # Two copies may agree on something that is not the mean of the start, which must not pass for averaging.
-        mean = X.mean(axis=0) if self.copies > 1 else None
-        state = np.concatenate([X] * self.copies)
-        for t in count():
-            first = state[: self.nodes]
-            yield float(np.linalg.norm(first - (first.mean(axis=0) if mean is None else mean)))
-            state = np.asarray(self._matrix(t) @ state)
+def _errors(kind: Kind, X: FloatArray) -> Iterator[float]:
+    """Yield the norm of the first copy's distance from the mean, before the first round and after each."""
+    # Two copies may agree on something that is not the mean of the start, which must not pass for averaging.
+    mean = X.mean(axis=0) if kind.copies > 1 else None
+    state = np.concatenate([X] * kind.copies)
+    for t in count():
+        first = state[: kind.nodes]
+        yield float(np.linalg.norm(first - (first.mean(axis=0) if mean is None else mean)))
+        state = kind.round(t) @ state
 
 
 def simulated_rounds(
@@ -174,8 +150,8 @@ def simulated_rounds(
 ) -> int | None:
     """Count the rounds that shrink the consensus distance of random vectors by a factor.
 
-    Start and distance are those of `simulate_consensus`. Circulant rounds, and one symmetric matrix of at most 1,000
-    nodes, are evaluated mode by mode, which gives the round that simulating finds at any number of rounds.
+    Start and distance are those of `simulate_consensus`. Rounds with Fourier modes, and one symmetric matrix of at
+    most 1,000 nodes, are evaluated mode by mode, which gives the round that simulating finds at any number of rounds.
 
     returned: the first such round; None if there is none (or none within 20,000, where each round is simulated)
 
@@ -185,19 +161,18 @@ def simulated_rounds(
     >>> simulated_rounds(one_peer_exponential(16))
     4
     """
-    period = rounds if not isinstance(rounds, Kind) else rounds.rounds if isinstance(rounds, Cyclic) else None
-    plain = period is not None and not (isinstance(rounds, Cyclic) and rounds.copies > 1)
-    if period is not None:
-        _require(period, factor, doubly_stochastic=plain)
-    walk = _Walk(rounds)
-    X = _start(walk.nodes, dim, seed, None)
+    _require_factor(factor)
+    kind = _mixing(rounds)
+    X = _start(kind.nodes, dim, seed, None)
     X = X - X.mean(axis=0)
     limit = SLACK * float(np.linalg.norm(X)) / factor
-    if plain and period is not None:
-        moduli, weights = _modes(period, X)
-        if moduli is not None and moduli.max() <= SLACK:
-            return _by_modes(moduli, lambda m: float(np.sqrt(weights @ m**2)), limit)
-    for t, distance in enumerate(islice(walk.errors(X), STEPPED + 1)):
+    if isinstance(kind, Cyclic) and kind.copies == 1:
+        _require_sums(kind.rounds)
+        modes = _modes(kind.rounds, X)
+        if modes is not None and modes[0].max() <= SLACK**2:
+            squares, shares = modes
+            return _by_modes(squares, lambda left: (shares * left).sum(), limit)
+    for t, distance in enumerate(islice(_errors(kind, X), STEPPED + 1)):
         if distance <= limit:
             return t
         if distance > DIVERGED * limit:
@@ -205,34 +180,33 @@ def simulated_rounds(
     return None
 
 
-def _modes(period: Rounds, X: FloatArray) -> tuple[FloatArray | None, FloatArray]:
-    """Return the factors by which independent modes shrink, and the squares of X in them, where there are modes."""
-    moduli = period_symbol(period)
-    modes: Any = X
-    if moduli is not None:
-        modes = np.fft.fft(X, axis=0, norm="ortho")
-    elif len(period) == 1 and len(X) <= DENSE_LIMIT and is_symmetric(period[0]):
+def _modes(period: Rounds, X: FloatArray) -> tuple[FloatArray, FloatArray] | None:
+    """Return the squared factors of independent modes in each round, and the squares of X in them, if there are any."""
+    if (squares := squared_symbols(period)) is not None:
+        shape = squares.shape[1:]
+        modes = np.fft.fftn(X.reshape(*shape, -1), axes=range(len(shape)), norm="ortho")
+        return squares, (np.abs(modes) ** 2).sum(axis=-1)
+    if len(period) == 1 and len(X) <= DENSE_LIMIT and is_symmetric(period[0]):
         eigenvalues, vectors = np.linalg.eigh(period[0].to_dense() - 1 / len(X))
-        moduli, modes = np.abs(eigenvalues)[None, :], vectors.T @ X
-    return moduli, (np.abs(modes) ** 2).sum(axis=1)
+        return eigenvalues[None] ** 2, ((vectors.T @ X) ** 2).sum(axis=1)
+    return None
 
 
-def _require(rounds: Rounds, factor: float, *, doubly_stochastic: bool = True) -> int:
-    nodes = require_rounds(rounds)
+def _require_factor(factor: float) -> None:
     if not factor > 1:
         raise InputError(f"the factor by which to shrink must be above 1, got {factor}")
-    if not doubly_stochastic:
-        return nodes
+
+
+def _require_sums(rounds: Rounds) -> None:
     for t, matrix in enumerate(rounds):
         for what, ids in (("row", matrix.target), ("column", matrix.source)):
-            sums = np.bincount(ids, weights=matrix.weight, minlength=nodes)
+            sums = np.bincount(ids, weights=matrix.weight, minlength=matrix.nodes)
             worst = int(np.abs(sums - 1).argmax())
             if abs(sums[worst] - 1) > 1e-6:
                 raise InputError(
                     f"round {t} is not doubly stochastic: its {what} {worst} sums to {sums[worst]:.9g}, and only "
                     "doubly stochastic rounds converge to the mean"
                 )
-    return nodes
 
 
 def _start(nodes: int, dim: int, seed: int | np.random.Generator, start: ArrayLike | None) -> FloatArray:
@@ -244,16 +218,13 @@ def _start(nodes: int, dim: int, seed: int | np.random.Generator, start: ArrayLi
     return X
 
 
-def _by_modes(moduli: FloatArray, measure: Measure, limit: float) -> int | None:
-    """Find the first round at which independent modes measure at most the limit.
-
-    ``moduli[t, k]`` is the factor of mode k in round t, which is at most 1.
-    """
-    period = moduli.prod(axis=0)
+def _by_modes(squares: FloatArray, squared_error: Callable[[FloatArray], float], limit: float) -> int | None:
+    """Find the first round with an error of at most the limit; round t multiplies squared modes by squares[t] <= 1."""
+    period = squares.prod(axis=0)
 
     def small(t: int) -> bool:
-        periods, rest = divmod(t, len(moduli))
-        return measure(period ** float(periods) * moduli[:rest].prod(axis=0)) <= limit
+        periods, rest = divmod(t, len(squares))
+        return squared_error(period ** float(periods) * squares[:rest].prod(axis=0)) <= limit**2
 
     return _first(small, PERIODS)
 
@@ -265,11 +236,7 @@ def _first(holds: Callable[[int], bool], most: int) -> int | None:
         high *= 2
         if high > most:
             return None
-    low = high // 2
-    while high - low > 1:
-        middle = (low + high) // 2
-        low, high = (low, middle) if holds(middle) else (middle, high)
-    return high
+    return bisect_left(range(high), True, lo=high // 2 + 1, key=holds)
 
 
 def _by_squaring(rounds: Rounds, limit: float) -> int | None:
@@ -287,7 +254,7 @@ def _by_squaring(rounds: Rounds, limit: float) -> int | None:
         if product_norm(candidate) > limit:
             state, periods = candidate, periods + (1 << k)
     for t, matrix in enumerate(rounds):
-        state = np.asarray(matrix.to_csr() @ state)
+        state = matrix @ state
         if product_norm(state) <= limit:
             return periods * len(rounds) + t + 1
     return (periods + 1) * len(rounds)
@@ -297,8 +264,7 @@ def _by_applying(rounds: Rounds, limit: float) -> int | None:
     """Bisect over the number of rounds with norms of products that are never formed; no round may enlarge an error."""
 
     def small(t: int) -> bool:
-        product = [rounds[s % len(rounds)] for s in range(t)]
-        return iterative_norm(*centred(product), rounds[0].nodes)[0] <= limit
+        return iterative_norm(*centred(list(islice(cycle(rounds), t))), rounds[0].nodes)[0] <= limit
 
     return _first(small, APPLIED)
 
@@ -309,9 +275,8 @@ def _by_steps(rounds: Rounds, limit: float, copies: int = 1) -> int | None:
     # Doubly stochastic rounds keep J, so that it may be subtracted at once and rounding errors stay relative.
     early, late = (1 / nodes, 0.0) if copies == 1 else (0.0, 1 / nodes)
     state = np.tile(np.eye(nodes) - early, (copies, 1))
-    matrices = [matrix.to_csr() for matrix in rounds]
     for t in range(APPLIED):
-        state = np.asarray(matrices[t % len(matrices)] @ state)
+        state = rounds[t % len(rounds)] @ state
         size = product_norm(state[:nodes] - late)
         if size <= limit:
             return t + 1

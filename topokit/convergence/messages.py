@@ -13,23 +13,11 @@ from topokit.kinds import Cyclic, Kind, Matchings, Pairwise, Sampled
 from topokit.matrix import FloatArray
 from topokit.matrix.traffic import traffic
 
-__all__ = ["busiest_messages", "expected_rounds", "most_messages"]
-
 DRAWN = 100  # rounds drawn at random that are looked at
 
 
 def busiest_messages(kind: Kind, rounds: int) -> float:
-    """Count the messages that the busiest node sends in the first rounds; expected ones, where rounds are drawn.
-
-    kind: the ``rule`` of a schedule
-    rounds: number of rounds, from round 0 on
-    returned: max over nodes of the sum over rounds of the vectors that the node sends
-
-    Notes
-    -----
-    Rounds from a list, matchings and pairs have known probabilities. Samplers and TELEPORTATION treat all nodes alike,
-    so that the mean over nodes and the first 100 rounds is taken, or the first 20 where these have equally many.
-    """
+    """Count the messages that the busiest node sends in the first rounds; expected ones, where rounds are drawn."""
     if not isinstance(kind, Cyclic):
         return rounds * float(_expected(kind).max())
     periods, rest = divmod(rounds, kind.period)
@@ -42,18 +30,13 @@ def _expected(kind: Kind) -> FloatArray:
     if isinstance(kind, Sampled):
         sent = np.array([traffic(W, kind.copies).sent for W in kind.rounds])
         return np.asarray(np.array(kind.probabilities, dtype=np.float64) @ sent)
-    if isinstance(kind, Matchings):
-        chances = np.repeat(np.array(kind.probabilities, dtype=np.float64), [len(pairs) for pairs in kind.matchings])
-        edges = np.concatenate(kind.matchings)
-    elif isinstance(kind, Pairwise):
-        edges, chances = kind.edges, np.array(kind.rates, dtype=np.float64)
-        chances = chances / chances.sum()
-    else:
-        counts = [kind.messages(t) for t in range(DRAWN // 5)]
-        if len(set(counts)) > 1:
-            counts += [kind.messages(t) for t in range(DRAWN // 5, DRAWN)]
-        return np.full(kind.nodes, np.mean(counts) / kind.nodes)
-    return np.bincount(edges.ravel(), np.repeat(chances, 2), kind.nodes).astype(np.float64)
+    if isinstance(kind, Matchings | Pairwise):
+        return np.bincount(kind.edges.ravel(), kind.chances.repeat(2), kind.nodes).astype(np.float64)
+    # Samplers and TELEPORTATION treat all nodes alike; a fifth of the rounds does where these have equally many.
+    counts = [kind.messages(t) for t in range(DRAWN // 5)]
+    if len(set(counts)) > 1:
+        counts += [kind.messages(t) for t in range(DRAWN // 5, DRAWN)]
+    return np.full(kind.nodes, np.mean(counts) / kind.nodes)
 
 
 def most_messages(kind: Kind) -> int:
@@ -62,12 +45,7 @@ def most_messages(kind: Kind) -> int:
 
 
 def expected_rounds(contraction: float, factor: float) -> int | None:
-    """Count the rounds drawn at random that shrink the expected square of every error by factor^2.
-
-    contraction: factor of a round on the expected square of an error
-    factor: by how much errors are to shrink
-    returned: None if there are none
-    """
+    """Count the random rounds that shrink the expected square of every error by factor^2, each by `contraction`."""
     if contraction >= 1:
         return None
     return max(1, ceil(2 * log(factor) / -log(contraction))) if contraction > 0 else 1

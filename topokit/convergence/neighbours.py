@@ -19,12 +19,11 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 import numpy as np
 from scipy.sparse.linalg import LinearOperator, lgmres
 
-from topokit.convergence.expectation import expected_contraction
+from topokit.convergence.expectation import expected_contraction, expected_squares, second_moment
 from topokit.errors import ConvergenceError, InputError
 from topokit.graphs.adjacency import weighted_laplacian
 from topokit.kinds import Cyclic, Drawn, Kind, Matchings, Pairwise, Sampled, Teleport
 from topokit.kinds.faults import sum_fault
-from topokit.kinds.samplers import decimal
 from topokit.matrix import FloatArray, MatrixLike, MixingMatrix
 from topokit.spectral import is_symmetric
 from topokit.spectral.periods import squared_symbols
@@ -70,15 +69,11 @@ class EffectiveNeighbours:
         >>> EffectiveNeighbours(13.0647, 0.99, "Fourier").sentence()
         'noise of the last 100 rounds averages out as over 13.06 nodes (by Fourier transform)'
         """
-        how = {
-            "closed form": "by a closed form",
-            "Fourier": "by Fourier transform",
-            "eigenvalues": "by eigenvalues",
-            "Lyapunov": "by the Lyapunov equation",
-            "simulation": "by simulation",
-        }[self.method]
+        longer = {"closed form": "a closed form", "Fourier": "Fourier transform", "Lyapunov": "the Lyapunov equation"}
         rounds = f"the last {1 / (1 - self.decay):.4g} rounds" if self.decay else "one round"
-        return f"noise of {rounds} averages out as over {self.value:.4g} nodes ({how})"
+        return (
+            f"noise of {rounds} averages out as over {self.value:.4g} nodes (by {longer.get(self.method, self.method)})"
+        )
 
 
 def effective_neighbours(
@@ -133,9 +128,7 @@ def neighbours_by_decay(
     confidence: float = 0.99,
     seed: int = 0,
 ) -> tuple[EffectiveNeighbours, ...]:
-    """Compute the effective numbers of neighbours for several decays.
-
-    Parameters and errors are those of `effective_neighbours`.
+    """Compute the effective numbers of neighbours for several decays; see `effective_neighbours`.
 
     Examples
     --------
@@ -170,26 +163,19 @@ def _kind(what: Schedule | Kind | MatrixLike) -> Kind:
         why = f"rounds of {kind.mixing} schedules are not applied to the values alone"
     if why is not None:
         raise InputError(f"the effective number of neighbours is not defined for this {kind.name} schedule: {why}")
-    for t, W in enumerate(getattr(kind, "rounds", ())):
-        _require_rows(W, t)
+    _require_rows(getattr(kind, "rounds", ()))
     return kind
 
 
 def _excess(kind: Kind, decays: FloatArray) -> tuple[Method, FloatArray]:
     """Compute the excess variance by the first method that the kind of schedule allows."""
-    if isinstance(kind, Drawn):
-        # All numberings are equally likely (or all shifts): E[W^T (I - J) W] is a multiple of I - J.
-        shifts: Any = kind.parameters.get("shifts")
-        if kind.sampler.name != "shift-matching" and shifts is None and (factor := expected_contraction(kind)):
-            return "closed form", (kind.nodes - 1) * factor.value / (1 - decays * factor.value)
-        if kind.sampler.name == "shift":
-            share = float(decimal(kind.parameters["eta"])) * (kind.nodes - 1) / kind.nodes
-            symbol = np.fft.fft(np.bincount(shifts, minlength=kind.nodes) / len(shifts)).real
-            return "Fourier", _by_modes(1 - 2 * share * (1 - share) * (1 - symbol[None, 1:]), decays)
-    if isinstance(kind, Cyclic | Sampled) and (squares := squared_symbols(kind.rounds)) is not None:
-        if isinstance(kind, Sampled):
-            squares = np.array([[float(p) for p in kind.probabilities]]) @ squares
+    if isinstance(kind, Cyclic) and (squares := squared_symbols(kind.rounds)) is not None:
         return "Fourier", _by_modes(squares, decays)
+    if (squares := expected_squares(kind)) is not None:
+        return "Fourier", _by_modes(squares[None], decays)
+    if isinstance(kind, Drawn) and kind.sampler.name != "shift-matching" and (factor := expected_contraction(kind)):
+        # All numberings are equally likely (or all shifts): E[W^T (I - J) W] is a multiple of I - J.
+        return "closed form", (kind.nodes - 1) * factor.value / (1 - decays * factor.value)
     rounds = _expected_rounds(kind)
     if kind.nodes > (most := DRAWN if rounds is None else LARGEST):
         raise ConvergenceError(f"of such rounds it is worked out up to {most} nodes, these have {kind.nodes}")
@@ -200,9 +186,8 @@ def _excess(kind: Kind, decays: FloatArray) -> tuple[Method, FloatArray]:
     if rounds is not None:
         return "Lyapunov", _by_covariance(rounds, kind.nodes, decays)
     drawn = [kind.round(t) for t in range(DRAWS)]
-    for t, W in enumerate(drawn):
-        _require_rows(W, t)
-    return "simulation", _by_covariance([_of_list([(1 / DRAWS, W) for W in drawn])], kind.nodes, decays)
+    _require_rows(drawn)
+    return "simulation", _by_covariance([_of_terms([(1 / DRAWS, W.to_csr()) for W in drawn])], kind.nodes, decays)
 
 
 def _require_stationary(stationary: bool, decay: float) -> None:
@@ -214,19 +199,21 @@ def _require_stationary(stationary: bool, decay: float) -> None:
 
 
 def _by_modes(squares: FloatArray, decays: FloatArray) -> FloatArray:
-    """Return the excess of a period whose rounds multiply the variances of modes, shape (rounds, n), 0 for the mean."""
+    """Return the excess of a period in which round t multiplies the variances of modes by squares[t]."""
     result = []
     for decay in decays:
-        growth = decay ** len(squares) * np.prod(squares, axis=0)
+        growth = decay ** len(squares) * squares.prod(axis=0)
         _require_stationary(bool(growth.max() < 1), decay)
-        value = _around(squares, np.zeros(squares.shape[1]), decay)[-1] / (1 - growth)
-        result.append(sum(float(row.sum()) for row in _around(squares, value, decay)) / len(squares))
+        variance = np.zeros_like(growth)
+        for row in squares:
+            variance = row * (decay * variance + 1)
+        variance /= 1 - growth  # that which comes back after a period
+        total = 0.0
+        for row in squares:
+            variance = row * (decay * variance + 1)
+            total += float(variance.sum())
+        result.append(total / len(squares))
     return np.array(result)
-
-
-def _around(squares: FloatArray, value: FloatArray, decay: float) -> list[FloatArray]:
-    """Return the variances of the modes after each round of a period."""
-    return [value := row * (decay * value + 1) for row in squares]
 
 
 def _by_covariance(rounds: Sequence[Round], nodes: int, decays: FloatArray) -> FloatArray:
@@ -262,49 +249,30 @@ def _by_covariance(rounds: Sequence[Round], nodes: int, decays: FloatArray) -> F
 def _expected_rounds(kind: Kind) -> list[Round] | None:
     """Return what the rounds of a period, or a random one, do to a covariance; None for kinds without a formula."""
     if isinstance(kind, Cyclic):
-        return [_of_list([(1.0, W)]) for W in kind.rounds]
-    if isinstance(kind, Sampled):
-        return [_of_list([(float(p), W) for p, W in zip(kind.probabilities, kind.rounds, strict=True)])]
-    if isinstance(kind, Matchings):
-        return [_of_matchings(kind)]
+        return [_of_terms([(1.0, W.to_csr())]) for W in kind.rounds]
+    if isinstance(kind, Sampled | Matchings):
+        return [_of_terms(second_moment(kind))]
     return [_of_pairs(kind)] if isinstance(kind, Pairwise) else None
 
 
-def _of_list(rounds: Sequence[tuple[float, MixingMatrix]]) -> Round:
-    parts = [(p, W.to_csr()) for p, W in rounds if p]
-    return lambda X: np.asarray(sum(p * (W @ (W @ X).T).T for p, W in parts))
+def _of_terms(terms: Sequence[tuple[float, Any]]) -> Round:
+    return lambda X: np.asarray(sum(c * (A @ (A @ X).T).T for c, A in terms))
 
 
 def _of_pairs(kind: Pairwise) -> Round:
-    rates = np.array([float(rate) for rate in kind.rates])
-    chances = rates / rates.sum()
-    mean = weighted_laplacian(kind.nodes, kind.edges, chances)
+    mean = weighted_laplacian(kind.nodes, kind.edges, kind.chances)
     u, v = kind.edges.T
 
     def expected(X: FloatArray) -> FloatArray:
         # W = I - d d^T / 2 with d = e_u - e_v: expand W X W, and take the mean over the edges.
         across = X[u, u] + X[v, v] - X[u, v] - X[v, u]
-        inner = weighted_laplacian(kind.nodes, kind.edges, chances * across / 4)
+        inner = weighted_laplacian(kind.nodes, kind.edges, kind.chances * across / 4)
         return np.asarray(X - (mean @ X + (mean @ X.T).T) / 2 + inner.toarray())
 
     return expected
 
 
-def _of_matchings(kind: Matchings) -> Round:
-    alpha = float(kind.weight)
-    parts = [
-        (alpha * float(p), alpha**2 * float(p * (1 - p)), weighted_laplacian(kind.nodes, edges, np.ones(len(edges))))
-        for edges, p in zip(kind.matchings, kind.probabilities, strict=True)
-    ]
-
-    def expected(X: FloatArray) -> FloatArray:
-        moved = X - sum(share * (L @ X) for share, _, L in parts)
-        moved = moved - sum(share * (L @ moved.T).T for share, _, L in parts)
-        return np.asarray(moved + sum(spread * (L @ (L @ X).T).T for _, spread, L in parts))
-
-    return expected
-
-
-def _require_rows(W: MixingMatrix, t: int) -> None:
-    if (fault := sum_fault(W, "row")) is not None:
-        raise InputError(f"row {fault[0]} of round {t} sums to {float(fault[1]):.12g}; expected 1")
+def _require_rows(rounds: Sequence[MixingMatrix]) -> None:
+    for t, W in enumerate(rounds):
+        if (fault := sum_fault(W, "row")) is not None:
+            raise InputError(f"row {fault[0]} of round {t} sums to {float(fault[1]):.12g}; expected 1")

@@ -6,12 +6,12 @@ from typing import Any
 
 import numpy as np
 from scipy import sparse
+from scipy.sparse.linalg import splu
 
 from topokit.errors import ConvergenceError, InputError
+from topokit.graphs.messages import require_connected
 from topokit.kinds.faults import sum_fault
 from topokit.matrix import EPS, FloatArray, MatrixLike, MixingMatrix
-
-__all__ = ["perron_vector"]
 
 FACTORED = 1000  # up to this many nodes a sparse factorisation is cheap whatever the graph
 POWER_STEPS = 2000  # of the power method, above that
@@ -22,20 +22,8 @@ RESIDUAL = 1e-9  # how far, relative to itself, an entry may be from solving its
 def perron_vector(matrix: MatrixLike) -> FloatArray:
     """Compute the stationary distribution pi of a column-stochastic matrix: W pi = pi, all positive, sum 1.
 
-    x <- W x keeps the sum of the values and spreads it as pi says: x_i tends to pi_i n times the mean (where W^t
-    converges, for which one positive self weight is enough). Push-sum divides it by a number that starts from 1 and is
-    mixed in the same way, and so tends to n pi_i. pi is 1/n everywhere if and only if rows sum to 1 too; the smallest
-    n pi_i tells how far push-sum has to divide.
-
-    matrix: shape (n, n); nonnegative, strongly connected, columns sum to 1
-    returned: shape (n,)
-
-    Examples
-    --------
-    Node 0 sends half to node 1, which sends everything back:
-
-    >>> perron_vector(np.array([[0.5, 1.0], [0.5, 0.0]])).round(4)
-    array([0.6667, 0.3333])
+    Under x <- W x, x_i tends to n pi_i times the mean, if some self weight is positive. Push-sum divides by a number
+    that is mixed in the same way and tends to n pi_i: the smallest one tells how far it has to divide.
     """
     W = MixingMatrix.from_matrix(matrix)
     _require_stochastic(W)
@@ -51,8 +39,6 @@ def perron_vector(matrix: MatrixLike) -> FloatArray:
 
 
 def _require_stochastic(W: MixingMatrix) -> None:
-    from scipy.sparse.csgraph import connected_components
-
     negative = np.flatnonzero(W.weight < 0)
     if negative.size:
         k = int(negative[0])
@@ -61,13 +47,7 @@ def _require_stochastic(W: MixingMatrix) -> None:
         )
     if (fault := sum_fault(W, "column")) is not None:
         raise InputError(f"column {fault[0]} sums to {fault[1]}; a Perron vector needs columns that sum to 1")
-    count, label = connected_components(W.to_csr().T, directed=True, connection="strong")
-    if count > 1:
-        other = int(np.argmax(label != label[0]))
-        raise InputError(
-            f"the matrix is not strongly connected ({count} strong components): mass does not get both from node 0 to "
-            f"node {other} and back, so that there is no unique positive Perron vector"
-        )
+    require_connected(W.to_csr().T)
 
 
 def _power_method(W: sparse.csr_array) -> FloatArray | None:
@@ -85,8 +65,6 @@ def _power_method(W: sparse.csr_array) -> FloatArray | None:
 
 def _factored(W: sparse.csr_array) -> FloatArray:
     """Solve for pi relative to its value at one node, by an LU factorisation; refuse what rounding decides."""
-    from scipy.sparse.linalg import splu
-
     n = W.shape[0]
     if n == 1:
         return np.ones(1)

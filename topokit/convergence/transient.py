@@ -1,6 +1,7 @@
 """How long decentralized SGD takes until its topology no longer matters: effective mixing time, transient iterations.
 
-After T iterations the mean squared gradient norm of DSGD is, up to constants, at most (Koloskova et al. 2020)
+After T iterations the mean squared gradient norm of DSGD is, up to constants, at most (Koloskova, Loizou, Boreiri,
+Jaggi, Stich, "A Unified Theory of Decentralized SGD with Changing Topology and Local Updates", ICML 2020, Theorem 2)
 
     sqrt(L r0 sigma^2 / (n T)) + (L^2 r0^2 (sigma^2 h + zeta^2 h^2) / T^2)^(1/3) + L r0 h / T,
 
@@ -8,6 +9,7 @@ with L the smoothness, r0 the initial gap f(x0) - f*, sigma^2 the variance of gr
 the topology only h enters, the effective mixing time. The first term, which does not know it and falls with n, is the
 linear speed-up; the iterations before it dominates are called transient. The first two terms are equal at
 T = L r0 n^3 (sigma^2 h + zeta^2 h^2)^2 / sigma^6, the first and the third at T = L r0 n h^2 / sigma^2, not later.
+Ying, Yuan, Chen, Hu, Pan and Yin (NeurIPS 2021) compare topologies by them.
 """
 
 from __future__ import annotations
@@ -108,15 +110,8 @@ def effective_mixing_time(source: Schedule | Kind | MixingMatrix, *, contraction
         proved, or the root of the expected squared contraction of random rounds.
     returned: for `Pairwise` a round is one event, an averaging of two nodes
 
-    Notes
-    -----
     A period that averages exactly counts as a whole, h = tau, though errors shrink before its end: this is a coarse
     figure. Where one period contracts nothing (a de Bruijn graph), so many are taken together that they do.
-
-    References
-    ----------
-    .. [1] A. Koloskova, N. Loizou, S. Boreiri, M. Jaggi, S. U. Stich, "A Unified Theory of Decentralized SGD with
-       Changing Topology and Local Updates", ICML 2020.
 
     Examples
     --------
@@ -195,13 +190,6 @@ def transient_iterations(
     smoothness, initial_gap: L and r0 = f(x0) - f*
     noise: sigma, standard deviation of a gradient; without noise there is no linear speed-up
     heterogeneity: zeta, the size of the differences between the gradients of nodes; 0 for i.i.d. data
-
-    References
-    ----------
-    .. [1] A. Koloskova, N. Loizou, S. Boreiri, M. Jaggi, S. U. Stich, "A Unified Theory of Decentralized SGD with
-       Changing Topology and Local Updates", ICML 2020, Theorem 2.
-    .. [2] B. Ying, K. Yuan, Y. Chen, H. Hu, P. Pan, W. Yin, "Exponential Graph is Provably Efficient for Decentralized
-       Deep Training", NeurIPS 2021.
 
     Examples
     --------

@@ -129,9 +129,14 @@ def _drawn_shift(nodes: int, words: Words, shifts: Sequence[int] | None) -> int:
     return 1 + words.below(nodes - 1) if shifts is None else shifts[words.below(len(shifts))]
 
 
+def peer_weight(nodes: int, eta: Any) -> Fraction:
+    """Return the weight of the peer in EquiDyn, eta (n - 1) / n."""
+    return decimal(eta) * Fraction(nodes - 1, nodes)
+
+
 def _exchanged(nodes: int, target: IntArray, source: IntArray, eta: Any) -> MixingMatrix:
-    """Return I + eta (n - 1) / n (S - D): each target gives its source this weight, and itself the rest."""
-    share = decimal(eta) * Fraction(nodes - 1, nodes)
+    """Let each target give its source the weight of a peer, and itself the rest."""
+    share = peer_weight(nodes, eta)
     return round_of_parts(nodes, [(target, source, share), (target, target, 1 - share)])
 
 

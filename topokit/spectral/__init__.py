@@ -1,19 +1,11 @@
 """Spectra of mixing matrices and graphs, at any size: each number comes with the bounds that it lies between.
 
-==============  ========================================================================================
-`one_matrix`    SLEM, spectral gap and beta of one mixing matrix
-`laplacians`    algebraic connectivity and largest Laplacian eigenvalue of a graph
-`periods`       products of rounds, their eigenvalues and norms
-`groups`        Fourier transforms over products of cycles: circulant matrices, tori, hypercubes
-`lanczos`       both ends of the spectrum of an operator, and of a weighted Laplacian
-`sparse_forms`  sparse matrices as these methods take them
-==============  ========================================================================================
+`one_matrix` has the SLEM and beta of a mixing matrix, `laplacians` the ends of a graph's Laplacian spectrum, `periods`
+products of rounds. They use Fourier transforms (`groups`), dense decompositions, or else `lanczos`.
 """
 
-from topokit.spectral.bounds import Bounds, Spectrum
-from topokit.spectral.lanczos import Interval
+from topokit.spectral.bounds import DENSE_LIMIT, Bounds, Interval, Spectrum
 from topokit.spectral.laplacians import LaplacianBounds, fiedler_value, laplacian_bounds, laplacian_extremes
-from topokit.spectral.limits import DENSE_LIMIT
 from topokit.spectral.one_matrix import beta, is_normal, is_symmetric, slem, spectral_gap, spectrum
 from topokit.spectral.periods import centred, eigenvalues, iterative_norm, period_product, require_rounds
 

@@ -5,11 +5,24 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from math import ceil, log10
 
-__all__ = ["NOT_NORMAL", "Bounds", "Spectrum", "digits_for", "put_together", "up_to_rounding"]
-
-NOT_NORMAL = "W is not normal: its eigenvalues cannot be computed reliably; beta and the norm of a period can"
-SMALL_GAP = 1e-3  # below it, 1 - SLEM has lost digits that the gap may have
+DENSE_LIMIT = 1000  # nodes up to which dense eigenvalues cost less than a second
+TOLERANCE = 1e-3  # width of an interval, relative to the spectral gap
+FAILURE = 1e-6  # probability with which an interval may be wrong, over the random start
+MAX_SECONDS = 60.0  # after which the interval that was reached is reported
 ROUNDING = 1e-5  # relative to the gap: bounds that close are told as one number
+
+
+@dataclass(frozen=True)
+class Interval:
+    """Where a number lies: lower <= number <= upper."""
+
+    lower: float
+    upper: float
+
+    @property
+    def width(self) -> float:
+        """Difference of the bounds."""
+        return self.upper - self.lower
 
 
 @dataclass(frozen=True)
@@ -38,25 +51,11 @@ class Bounds:
         return self.upper - self.lower
 
     def words(self) -> str:
-        """Say how the bounds were obtained.
-
-        Examples
-        --------
-        >>> Bounds(0.5, 0.5, 0.0, "Fourier transform", "Fourier transform").words()
-        'Fourier transform'
-        >>> Bounds(0.5, 0.6, 1e-9, "a Rayleigh quotient", "412 steps").words()
-        'below by a Rayleigh quotient, above by 412 steps, but for a probability of 1e-09'
-        """
+        """Say how the bounds were obtained."""
         if self.how_lower == self.how_upper:
             return self.how_lower
         doubt = f", but for a probability of {self.failure:.2g}" if self.failure else ""
         return f"below by {self.how_lower}, above by {self.how_upper}{doubt}"
-
-
-def digits_for(gap: float, width: float) -> int:
-    """Choose the number of decimals that show a gap, and the first digits of a width."""
-    smallest = min(abs(gap) / 1e3, width / 3 if width > 0 else 1.0)
-    return min(max(6, ceil(-log10(max(smallest, 1e-17)))), 16)
 
 
 @dataclass(frozen=True)
@@ -67,12 +66,13 @@ class Spectrum:
     gap: 1 - SLEM; where it is small, with an accuracy of its own, which subtraction would lose
     beta: ||W - J||_2
     normal: whether W commutes with its transpose; then SLEM = beta
-    method: fourier transform over one cycle, or over a product of cycles; a dense decomposition; Lanczos iterations; or
-        the norm 1 of a graph that falls apart or swaps sides
+    method: "circulant" or "Fourier" (over a product of cycles), "dense", "Lanczos", or "components" (the norm 1 of a
+        graph that falls apart or swaps sides)
     residual: kept for callers of the first release
     reason: why there is no SLEM, or why its bounds are wider than was asked for
     bounds: between which ||W - J||_2 lies, which for normal matrices is the SLEM
-    ends: largest and smallest eigenvalue of W - J on the complement of the constant vector, where W is symmetric
+    ends: largest and smallest eigenvalue of W - J on the complement of the constant vector, where W is symmetric. Of
+        Lanczos, the one that does not decide the SLEM may be a rough estimate.
     """
 
     slem: float | None
@@ -108,31 +108,10 @@ class Spectrum:
         name = "beta" if self.slem is None else "SLEM"
         gap = 1 - self.beta
         rounding = self.bounds.width <= ROUNDING * max(abs(gap), ROUNDING)
-        digits = digits_for(gap, 0.0 if rounding else self.bounds.width)
+        # Enough decimals to show the gap, and the first digit of the width.
+        smallest = min(abs(gap) / 1e3, 1.0 if rounding else self.bounds.width / 3)
+        digits = min(max(6, ceil(-log10(max(smallest, 1e-17)))), 16)
         low, high = (f"{value:.{digits}f}" for value in (self.bounds.lower, self.bounds.upper))
         number = f"{self.beta:.{digits}f}" if rounding else f"{low} to {high}"
         text = f"{name} {number}: {self.bounds.words()}"
         return f"{text}; {self.reason}" if self.reason else text
-
-
-def put_together(
-    norm: float,
-    bounds: Bounds,
-    normal: bool,
-    method: str,
-    *,
-    gap: float | None = None,
-    ends: tuple[float, float] | None = None,
-    reason: str | None = None,
-) -> Spectrum:
-    """Put a result together; the gap is taken as it is where subtraction would lose its digits."""
-    if not normal:
-        reason = NOT_NORMAL if reason is None else f"{NOT_NORMAL}; {reason}"
-        return Spectrum(None, None, norm, normal, method, reason=reason, bounds=bounds)
-    own = gap is not None and 0 < gap < SMALL_GAP
-    return Spectrum(norm, gap if own else 1 - norm, norm, normal, method, reason=reason, bounds=bounds, ends=ends)
-
-
-def up_to_rounding(norm: float, how: str, error: float) -> Bounds:
-    """Widen a number by the rounding errors of the way it was computed."""
-    return Bounds(max(norm - error, 0.0), norm + error, 0.0, how, how)

@@ -7,17 +7,17 @@ of i and j in mixed radix, digit by digit. That is read off the matrix, so that 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from math import prod
+from itertools import islice
 from typing import Any
 
 import numpy as np
 from scipy import sparse
 
 from topokit.matrix import FloatArray
+from topokit.matrix.factors import divisors
 
-__all__ = ["group_shape", "group_symbol", "laplacian_modes", "turns"]
-
-SEARCHED = 4000  # rows that are compared before
+SEARCHED = 4000  # sizes of digits that are tried on a few rows
+COMPARED = 8  # shapes that are compared with the whole matrix
 
 
 def group_shape(W: sparse.csr_array) -> tuple[int, ...] | None:
@@ -29,17 +29,16 @@ def group_shape(W: sparse.csr_array) -> tuple[int, ...] | None:
     n = W.shape[0]
     if n < 2 or W.nnz == 0 or W.nnz % n or (np.diff(W.indptr) != W.nnz // n).any():
         return None
-    for tried, shape in enumerate(_candidates(W)):
-        if tried == 8:  # shapes that are compared with the whole matrix
-            return None
-        if _invariant(W, shape):
-            return shape
-    return None
+    return next((shape for shape in islice(_candidates(W), COMPARED) if _invariant(W, shape)), None)
 
 
 def _row(W: sparse.csr_array, i: int) -> tuple[Any, Any]:
     own = slice(int(W.indptr[i]), int(W.indptr[i + 1]))
     return W.indices[own].astype(np.int64), W.data[own]
+
+
+def _first_row(W: sparse.csr_array) -> FloatArray:
+    return np.bincount(*_row(W, 0), minlength=W.shape[0]).astype(np.float64)
 
 
 def _candidates(W: sparse.csr_array) -> Iterator[tuple[int, ...]]:
@@ -64,7 +63,7 @@ def _candidates(W: sparse.csr_array) -> Iterator[tuple[int, ...]]:
         if stride == n:
             yield shape
             return
-        for size in _divisors(n // stride):
+        for size in reversed(divisors(n // stride)):
             left -= 1
             if left < 0:
                 return
@@ -74,19 +73,11 @@ def _candidates(W: sparse.csr_array) -> Iterator[tuple[int, ...]]:
     return extend(1, ())
 
 
-def _divisors(number: int) -> list[int]:
-    """Return the divisors above 1, the largest first."""
-    small = [d for d in range(1, int(number**0.5) + 1) if number % d == 0]
-    return sorted({d for s in small for d in (s, number // s)} - {1}, reverse=True)
-
-
 def _invariant(W: sparse.csr_array, shape: tuple[int, ...]) -> bool:
     """Compare every entry with that of row 0 at the same difference."""
     n = W.shape[0]
     width = W.nnz // n
-    expected = np.zeros(n)
-    columns, values = _row(W, 0)
-    expected[columns] = values
+    expected = _first_row(W)
     for start in range(0, n, block := max(1, 1_000_000 // width)):
         own = slice(start * width, min(start + block, n) * width)
         source = W.indices[own].astype(np.int64)
@@ -103,10 +94,7 @@ def _invariant(W: sparse.csr_array, shape: tuple[int, ...]) -> bool:
 
 def group_symbol(W: sparse.csr_array, shape: tuple[int, ...]) -> Any:
     """Return the eigenvalues of an invariant matrix at all Fourier modes, an array of the given shape."""
-    row = np.zeros(prod(shape))
-    columns, values = _row(W, 0)
-    row[columns] = values
-    return np.fft.fftn(row.reshape(shape))
+    return np.fft.fftn(_first_row(W).reshape(shape))
 
 
 def turns(modes: Any, nodes: Any, shape: tuple[int, ...]) -> FloatArray:

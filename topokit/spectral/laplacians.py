@@ -1,24 +1,30 @@
-"""The ends of a graph's Laplacian spectrum: algebraic connectivity and largest eigenvalue, between bounds."""
+"""The ends of a graph's Laplacian spectrum: algebraic connectivity and largest eigenvalue, between bounds.
+
+Lanczos is done after some hundred products on graphs that mix well. On others, such as paths and grids, the largest
+eigenvalue of the inverse is found in some ten steps, where small separators make a triangular factorisation cheap.
+"""
 
 from __future__ import annotations
 
+import time
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any
 
 import networkx as nx
 import numpy as np
 from scipy import sparse
+from scipy.sparse.csgraph import connected_components, reverse_cuthill_mckee
+from scipy.sparse.linalg import splu
 
-from topokit.errors import InputError
-from topokit.matrix import EPS, Graph
-from topokit.spectral import limits
+from topokit.errors import ConvergenceError, InputError
+from topokit.graphs.adjacency import GraphLike, asymmetric_pair, pattern_of
+from topokit.matrix import EPS, FloatArray
+from topokit.spectral.bounds import DENSE_LIMIT, FAILURE, MAX_SECONDS, TOLERANCE, Interval
 from topokit.spectral.groups import group_shape, laplacian_modes
-from topokit.spectral.lanczos import Interval, laplacian_ends
-from topokit.spectral.sparse_forms import Weighted, as_csr, asymmetry
+from topokit.spectral.lanczos import Ends, Goal, TooWide, lanczos
+from topokit.spectral.sparse_forms import absolute_sums, as_csr
 
-__all__ = ["LaplacianBounds", "fiedler_value", "laplacian_bounds", "laplacian_extremes", "weighted_bounds"]
-
-AnyGraph: TypeAlias = "Graph | sparse.sparray | sparse.spmatrix"
+SEPARATOR = 4.0  # bandwidth of matrices that are factorised, relative to that of a square grid
 
 
 @dataclass(frozen=True)
@@ -36,22 +42,18 @@ class LaplacianBounds:
 
 
 def laplacian_bounds(
-    graph: AnyGraph,
+    graph: GraphLike,
     *,
-    tolerance: float = limits.TOLERANCE,
-    failure: float = limits.FAILURE,
+    tolerance: float = TOLERANCE,
+    failure: float = FAILURE,
     seed: int = 0,
-    max_seconds: float = limits.MAX_SECONDS,
+    max_seconds: float = MAX_SECONDS,
 ) -> LaplacianBounds:
     """Bound the second smallest and the largest eigenvalue of the unweighted graph Laplacian.
 
     graph: shape (n, n); undirected graph of at least 2 nodes, or the pattern of its adjacency matrix. Edge attributes,
         values and self-loops are ignored.
-    tolerance: how wide the bounds may be, relative to each eigenvalue. They are narrower where that costs little, and
-        wider where `max_seconds` are over.
-    failure: probability with which bounds from a random start may be wrong
-    seed: of the random start
-    max_seconds: seconds after which an iteration stops
+    tolerance, failure, seed, max_seconds: as in `spectrum`; the tolerance is relative to each eigenvalue
 
     Examples
     --------
@@ -59,35 +61,10 @@ def laplacian_bounds(
     >>> found.method, f"{found.fiedler.lower:.6g}"
     ('Lanczos', '3.94784e-07')
     """
-    return weighted_bounds(Weighted.of(_adjacency(graph)), tolerance, failure, seed, max_seconds)
+    return _bounds(_adjacency(graph), Goal(tolerance, failure, seed, max_seconds), both=True)
 
 
-def weighted_bounds(
-    graph: Weighted, tolerance: float, failure: float, seed: int, max_seconds: float, *, both: bool = True
-) -> LaplacianBounds:
-    """Bound the ends of the spectrum of a weighted Laplacian; `both` to the tolerance, or the smaller one alone."""
-    if (shape := group_shape(graph.weights)) is not None:
-        modes = laplacian_modes(graph.weights, shape)[1:]
-        ends = float(modes.min()), float(modes.max())
-        method, error = "Fourier", 0.0
-    elif graph.nodes <= limits.DENSE_LIMIT:
-        ends = tuple(np.linalg.eigvalsh(graph.laplacian().toarray())[[1, -1]].tolist())
-        method, error = "dense", graph.nodes * EPS * max(ends[1], 1.0)
-    else:
-        floor = 64 * EPS * graph.largest()
-
-        def needs(low: Interval, high: Interval, width: float) -> bool:
-            return any(end.width > max(width * end.lower, floor) for end in (low, high)[: 1 + both])
-
-        low, high, _ = laplacian_ends(
-            graph, needs, tolerance=tolerance, failure=failure, seed=seed, max_seconds=max_seconds
-        )
-        return LaplacianBounds(low, high, failure, "Lanczos")
-    low, high = (Interval(end * (1 - 8 * EPS) - error, end * (1 + 8 * EPS) + error) for end in ends)
-    return LaplacianBounds(low, high, 0.0, method)
-
-
-def laplacian_extremes(graph: AnyGraph) -> tuple[float, float]:
+def laplacian_extremes(graph: GraphLike) -> tuple[float, float]:
     """Second smallest and largest eigenvalue (mu_2, mu_n) of the unweighted graph Laplacian; see `laplacian_bounds`.
 
     Examples
@@ -104,7 +81,7 @@ def laplacian_extremes(graph: AnyGraph) -> tuple[float, float]:
     return max(low, 0.0), max(high, low)
 
 
-def fiedler_value(graph: AnyGraph) -> float:
+def fiedler_value(graph: GraphLike) -> float:
     """Algebraic connectivity mu_2 of the unweighted graph, 0 if it is disconnected; see `laplacian_bounds`.
 
     Examples
@@ -115,25 +92,119 @@ def fiedler_value(graph: AnyGraph) -> float:
     return laplacian_extremes(graph)[0]
 
 
-def _adjacency(graph: AnyGraph) -> sparse.csr_array:
-    """Return the adjacency matrix of ones."""
+def weighted_connectivity(weights: sparse.csr_array, goal: Goal, widest: float, floor: float = 0.0) -> Interval:
+    """Bound mu_2 of a weighted graph, or refuse where the bounds stay wider than `widest` of it and than `floor`.
+
+    The upper end is a Rayleigh quotient, and the best estimate.
+    """
+    low = _bounds(off_diagonal(weights), goal, both=False).fiedler
+    if low.width > max(widest * low.upper, floor):
+        raise ConvergenceError(
+            f"the algebraic connectivity of {weights.shape[0]} nodes is only known to be from {max(low.lower, 0):.9g} "
+            f"to {low.upper:.9g} after {goal.max_seconds:g} seconds"
+        )
+    return low
+
+
+def off_diagonal(matrix: sparse.csr_array) -> sparse.csr_array:
+    """Return the weighted graph of a symmetric matrix; with row sums 1, the matrix is I minus its Laplacian."""
+    return as_csr(matrix - sparse.diags_array(matrix.diagonal()))
+
+
+def laplacian_of(weights: sparse.csr_array) -> sparse.csr_array:
+    """Return the Laplacian of a weighted graph."""
+    return as_csr(sparse.diags_array(weights @ np.ones(weights.shape[0])) - weights)
+
+
+def _adjacency(graph: GraphLike) -> sparse.csr_array:
+    """Return the adjacency matrix of ones, without loops."""
     if isinstance(graph, nx.Graph):
         if graph.is_directed():
             raise InputError("the Laplacian is defined for undirected graphs, this one is directed")
-        number = {node: i for i, node in enumerate(graph.nodes)}
-        shape: Any = (len(number), len(number))
-        pairs = np.array([(number[u], number[v]) for u, v in graph.edges()], dtype=np.int64).reshape(-1, 2)
-        rows, cols = np.concatenate((pairs, pairs[:, ::-1])).T
-    else:
-        entries: Any = graph
-        coo = sparse.coo_array(entries)
-        shape, (rows, cols) = coo.shape, coo.coords
-        rows, cols = rows[coo.data != 0], cols[coo.data != 0]
-    if len(shape) != 2 or shape[0] != shape[1] or shape[0] < 2:
-        raise InputError(f"the Laplacian needs a graph of at least 2 nodes, got an adjacency matrix of shape {shape}")
-    off = rows != cols
-    A = as_csr(sparse.csr_array((np.ones(int(off.sum())), (rows[off], cols[off])), shape=shape))
-    A.data[:] = 1  # entries given twice have been added up
-    if asymmetry(A) != (0, 0):
+        graph = nx.to_scipy_sparse_array(graph, weight=None) if graph else sparse.csr_array((0, 0))
+    entries: Any = graph
+    pattern = pattern_of(sparse.coo_array(entries))
+    if pattern.shape[0] < 2:
+        raise InputError(f"the Laplacian needs a graph of at least 2 nodes, got {pattern.shape[0]}")
+    if asymmetric_pair(pattern) is not None:
         raise InputError("the Laplacian is defined for undirected graphs, this adjacency matrix is not symmetric")
-    return A
+    return off_diagonal(as_csr(pattern))
+
+
+def _bounds(weights: sparse.csr_array, goal: Goal, *, both: bool) -> LaplacianBounds:
+    """Bound the ends of the spectrum of a weighted Laplacian; `both` to the tolerance, or the smaller one alone."""
+    nodes = weights.shape[0]
+    if (shape := group_shape(weights)) is not None:
+        values = np.sort(laplacian_modes(weights, shape)[1:])
+        method, error = "Fourier", 0.0
+    elif nodes <= DENSE_LIMIT:
+        values = np.linalg.eigvalsh(laplacian_of(weights).toarray())[1:]
+        method, error = "dense", nodes * EPS * max(float(values[-1]), 1.0)
+    else:
+        floor = 128 * EPS * float(absolute_sums(weights).max())
+
+        def too_wide(low: Interval, high: Interval, tolerance: float) -> bool:
+            return any(end.width > max(tolerance * end.lower, floor) for end in ((low, high) if both else (low,)))
+
+        low, high, _ = laplacian_ends(weights, too_wide, goal)
+        return LaplacianBounds(low, high, goal.failure, "Lanczos")
+    low, high = (Interval(end * (1 - 8 * EPS) - error, end * (1 + 8 * EPS) + error) for end in values[[0, -1]].tolist())
+    return LaplacianBounds(low, high, 0.0, method)
+
+
+def laplacian_ends(weights: sparse.csr_array, too_wide: TooWide, goal: Goal) -> Ends:
+    """Bound both ends of a weighted Laplacian's spectrum on the complement of the constant vector, by Lanczos."""
+    deadline = time.perf_counter() + goal.max_seconds
+    L, nodes, radius = laplacian_of(weights), weights.shape[0], absolute_sums(weights)
+    degree, nonnegative = L.diagonal(), bool((weights.data >= 0).all())
+    gershgorin = Interval(0.0 if nonnegative else float((degree - radius).min()), float((degree + radius).max()))
+    known = None
+    if nonnegative and connected_components(weights, directed=False)[0] > 1:
+        known = Interval(0.0, 0.0)
+    elif nonnegative and _has_small_separators(L):
+        known = _by_inverse(L, gershgorin.upper, goal)
+    # No further step narrows an end that is known, so its width must not keep the iteration going.
+    settled = known and Interval(known.upper, known.upper)
+    # The constant vector gets the mean of the other eigenvalues, and is at no end of the spectrum.
+    mean = float(degree.sum()) / max(1, nodes - 1)
+    found = lanczos(
+        lambda x: L @ x + mean * x.mean(),
+        nodes,
+        gershgorin,
+        lambda low, high, tolerance: too_wide(settled or low, high, tolerance),
+        L.nnz + 8 * nodes,
+        goal._replace(max_seconds=deadline - time.perf_counter()),
+    )
+    return found._replace(low=known or found.low)
+
+
+def _has_small_separators(L: sparse.csr_array) -> bool:
+    """Tell whether a factorisation is short, as of trees and rings, and where some order keeps neighbours near."""
+    nodes = L.shape[0]
+    if L.nnz < 3.02 * nodes:
+        return True
+    place = np.argsort(reverse_cuthill_mckee(L, symmetric_mode=True))
+    bandwidth = np.abs(np.repeat(place, np.diff(L.indptr)) - place[L.indices]).max()
+    return bool(bandwidth <= SEPARATOR * np.sqrt(nodes))
+
+
+def _by_inverse(L: sparse.csr_array, largest: float, goal: Goal) -> Interval | None:
+    """Bound the second smallest eigenvalue by the largest one of the inverse; None where the factorisation fails."""
+    # Row and column 0 hold nothing that the others do not, as rows sum to 0: without them the matrix is definite.
+    definite, options = sparse.csc_array(L[1:, 1:]), {"SymmetricMode": True, "Equil": False}
+    try:
+        factors = splu(definite, permc_spec="MMD_AT_PLUS_A", diag_pivot_thresh=0.0, options=options)
+    except (RuntimeError, MemoryError):  # singular, or too large after all
+        return None
+
+    def solve(b: FloatArray) -> FloatArray:
+        x = np.append(0.0, factors.solve(b[1:] - b.mean()))
+        return np.asarray(x - x.mean(), dtype=np.float64)
+
+    def too_wide(_: Interval, high: Interval, tolerance: float) -> bool:
+        return high.width > tolerance * high.lower
+
+    within = Interval(0.0, 1 / (EPS * largest))  # what is smaller than the rounding of the matrix is 0
+    inverse = lanczos(solve, L.shape[0], within, too_wide, 8 * factors.L.nnz, goal).high
+    error = 4 * EPS * largest
+    return Interval(max(0.0, 1 / inverse.upper - error), 1 / max(inverse.lower, 1e-300) + error)

@@ -9,32 +9,31 @@ so the SLEM of those is not computed: beta and the norm of a period are.
 
 from __future__ import annotations
 
-import time
 from dataclasses import replace
-from math import prod, sqrt
+from math import sqrt
 from typing import Any
 from weakref import WeakKeyDictionary
 
 import numpy as np
 from scipy import sparse
+from scipy.sparse.csgraph import connected_components
 
 from topokit.errors import ConvergenceError, InputError
 from topokit.matrix import EPS, FloatArray, MatrixLike, MixingMatrix
-from topokit.spectral import limits
-from topokit.spectral.bounds import Bounds, Spectrum, put_together, up_to_rounding
+from topokit.spectral.bounds import DENSE_LIMIT, FAILURE, MAX_SECONDS, TOLERANCE, Bounds, Interval, Spectrum
 from topokit.spectral.groups import group_shape, group_symbol, laplacian_modes
-from topokit.spectral.lanczos import Interval, Lanczos, laplacian_ends, narrowed
-from topokit.spectral.sparse_forms import Weighted, absolute_sums, as_csr, asymmetry, components, sums_error
-
-__all__ = ["beta", "is_normal", "is_symmetric", "slem", "spectral_gap", "spectrum"]
+from topokit.spectral.lanczos import Goal, lanczos
+from topokit.spectral.laplacians import laplacian_ends, off_diagonal
+from topokit.spectral.sparse_forms import absolute_sums, as_csr, asymmetry
 
 SUMS = 1e-9  # row and column sums that close to 1 are 1 up to rounding
 SYMMETRIC = 1e-12  # difference of entries that is taken for rounding
 ROUNDED = 0.05  # how far from 1 row sums may be: weights may have been rounded to two digits
-KEPT_FROM = 10_000  # nodes from which on a matrix keeps its spectrum
+SMALL_GAP = 1e-3  # below it, 1 - SLEM has lost digits that the gap may have
+NOT_NORMAL = "W is not normal: its eigenvalues cannot be computed reliably; beta and the norm of a period can"
 
-# A report asks for the spectrum of a round more than once: a large matrix keeps its own while it lives.
-_KEPT: WeakKeyDictionary[MixingMatrix, dict[tuple[Any, ...], Spectrum]] = WeakKeyDictionary()
+# A report asks for the spectrum of a round more than once: a matrix keeps its own while it lives.
+_KEPT: WeakKeyDictionary[MixingMatrix, dict[Goal, Spectrum]] = WeakKeyDictionary()
 
 
 def is_symmetric(matrix: MatrixLike, tolerance: float = 1e-12) -> bool:
@@ -61,9 +60,7 @@ def is_normal(matrix: MatrixLike, tolerance: float = 1e-12) -> bool:
 
 
 def _commutes(W: sparse.csr_array, tolerance: float) -> bool:
-    if group_shape(W) is not None:
-        return True
-    T = sparse.csr_array(W.T)
+    T = W.T
     # Not signs, whose sums cancel by chance in small matrices.
     probes = np.random.default_rng(0).uniform(-1, 1, (W.shape[0], 3))
     difference = np.abs(W @ (T @ probes) - T @ (W @ probes)).max()
@@ -75,10 +72,10 @@ def _commutes(W: sparse.csr_array, tolerance: float) -> bool:
 def spectrum(
     matrix: MatrixLike,
     *,
-    tolerance: float = limits.TOLERANCE,
-    failure: float = limits.FAILURE,
+    tolerance: float = TOLERANCE,
+    failure: float = FAILURE,
     seed: int = 0,
-    max_seconds: float = limits.MAX_SECONDS,
+    max_seconds: float = MAX_SECONDS,
 ) -> Spectrum:
     """Compute SLEM, spectral gap and beta of one mixing matrix, between bounds.
 
@@ -90,11 +87,8 @@ def spectrum(
         is only begun if it is short, is not interrupted
     returned: its `reason` says so where the bounds are wider than the tolerance
 
-    Notes
-    -----
-    In this order: a Fourier transform, where W is invariant under a group; up to 1,000 nodes dense eigenvalues; then,
-    for a symmetric W = I - L with row sums 1, the ends of the weighted Laplacian L (`topokit.spectral.lanczos`), and
-    for any other the root of the largest eigenvalue of (W - J)^T (W - J), by Lanczos.
+    In this order: a Fourier transform, where W is invariant under a group; up to 1,000 nodes dense eigenvalues; then
+    Lanczos, on the Laplacian I - W of a symmetric W with row sums 1, and on (W - J)^T (W - J) for any other.
 
     Examples
     --------
@@ -105,43 +99,34 @@ def spectrum(
     for name, value in (("tolerance", tolerance), ("failure", failure)):
         if not 0 < value < 1:
             raise InputError(f"the {name} must lie between 0 and 1, got {value}")
-    settings: dict[str, Any] = {
-        "tolerance": tolerance,
-        "failure": failure,
-        "seed": seed,
-        "max_seconds": max_seconds,
-    }
-    if not isinstance(matrix, MixingMatrix) or matrix.nodes < KEPT_FROM:
-        return _spectrum(as_csr(matrix), settings)
-    kept = _KEPT.setdefault(matrix, {})
-    key = tuple(settings.values())
-    if key not in kept:
-        kept[key] = _spectrum(as_csr(matrix), settings)
-    return kept[key]
+    goal = Goal(tolerance, failure, seed, max_seconds)
+    kept = _KEPT.setdefault(matrix, {}) if isinstance(matrix, MixingMatrix) else {}
+    if goal not in kept:
+        kept[goal] = _spectrum(as_csr(matrix), goal)
+    return kept[goal]
 
 
-def _spectrum(W: sparse.csr_array, settings: dict[str, Any]) -> Spectrum:
-    shape = group_shape(W)
+def _spectrum(W: sparse.csr_array, goal: Goal) -> Spectrum:
     largest, apart = asymmetry(W)
     symmetric = largest <= SYMMETRIC
-    if shape is not None:
+    if (shape := group_shape(W)) is not None:
         return _by_symbol(W, shape, symmetric)
-    error = sums_error(W)
+    ones = np.ones(W.shape[0])
+    error = float(np.abs(np.append(W @ ones, W.T @ ones) - 1).max())
     if symmetric and apart:
         # Off by rounding: the mean of both triangles is half of that away, which the bounds allow for.
         W = as_csr((W + W.T) / 2)
     normal = symmetric or _commutes(W, SYMMETRIC)
     cover: Any = [[None, W], [W.T, None]]
-    if error <= SUMS and (W.data >= 0).all() and components(sparse.csr_array(sparse.block_array(cover))) > 1:
+    if error <= SUMS and (W.data >= 0).all() and connected_components(sparse.block_array(cover), directed=False)[0] > 1:
         # Where receivers fall into groups that share no sender, what is 1 on one and 0 on others keeps its norm.
-        bounds = up_to_rounding(1.0, "nodes that never mix, or swap sides", error)
-        return put_together(1.0, bounds, normal, "components")
+        return _result(1.0, _around(1.0, error, "nodes that never mix, or swap sides"), normal, "components")
     slack = apart if symmetric else 0.0
-    if W.shape[0] <= limits.DENSE_LIMIT:
+    if W.shape[0] <= DENSE_LIMIT:
         return _dense(W, symmetric, normal, error, slack)
     if symmetric and error <= SUMS:
-        return _by_laplacian(W, error + slack, settings)
-    return _by_square(W, normal, error + slack, settings)
+        return _by_laplacian(W, error + slack, goal)
+    return _by_square(W, normal, error + slack, goal)
 
 
 def slem(matrix: MatrixLike) -> float:
@@ -218,7 +203,7 @@ def _by_symbol(W: sparse.csr_array, shape: tuple[int, ...], symmetric: bool) -> 
     mode = int(moduli.argmax())
     norm = float(moduli[mode])
     # The transform's rounding grows with the logarithm of its length (Higham, theorem 24.2).
-    error = 8 * EPS * (1 + np.log2(prod(shape))) * float(np.abs(W.data[: W.indptr[1]]).sum() + 1)
+    error = 8 * EPS * (1 + np.log2(W.shape[0])) * float(np.abs(W.data[: W.indptr[1]]).sum() + 1)
     ends, gap = None, None
     if symmetric:
         if symbol.size > 1 and abs(symbol[0]) <= SUMS:
@@ -227,8 +212,8 @@ def _by_symbol(W: sparse.csr_array, shape: tuple[int, ...], symmetric: bool) -> 
             # A mode's distance from the row sum is its gap where that is 1; rounding of the transform does not count.
             off = float(symbol[0].real)
             gap = float(laplacian_modes(W, shape, mode)[0]) - (off if abs(off) > error else 0.0)
-    bounds = up_to_rounding(norm, "Fourier transform", error)
-    return put_together(norm, bounds, True, "circulant" if len(shape) == 1 else "Fourier", gap=gap, ends=ends)
+    bounds = _around(norm, error, "Fourier transform")
+    return _result(norm, bounds, True, "circulant" if len(shape) == 1 else "Fourier", gap=gap, ends=ends)
 
 
 def _dense(W: sparse.csr_array, symmetric: bool, normal: bool, error: float, apart: float) -> Spectrum:
@@ -246,24 +231,26 @@ def _dense(W: sparse.csr_array, symmetric: bool, normal: bool, error: float, apa
     else:
         norm = float(np.linalg.norm(matrix, 2))
     # The backward error of LAPACK is a modest multiple of the unit roundoff; n times it has not been seen exceeded.
-    bounds = up_to_rounding(norm, "dense decomposition", nodes * EPS * max(norm, 1.0) + apart)
-    return put_together(norm, bounds, normal, "dense", ends=ends)
+    bounds = _around(norm, nodes * EPS * max(norm, 1.0) + apart, "dense decomposition")
+    return _result(norm, bounds, normal, "dense", ends=ends)
 
 
-def _by_laplacian(W: sparse.csr_array, error: float, settings: dict[str, Any]) -> Spectrum:
+def _by_laplacian(W: sparse.csr_array, error: float, goal: Goal) -> Spectrum:
     """Bound the ends of L = I - W: the SLEM is the larger of 1 - mu_2 and mu_n - 1."""
 
     def norm(low: Interval, high: Interval) -> Interval:
         return Interval(max(1 - low.upper, high.lower - 1, 0.0), max(1 - low.lower, high.upper - 1, 0.0))
 
-    low, high, steps = laplacian_ends(
-        Weighted.of(W), lambda low, high, tolerance: _is_wide(norm(low, high), tolerance, 1.0), **settings
-    )
+    def too_wide(low: Interval, high: Interval, tolerance: float) -> bool:
+        cheap = tolerance < goal.tolerance  # then mu_n is narrowed too, even if it does not decide the SLEM
+        return _is_wide(norm(low, high), tolerance, 1.0) or (cheap and high.width > goal.tolerance)
+
+    low, high, steps = laplacian_ends(off_diagonal(W), too_wide, goal)
     gap, ends = low.upper if 1 - low.upper >= high.lower - 1 else 2 - high.lower, (1 - low.upper, 1 - high.lower)
-    return _between(norm(low, high), error, steps, settings, True, gap=gap, ends=ends)
+    return _between(norm(low, high), error, steps, goal, True, gap=gap, ends=ends)
 
 
-def _by_square(W: sparse.csr_array, normal: bool, error: float, settings: dict[str, Any]) -> Spectrum:
+def _by_square(W: sparse.csr_array, normal: bool, error: float, goal: Goal) -> Spectrum:
     """Bound the largest eigenvalue of (W - J)^T (W - J), whose root is the norm."""
     T = sparse.csr_array(W.T)
     most = sqrt(float(absolute_sums(W).max() * absolute_sums(T).max())) + (error > SUMS)
@@ -276,18 +263,11 @@ def _by_square(W: sparse.csr_array, normal: bool, error: float, settings: dict[s
     def root(square: Interval) -> Interval:
         return Interval(sqrt(max(square.lower, 0.0)), sqrt(max(square.upper, 0.0)))
 
-    run = Lanczos(apply, W.shape[0], Interval(0.0, most**2), seed=settings["seed"])
-    deadline = time.perf_counter() + settings["max_seconds"]
-    work = 2.0 * W.nnz + 8 * W.shape[0]
-    found = narrowed(
-        run,
-        lambda _, high, tolerance: _is_wide(root(high), tolerance, size),
-        work,
-        settings["tolerance"],
-        settings["failure"],
-        deadline,
-    )
-    return _between(root(found.high), 4 * EPS * size**2, found.steps, settings, normal)
+    def too_wide(_: Interval, high: Interval, tolerance: float) -> bool:
+        return _is_wide(root(high), tolerance, size)
+
+    found = lanczos(apply, W.shape[0], Interval(0.0, most**2), too_wide, 2 * W.nnz + 8 * W.shape[0], goal)
+    return _between(root(found.high), 4 * EPS * size**2, found.steps, goal, normal)
 
 
 def _is_wide(norm: Interval, tolerance: float, size: float) -> bool:
@@ -295,16 +275,31 @@ def _is_wide(norm: Interval, tolerance: float, size: float) -> bool:
     return norm.width > max(tolerance * min(abs(1 - norm.lower), abs(1 - norm.upper)), 64 * EPS * size)
 
 
-def _between(norm: Interval, error: float, steps: int, settings: dict[str, Any], normal: bool, **more: Any) -> Spectrum:
+def _between(norm: Interval, error: float, steps: int, goal: Goal, normal: bool, **more: Any) -> Spectrum:
     """Say so where the bounds are wider than was asked for; refuse where they say nothing."""
     how = "a Rayleigh quotient", f"a random start ({steps} steps)"
-    bounds = Bounds(max(norm.lower - error, 0.0), norm.upper + error, settings["failure"], *how)
-    result = put_together(norm.lower, bounds, normal, "Lanczos", **more)
+    bounds = Bounds(max(norm.lower - error, 0.0), norm.upper + error, goal.failure, *how)
+    result = _result(norm.lower, bounds, normal, "Lanczos", **more)
     width = result.relative_width
-    if bounds.width <= 1e-12 or width <= 1.01 * settings["tolerance"]:
+    if bounds.width <= 1e-12 or width <= 1.01 * goal.tolerance:
         return result
     if not result.beta > 0:
         raise ConvergenceError("no bound on the norm was reached: allow more seconds")
     far = f"{width:.2g} of the gap" if np.isfinite(width) else f"{bounds.width:.2g}, and the norm may be 1"
-    wide = f"the bounds are {far} apart, wider than the {settings['tolerance']:.2g} asked for"
+    wide = f"the bounds are {far} apart, wider than the {goal.tolerance:.2g} asked for"
     return replace(result, reason=wide if result.reason is None else f"{result.reason}; {wide}")
+
+
+def _around(norm: float, error: float, how: str) -> Bounds:
+    """Widen a number by the rounding errors of the way it was computed."""
+    return Bounds(max(norm - error, 0.0), norm + error, 0.0, how, how)
+
+
+def _result(
+    norm: float, bounds: Bounds, normal: bool, method: str, gap: float | None = None, ends: Any = None
+) -> Spectrum:
+    """Put a result together; a small gap is taken as it is, because subtraction would lose its digits."""
+    if not normal:
+        return Spectrum(None, None, norm, normal, method, reason=NOT_NORMAL, bounds=bounds)
+    own = gap is not None and 0 < gap < SMALL_GAP
+    return Spectrum(norm, gap if own else 1 - norm, norm, normal, method, bounds=bounds, ends=ends)

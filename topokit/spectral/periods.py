@@ -2,34 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import reduce
 from operator import add
 from typing import Any
 
 import numpy as np
 from scipy import sparse
+from scipy.sparse.linalg import ArpackError, LinearOperator, eigsh
 
 from topokit.errors import ConvergenceError, InputError
 from topokit.matrix import FloatArray, MixingMatrix
-from topokit.matrix.circulant import circulant_row, period_symbol
-from topokit.spectral import limits
 from topokit.spectral.groups import group_shape, group_symbol
+from topokit.spectral.lanczos import Apply
 from topokit.spectral.one_matrix import is_normal, is_symmetric
 from topokit.spectral.sparse_forms import as_csr
 
-__all__ = ["centred", "eigenvalues", "iterative_norm", "period_product", "require_rounds", "squared_symbols"]
-
-MAX_RESTARTS = 1000  # of the Lanczos iteration
+PRODUCT_LIMIT = 2000  # nodes up to which the product of a period is formed without being asked
+MAX_RESTARTS = 1000  # of ARPACK
 
 Rounds = Sequence[MixingMatrix]
-Apply = Callable[[FloatArray], FloatArray]
 
 
-def period_product(rounds: Rounds, *, limit: int = limits.PRODUCT_LIMIT) -> FloatArray:
+def period_product(rounds: Rounds, *, limit: int = PRODUCT_LIMIT) -> FloatArray:
     """Multiply the rounds of a period, round 0 acting first: W^(tau-1) ... W^(0), dense.
 
-    rounds: at least one round
     limit: refuse more nodes than this: the result has n^2 entries
 
     Examples
@@ -43,10 +40,14 @@ def period_product(rounds: Rounds, *, limit: int = limits.PRODUCT_LIMIT) -> Floa
     nodes = require_rounds(rounds)
     if nodes > limit:
         raise InputError(f"the product of a period of {nodes} nodes is dense; pass limit={nodes} to form it anyway")
-    product = rounds[0].to_dense()
-    for matrix in rounds[1:]:
-        product = np.asarray(matrix.to_csr() @ product)
-    return product
+    return mixed(rounds[1:], rounds[0].to_dense())
+
+
+def mixed(rounds: Rounds, state: FloatArray) -> FloatArray:
+    """Apply rounds to the columns of an array, the first one first."""
+    for W in rounds:
+        state = W @ state
+    return state
 
 
 def eigenvalues(rounds: Rounds) -> np.ndarray[Any, Any] | None:
@@ -65,9 +66,9 @@ def eigenvalues(rounds: Rounds) -> np.ndarray[Any, Any] | None:
     """
     product = period_product(rounds)
     symmetric = is_symmetric(product)
-    if all(circulant_row(W) is not None for W in rounds):
+    if (shape := _common_group([W.to_csr() for W in rounds])) is not None:
         # The Fourier transform knows them to rounding, and at once.
-        values: np.ndarray[Any, Any] = np.fft.fft(product[0])
+        values: np.ndarray[Any, Any] = np.fft.fftn(product[0].reshape(shape)).ravel()
     elif symmetric:
         values = np.linalg.eigvalsh(product)
     elif is_normal(product):
@@ -79,28 +80,26 @@ def eigenvalues(rounds: Rounds) -> np.ndarray[Any, Any] | None:
     return np.concatenate(([1.0], others[np.argsort(-(others if symmetric else np.abs(others)), kind="stable")]))
 
 
-def squared_symbols(rounds: Sequence[MixingMatrix]) -> FloatArray | None:
-    """Return the squared modulus of every Fourier mode's eigenvalue in every round.
+def squared_symbols(rounds: Rounds) -> FloatArray | None:
+    """Return the squared moduli of the eigenvalues of rounds that are invariant under one group, or None.
 
-    rounds: doubly stochastic
-    returned: shape (rounds, n); of W - J: column 0 is the mean, and 0. None where the rounds are not all invariant
-        under one group.
+    The shape is (rounds, *group), with a Fourier mode at each place of the group. That of the mean is set to 0.
     """
-    symbol = period_symbol(rounds)
-    if symbol is not None:
-        return np.asarray(symbol**2, dtype=np.float64)
-    matrices = [as_csr(W) for W in rounds]
-    together = matrices[0]
-    if len(matrices) > 1:
-        # Where two entries of the sum are equal, those of every round are, but for a probability of about 2^-50.
-        coefficients = np.random.default_rng(0).uniform(1, 2, len(matrices))
-        together = as_csr(reduce(add, (c * W for c, W in zip(coefficients, matrices, strict=True))))
-    shape = group_shape(together)
-    if shape is None:
+    matrices = [W.to_csr() for W in rounds]
+    if (shape := _common_group(matrices)) is None:
         return None
-    squares = np.array([np.abs(group_symbol(W, shape)).ravel() ** 2 for W in matrices])
-    squares[:, 0] = 0
+    squares = np.array([np.abs(group_symbol(W, shape)) ** 2 for W in matrices])
+    squares.reshape(len(rounds), -1)[:, 0] = 0
     return squares
+
+
+def _common_group(matrices: Sequence[sparse.csr_array]) -> tuple[int, ...] | None:
+    cycle = (matrices[0].shape[0],)
+    if len(matrices) > 1 and all(group_shape(W) == cycle for W in matrices):  # the sum of a long period is dense
+        return cycle
+    # Where two entries of the sum are equal, those of every round are, but for a probability of about 2^-50.
+    coefficients = np.random.default_rng(0).uniform(1, 2, len(matrices))
+    return group_shape(as_csr(reduce(add, (c * W for c, W in zip(coefficients, matrices, strict=True)))))
 
 
 def require_rounds(rounds: Rounds) -> int:
@@ -114,18 +113,25 @@ def require_rounds(rounds: Rounds) -> int:
     return nodes
 
 
-def centred(rounds: Rounds) -> tuple[Apply, Apply]:
-    """Apply W^(tau-1) ... W^(0) - J, and its transpose, without forming it."""
-    forward = [matrix.to_csr() for matrix in rounds]
-    backward = [W.T.tocsr() for W in reversed(forward)]
+def centred(rounds: Rounds, copies: int = 1) -> tuple[Apply, Apply]:
+    """Apply W^(tau-1) ... W^(0) - J, and its transpose, without forming it.
 
-    def chain(matrices: list[sparse.csr_array], x: FloatArray) -> FloatArray:
-        y = x
-        for W in matrices:
-            y = np.asarray(W @ y)
-        return np.asarray(y - x.mean(axis=0), dtype=np.float64)
+    With two copies it is the first block row of the product minus [J, 0].
+    """
+    nodes = rounds[0].nodes // copies
+    backward = [W.to_csr().T for W in reversed(rounds)]
 
-    return lambda x: chain(forward, x), lambda x: chain(backward, x)
+    def apply(x: FloatArray) -> FloatArray:
+        return np.asarray(mixed(rounds, x)[:nodes] - x[:nodes].mean(axis=0))
+
+    def transposed(x: FloatArray) -> FloatArray:
+        y = np.concatenate([x, *[np.zeros_like(x)] * (copies - 1)])
+        for W in backward:
+            y = W @ y
+        y[:nodes] -= x.mean(axis=0)
+        return y
+
+    return apply, transposed
 
 
 def iterative_norm(apply: Apply, transposed: Apply, nodes: int) -> tuple[float, float]:
@@ -134,7 +140,6 @@ def iterative_norm(apply: Apply, transposed: Apply, nodes: int) -> tuple[float, 
     The value is a Rayleigh quotient, so that the norm is no smaller; that it is no larger is not proved, see
     `topokit.spectral.spectrum` for one matrix.
 
-    apply, transposed: the operator and its transpose
     nodes: length of the vectors that `apply` takes
 
     Examples
@@ -143,8 +148,6 @@ def iterative_norm(apply: Apply, transposed: Apply, nodes: int) -> tuple[float, 
     >>> round(iterative_norm(lambda x: A @ x, lambda x: A.T @ x, 50)[0], 9)
     49.0
     """
-    from scipy.sparse.linalg import ArpackError, LinearOperator, eigsh
-
     start = np.random.default_rng(0).standard_normal(nodes)
     size = float(np.linalg.norm(apply(start)) / np.linalg.norm(start))
     if size < 1e-13:

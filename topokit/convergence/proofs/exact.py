@@ -16,12 +16,13 @@ removed by some round.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from fractions import Fraction
 from functools import cached_property
 from itertools import count
-from math import lcm
-from typing import Any, TypeAlias
+from math import lcm, prod
+from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
 from scipy import sparse
@@ -29,11 +30,8 @@ from scipy import sparse
 from topokit.errors import ConvergenceError
 from topokit.kinds.faults import sum_fault
 from topokit.matrix import BoolArray, IntArray, MixingMatrix
-from topokit.matrix.circulant import circulant_row
-from topokit.matrix.factors import prime_factors
+from topokit.matrix.factors import divisors, prime_factors
 from topokit.matrix.null_filter import NullFilter
-
-__all__ = ["PROBES", "Budget", "ExactProducts", "IntMatrix", "exact_rounds", "removed_modes", "row_sum"]
 
 DYADIC = 1 << 20  # floating-point weights that are multiples of 1 / DYADIC (0.5, 0.25, ...) are exact as they stand
 LARGEST_PRIME = 1 << 20  # 2^23 products of two residues fit into 64 bits
@@ -43,10 +41,7 @@ IntMatrix: TypeAlias = Any  # sparse.csr_array of int64: the stubs know float ma
 
 
 def exact_rounds(rounds: Sequence[MixingMatrix]) -> list[MixingMatrix] | None:
-    """Return the rounds with exact weights, or None if some weight is known in floating point only.
-
-    Short binary floats (multiples of 2^-20) are exact.
-    """
+    """Return the rounds with exact weights, or None if some weight is known in floating point only."""
     result = []
     for matrix in rounds:
         if matrix.is_exact:
@@ -79,7 +74,7 @@ class Budget:
 class ExactProducts:
     """Products of rounds of exact weights. A run is a sequence of numbers of rounds, the first of which acts first.
 
-    rounds: with exact weights, see `exact_rounds`; all of copies * n rows
+    rounds: as `exact_rounds` gives them
     copies: row c * n + i is copy c of node i. Only the rows of copy 0 are looked at.
     max_work: raise ConvergenceError rather than do more than about so many multiplications, all answers together.
         Random vectors do not count.
@@ -265,77 +260,70 @@ def _rows_once(factors: Sequence[IntMatrix], prime: int | None) -> list[IntMatri
     return result
 
 
-def removed_modes(matrix: MixingMatrix) -> BoolArray | None:
-    """Say of every Fourier mode whether a circulant round removes it exactly.
+class CirculantProducts(NamedTuple):
+    """Products of circulant rounds of rational weights or null filters, by the Fourier modes that each removes.
 
-    matrix: circulant, with rational weights or those of a null filter
-    returned: shape (n,); entry i is whether the symbol is 0 at exp(2 pi i / n) to the power i; entry 0, the mean, is
-        always False. None if the matrix is not circulant, or its weights are known in floating point only.
+    removed: shape (rounds, n); whether the symbol of a round is 0 at a mode; never at mode 0, the mean
+    sums: the row sum of each round
     """
-    if matrix.filter is not None:
-        return _filtered(matrix, matrix.filter)
-    exact = exact_rounds([matrix])
-    if exact is None or (row := circulant_row(exact[0])) is None:
+
+    removed: BoolArray
+    sums: list[Fraction]
+
+    @classmethod
+    def of(cls, rounds: Sequence[MixingMatrix]) -> CirculantProducts | None:
+        """Return None if a round is not circulant, or its weights are known in floating point only."""
+        removed, sums = [], []
+        for W in rounds:
+            if (found := _rational_zeros(W) if W.filter is None else _filter_zeros(W, W.filter)) is None:
+                return None
+            removed.append(found[0])
+            sums.append(found[1])
+        return cls(np.array(removed), sums)
+
+    def averages(self) -> bool:
+        """Prove or refute that the product of all rounds is J."""
+        return prod(self.sums) == 1 and bool(self.removed[:, 1:].any(axis=0).all())
+
+
+def _filter_zeros(W: MixingMatrix, null: NullFilter) -> tuple[BoolArray, Fraction] | None:
+    """Return the modes that a null filter removes and its row sum, if the weights are those that it defines."""
+    if (W.to_csr() - MixingMatrix.from_filter(W.nodes, null).to_csr()).data.any():
+        return None
+    return null.removes(np.arange(W.nodes), W.nodes), Fraction(1)
+
+
+def _rational_zeros(matrix: MixingMatrix) -> tuple[BoolArray, Fraction] | None:
+    """Return the modes that a circulant round of rational weights removes, and its row sum."""
+    n, exact = matrix.nodes, exact_rounds([matrix])
+    if exact is None or matrix.nonzeros == 0 or matrix.nonzeros % n:
         return None
     [W] = exact
-    assert W.numerator is not None
-    assert W.denominator is not None
-    shifts, entries = row
-    denominators = W.denominator[entries].tolist()
-    common = lcm(*denominators)
-    numerators = [p * (common // q) for p, q in zip(W.numerator[entries].tolist(), denominators, strict=True)]
-    n = matrix.nodes
-    order = n // np.gcd(np.arange(n), n)
-    vanishing = [d for d in np.unique(order).tolist() if d > 1 and _vanishes(shifts.tolist(), numerators, d)]
-    return np.isin(order, vanishing)
-
-
-def row_sum(matrix: MixingMatrix) -> Fraction:
-    """Add up row 0 of a matrix with rational weights or those of a null filter, exactly."""
-    if matrix.filter is not None:
-        return Fraction(1)
-    exact = exact_rounds([matrix])
-    assert exact is not None
-    weights = exact[0].fractions()
-    assert weights is not None
-    first = int(np.searchsorted(exact[0].target, 1))
-    return sum(weights[:first], Fraction(0))
-
-
-def _filtered(matrix: MixingMatrix, null: NullFilter) -> BoolArray | None:
-    """Where a null filter removes modes, if the weights are those that it defines."""
-    n = matrix.nodes
-    defined = MixingMatrix.from_filter(n, null)
-    pairs = (
-        (matrix.target, defined.target),
-        (matrix.source, defined.source),
-        (matrix.weight, defined.weight),
-    )
-    if not all(np.array_equal(one, other) for one, other in pairs):
+    shift = (W.source - W.target) % n
+    rows = np.lexsort((shift, W.target)).reshape(n, -1)
+    columns: list[Any] = [W.target - np.arange(n).repeat(rows.shape[1]), shift, W.numerator, W.denominator]
+    if any((values[rows] != values[rows[0]]).any() for values in columns):
         return None
-    # NullFilter.removes, for all modes at once: s i = n turn, or -n turn (mod n), which asks for a whole n turn.
-    wanted = null.turn * n
-    turned = null.shift % n * np.arange(n) % n
-    return np.isin(turned, [int(wanted), n - int(wanted)] if wanted.denominator == 1 else [])
+    weights = {int(shift[k]): Fraction(W.value(k)) for k in rows[0]}
+    common = lcm(*(weight.denominator for weight in weights.values()))
+    whole = {s: int(weight * common) for s, weight in weights.items()}
+    order = n // np.gcd(np.arange(n), n)
+    vanishing = [d for d in divisors(n) if _vanishes(whole, d)]
+    return np.isin(order, vanishing), sum(weights.values(), Fraction(0))
 
 
-def _vanishes(shifts: list[int], numerators: list[int], d: int) -> bool:
-    """Whether f(x) = sum_k numerators[k] x^shifts[k] is 0 at the primitive d-th roots of unity.
+def _vanishes(coefficients: dict[int, int], d: int) -> bool:
+    """Whether f(x) = sum_s coefficients[s] x^s is 0 at the primitive d-th roots of unity.
 
     x^d - 1 is the product of the cyclotomic polynomials of the divisors of d, and the product of x^(d/p) - 1 over the
     primes p that divide d has all of them as factors but that of d itself. So the latter divides f if and only if
     x^d - 1 divides f times that product.
     """
-    polynomial: dict[int, int] = {}
-    for shift, value in zip(shifts, numerators, strict=True):
-        polynomial[shift % d] = polynomial.get(shift % d, 0) + value
+    polynomial = Counter[int]()
+    for exponent, value in coefficients.items():
+        polynomial[exponent % d] += value
     for p in set(prime_factors(d)):
-        step = d // p
-        following: dict[int, int] = {}
-        for exponent, value in polynomial.items():
-            if value:
-                moved = (exponent + step) % d
-                following[moved] = following.get(moved, 0) + value
-                following[exponent] = following.get(exponent, 0) - value
-        polynomial = following
+        moved = Counter({(exponent + d // p) % d: value for exponent, value in polynomial.items()})
+        moved.subtract(polynomial)
+        polynomial = moved
     return not any(polynomial.values())

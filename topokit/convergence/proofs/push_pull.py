@@ -12,8 +12,7 @@ and where they do not show a difference the product itself decides.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
-from fractions import Fraction
+from dataclasses import asdict, dataclass
 from typing import Any, Literal, TypeAlias
 
 import numpy as np
@@ -22,12 +21,11 @@ from topokit.convergence.proofs.exact import PROBES, ExactProducts, exact_rounds
 from topokit.convergence.proofs.numerical import TOLERANCE, arrival
 from topokit.errors import InputError, count
 from topokit.kinds.faults import mixing_fault
+from topokit.kinds.kind import Number, number_content
 from topokit.matrix import MixingMatrix
-
-__all__ = ["PushPullProof", "StillApart", "prove_push_pull"]
+from topokit.spectral import require_rounds
 
 Part = Literal["pull", "push"]
-Number: TypeAlias = Fraction | float
 Vectors: TypeAlias = np.ndarray[Any, np.dtype[Any]]
 Settled: TypeAlias = tuple[int, dict[int, Number]]  # number of rounds, and the nonzero entries of a row (or column)
 
@@ -37,12 +35,7 @@ LIMIT = 1 << 14  # rounds that are tried at most, unless the caller asks for mor
 
 @dataclass(frozen=True)
 class StillApart:
-    """Two nodes that show that a product of rounds has not the wanted form.
-
-    first, second: pull: two nodes whose rows of the product differ, so that they may hold different values. Push: two
-        nodes whose columns of the product differ, so that what starts at one ends up differently from what starts at
-        the other.
-    """
+    """Two nodes whose rows of the pull product differ, or whose columns of the push product do."""
 
     part: Part
     first: int
@@ -106,38 +99,19 @@ class PushPullProof:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the attributes under their names as JSON values, exact weights as text, and the sentence."""
-        values: dict[str, Any] = {
-            name: getattr(self, name)
-            for name in ("status", "nodes", "period", "searched", "pull_rounds", "push_rounds", "never")
-        }
+        values = asdict(self)
         for name in ("pull_weights", "push_shares"):
-            weights: Mapping[int, Number] | None = getattr(self, name)
-            values[name] = None if weights is None else {str(i): _plain(w) for i, w in weights.items()}
-        values["apart"] = None if self.apart is None else vars(self.apart)
+            weights = values[name]
+            values[name] = None if weights is None else {str(i): number_content(w) for i, w in weights.items()}
         return {**values, "sentence": self.sentence()}
 
 
 def prove_push_pull(rounds: Sequence[MixingMatrix], *, limit: int | None = None) -> PushPullProof:
     """Find after how many rounds the pull copies agree and the push copies are summed up, whatever the start.
 
-    rounds: one period of push-pull rounds, used again and again, round 0 first. Each has 2 n rows: n of the pull
-        copies, then n of the push copies.
-    limit: number of rounds to search. Default: the period times n - 1, at most 2^14. A product that does not have its
-        final form after the period times n - 1 rounds never gets it.
-
-    Notes
-    -----
-    Weights are exact where the matrices carry fractions, and where floats are multiples of 2^-20. On the n - 1
-    dimensions in which the pull copies can differ (in which the sum of the push copies is 0) the period acts as a
-    matrix, some power of which has to be 0; the power n - 1 then is. Time: O(limit nnz) for the search, and the time to
-    multiply sparse matrices, once; O(n) a round for trees.
-
-    Examples
-    --------
-    >>> from topokit.topologies.two_copies import tree_push_pull
-    >>> proof = prove_push_pull(tree_push_pull(10).rounds)
-    >>> proof.status, proof.pull_rounds, proof.pull_weights
-    ('proved', 3, {0: Fraction(1, 1)})
+    rounds: one period, used again and again. Each has 2 n rows: n of the pull copies, then n of the push copies.
+    limit: number of rounds to search; by default the period times n - 1, and at most 2^14. No more are ever needed: on
+        the n - 1 dimensions in which the copies can differ, the period is a matrix that has to be nilpotent.
     """
     if limit is not None and limit < 1:
         raise InputError(f"limit must be at least 1 round, got {limit}")
@@ -166,12 +140,8 @@ def prove_push_pull(rounds: Sequence[MixingMatrix], *, limit: int | None = None)
 
 def _require_push_pull(rounds: Sequence[MixingMatrix]) -> int:
     """Check the rounds and give the number of nodes."""
-    if not rounds:
-        raise InputError("a push-pull proof needs at least one round")
-    rows = rounds[0].nodes
+    rows = require_rounds(rounds)
     for t, W in enumerate(rounds):
-        if W.nodes != rows:
-            raise InputError(f"round {t} has {W.nodes} rows, round 0 has {rows}")
         fault = "it has an odd number of rows" if rows % 2 else mixing_fault(W, "push-pull", copies=2)
         if fault is not None:
             raise InputError(f"round {t} is no push-pull round of two copies: {fault}")
@@ -240,7 +210,3 @@ def _apart(factors: Sequence[Any], part: Part, limit: int, node: int, prime: int
 
 def _reduced(values: Vectors, prime: int | None) -> Vectors:
     return values if prime is None else values % prime
-
-
-def _plain(weight: Number) -> str | float:
-    return str(weight) if isinstance(weight, Fraction) else weight

@@ -6,25 +6,20 @@ started in the middle; one whose rounds commute does not care.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass
 from fractions import Fraction
 
 import numpy as np
 
-from topokit.convergence.proofs.exact import PROBES, Budget, ExactProducts, exact_rounds, removed_modes, row_sum
+from topokit.convergence.proofs.exact import PROBES, Budget, CirculantProducts, ExactProducts, exact_rounds
 from topokit.convergence.proofs.numerical import run_contraction
-from topokit.errors import InputError, factor
-from topokit.matrix import MixingMatrix
-from topokit.spectral import require_rounds
-
-__all__ = ["Windows", "exact_after", "require_copies", "worst_window"]
+from topokit.errors import InputError, count, factor
+from topokit.spectral.periods import Rounds, require_rounds
 
 SEARCHED = 64  # rounds that are searched even if the period is short: a static matrix may be a root of J
 WINDOW_WORK = 5e9  # multiplications for all the windows of a period, some seconds
 STEP = 25_000  # multiplications that take as long as a round by itself
-
-Rounds = Sequence[MixingMatrix]
 
 
 @dataclass(frozen=True)
@@ -47,13 +42,7 @@ class Windows:
     contraction_start: int | None
 
     def sentence(self) -> str:
-        """Say it in one sentence.
-
-        Examples
-        --------
-        >>> Windows(9, 17, 1, 0.6476, 4).sentence()
-        'any 17 consecutive rounds are exact, proved; 9 rounds from round 4 on leave up to 0.6476 of an error'
-        """
+        """Say it in one sentence."""
         text = "no number of consecutive rounds is proved exact from every start"
         if self.rounds_to_exact == 1:
             text = "any round is exact, proved"
@@ -63,7 +52,7 @@ class Windows:
             return f"{text}; how much of an error a period leaves from there takes too long to compute"
         if self.contraction == 0:
             return text
-        where = f"{'1 round' if self.period == 1 else f'{self.period} rounds'} from round {self.contraction_start} on"
+        where = f"{count(self.period, 'round')} from round {self.contraction_start} on"
         if self.contraction > 1 + 1e-9:
             return f"{text}; {where} can multiply an error by {self.contraction:.4g}"
         return f"{text}; {where} leave up to {factor(self.contraction)} of an error"
@@ -84,25 +73,16 @@ def exact_after(
 ) -> int | None:
     """Find the smallest number of rounds, from round 0 on, that average exactly, and prove it.
 
-    rounds: one period, used again and again
-    copies: number of values that each node keeps, see `prove_exact_averaging`
+    rounds, copies, max_work: see `prove_exact_averaging`; the period is used again and again
     limit: the largest number of rounds to try; two periods, and 64 if they are shorter, by default
-    max_work: give up on the proof rather than do more than about so many multiplications
     returned: None if no number of rounds up to the limit averages exactly, or weights are not known exactly
-
-    Notes
-    -----
-    Random vectors are mixed round by round, modulo a prime: as long as they are not at their means, the product is
-    not J. The first number of rounds after which they are is proved.
 
     Examples
     --------
     The de Bruijn matrix is a root of J, though it shrinks no error by itself:
 
-    >>> W = np.zeros((8, 8))
-    >>> for i in range(8):
-    ...     W[i, [2 * i % 8, (2 * i + 1) % 8]] = 0.5
-    >>> exact_after([MixingMatrix.from_matrix(W)])
+    >>> from topokit.topologies import de_bruijn
+    >>> exact_after([de_bruijn(8)])
     3
     """
     require_copies(rounds, copies)
@@ -114,10 +94,7 @@ def exact_after(
 def worst_window(rounds: Rounds, *, copies: int = 1, max_work: float = WINDOW_WORK) -> Windows:
     """Find out what a schedule does to whoever starts it anywhere in its period.
 
-    rounds: one period, used again and again
-    copies: number of values that each node keeps, see `prove_exact_averaging`
-    max_work: give up rather than do more than about so many multiplications; leave out the contraction if that takes
-        more
+    rounds, copies, max_work: see `prove_exact_averaging`; the period is used again and again
     returned: lengths are searched up to 2 tau - 1, tau the period, and at least up to 64. If a period of doubly
         stochastic rounds is exact, every run of 2 tau - 1 rounds is, for it contains one.
 
@@ -147,7 +124,8 @@ def worst_window(rounds: Rounds, *, copies: int = 1, max_work: float = WINDOW_WO
     if period * sum(STEP + W.nonzeros for W in rounds) > max_work:
         return Windows(period, length, worst, None, None)
     norms: dict[int, float] = {}
-    for start in [s for s in range(period) if period not in exact[s]] or range(period):
+    starts = [start for start in range(period) if period not in exact[start]] or list(range(period))
+    for start in starts if runs.circulant is None else starts[:1]:  # circulant rounds commute
         run = [*rounds[start:], *rounds[:start]]
         norm = run_contraction(run, copies=copies, max_work=max_work / period)
         if norm is None:
@@ -161,30 +139,27 @@ class _Runs:
     """Runs of consecutive rounds whose weights are known exactly."""
 
     def __init__(self, rounds: Rounds, copies: int, max_work: float | None) -> None:
-        self._rounds, self._budget = rounds, Budget(max_work)
-        modes = [removed_modes(matrix) for matrix in rounds] if copies == 1 else [None]
-        self._removed = [each for each in modes if each is not None]
-        self._products: ExactProducts | None = None
-        if len(self._removed) < len(modes) and (exact := exact_rounds(rounds)) is not None:
-            self._products = ExactProducts(exact, copies, max_work)
-        self._circulant = len(self._removed) == len(modes)
+        self._period, self._budget = len(rounds), Budget(max_work)
+        self.circulant = CirculantProducts.of(rounds) if copies == 1 else None
+        exact = exact_rounds(rounds) if self.circulant is None else None
+        self._products = None if exact is None else ExactProducts(exact, copies, max_work)
         self._proofs: set[tuple[int, int]] = set()
 
     def passing(self, start: int, limit: int) -> Iterator[int]:
         """Yield the lengths, ascending, of the runs from a round on that may be exact: no other one is."""
-        if self._circulant:
-            return self._by_modes(start, limit)
-        return iter(()) if self._products is None else self._by_vectors(self._products, start, limit)
+        if self.circulant is not None:
+            yield from self._by_modes(self.circulant, start, limit)
+        elif self._products is not None:
+            yield from self._by_vectors(self._products, start, limit)
 
-    def _by_modes(self, start: int, limit: int) -> Iterator[int]:
+    def _by_modes(self, circulant: CirculantProducts, start: int, limit: int) -> Iterator[int]:
         """Take the runs whose circulant rounds together remove every mode but the mean."""
-        sums = [row_sum(matrix) for matrix in self._rounds]
-        removed, total = np.zeros(self._removed[0].size, dtype=bool), Fraction(1)
+        removed, total = np.zeros_like(circulant.removed[0]), Fraction(1)
         for length in range(1, limit + 1):
-            t = (start + length - 1) % len(sums)
+            t = (start + length - 1) % self._period
             self._budget.spend(STEP + removed.size)
-            removed |= self._removed[t]
-            total *= sums[t]
+            removed |= circulant.removed[t]
+            total *= circulant.sums[t]
             if total == 1 and removed[1:].all():
                 yield length
 
@@ -203,7 +178,7 @@ class _Runs:
 
     def proved(self, start: int, length: int) -> bool:
         """Decide about one run that may be exact."""
-        products, period = self._products, len(self._rounds)
+        products, period = self._products, self._period
         if products is None or (start, length) in self._proofs:
             return True
         # A run that contains an exact one is exact where all row and column sums are 1.
