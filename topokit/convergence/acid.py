@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from math import sqrt
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import networkx as nx
 import numpy as np
@@ -24,15 +24,12 @@ from topokit.errors import ConvergenceError, GraphError, InputError
 from topokit.graphs.adjacency import weighted_laplacian
 from topokit.graphs.messages import require_connected
 from topokit.kinds import Cyclic, Kind, Matchings, Pairwise, Sampled
-from topokit.kinds.kind import number
+from topokit.kinds.kind import HasRule, number
 from topokit.matrix import FloatArray, Graph, IntArray, MixingMatrix
 from topokit.spectral.groups import group_shape, laplacian_modes
 from topokit.spectral.lanczos import Goal
 from topokit.spectral.laplacians import laplacian_of, off_diagonal, weighted_connectivity
 from topokit.spectral.sparse_forms import as_csr
-
-if TYPE_CHECKING:
-    from topokit.schedule import Schedule
 
 __all__ = ["AcidConstants", "acid_constants", "acid_constants_of", "natural_rates"]
 
@@ -178,7 +175,7 @@ def acid_constants(
 
 
 def acid_constants_of(
-    source: Graph | MixingMatrix | Kind | Schedule, rate: float | None = None, *, max_work: float = 2e10
+    source: Graph | MixingMatrix | Kind | HasRule, rate: float | None = None, *, max_work: float = 2e10
 ) -> AcidConstants:
     """Compute the constants of A²CiD² of a graph, a mixing matrix or a schedule, with the rates that suit it.
 
@@ -204,7 +201,7 @@ def acid_constants_of(
 
 
 def natural_rates(
-    source: Graph | MixingMatrix | Kind | Schedule, rate: float | None = None
+    source: Graph | MixingMatrix | Kind | HasRule, rate: float | None = None
 ) -> tuple[int, IntArray, FloatArray]:
     """Return nodes, edges and rates of the asynchronous gossip that is closest to a graph or a schedule.
 

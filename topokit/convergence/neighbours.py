@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias
+from typing import Any, Literal, TypeAlias
 
 import numpy as np
 from scipy.sparse.linalg import LinearOperator, lgmres
@@ -24,12 +24,10 @@ from topokit.errors import ConvergenceError, InputError
 from topokit.graphs.adjacency import weighted_laplacian
 from topokit.kinds import Cyclic, Drawn, Kind, Matchings, Pairwise, Sampled, Teleport
 from topokit.kinds.faults import sum_fault
+from topokit.kinds.kind import HasRule
 from topokit.matrix import FloatArray, MatrixLike, MixingMatrix
 from topokit.spectral import is_symmetric
 from topokit.spectral.periods import squared_symbols
-
-if TYPE_CHECKING:
-    from topokit.schedule import Schedule
 
 __all__ = ["DECAY", "EffectiveNeighbours", "effective_neighbours", "neighbours_by_decay"]
 
@@ -77,7 +75,7 @@ class EffectiveNeighbours:
 
 
 def effective_neighbours(
-    what: Schedule | Kind | MatrixLike,
+    what: HasRule | Kind | MatrixLike,
     decay: float = DECAY,
     *,
     probes: int = 16,
@@ -121,7 +119,7 @@ def effective_neighbours(
 
 
 def neighbours_by_decay(
-    what: Schedule | Kind | MatrixLike,
+    what: HasRule | Kind | MatrixLike,
     decays: Sequence[float],
     *,
     probes: int = 16,
@@ -150,7 +148,7 @@ def neighbours_by_decay(
     return tuple(EffectiveNeighbours(*pair, method) for pair in zip(values.tolist(), given.tolist(), strict=True))
 
 
-def _kind(what: Schedule | Kind | MatrixLike) -> Kind:
+def _kind(what: HasRule | Kind | MatrixLike) -> Kind:
     """Take the rounds, if the walk is what an algorithm does with them."""
     rule: Any = getattr(what, "rule", what)
     kind = rule if isinstance(rule, Kind) else Cyclic([MixingMatrix.from_matrix(rule)])

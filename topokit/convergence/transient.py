@@ -16,17 +16,15 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from math import inf, isfinite
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from topokit.convergence.averaging import prove_exact_averaging
 from topokit.convergence.expectation import expected_contraction
 from topokit.convergence.proofs.numerical import run_contraction
 from topokit.errors import ConvergenceError, InputError, count
 from topokit.kinds import Cyclic, Kind, Teleport
+from topokit.kinds.kind import HasRule
 from topokit.matrix import MixingMatrix
-
-if TYPE_CHECKING:
-    from topokit.schedule import Schedule
 
 __all__ = ["MixingTime", "Transient", "effective_mixing_time", "transient_iterations"]
 
@@ -102,7 +100,7 @@ class Transient:
         )
 
 
-def effective_mixing_time(source: Schedule | Kind | MixingMatrix, *, contraction: float | None = None) -> MixingTime:
+def effective_mixing_time(source: HasRule | Kind | MixingMatrix, *, contraction: float | None = None) -> MixingTime:
     """Compute h = tau / p, with p = 1 - ||W^(tau-1) ... W^(0) - J||_2^2, or of random rounds 1 / (1 - E-contraction).
 
     source: doubly stochastic rounds, one state a node. What a schedule claims and was checked is not computed again.

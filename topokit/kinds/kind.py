@@ -8,7 +8,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from fractions import Fraction
 from types import MappingProxyType
-from typing import Any, ClassVar, Literal, TypeAlias
+from typing import Any, ClassVar, Literal, Protocol, TypeAlias
 
 import numpy as np
 
@@ -103,6 +103,14 @@ class Kind(ABC):
 
         None where the rules themselves say that all nodes are connected.
         """
+
+
+class HasRule(Protocol):
+    """A `topokit.Schedule`, for the modules that it is built from."""
+
+    @property
+    def rule(self) -> Kind:
+        """How its rounds come about."""
 
 
 def shortened(text: str) -> str:
