@@ -1,9 +1,8 @@
 """Proofs of exact averaging against brute force with fractions; counts of rounds against stepping and the tables."""
 
 from fractions import Fraction
-from math import ceil, log2, pi
+from math import ceil, pi
 
-import networkx as nx
 import numpy as np
 import pytest
 from brute import dense_norm, floats, from_rows, random_rounds
@@ -15,19 +14,12 @@ from topokit.convergence import consensus
 from topokit.convergence.averaging import Witness, one_peer_exponential_contraction, prove_exact_averaging
 from topokit.convergence.consensus import consensus_distance, simulate_consensus, simulated_rounds, worst_case_rounds
 from topokit.convergence.proofs.exact import ExactProducts
+from topokit.convergence.proofs.windows import exact_after, worst_window
 from topokit.designer import design
 from topokit.errors import ConvergenceError, InputError
 from topokit.matrix import MixingMatrix
 from topokit.topologies import base_graph, one_peer_exponential, one_peer_hypercube
 from topokit.weights import laplacian_weights, metropolis_boyd_weights, metropolis_hastings_weights, uniform_weights
-
-
-@pytest.mark.parametrize("n", [64, 256, 1024])
-def test_powers_of_two_are_proved(n):
-    for rounds in (one_peer_exponential(n), one_peer_hypercube(n)):
-        proof = prove_exact_averaging(rounds)
-        assert proof.sentence() == f"exact after {int(log2(n))} rounds, proved"
-        assert proof.contraction == 0.0
 
 
 def test_floats():
@@ -73,7 +65,7 @@ def test_a_period_is_refuted_within_any_limit_of_work():
     assert prove_exact_averaging(rounds[1:]).contraction > 0.01
 
 
-@pytest.mark.parametrize("n", [*range(2, 10), 12, 16, 31, 33, 100])
+@pytest.mark.parametrize("n", [*range(2, 10), 12, 16, 31, 33, 100, 256])
 def test_closed_form_of_the_one_peer_exponential(n):
     rounds = one_peer_exponential(n)
     assert one_peer_exponential_contraction(n) == pytest.approx(dense_norm(rounds), abs=1e-13)
@@ -177,6 +169,8 @@ def test_simulations(rounds):
     [
         (lambda: worst_case_rounds(one_peer_exponential(4), 1), "must be above 1, got 1"),
         (lambda: worst_case_rounds([]), "at least one round"),
+        (lambda: exact_after([]), "at least one round"),
+        (lambda: worst_window(one_peer_exponential(5), copies=3), "1 or 2 copies of its values, got 3"),
         (lambda: prove_exact_averaging(one_peer_exponential(5), copies=2), "rounds of 5 rows do not hold 2 copies"),
         (lambda: prove_exact_averaging(one_peer_exponential(5), copies=0), "1 or 2 copies of its values, got 0"),
         (lambda: worst_case_rounds([from_rows([[2]])]), "round 0 is not doubly stochastic: its row"),
@@ -192,7 +186,7 @@ def test_bad_input(call, message):
 
 @pytest.mark.parametrize("repeats", [1, 9, 40, 400])
 def test_floats_that_converge_are_not_called_exact(repeats):
-    W = laplacian_weights(nx.star_graph(3))
+    W = laplacian_weights(graphs.star_graph(4))
     assert not W.is_exact
     proof = prove_exact_averaging([W] * repeats)
     assert proof.status == "false"

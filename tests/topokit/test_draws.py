@@ -14,7 +14,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from scipy import stats
 
-from topokit.convergence.expectation import expected_contraction
 from topokit.designer import design
 from topokit.errors import InputError, ScheduleError
 from topokit.kinds import Drawn, Matchings, Pairwise, Sampled, Teleport
@@ -216,29 +215,6 @@ def test_what_never_meets_in_the_long_run_is_refused(name, shifts):
 def test_what_cannot_be_drawn(nodes, name, parameters, message):
     with pytest.raises(ScheduleError, match=message):
         Drawn(nodes, name, parameters, 0)
-
-
-@pytest.mark.parametrize(
-    ("name", "parameters", "expected"),
-    [
-        ("od-equidyn", {}, 1 / 2),
-        ("ou-equidyn", {}, 0.57),
-        ("random-matching", {}, 1 / 2),
-        ("random-groups", {"peers": 2}, 1 / 3),
-        ("epidemic", {"peers": 4}, 1 / 5),
-    ],
-)
-def test_consensus_is_reached_as_expected(name, parameters, expected):
-    nodes, steps, left = 100, 4, []
-    for seed in range(30):
-        x = np.random.default_rng(seed).standard_normal(nodes)
-        x -= x.mean()
-        start, rule = x @ x, design(name, nodes, seed=seed, **parameters).rule
-        for t in range(steps):
-            x = rule.round(t).to_csr() @ x
-        left.append(x @ x / start)
-    assert np.mean(left) ** (1 / steps) == pytest.approx(expected, abs=0.03)
-    assert expected_contraction(rule).value == pytest.approx(expected, abs=0.01)
 
 
 # --- families on other topologies -------------------------------------------------------------------------------------

@@ -13,7 +13,6 @@ from topokit.convergence.averaging import exact_after, worst_window
 from topokit.convergence.proofs import numerical, windows
 from topokit.convergence.proofs.numerical import run_contraction
 from topokit.convergence.proofs.windows import Windows
-from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
 from topokit.topologies import base_graph, ceca_1p, ceca_2p, de_bruijn, one_peer_exponential, one_peer_hypercube
 from topokit.weights import uniform_weights
@@ -107,17 +106,6 @@ def test_only_exact_weights_count():
     assert (found.rounds_to_exact, found.start) == (None, None)
     assert found.contraction < 1e-15
     assert worst_window(renumbered(graphs.null_cascade(15), 0)).rounds_to_exact is None
-
-
-@pytest.mark.parametrize(
-    ("copies", "message"), [(2, "rounds of 5 rows do not hold 2 copies"), (3, "1 or 2 copies of its values, got 3")]
-)
-def test_bad_input(copies, message):
-    for call in (exact_after, worst_window):
-        with pytest.raises(InputError, match=message):
-            call(base_graph(5, 1), copies=copies)
-        with pytest.raises(InputError, match="at least one round"):
-            call([])
 
 
 ANY = MixingMatrix.from_matrix(np.random.default_rng(0).standard_normal((12, 12)))

@@ -57,11 +57,6 @@ def worst_case_rounds(rounds: Rounds, factor: float = 1000, *, copies: int = 1) 
         still above after 2^14 rounds where the product can only be applied (above 1,000 nodes, without Fourier modes,
         and no single normal matrix) or where a round can enlarge an error.
 
-    Raises
-    ------
-    InputError
-        If the factor is not above 1, a round is not doubly stochastic, or the rounds differ in size.
-
     Examples
     --------
     >>> from topokit.topologies import one_peer_exponential
@@ -166,7 +161,7 @@ def simulated_rounds(
     X = _start(kind.nodes, dim, seed, None)
     X = X - X.mean(axis=0)
     limit = SLACK * float(np.linalg.norm(X)) / factor
-    if isinstance(kind, Cyclic) and kind.copies == 1:
+    if isinstance(kind, Cyclic) and kind.copies == 1 and not isinstance(rounds, Teleport):
         _require_sums(kind.rounds)
         modes = _modes(kind.rounds, X)
         if modes is not None and modes[0].max() <= SLACK**2:

@@ -69,9 +69,8 @@ class EffectiveNeighbours:
         """
         longer = {"closed form": "a closed form", "Fourier": "Fourier transform", "Lyapunov": "the Lyapunov equation"}
         rounds = f"the last {1 / (1 - self.decay):.4g} rounds" if self.decay else "one round"
-        return (
-            f"noise of {rounds} averages out as over {self.value:.4g} nodes (by {longer.get(self.method, self.method)})"
-        )
+        how = longer.get(self.method, self.method)
+        return f"noise of {rounds} averages out as over {self.value:.4g} nodes (by {how})"
 
 
 def effective_neighbours(
@@ -115,7 +114,12 @@ def effective_neighbours(
     >>> effective_neighbours(design("random-matching", 64)).method
     'closed form'
     """
-    return neighbours_by_decay(what, [decay], probes=probes, confidence=confidence, seed=seed)[0]
+    if not 0 <= decay < 1:
+        raise InputError(f"a decay is a number from 0 to below 1, got {decay}")
+    kind = _kind(what)
+    per_round = decay ** (1 / sum(map(float, kind.rates))) if isinstance(kind, Pairwise) else decay
+    method, excess = _excess(kind, per_round)
+    return EffectiveNeighbours(kind.nodes / (1 + (1 - per_round) * excess), float(decay), method)
 
 
 def neighbours_by_decay(
@@ -137,21 +141,13 @@ def neighbours_by_decay(
     >>> [round(answer.value, 1) for answer in found]
     [3.0, 6.6, 17.8, 44.7]
     """
-    given = np.array(decays, dtype=np.float64).ravel()
-    if not given.size or not ((given >= 0) & (given < 1)).all():
-        raise InputError(f"a decay is a number from 0 to below 1, got {list(decays)}")
-    kind = _kind(what)
-    rates = float(sum(map(float, kind.rates))) if isinstance(kind, Pairwise) else 1.0
-    inner = given ** (1 / rates)
-    method, excess = _excess(kind, inner)
-    values = kind.nodes / (1 + (1 - inner) * excess)
-    return tuple(EffectiveNeighbours(*pair, method) for pair in zip(values.tolist(), given.tolist(), strict=True))
+    return tuple(effective_neighbours(what, decay) for decay in decays)
 
 
 def _kind(what: HasRule | Kind | MatrixLike) -> Kind:
     """Take the rounds, if the walk is what an algorithm does with them."""
     rule: Any = getattr(what, "rule", what)
-    kind = rule if isinstance(rule, Kind) else Cyclic([MixingMatrix.from_matrix(rule)])
+    kind = rule if isinstance(rule, Kind) else Cyclic([rule])
     why = None
     if isinstance(kind, Teleport):
         why = "values travel with the tokens; ask for Cyclic(team.rounds) of one of its teams"
@@ -165,27 +161,27 @@ def _kind(what: HasRule | Kind | MatrixLike) -> Kind:
     return kind
 
 
-def _excess(kind: Kind, decays: FloatArray) -> tuple[Method, FloatArray]:
+def _excess(kind: Kind, decay: float) -> tuple[Method, float]:
     """Compute the excess variance by the first method that the kind of schedule allows."""
     if isinstance(kind, Cyclic) and (squares := squared_symbols(kind.rounds)) is not None:
-        return "Fourier", _by_modes(squares, decays)
+        return "Fourier", _by_modes(squares, decay)
     if (squares := expected_squares(kind)) is not None:
-        return "Fourier", _by_modes(squares[None], decays)
+        return "Fourier", _by_modes(squares[None], decay)
     if isinstance(kind, Drawn) and kind.sampler.name != "shift-matching" and (factor := expected_contraction(kind)):
         # All numberings are equally likely (or all shifts): E[W^T (I - J) W] is a multiple of I - J.
-        return "closed form", (kind.nodes - 1) * factor.value / (1 - decays * factor.value)
+        return "closed form", (kind.nodes - 1) * factor.value / (1 - decay * factor.value)
     rounds = _expected_rounds(kind)
     if kind.nodes > (most := DRAWN if rounds is None else LARGEST):
         raise ConvergenceError(f"of such rounds it is worked out up to {most} nodes, these have {kind.nodes}")
     if isinstance(kind, Cyclic) and kind.period == 1 and is_symmetric(kind.rounds[0]):
         # The eigenvalue 1 of the constant vector goes, and leaves a 0 that adds nothing.
         values = np.linalg.eigvalsh(kind.rounds[0].to_dense() - 1 / kind.nodes)
-        return "eigenvalues", _by_modes(values[None] ** 2, decays)
+        return "eigenvalues", _by_modes(values[None] ** 2, decay)
     if rounds is not None:
-        return "Lyapunov", _by_covariance(rounds, kind.nodes, decays)
+        return "Lyapunov", _by_covariance(rounds, kind.nodes, decay)
     drawn = [kind.round(t) for t in range(DRAWS)]
     _require_rows(drawn)
-    return "simulation", _by_covariance([_of_terms([(1 / DRAWS, W.to_csr()) for W in drawn])], kind.nodes, decays)
+    return "simulation", _by_covariance([_of_terms([(1 / DRAWS, W.to_csr()) for W in drawn])], kind.nodes, decay)
 
 
 def _require_stationary(stationary: bool, decay: float) -> None:
@@ -196,52 +192,43 @@ def _require_stationary(stationary: bool, decay: float) -> None:
         )
 
 
-def _by_modes(squares: FloatArray, decays: FloatArray) -> FloatArray:
+def _by_modes(squares: FloatArray, decay: float) -> float:
     """Return the excess of a period in which round t multiplies the variances of modes by squares[t]."""
-    result = []
-    for decay in decays:
-        growth = decay ** len(squares) * squares.prod(axis=0)
-        _require_stationary(bool(growth.max() < 1), decay)
-        variance = np.zeros_like(growth)
-        for row in squares:
-            variance = row * (decay * variance + 1)
-        variance /= 1 - growth  # that which comes back after a period
-        total = 0.0
-        for row in squares:
-            variance = row * (decay * variance + 1)
-            total += float(variance.sum())
-        result.append(total / len(squares))
-    return np.array(result)
+    growth = decay ** len(squares) * squares.prod(axis=0)
+    _require_stationary(bool(growth.max() < 1), decay)
+    variance = np.zeros_like(growth)
+    for row in squares:
+        variance = row * (decay * variance + 1)
+    variance /= 1 - growth  # that which comes back after a period
+    total = 0.0
+    for row in squares:
+        variance = row * (decay * variance + 1)
+        total += float(variance.sum())
+    return total / len(squares)
 
 
-def _by_covariance(rounds: Sequence[Round], nodes: int, decays: FloatArray) -> FloatArray:
+def _by_covariance(rounds: Sequence[Round], nodes: int, decay: float) -> float:
     """Return the excess of a period by the covariance before it that comes back after it."""
     centre = np.eye(nodes) - 1 / nodes
 
-    def around(X: FloatArray, decay: float, noise: FloatArray | float) -> list[FloatArray]:
-        after = []
+    def period(X: FloatArray, noise: FloatArray | float) -> FloatArray:
         for expected in rounds:
-            after.append(expected(X))
-            X = decay * after[-1] + noise
-        return after
+            X = decay * expected(X) + noise
+        return X.ravel()
 
-    result = []
-    for decay in decays.tolist():
-
-        def left(x: FloatArray, decay: float = decay) -> FloatArray:
-            X = x.reshape(centre.shape)
-            return np.asarray((X - decay * around(X, decay, 0.0)[-1]).ravel())
-
-        right = decay * around(0 * centre, decay, centre)[-1] + centre
-        operator = LinearOperator((centre.size, centre.size), matvec=left, dtype=np.float64)
-        found, failed = lgmres(operator, right.ravel(), rtol=ROUNDING / (1 - decay), maxiter=200)
-        if failed:
-            raise ConvergenceError(f"the equation of the walk's covariance was not solved for decay {decay:g}")
-        X = found.reshape(centre.shape)
-        # Of positive maps, the solution is positive semidefinite if and only if the sum over all ages converges.
-        _require_stationary(bool(np.linalg.eigvalsh(X + X.T + 2 / nodes)[0] > 1), decay)
-        result.append(sum(float(np.trace(Y)) for Y in around(X, decay, centre)) / len(rounds))
-    return np.array(result)
+    operator = LinearOperator((nodes**2,) * 2, lambda x: x - period(x.reshape(nodes, nodes), 0.0), dtype=np.float64)
+    found, failed = lgmres(operator, period(0 * centre, centre), rtol=ROUNDING / (1 - decay), maxiter=200)
+    if failed:
+        raise ConvergenceError(f"the equation of the walk's covariance was not solved for decay {decay:g}")
+    X = found.reshape(nodes, nodes)
+    # Of positive maps, the solution is positive semidefinite if and only if the sum over all ages converges.
+    _require_stationary(bool(np.linalg.eigvalsh(X + X.T + 2 / nodes)[0] > 1), decay)
+    total = 0.0
+    for expected in rounds:
+        after = expected(X)
+        total += float(np.trace(after))
+        X = decay * after + centre
+    return total / len(rounds)
 
 
 def _expected_rounds(kind: Kind) -> list[Round] | None:

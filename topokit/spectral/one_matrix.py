@@ -132,12 +132,7 @@ def _spectrum(W: sparse.csr_array, goal: Goal) -> Spectrum:
 def slem(matrix: MatrixLike) -> float:
     """Second largest eigenvalue modulus of W: the spectral radius of W - J.
 
-    Raises
-    ------
-    InputError
-        If W is not normal (use `beta`, or the norm of a period over several rounds), or its rows do not sum to 1.
-    ConvergenceError
-        If nothing useful is known; see `spectrum`, which also tells the bounds.
+    W has to be normal, with rows that sum to 1; `beta` serves other matrices. `spectrum` also tells the bounds.
 
     Examples
     --------
@@ -150,7 +145,7 @@ def slem(matrix: MatrixLike) -> float:
 
 
 def spectral_gap(matrix: MatrixLike) -> float:
-    """Spectral gap 1 - SLEM; errors as `slem`.
+    """Spectral gap 1 - SLEM; see `slem`.
 
     Examples
     --------
@@ -180,12 +175,7 @@ def _rates(matrix: MatrixLike) -> tuple[float, float]:
 
 
 def beta(matrix: MatrixLike) -> float:
-    """Norm ||W - J||_2: the factor by which one round shrinks the worst consensus error.
-
-    Raises
-    ------
-    ConvergenceError
-        If nothing useful is known; see `spectrum`, which also tells the bounds.
+    """Norm ||W - J||_2: the factor by which one round shrinks the worst consensus error; see `spectrum`.
 
     Examples
     --------

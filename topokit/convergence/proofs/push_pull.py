@@ -80,9 +80,8 @@ class PushPullProof:
                 if self.apart.part == "pull"
                 else f"what {pair} push still ends up in different places"
             )
-            return f"{what} after {count(self.searched, 'round')}" + (
-                ", and after any other number of them" * self.never
-            )
+            ever = ", and after any other number of them" if self.never else ""
+            return f"{what} after {count(self.searched, 'round')}{ever}"
         assert self.pull_weights is not None
         assert self.push_shares is not None
         pull = f"all that of node {min(self.pull_weights)}"
