@@ -26,8 +26,6 @@ import numpy as np
 
 # The processes of the peers run this file, too: nothing of topokit may be imported at its head.
 
-__all__ = ["METHODS", "OBJECTIVES", "bench", "build", "judge"]
-
 ROOT = Path(__file__).parents[2]
 PEERS = ("mixingmatrix", "cvxpy", "clarabel", "scs", "networkx")
 OBJECTIVES = ("fdla", "fmmc")

@@ -196,16 +196,11 @@ def test_arguments_that_make_no_sense_are_refused():
 def test_numbers_that_follow_from_limits():
     limits = Limits(np.int64(6), max_degree=np.int32(3))
     assert (limits.regular, limits.most_edges, limits.fewest_edges) == (3, 9, 5)
-    assert Limits(7, max_degree=3).regular is None
-    assert Limits(7, max_degree=3).most_edges == 10
-    assert Limits(6, max_degree=9).regular == 5
-    assert Limits(6).regular == 5
-    assert Limits(2).regular == 1
-    assert Limits(6, max_degree=3, edges=8).regular is None
-    assert Limits(6, max_degree=[3, 3, 3, 3, 3, 2]).regular is None
-    assert Limits(6, max_degree=2, allowed=mask_of(nx.cycle_graph(6))).regular is None
-    assert Limits(6, max_degree=3, hosts=[0, 0, 0, 1, 1, 1]).regular == 3
-    assert Limits(6, max_degree=3, hosts=[0, 0, 0, 1, 1, 1], host_edges=4).regular is None
+    assert (Limits(7, max_degree=3).regular, Limits(7, max_degree=3).most_edges) == (None, 10)
+    cubic = {"nodes": 6, "max_degree": 3, "hosts": [0, 0, 0, 1, 1, 1]}
+    assert [one.regular for one in (Limits(6, max_degree=9), Limits(6), Limits(2), Limits(**cubic))] == [5, 5, 1, 3]
+    for more in ({"edges": 8}, {"max_degree": [3] * 5 + [2]}, {"allowed": mask_of(TWO_TRIANGLES)}, {"host_edges": 4}):
+        assert Limits(**cubic | more).regular is None
     assert Limits(6, allowed=mask_of(nx.cycle_graph(6))).most_edges == 6
     assert Limits(4, allowed=[(0, 1), (1, 0), (2, 2)]).pairs.sum() == 2
     assert Limits(4, hosts=[0, 2, 2, 0]).crossing(np.array([[0, 1], [1, 2], [2, 3]])).tolist() == [2, 0, 2]

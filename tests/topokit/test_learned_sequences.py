@@ -93,24 +93,21 @@ class TestSequences:
         assert found.contraction == pytest.approx(best, abs=1e-9)
         assert found.period == period
 
-    @pytest.mark.parametrize(("nodes", "degree", "rounds"), [(6, 1, 3), (9, 1, 5), (5, 2, 2)])
-    def test_exact_in_fewer_rounds_than_base(self, nodes, degree, rounds):
+    @pytest.mark.parametrize(
+        ("nodes", "degree", "rounds", "method"),
+        [(6, 1, 3, "euclid"), (9, 1, 5, "euclid"), (5, 2, 2, "search"), (10, 2, 3, "product of 2 x 5")],
+    )
+    def test_exact_in_fewer_rounds_than_base(self, nodes, degree, rounds, method):
         found = learn_sequence(nodes, degree=degree)
         assert found.exact
         assert found.period == rounds == found.bound < len(base_graph(nodes, peers=degree))
-        assert found.stopped == "bound"
+        assert (found.stopped, found.method) == ("bound", method)
         assert not wrong_entries(found.rounds)
         for W in found.rounds:
             assert W.in_degree.max() <= degree
             assert W.weight.min() >= 0
             assert np.array_equal(W.to_dense(), W.to_dense().T)
         assert found.amplification <= 1 + 1e-12
-
-    def test_factors_are_put_together(self):
-        found = learn_sequence(10, degree=2)
-        assert found.method == "product of 2 x 5"
-        assert found.period == 3 == found.bound < len(base_graph(10, peers=2))
-        assert not wrong_entries(found.rounds)
 
     def test_side_by_side_is_a_kronecker_product(self):
         outer, inner = base_graph(3), one_peer_exponential(5)

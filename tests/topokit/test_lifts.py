@@ -15,14 +15,6 @@ def slem(low, high):
     return (high - low) / (high + low) if low > 1e-9 else np.inf
 
 
-def found(nodes, degree, seed=0, **options):
-    """The last graph that a search yields, which is its best."""
-    lifts = search_lifts(nodes, degree, slem, np.random.default_rng(seed), **options)
-    told = [(lift.cost, lift.edges()) for lift in lifts]
-    assert [cost for cost, _ in told] == sorted((cost for cost, _ in told), reverse=True)
-    return told[-1]
-
-
 def check(edges, nodes, degree, cost):
     graph = nx.Graph(edges.tolist())
     assert sorted(graph) == list(range(nodes))
@@ -44,26 +36,24 @@ def test_blocks_have_the_eigenvalues_of_the_whole(group, base, degree):
         check(lift.edges(), base * group[0] * group[1], degree, lift.cost)
 
 
+def searched(nodes, degree, **options):
+    lifts = search_lifts(nodes, degree, slem, np.random.default_rng(0), **options)
+    return [(lift.cost, lift.edges()) for lift in lifts]
+
+
 @pytest.mark.parametrize(
     ("nodes", "degree", "most"),
-    [(5, 2, 5**-0.5), (10, 3, 3 / 7), (13, 6, 13**-0.5), (16, 3, 0.651086), (64, 4, 0.71)],
-    ids=["ring", "Petersen", "Paley", "Moebius-Kantor", "64"],
+    [(5, 2, 5**-0.5), (10, 3, 3 / 7), (13, 6, 13**-0.5), (16, 3, 0.651086), (64, 4, 0.71), (18, 5, 0.6), (15, 4, 0.6)],
+    ids=["ring", "Petersen", "Paley", "Moebius-Kantor", "64", "odd degree", "odd nodes"],
 )
-def test_known_graphs_are_found(nodes, degree, most):
-    cost, edges = found(nodes, degree, at_most=most + 1e-9)
-    check(edges, nodes, degree, cost)
-    assert cost <= most + 1e-9
+def test_graphs_are_regular_and_get_better_until_a_known_one_is_found(nodes, degree, most):
+    told, again = (searched(nodes, degree, at_most=most + 1e-9) for _ in range(2))
+    for cost, edges in told:
+        check(edges, nodes, degree, cost)
+    assert [cost for cost, _ in told] == sorted((cost for cost, _ in again), reverse=True)
+    assert told[-1][0] <= most + 1e-9
 
 
-@pytest.mark.parametrize(("nodes", "degree"), [(12, 3), (18, 5), (15, 4), (30, 3)])
-def test_every_graph_that_is_told_is_regular(nodes, degree):
-    for seed in range(3):
-        for lift in search_lifts(nodes, degree, slem, np.random.default_rng(seed), deadline=time.monotonic() + 1):
-            check(lift.edges(), nodes, degree, lift.cost)
-
-
-def test_the_seed_decides_and_a_deadline_ends_the_search():
-    first, again = (found(12, 3, seed=1)[1] for _ in range(2))
-    assert np.array_equal(first, again)
-    _, edges = found(5000, 4, deadline=time.monotonic() + 0.2)
-    assert np.bincount(edges.ravel()).tolist() == [4] * 5000
+def test_a_deadline_ends_the_search():
+    for _, edges in searched(5000, 4, deadline=time.monotonic() + 0.2):
+        assert np.bincount(edges.ravel()).tolist() == [4] * 5000

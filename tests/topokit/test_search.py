@@ -60,6 +60,7 @@ def test_without_time_there_is_still_an_answer(name):
     search, arguments, figure = SEARCHES[name]
     found = search(*arguments, **({"deadline": time.monotonic() - 1} if name in BY_DEADLINE else {"time_limit": 1e-9}))
     assert found.stopped == "time"
+    assert name != "exact sequence" or found.exact
     assert 0 < figure(found) < math.inf
 
 

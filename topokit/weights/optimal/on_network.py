@@ -251,7 +251,8 @@ class _EdgeSearch(Search[_Support]):
 
     def excess(self, mask: BoolArray) -> float:
         """Sum the seconds by which links, cards and the fabric are busy beyond the limit."""
-        busy = busy_seconds(self.network, self.messages(mask), self.size) + self.round(mask).overhead
+        overhead = self.round(mask).overhead if self.network.overhead else 0.0
+        busy = busy_seconds(self.network, self.messages(mask), self.size) + overhead
         return float(np.maximum(busy - self.limit * ROUNDING, 0).sum())
 
     def next_level(self, found: _Support) -> _Support | None:
@@ -266,9 +267,9 @@ class _EdgeSearch(Search[_Support]):
             degree = np.bincount(edges[mask].ravel())
             # The overhead falls only when all of the busiest nodes have lost an edge.
             busiest = self.network.overhead > 0 and degree[edges[edge]].max() == degree.max()
-            if not reached_from(adjacency_of_edges(self.problem.nodes, edges[fewer]), 0).all():
-                continue
-            if (after := self.excess(fewer)) * ROUNDING < excess or busiest:
+            after = self.excess(fewer)
+            helps = after * ROUNDING < excess or busiest
+            if helps and reached_from(adjacency_of_edges(self.problem.nodes, edges[fewer]), 0).all():
                 mask, excess = fewer, after
             if not excess:
                 *_, refilled = local_search(self.solve(mask), self.refill, unless_worse, REFILLS, self.deadline)

@@ -123,8 +123,8 @@ def optimal_weights(
 ) -> OptimalWeights:
     """Find the symmetric weights with the smallest SLEM, and prove how small it can be.
 
-    The problems are FDLA (Xiao, Boyd 2004) and FMMC (Boyd, Diaconis, Xiao 2004).
-    A directed graph gets the doubly stochastic weights with the smallest beta = ||W - J||_2, which bounds the SLEM.
+    The problems are FDLA (Xiao, Boyd 2004) and FMMC (Boyd, Diaconis, Xiao 2004). A directed graph gets the doubly
+    stochastic weights with the smallest beta = ||W - J||_2, which bounds the SLEM.
 
     Parameters
     ----------
