@@ -97,7 +97,7 @@ def _circulation(messages: Messages) -> tuple[IntArray, IntArray, IntArray]:
             break
         # What the supply still reaches is one side of a minimum cut. The edges that enter it have to leave it by the
         # nodes whose entrances alone are reached, whatever the limit.
-        reached = reached_from(pattern_of(network - result.flow), supply)
+        reached = reached_from(pattern_of(sparse.csr_array(network - result.flow)), supply)
         entering = int((reached[entrance[messages.target]] & ~reached[exit_[messages.source]]).sum())
         passing = int((reached[entrance] & ~reached[exit_]).sum())
         limit = -(-entering // passing)
