@@ -1,13 +1,23 @@
 """What all tests need."""
 
+import fcntl
 import gc
+import os
 import signal
+from contextlib import suppress
 
 import pytest
 from _pytest.doctest import DoctestModule
 
 # A shell that starts the suite in the background has it ignore Ctrl-C, which some tests send.
 signal.signal(signal.SIGINT, signal.default_int_handler)
+
+# Ranks outnumber the cores. A thread of gloo that wakes up and preempts the holder of its lock then spins for a whole
+# time slice. Under this policy of Linux, which all ranks inherit, waking up preempts nobody.
+with suppress(AttributeError, OSError):
+    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+
+gc.set_threshold(50_000)  # with the default of 700 objects, collections take 3 % of the time
 
 
 @pytest.hookimpl(wrapper=True)
@@ -28,3 +38,13 @@ def pytest_collect_file(file_path):
     if file_path.name.startswith("test_"):
         return [collector for collector in collectors if not isinstance(collector, DoctestModule)]
     return collectors
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector):
+    """Let one worker compile the mixing kernel, as importing `preloaded` does; the others wait for numba's cache."""
+    if collector.path.name != "preloaded.py":
+        return (yield)
+    with collector.path.open() as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        return (yield)

@@ -10,6 +10,7 @@ from bench_hosts import ANY_SIGN, NAMED, NONNEGATIVE
 from bench_network_training import PLANNED, SUBJECTS, on_hosts, steps_to_loss
 from hosts import namespaces_allowed
 from ranks import run_ranks
+from torch import nn
 
 from topokit.network import consensus_seconds
 
@@ -57,6 +58,7 @@ def test_links_are_found_and_rounds_take_as_long_as_predicted(rate, three_tries)
 
 def test_steps_are_counted_until_the_loss(monkeypatch):
     monkeypatch.setattr(bench_network_training, "STEPS", 10)
+    monkeypatch.setattr(bench_network_training, "made", lambda: nn.Sequential(nn.Flatten(), nn.Linear(64, 10)))
     assert steps_to_loss(SUBJECTS["DDP"], 2, 0.0) == inf
     assert steps_to_loss(SUBJECTS["DDP"], 2, inf) == 0
 
