@@ -98,12 +98,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("folder", type=Path, help="folder with text files")
     parser.add_argument("--rate", type=float, default=50.0, help="Mbit/s of the links")
     parser.add_argument("--slow", type=float, nargs="*", default=[0.4, 2.0], help="Mbit/s of the link of one host")
-    parser.add_argument("--every", type=int, nargs="+", default=[30, 100, 200], help="local steps")
     parser.add_argument("--target", type=float, default=2.25, help="validation loss of the averaged model")
     given = parser.parse_args(arguments)
     results = Results(Path(".cache") / f"bench-outer-{given.folder.resolve().name}.jsonl")
     results.found |= Results(REPRODUCTION.results).found
-    subjects = product(SUBJECTS, given.every)
+    subjects = [*product(SUBJECTS, (30, 100)), *product(SUBJECTS[:2], (200,))]  # float32 may want fewer exchanges still
     runs = {f"{name}, every {every}": run_of(name, every, given.folder, results) for name, every in subjects}
     steps = {name: steps_to(given.target, run, given.folder, results) for name, run in runs.items()}
     configs, make = {name: config_of(run) for name, run in runs.items()}, partial(parts, given.folder)

@@ -6,10 +6,7 @@ Node j owns shard j of the model. C is the compressor, e_i the error that node i
 
 The owner of a shard does not compress its own part of it, and keeps n (m - C(m)) as its error there. What is left out
 therefore arrives with a later mean. A node sends 2 (n - 1)/n compressed models, and needs a link to every other node.
-
-References
-----------
-H. Tang et al., 1-bit Adam, arXiv:2102.02888.
+DeepSpeed's 1-bit Adam reduces in this way.
 """
 
 from __future__ import annotations
