@@ -40,11 +40,9 @@ SUBJECTS = (
 )
 
 
-def run_of(name: str, local_steps: int, folder: Path, results: Results) -> Run:
+def run_of(name: str, local_steps: int, results: Results) -> Run:
     """A subject at the best setting of its method, with the seed that this was best for."""
     method, *variants = name.split(", ")
-    while trial := FULL.search(results, method, (HOSTS, local_steps))[1]:
-        results.add(perform(trial, folder))
     (run,) = FULL.plan(results, [TUNED_ON], method, (HOSTS, local_steps))
     for variant in variants:
         streaming = {"fragments": 2, "outer_overlap": local_steps // 3}
@@ -103,7 +101,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
     results = Results(Path(".cache") / f"bench-outer-{given.folder.resolve().name}.jsonl")
     results.found |= Results(REPRODUCTION.results).found
     subjects = [*product(SUBJECTS, (30, 100)), *product(SUBJECTS[:2], (200,))]  # float32 may want fewer exchanges still
-    runs = {f"{name}, every {every}": run_of(name, every, given.folder, results) for name, every in subjects}
+    while trial := FULL.search(results, "diloco", (HOSTS, 200))[1]:
+        results.add(perform(trial, given.folder))
+    runs = {f"{name}, every {every}": run_of(name, every, results) for name, every in subjects}
     steps = {name: steps_to(given.target, run, given.folder, results) for name, run in runs.items()}
     configs, make = {name: config_of(run) for name, run in runs.items()}, partial(parts, given.folder)
     for slow in given.slow:

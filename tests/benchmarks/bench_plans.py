@@ -38,6 +38,7 @@ from tuned_steps import ALONE, TASKS, Counts
 from topokit.errors import InputError
 from topokit.network import Host, Link, Network, Site
 from topokit.planner import Plan, Plans, plan
+from topokit.planner.steps import CALIBRATION
 from topokit_trainer import TrainConfig, Trainer
 from topokit_trainer.ranks.measure import MeasureSettings, measure
 from topokit_trainer.ranks.process_group import open_world
@@ -171,7 +172,7 @@ def timed(plans: Sequence[Plan], speeds: Sequence[float]) -> list[float]:
 def planned(case: Case, counts: Counts, network: Network, seconds: Sequence[float]) -> tuple[Plans, list[Plan]]:
     """Return all plans, and the best of each synchronous method."""
     alone = counts.alone(case.task)
-    task = {"noise_scale": alone["noise_scale"], "iterations": round(alone["steps"])}
+    task = {"noise_scale": CALIBRATION * alone["noise_ratio"], "iterations": round(alone["steps"])}
     task |= {"optimizer": TASKS[case.task].optimizer, "speeds": [1 / each for each in seconds]}
     plans = plan(network.nodes, network=network, message_bytes=SIZE, step_seconds=1.0, **task)
     return plans, [one for one in plans.plans if one.algorithm != "async-gossip"]

@@ -50,7 +50,8 @@ def test_figures_are_printed_as_a_table_and_as_json(name, capsys):
 )
 def test_subjects_take_their_turns_on_ranks(names):
     compressed = bench_compression.configs(names[0])
-    outer = {name: bench_outer.config_of(bench_outer.run_of(name, 30)) for name in names[1]}
+    results = bench_outer.Results(bench_outer.REPRODUCTION.results)
+    outer = {name: bench_outer.config_of(bench_outer.run_of(name, 30, results)) for name in names[1]}
     made = partial(bench_compression.make, 3000, 2)
     for configs, *arguments in ((compressed, "ring", 1, made), (outer, "one-peer-exponential", 1)):
         found, _ = run_ranks(time_training, 2, configs, *arguments, timeout=100)

@@ -199,28 +199,38 @@ def fit(found: Sequence[Point]) -> tuple[Effect, Effect]:
     return both(best.x)
 
 
-def scaling_errors(scaling: Scaling, counts: tuned_steps.Counts) -> list[float]:
-    """Return log(predicted / measured) for the runs at their best learning rates; train those that are missing."""
-    outer = {"local_steps": 30, "outer_step": "0.7,0.5"}
-    names = "all-reduce", "dsgd one-peer awc", "dsgd one-peer H4", "dsgd one-peer H16", "local-sgd H4", "local-sgd H32"
-    methods = [*(METHODS[name] for name in (*names, "diloco H30")), ("gossip-diloco", SCHEDULES[0], outer)]
-    made = []
-    for name, nodes, (algorithm, topology, options) in product(tuned_steps.FITTED, (2, 4, 8), methods):
-        alone, gossip = counts.alone(name), algorithm in ("dsgd", "gossip-diloco")
-        task = Task(noise_scale=alone["noise_scale"], iterations=alone["steps"], scaling=scaling)
-        found = apart(topology if gossip else None, nodes, options.get("local_steps", 1), "order" in options)
-        predicted = alone["steps"] * task.share(nodes) * task.factor(Method(algorithm, options, "round"), nodes, *found)
-        made.append(log(predicted / counts.steps(name, _designed(topology, nodes), algorithm, options)))
-    return made
-
-
+TUNED = [  # each task takes every other cell of these methods and 2, 4 and 8 nodes
+    *(METHODS[name] for name in ("dsgd one-peer awc", "dsgd one-peer H4", "dsgd one-peer H16", "local-sgd H4")),
+    *(METHODS[name] for name in ("local-sgd H32", "diloco H30", "choco ring")),
+]
 _designed = cache(design)
 
 
-def fit_scaling(counts: tuned_steps.Counts) -> Scaling:
+def scaling_errors(constants: Sequence[float], counts: tuned_steps.Counts) -> list[float]:
+    """Return log(predicted / measured) for the runs at their best learning rates; train those that are missing.
+
+    constants: the calibration of the noise scale, and those of `Scaling`
+    """
+    made = []
+    for (i, name), (j, nodes) in product(enumerate(tuned_steps.FITTED), enumerate((2, 4, 8))):
+        alone = counts.alone(name)
+        task = Task("sgd", 0.0, constants[0] * alone["noise_ratio"], alone["steps"], Scaling(*constants[1:]))
+        for algorithm, topology, options in (METHODS["all-reduce"], *TUNED[(i + j) % 2 :: 2]):
+            local_steps = UNPACKED if algorithm == "choco-sgd" else options.get("local_steps", 1)
+            gossip = algorithm in ("dsgd", "choco-sgd")
+            found = apart(topology if gossip else None, nodes, local_steps, "order" in options)
+            share = task.share(nodes) * task.factor(Method(algorithm, options, "round"), nodes, *found)
+            made.append(
+                log(alone["steps"] * share / counts.steps(name, _designed(topology, nodes), algorithm, options))
+            )
+    return made
+
+
+def fit_scaling(counts: tuned_steps.Counts) -> list[float]:
     """Fit how steps fall with the number of machines."""
-    best = least_squares(lambda x: scaling_errors(Scaling(*np.exp(x)), counts), np.log([1.0, 10.0, 0.7]))
-    return Scaling(*np.exp(best.x).tolist())
+    start = np.log([0.3, 5.0, 0.6])
+    best = least_squares(lambda x: scaling_errors(np.exp(x), counts), start, loss="soft_l1", f_scale=0.1)
+    return np.exp(best.x).tolist()
 
 
 # The choices
@@ -318,7 +328,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     for optimizer, task in (("sgd", "digits"), ("adamw", "text")):
         found = fit(list(points(results, cells_of(task))))
         print(optimizer, *([round(x, 3) for x in effect] for effect in found))
-    print(fit_scaling(tuned_steps.Counts(folders={"text": options.text})))
+    print(fit_scaling(tuned_steps.Counts(folders=vars(options))))
     made = tables(results)
     for name, table in made.items():
         print(f"\n{name}\n\n{table.markdown}")

@@ -23,7 +23,7 @@ from results_page import documented
 from training_runs import Result, Results
 from tuned_steps import Counts, best_rate
 
-from topokit.planner.steps import EFFECTS, EXACT, SCALING, Effect
+from topokit.planner.steps import CALIBRATION, EFFECTS, EXACT, SCALING, Effect
 
 
 @pytest.fixture(scope="module")
@@ -66,8 +66,8 @@ def test_choices_are_near_the_best_and_not_behind_an_all_reduce(results, task, n
 
 
 def test_the_planner_has_the_scaling_of_the_fit():
-    assert fit_scaling(Counts()) == pytest.approx(SCALING, rel=0.02)
-    assert median(map(abs, scaling_errors(SCALING, Counts()))) < 0.1
+    assert fit_scaling(Counts()) == pytest.approx((CALIBRATION, *SCALING), rel=0.02)
+    assert median(map(abs, scaling_errors((CALIBRATION, *SCALING), Counts()))) < 0.1
 
 
 @pytest.mark.parametrize("start", [0.25, 2, 32])

@@ -10,9 +10,10 @@ import json
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cache
+from itertools import pairwise
 from math import inf, isfinite, log2
 from pathlib import Path
-from statistics import mean
+from statistics import geometric_mean, mean
 from typing import Any
 
 import numpy as np
@@ -23,7 +24,7 @@ from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
 from topokit.schedule import Schedule
 from topokit_trainer import TrainConfig, Trainer
-from topokit_trainer.launch.step_cost import noise_scale
+from topokit_trainer.launch.step_cost import noise_ratio
 from topokit_trainer.local.data import Data, load_data
 from topokit_trainer.local.gpt import GPT
 from topokit_trainer.local.losses import cross_entropy
@@ -31,7 +32,7 @@ from topokit_trainer.local.models import mlp
 
 RESULTS = Path(__file__).parents[2] / "docs" / "tuned-steps.jsonl"
 ALONE = Schedule.cyclic([MixingMatrix.from_matrix(np.ones((1, 1)))])
-SEEDS, EVERY, TESTED = (0, 1), 10, 400  # steps between evaluations, and their samples
+SEEDS, EVERY, TESTED = 4, 10, 400  # runs of a curve, steps between evaluations, and their samples
 
 
 @dataclass(frozen=True)
@@ -57,10 +58,38 @@ class Trigrams(nn.Module):
         return self.head((self.last(tokens) + self.before(nn.functional.pad(tokens, (1, -1)))).relu())
 
 
+class Window(nn.Module):
+    """A convolution that predicts a character from the three before it."""
+
+    def __init__(self, classes: int) -> None:
+        super().__init__()
+        self.tokens, self.conv = nn.Embedding(classes, 8), nn.Conv1d(8, 32, 3, padding=2)
+        self.head = nn.Linear(32, classes)
+
+    def forward(self, tokens: torch.Tensor) -> torch.Tensor:
+        return self.head(self.conv(self.tokens(tokens).mT)[..., :-2].mT.relu())
+
+
+def tanh_layers(*widths: int) -> Callable[[int], nn.Module]:
+    """A perceptron with these widths of input and hidden layers."""
+
+    def model(classes: int) -> nn.Module:
+        layers = [layer for pair in pairwise((*widths, classes)) for layer in (nn.Linear(*pair), nn.Tanh())]
+        return nn.Sequential(nn.Flatten(), *layers[:-1])
+
+    return model
+
+
 FITTED = {
     "digits-sgd": Task("digits", lambda classes: mlp((64,), classes, 32), "sgd", 4, 400, 0.02),
     "digits-adamw": Task("digits", lambda classes: mlp((64,), classes, 32), "adamw", 4, 250, 0.01),
     "trigrams": Task("text:4", Trigrams, "adamw", 6, 400, 0.02),
+    "digits-linear": Task("digits", tanh_layers(64), "sgd", 2, 300, 0.02),
+    "digits-tanh": Task("digits", tanh_layers(64, 24, 24), "sgd", 16, 300, 0.08),
+    "mnist-linear": Task("mnist", tanh_layers(784), "adamw", 16, 200, 0.005),
+    "mnist-tanh": Task("mnist", tanh_layers(784, 16, 16), "adamw", 4, 500, 0.0025),
+    "trigrams-sgd": Task("text:4", Trigrams, "sgd", 8, 300, 0.08),
+    "window": Task("text:16", Window, "adamw", 8, 300, 0.02),
 }
 HELD_OUT = {
     "mnist": Task("mnist", lambda classes: mlp((784,), classes, 24), "sgd", 8, 400, 0.02),
@@ -76,9 +105,10 @@ class Counts:
         self.path, self.folders = path, folders or {}
         rows = map(json.loads, path.read_text().splitlines()) if path.exists() else ()
         self.rows = {row["run"]: row for row in rows}
+        self._gammas: dict[tuple[str, str], float] = {}
 
     def alone(self, task: str) -> dict[str, Any]:
-        """Return the loss, steps, learning rate and gradient noise scale of one machine."""
+        """Return the loss, steps, learning rate and `noise_ratio` of one machine."""
         if task not in self.rows:
             curves = {}
 
@@ -88,8 +118,8 @@ class Counts:
 
             target, lr = best_rate(loss, TASKS[task].lr)
             steps = steps_to(iter(curves[lr]), target)
-            noise = mean(noise_scale(one.nodes, round(steps), inf) for one in self._trainers(task, ALONE, lr))
-            self._keep(task, loss=target, steps=steps, lr=lr, noise_scale=round(noise, 2))
+            ratios = [noise_ratio(one.nodes, round(steps), inf) for one in self._trainers(task, ALONE, lr)]
+            self._keep(task, loss=target, steps=steps, lr=lr, noise_ratio=round(geometric_mean(ratios), 2))
         return self.rows[task]
 
     def steps(
@@ -142,8 +172,16 @@ class Counts:
         data, classes = _loaded(task.data, self.folders.get(kind))
         options |= {"momentum": 0.9} if task.optimizer == "sgd" else {"optimizer": task.optimizer}
         options |= {"lr": lr, "batch_size": team * task.batch_size, "algorithm": algorithm, "device": "cpu"}
-        configs = [TrainConfig(seed=s, gradients="vmap" if schedule.nodes > 2 else "loop", **options) for s in SEEDS]
-        return [Trainer(schedule, config, data=data, model=lambda: task.model(classes)) for config in configs]
+        options |= {"gradients": "vmap" if schedule.nodes > 2 else "loop"}
+
+        def trainer(seed: int) -> Trainer:
+            return Trainer(schedule, TrainConfig(seed=seed, **options), data=data, model=lambda: task.model(classes))
+
+        if algorithm == "choco-sgd":  # its search for a consensus step takes longer than these runs
+            if (name, schedule.name) not in self._gammas:
+                self._gammas[name, schedule.name] = trainer(0).algorithm.gamma
+            options["consensus_step"] = str(self._gammas[name, schedule.name])
+        return [trainer(seed) for seed in range(SEEDS)]
 
 
 @cache

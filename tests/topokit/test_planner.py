@@ -58,7 +58,7 @@ def test_local_steps_and_late_rounds_are_those_of_the_plain_recursion(local_step
 def test_an_all_reduce_where_gossip_does_not_pay():
     found = plan(8, network=Network.uniform(8, "100Gbit/s"), **TASK)
     assert found.best is found.all_reduce
-    assert found.sentence() == "8 machines: 7.6 times as fast as one, with allreduce"
+    assert found.sentence() == "8 machines: 7.3 times as fast as one, with allreduce"
 
 
 @pytest.mark.parametrize("heterogeneity", [0, 0.5, 1])
@@ -140,10 +140,17 @@ HOME = {"network": Network.uniform(2, "90Mbit/s", "2ms"), "message_bytes": "498M
 
 def test_two_computers_at_home():
     found = plan(2, **HOME)
-    assert found.best.step_seconds == pytest.approx(0.4 + 498 * 8 / 90 / 500, rel=1e-3)
-    assert found.sentence().startswith("2 machines: 1.1 times as fast as one")
+    whole = next(one for one in found.plans if one.options == {"local_steps": 500})
+    assert whole.step_seconds == pytest.approx(0.4 + 498 * 8 / 90 / 500, rel=1e-3)
+    assert found.sentence().startswith("2 machines: 1.4 times as fast as one")
     assert found.sentence().endswith("without extrapolation, train on one machine: 2 would take 2.3 times as long")
     assert plan(2, iterations=1000, **HOME).sentence().startswith("train on one machine, in 400s: 2 would take")
+
+
+def test_a_compressed_all_reduce_sends_a_quarter():
+    best = plan(2, **HOME).best
+    assert best.exchange_seconds == pytest.approx(498 * 8 / 90 * (64 + 4) / 256 + 498e6 * planning.PACKING, rel=1e-3)
+    assert best.in_a_loop("a.json") == 'GossipMixer(model, "a.json", every=250, outer="diloco", compressor="int:8")'
 
 
 def test_the_answer_changes_at_the_noise_scale_that_is_named():

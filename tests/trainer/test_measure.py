@@ -19,7 +19,7 @@ from topokit.errors import InputError
 from topokit.network import Network
 from topokit_cli.main import main
 from topokit_trainer import TrainConfig, Trainer
-from topokit_trainer.launch.step_cost import noise_scale
+from topokit_trainer.launch.step_cost import noise_ratio
 from topokit_trainer.ranks.measure import MeasureSettings, _hosts, _Place, pair_steps
 from topokit_trainer.ranks.probes import rate
 
@@ -176,4 +176,4 @@ def test_the_noise_scale_is_that_of_known_gradients():
     data = torch.utils.data.TensorDataset(inputs, torch.zeros(8000, dtype=torch.int64))
     parts = {"model": lambda: torch.nn.Linear(100, 2, bias=False), "loss": lambda logits, _: logits.mean()}
     nodes = Trainer(ALONE, TrainConfig(batch_size=16, device="cpu"), data=(data, data), **parts).nodes
-    assert noise_scale(nodes, 20, float("inf")) == pytest.approx(64 / 16, rel=0.15)
+    assert noise_ratio(nodes, 20, float("inf")) == pytest.approx(64 / 16, rel=0.15)

@@ -10,8 +10,6 @@ from topokit.matrix import FloatArray
 from topokit.network import Network
 from topokit.network.sites import find_sites
 
-__all__ = ["Machines", "groupings", "meshes", "subsets"]
-
 Machines = tuple[int, ...]
 GAP = 1.2  # times: what is less slow than the next machine is as fast
 TRIED = 3  # gaps, sites, and sizes of sites

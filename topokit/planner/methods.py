@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-__all__ = ["ALL_REDUCE", "METHODS", "UNPACKED", "Method", "formulas"]
-
 UNPACKED = 8  # steps: packed rounds leave nodes as far apart as whole ones every so many steps
 TRAINED = 32  # local steps up to which the constants rest on training runs
 BUCKET = 25 * 2**20  # bytes that DistributedDataParallel reduces at once; the last bucket follows the backward pass
@@ -16,6 +14,7 @@ STATE = {"sgd": 3, "adamw": 4}  # model sizes: parameters, gradients, and the op
 # and as computed.
 SECONDS: dict[str, tuple[str, Callable[[float, float, int], float]]] = {
     "exact": ("c + x/H; with H = 1 the backward pass, 2c/3, hides all but 25 MiB", lambda c, x, H: c + x / H),
+    "shards": ("c + x/H, with shards of 8 bits a number and the time of packing", lambda c, x, H: c + x / H),
     "round": ("c + x/H", lambda c, x, H: c + x / H),
     "hidden": ("max(c, x): a round hides behind the next gradient", lambda c, x, H: max(c, x)),
     "tokens": ("c + x, with a quarter of the nodes active", lambda c, x, H: c + x / H),
@@ -28,7 +27,7 @@ def formulas() -> list[str]:
     """Say how seconds are predicted."""
     lines = ["seconds a step, with c for computing, x for an exchange, and H local steps between two:"]
     for exchange, (text, _) in SECONDS.items():
-        order = " --order awc" if exchange == "hidden" else ""
+        order = {"hidden": " --order awc", "shards": " with int:8"}.get(exchange, "")
         names = dict.fromkeys(method.algorithm + order for method in METHODS if method.exchange == exchange)
         lines.append(f"  {', '.join(names):30} {text}")
     return lines
@@ -53,7 +52,12 @@ class Method(NamedTuple):
 
     def models(self, optimizer: str, peers: int) -> int:
         """Return the memory of a node that hears so many peers in a round, in model sizes and without activations."""
-        return STATE[optimizer] + self.kept + (1 if self.exchange == "exact" else 1 + peers)
+        return STATE[optimizer] + self.kept + (1 if self.is_exact else 1 + peers)
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether an exchange gives all nodes their mean."""
+        return self.exchange in ("exact", "shards")
 
     @property
     def extrapolated(self) -> bool:
@@ -68,6 +72,7 @@ class Method(NamedTuple):
 
 ALL_REDUCE = Method("allreduce", {}, "exact")
 OUTER = (("diloco", "exact"), ("gossip-diloco", "round"))
+MANY = (60, 125, 250, 500)  # local steps
 METHODS = (
     ALL_REDUCE,
     Method("dsgd", {}, "round"),
@@ -75,15 +80,15 @@ METHODS = (
     *(Method("dsgd", {"local_steps": H}, "round") for H in (4, 16, 32)),
     *(Method("local-sgd", {"local_steps": H}, "exact") for H in (4, 16, 32)),
     Method("teleportation", {}, "tokens", 1.3),
-    Method("diloco", {"local_steps": 30, "outer_step": "0.7,0.5"}, "exact", 0.85, "sgd", kept=3),
+    Method("diloco", {"local_steps": 30, "outer_step": "0.7,0.5"}, "exact", 0.85, kept=3),
     *(
         Method(name, {"local_steps": 30, "outer_step": "1,0.7"}, exchange, 0.9, "adamw", kept=3, published=True)
         for name, exchange in OUTER
     ),
+    *(Method(name, {"local_steps": H}, exchange, kept=3, published=True) for name, exchange in OUTER for H in MANY),
     *(
-        Method(name, {"local_steps": H}, exchange, kept=3, published=True)
-        for name, exchange in OUTER
-        for H in (60, 125, 250, 500)
+        Method("diloco", {"local_steps": H, "outer_compressor": "int:8"}, "shards", kept=7, published=True)
+        for H in MANY
     ),
     Method("choco-sgd", {}, "signs", kept=2),
     Method("async-gossip", {"acid": True}, "pairs", kept=2),

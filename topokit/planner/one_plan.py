@@ -12,8 +12,6 @@ from topokit.planner.methods import Method
 from topokit.planner.steps import Task
 from topokit.schedule import Schedule
 
-__all__ = ["Plan"]
-
 MARGIN = 1.03  # by which a plan has to be faster than an all-reduce to stand before it
 
 
@@ -141,6 +139,8 @@ class Plan:
         if outer_step := self.options.get("outer_step"):
             lr, momentum = outer_step.split(",")
             settings[self.algorithm] = f', outer=OuterStep("{self.algorithm}", lr={lr}, momentum={momentum})'
+        if compressor := self.options.get("outer_compressor"):
+            settings[self.algorithm] += f', compressor="{compressor}"'
         halves = ", with start() and finish()" if self.options.get("order") == "awc" else ""
         steps = f", every={every}" if every > 1 else ""
         mesh = ', mesh=mesh["gossip"]' if self.team > 1 else ""

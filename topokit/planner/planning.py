@@ -37,14 +37,13 @@ from topokit.planner.steps import EFFECTS, MOST_STEPS, NOISE_SCALE, Task
 from topokit.registry import TOPOLOGIES
 from topokit.schedule import Schedule
 
-__all__ = ["plan"]
-
 SIGNS = 0.02  # of a model's bytes: a tenth of the numbers, as places and signs
+INT8 = 68 / 256  # of a model's bytes: 64 numbers and their scale
 PACKING = 6e-9  # seconds that packing, and what neighbours send, take for each byte of the model, on one core
 FEWEST = 16  # nodes of which a quarter can be active
-MOST_COMPLETE = 64  # nodes for which all-reduces come with the schedule that does the same
+MOST_COMPLETE = 64  # nodes that all talk to one another
 MOST_PAIRS = 2000  # nodes that average in pairs, and whose links are looked at one by one
-FEWEST_ROUNDS = 20  # of a run with more local steps than were tried: the published runs are long
+FEWEST_ROUNDS = 20  # of a run with the published outer steps: in fewer, their momentum overshoots
 SHARDED = 1.5  # times the traffic of an all-reduce: FSDP gathers twice and scatters once
 # One for each way of mixing; what else there is costs more for the same.
 FAMILIES = (
@@ -226,6 +225,12 @@ class _Cluster:
         n, following = int(mesh.shape[axis]), np.roll(mesh, -1, axis).ravel()
         return 2 * (n - 1) * _waited(message_seconds(self.network, mesh.ravel(), following, size / n)) if n > 1 else 0.0
 
+    def _shards(self) -> float:
+        """Return the seconds of a compressed all-reduce: twice, each replica sends a shard to every other."""
+        mesh, size = np.arange(len(self.machines)).reshape(-1, self.team), INT8 * self.size / len(self.machines)
+        a, b = np.nonzero(1 - np.eye(self.replicas))
+        return 2 * _waited(message_seconds(self.network, mesh[a].ravel(), mesh[b].ravel(), size)) + PACKING * self.size
+
     def _round(self, schedule: Schedule) -> float:
         """Return the seconds of a round, in which each machine of a replica sends its share."""
         if self.team == 1:
@@ -251,8 +256,8 @@ class _Cluster:
         steps = (self.task.iterations or inf) * self.task.share(len(self.machines))
         for method in METHODS:
             tried = method.exchange in exchanges and method.optimizer in (None, self.task.optimizer)
-            between_sites = method.exchange in ("exact", "round") and method is not ALL_REDUCE
-            too_short = method.extrapolated and steps < FEWEST_ROUNDS * method.local_steps
+            between_sites = method.exchange in ("exact", "shards", "round") and method is not ALL_REDUCE
+            too_short = method.published and steps < FEWEST_ROUNDS * method.local_steps
             if tried and not too_short and (self.team == 1 or between_sites):
                 yield method
 
@@ -268,18 +273,21 @@ class _Cluster:
             yield self._plan(ALL_REDUCE, _single(), 0.0, (0.0, 0.0))
             return
         with suppress(LinkError):
-            each, unused = (
-                self._rings(0, self.size / self.team),
-                _designed("complete" if n <= MOST_COMPLETE else "ring", n),
-            )
-            for method in self._methods("exact"):
-                yield self._plan(method, unused, each, disagreement(None, n).at_gradients(method.local_steps))
+            yield from self._exact("exact", self._rings(0, self.size / self.team))
+            if n <= MOST_COMPLETE:
+                yield from self._exact("shards", self._shards())
         for schedule in schedules:
             with suppress(LinkError):
                 yield from self._by_rounds(schedule)
         if n == self.whole.nodes and not self.incomplete:
             with suppress(LinkError):
                 yield from self._between_any()
+
+    def _exact(self, exchange: str, seconds: float) -> Iterator[Plan]:
+        n = self.replicas
+        unused = _designed("complete" if n <= MOST_COMPLETE else "ring", n)
+        for method in self._methods(exchange):
+            yield self._plan(method, unused, seconds, disagreement(None, n).at_gradients(method.local_steps))
 
     def _by_rounds(self, schedule: Schedule) -> Iterator[Plan]:
         each, apart = self._round(schedule), disagreement(schedule.rule, self.replicas)

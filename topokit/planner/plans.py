@@ -13,8 +13,6 @@ from topokit.planner.methods import formulas
 from topokit.planner.one_plan import Plan
 from topokit.tables import to_html
 
-__all__ = ["SHOWN", "Plans"]
-
 SHOWN = 5
 FINER, TRIES = 1.25, 42  # from one noise scale that is tried to the next: up to 10,000 times more or less
 
@@ -85,7 +83,7 @@ class Plans:
         --------
         >>> from topokit.planner import plan
         >>> print(plan(8, network=Network.uniform(8, "100Gbit/s"), message_bytes="4MB", step_seconds="100ms"))
-        8 machines: 7.6 times as fast as one, with allreduce
+        8 machines: 7.4 times as fast as one, with allreduce
         """
         tried = tuple(plan for plan in self.plans if not plan.method.extrapolated)
         text = self._verdict(self.plans)

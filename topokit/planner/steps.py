@@ -7,8 +7,6 @@ from typing import NamedTuple
 
 from topokit.planner.methods import Method
 
-__all__ = ["EFFECTS", "EXACT", "MOST_STEPS", "NOISE_SCALE", "PUBLISHED", "SCALING", "Effect", "Scaling", "Task"]
-
 MOST_STEPS = 4.0  # predictions go no further
 NOISE_SCALE = 100.0  # batches, where it is not known
 
@@ -32,9 +30,8 @@ class Effect(NamedTuple):
 
 
 class Scaling(NamedTuple):
-    """How steps fall with the number of machines, each plan at its best learning rate."""
+    """What disagreement costs in a short run, each plan at its best learning rate."""
 
-    critical: float  # the critical batch size over the gradient noise scale
     delay: float
     power: float
 
@@ -43,7 +40,8 @@ class Scaling(NamedTuple):
 # AdamW, and is taken to cost the same.
 EFFECTS = {"sgd": Effect(0.023, 0.875, 2.29, 3.53, 0.364), "adamw": Effect(0.399, 0.222, 2.29, 3.53, 0.364)}
 EXACT = {"sgd": Effect(0.023, 0.875, 1.05, 2.45, 0.368), "adamw": Effect(0.399, 0.222, 1.05, 2.45, 0.368)}
-SCALING = Scaling(1.72, 18.6, 0.572)
+SCALING = Scaling(13.5, 0.819)
+CALIBRATION = 0.139  # the noise scale that predicts steps, over the ratio of noise to signal at averaged weights
 # OpenDiLoCo's four workers lose 1.0 % of loss with 125 local steps and 2.4 % with 500 (Jaghouar et al. 2024).
 # The loss is assumed to fall as steps^-0.05, which makes 1.22 and 1.61 times the steps.
 PUBLISHED = Effect(0.0135, 0.728)
@@ -60,12 +58,11 @@ class Task(NamedTuple):
 
     def share(self, machines: int) -> float:
         """Return the steps of machines with an all-reduce over those of one (McCandlish et al. 2018)."""
-        critical = self.scaling.critical * self.noise_scale
-        return (1 + critical / machines) / (1 + critical)
+        return (1 + self.noise_scale / machines) / (1 + self.noise_scale)
 
     def factor(self, method: Method, machines: int, noise: float, pull: float) -> float:
         """Return the steps of a method over those of as many machines with an all-reduce, from the disagreement."""
-        effect = (EXACT if method.exchange == "exact" else EFFECTS)[self.optimizer]
+        effect = (EXACT if method.is_exact else EFFECTS)[self.optimizer]
         data = method.extra * (effect(0.0, pull, self.heterogeneity) - 1)
         if method.exchange == "tokens":  # a quarter of the machines computes
             return max(method.extra, self.share(machines // 4) / self.share(machines))
@@ -78,9 +75,9 @@ class Task(NamedTuple):
 
     def formulas(self) -> list[str]:
         """Say how steps are predicted."""
-        critical, delay, power = self.scaling
+        delay, power = self.scaling
         lines = [
-            f"steps of k machines with an all-reduce, over those of one: s = (1 + {critical} B/k)/(1 + {critical} B)",
+            "steps of k machines with an all-reduce, over those of one: s = (1 + B/k)/(1 + B)",
             f"  with the gradient noise scale B = {self.noise_scale:g}",
             "steps of other plans: s (1 + a N^p + b z^r D^q), with the disagreement N from noise and D from data that",
             "  differs, and the heterogeneity z",

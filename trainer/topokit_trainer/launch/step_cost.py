@@ -11,6 +11,7 @@ import torch
 
 from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
+from topokit.planner.steps import CALIBRATION
 from topokit.schedule import Schedule
 from topokit_trainer.algorithms import make_algorithm
 from topokit_trainer.assembly import Overrides, assemble
@@ -20,19 +21,18 @@ from topokit_trainer.nodes import Nodes
 from topokit_trainer.ranks.measure import StepCost
 from topokit_trainer.ranks.world import World
 
-__all__ = ["measure_step", "noise_scale"]
-
 WARM_UP = 3  # steps
 STEPS = 5  # that are timed at least
 SECONDS = 2.0  # and for how long
-POINTS, BATCHES = 20, 8  # of a run at which gradients are compared, and how many at each
+RECENT = 4  # the running average of the weights spans about the last 1/RECENT of the steps
+BATCHES = 256  # whose gradients are compared
 
 
 def measure_step(config: TrainConfig, world: World, noise_seconds: float = 0.0) -> StepCost:
     """Time a step of one node on each rank, while all ranks take such steps.
 
     config: its data, model, optimizer and batch size
-    noise_seconds: how long to train at most for the gradient noise scale; 0 leaves it out
+    noise_seconds: the time limit for the gradient noise scale; 0 leaves it out
     """
     alone = Schedule.cyclic([MixingMatrix.from_matrix(np.ones((1, 1)))])
 
@@ -42,7 +42,7 @@ def measure_step(config: TrainConfig, world: World, noise_seconds: float = 0.0) 
     times: list[float] = []
     with world.agreed():
         try:
-            noise = noise_scale(one_node(config), config.steps, noise_seconds) if noise_seconds else None
+            ratio = noise_ratio(one_node(config), config.steps, noise_seconds) if noise_seconds else None
             nodes = one_node(replace(config, lr=0.0))  # the parameters stay finite, and the step is as much work
             for step in range(WARM_UP):
                 nodes.descend(step)
@@ -54,29 +54,37 @@ def measure_step(config: TrainConfig, world: World, noise_seconds: float = 0.0) 
         times.append(seconds_when_done() - begin)
     each = world.gather(median(times))
     speeds = tuple(max(each) / seconds for seconds in each)
-    return StepCost(max(each), nodes.stacks.bytes_per_node, world.gather(noise)[each.index(min(each))], speeds)
+    ratio = world.gather(ratio)[each.index(min(each))]
+    return StepCost(max(each), nodes.stacks.bytes_per_node, ratio and CALIBRATION * ratio, speeds)
 
 
-def noise_scale(nodes: Nodes, steps: int, seconds: float) -> float | None:
-    """Train one node, and estimate the gradient noise scale of McCandlish et al. (2018) over the run, in batches.
+def noise_ratio(nodes: Nodes, steps: int, seconds: float) -> float | None:
+    """Train one node; return the variance of a batch's gradient over the squared norm of the true gradient.
 
-    It is the variance of a batch's gradient over the squared norm of the true gradient. Both follow without bias from
-    the norms of the gradients of single batches and of their mean. None if the run diverges, or noise hides the mean.
+    This is the simple noise scale of McCandlish et al. (2018), in batches, but at a running average of the weights. At
+    the last weights, most of the true gradient only undoes the noise of the last steps. None if the run diverges, or
+    noise hides the mean.
     """
-    single = of_mean = 0.0
-    until, every = time.monotonic() + seconds, max(1, steps // POINTS)
+    began = time.monotonic()
+    averages = [x.detach().to(torch.float32, copy=True) for x in nodes.parameters]
     for step in range(steps):
         nodes.descend(step)
-        late = time.monotonic() > until
-        if (step + 1) % every == 0 or late:
-            means = [torch.zeros_like(x, dtype=torch.float32) for x in nodes.parameters]
-            for batch in range(BATCHES):
-                nodes.compute_gradients(steps + step * BATCHES + batch)
-                for mean, gradient in zip(means, nodes.stacks.gradients, strict=True):
-                    single += float(gradient.float().norm()) ** 2 / BATCHES
-                    mean.add_(gradient, alpha=1 / BATCHES)
-            of_mean += sum(float(mean.norm()) ** 2 for mean in means)
-        if late:
+        for average, x in zip(averages, nodes.parameters, strict=True):
+            average.lerp_(x.detach().float(), min(1, RECENT / (step + 1)))
+        if time.monotonic() - began > seconds / 2:
             break
-    variance = (single - of_mean) * BATCHES / (BATCHES - 1)
-    return max(0.0, variance) / (single - variance) if single > variance else None
+    for average, x in zip(averages, nodes.parameters, strict=True):
+        x.detach().copy_(average)
+
+    totals, squares, count = [x.zero_() for x in averages], 0.0, 0
+    epoch = nodes.batches.batches_per_epoch
+    while count < min(BATCHES, epoch) and (count < 2 or time.monotonic() - began < seconds):
+        nodes.compute_gradients(count)
+        count += 1
+        for total, gradient in zip(totals, nodes.stacks.gradients, strict=True):
+            squares += float(gradient.float().norm()) ** 2
+            total.add_(gradient)
+    of_mean = sum(float(total.norm()) ** 2 for total in totals) / count**2
+    variance = (squares - count * of_mean) / max(1, count - 1)
+    signal = of_mean - variance / count * (1 - count / epoch)  # batches of an epoch are drawn without replacement
+    return variance / signal if signal > 0 and variance > 0 else None
