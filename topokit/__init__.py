@@ -128,16 +128,10 @@ class _Moved(MetaPathFinder, Loader):
                 return ModuleSpec(fullname, self, origin=_MOVED[old] + fullname[len(old) :])
         return None
 
-    def create_module(self, spec: ModuleSpec) -> ModuleType:
-        """Return the module itself, not a copy."""
-        module = import_module(str(spec.origin))
-        spec.loader_state = module.__spec__
-        return module
-
     def exec_module(self, module: ModuleType) -> None:
-        """Let the module keep its own name and place, which the import system has just overwritten."""
-        if module.__spec__ is not None:
-            module.__spec__ = module.__spec__.loader_state
+        """Put the module itself in the place of the empty one that the import system has made."""
+        assert module.__spec__ is not None
+        sys.modules[module.__name__] = import_module(str(module.__spec__.origin))
 
 
 sys.meta_path.insert(0, _Moved())

@@ -45,20 +45,19 @@ MAX_COMPLETE = 300  # nodes; above, the complete graph is not built, as nothing 
 class Candidate:
     """One family, and how it fares.
 
-    name: name of the topology, or ``"learned-sequence"``: `topokit design --learn` takes its parameters as options
-    parameters: parameters it was built with, its seed included where it is random
-    ranked: whether it fits the limits and was measured; `why` tells why not
-    why: what speaks for it, or against it
-    schedule: the schedule itself, where it was built
-    period: number of rounds of a period; None where rounds are drawn at random
-    max_degree: most messages that a node sends in a round
-    rounds: rounds that shrink every consensus error 1000 times; the period, where that is exact; on average, where
-        rounds are drawn at random
-    score: messages that the busiest node sends until then; expected ones, where rounds are drawn. Less is better.
-    seconds: predicted seconds until then, where a network was given
-    exact: whether a period averages exactly
-    contraction: ||period - J||_2
-    symmetric: whether all messages are exchanges with equal weights
+    Attributes
+    ----------
+    name, parameters
+        Of the topology, with its seed; those of ``"learned-sequence"`` are options of `topokit design --learn`.
+    ranked, why
+        Whether it fits the limits and was measured, and what speaks for or against it.
+    schedule, period, exact, contraction, symmetric
+        The schedule, where it was built, and its `topokit.Claims`.
+    max_degree : int or None
+        Maximum in-degree and out-degree in a round.
+    rounds, score, seconds
+        Until every consensus error has shrunk 1000 times (in expectation, where rounds are random): the rounds, or
+        the period if exact; the messages of the busiest node; the predicted seconds, where a network was given.
     """
 
     name: str

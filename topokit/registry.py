@@ -41,18 +41,11 @@ class Optimised(Protocol):
     """Weights that come with a proof of how good they are."""
 
     @property
-    def stopped(self) -> str:
-        """Why the search ended; "interrupt" for Ctrl-C."""
-
-    @property
     def matrix(self) -> MixingMatrix:
         """The mixing matrix."""
 
     def provenance(self) -> dict[str, Any]:
         """Return what a schedule file says about them."""
-
-    def sentence(self) -> str:
-        """Say how good they are."""
 
 
 EntryT = TypeVar("EntryT", "Topology", "Weighting")

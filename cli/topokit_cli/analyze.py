@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from enum import StrEnum
 
 import topokit
@@ -77,14 +76,13 @@ def analyze(
     if network.model_size is not None and network.given is None:
         refuse("--model-size", "give --bandwidth too, or a links file (--links)")
     reports = [topokit.analyze(schedule, label, seed=seed) for label, schedule in named.items()]
-    for number, (schedule, hosts) in enumerate(zip(schedules, networks, strict=True)):
+    for schedule, hosts, report in zip(schedules, networks, reports, strict=True):
         if hosts is not None:
-            cost = predict(schedule, hosts, network.model_size or "", report=reports[number])
-            reports[number] = replace(reports[number], more={**reports[number].more, "prediction": cost})
+            report.more["prediction"] = predict(schedule, hosts, network.model_size or "", report=report)
         if json:
-            out.json(reports[number].to_dict())
+            out.json(report.to_dict())
         else:
-            out.text(("\n" if number else "") + str(reports[number]))
+            out.text(("" if report is reports[0] else "\n") + str(report))
     if plot is not None:
         write_figure(topokit.plot_spectra(named), plot)
     if html is not None:
@@ -112,14 +110,12 @@ def _unmet(
     report: topokit.Report, required: list[Property], min_gap: float | None, max_contraction: float | None
 ) -> list[str]:
     """Name everything that was asked for and does not hold, with the number found."""
-    from topokit.analysis.figures import gap_of
-
     found = [why for what in dict.fromkeys(required) if (why := _missing(report, what)) is not None]
-    gap = gap_of(report)
+    gap = report.gap_per_round
     if min_gap is not None and (gap is None or gap < min_gap):
         told = "not known" if gap is None else f"{gap:.4g}"
         found.append(f"the gap per round is {told}, at least {min_gap:g} was asked for")
-    contraction = report.contraction
+    contraction = report.contraction if report.period else None
     if max_contraction is not None and (contraction is None or contraction > max_contraction):
         told = "not known" if contraction is None else f"{contraction:.4g}"
         found.append(f"the contraction per period is {told}, at most {max_contraction:g} was asked for")

@@ -53,13 +53,13 @@ def compare(
     width: float | None = WIDTH,
     time_limit: float | None = TIME_LIMIT,
     seed: int = SEED,
-    seeds: int = option(1, "--seeds", "Draws of each random topology.", "K", min=1),
+    seeds: int = option(1, "--seeds", "Number of seeds for each random topology.", "K", min=1),
     sigma: float | None = option(None, "--sigma", "Standard deviation of a node's gradients (1).", "X"),
     zeta: float | None = option(None, "--zeta", "Standard deviation of gradients between nodes (1).", "X"),
     run: Path | None = option(None, "--from-run", "Measure sigma and zeta at the last model of a run.", "FOLDER"),
     network: NetworkOptions = ...,  # type: ignore[assignment]
     columns: str | None = option(
-        None, "--columns", "Only these columns, by name or how it begins: gap,worst.", "KEY,...", "Output"
+        None, "--columns", "Only these columns, by name or prefix: gap,worst.", "KEY,...", "Output"
     ),
     labels: list[str] = LABELS,
     json: bool = JSON,
@@ -89,7 +89,7 @@ def compare(
 
     \b
     Columns, without those that are empty:
-      degree            most peers that a node sends to in a round
+      degree            maximum out-degree in a round
       period            rounds of a period; none where rounds are drawn
       gap/round         1 - contraction per round: the spectral gap, for one normal matrix
       contraction       factor on the worst consensus error over a period; of drawn rounds, root of the expected

@@ -12,7 +12,7 @@ from topokit_cli.sources import check_figure, write_figure
 
 
 def compare_runs(
-    runs: list[Path] = argument("Folders that runs left (--out).", "RUN..."),
+    runs: list[Path] = argument("Output folders of runs (--out).", "RUN..."),
     json: bool = JSON,
     latex: bool = LATEX,
     labels: list[str] = option([], "--label", "Name of a row; once for each, in order.", "TEXT"),
@@ -28,7 +28,7 @@ def compare_runs(
     latency: str | None = NetworkOptions.latency,
     links: str | None = NetworkOptions.links,
 ) -> None:
-    """Show training runs side by side: their last evaluations, and with --plot their course.
+    """Show training runs side by side: their last evaluations, and with --plot their learning curves.
 
     \b
     Examples:

@@ -23,7 +23,7 @@ class DesignOptions:
     """The options, in the order of the help."""
 
     nodes: int | None = option(None, "--nodes -n", "Number of nodes.", "N", "Topology", min=2)
-    topology: str | None = option(None, "--topology -t", "Take this one; see `topokit list topologies`.", "NAME")
+    topology: str | None = option(None, "--topology -t", "A named topology; see `topokit list topologies`.", "NAME")
     param: list[str] = option(
         [], "--param -p", "A parameter of the topology, for instance degree=4; may be repeated.", "NAME=VALUE"
     )
@@ -35,14 +35,14 @@ class DesignOptions:
     )
     graph: str | None = GRAPH
     directed: bool = option(
-        False, "--directed", "Edges of a .csv graph go one way, source to target; other files say so."
+        False, "--directed", "A .csv graph is directed, source to target; other formats say so themselves."
     )
     seed: int = SEED
 
     max_degree: int | None = option(
-        None, "--max-degree", "Most messages a node may send or receive in a round.", "K", "Limits", min=1
+        None, "--max-degree", "Maximum in-degree and out-degree in a round.", "K", "Limits", min=1
     )
-    undirected: bool = option(False, "--undirected", "Exchanges only: every matrix must be symmetric.")
+    undirected: bool = option(False, "--undirected", "Every mixing matrix must be symmetric.")
     fewest: Literal["rounds", "messages", "seconds"] | None = option(
         None, "--fewest", "Rank by rounds, messages (the default) or seconds (on a network the default).", "WHAT"
     )
@@ -58,9 +58,9 @@ class DesignOptions:
     )
     width: float | None = WIDTH
     max_weight: float | None = option(
-        None, "--max-weight", "Of optimal weights: most that an edge may weigh.", "W", min=0
+        None, "--max-weight", "Of optimal weights: maximum weight of an edge.", "W", min=0
     )
-    no_self_loops: bool = option(False, "--no-self-loops", "Of optimal weights: nodes keep nothing of their own value.")
+    no_self_loops: bool = option(False, "--no-self-loops", "Of optimal weights: the diagonal is zero.")
     time_limit: float | None = TIME_LIMIT
 
     learn: bool = option(
@@ -75,21 +75,21 @@ class DesignOptions:
     period: str | None = option(
         None, "--period", "Rounds of a sequence, instead of one graph; auto: as few as average exactly.", "T|auto"
     )
-    edges: int | None = option(None, "--edges", "Most edges of the graph.", "M", min=1)
-    min_edges: int | None = option(None, "--min-edges", "Fewest edges of the graph.", "M", min=1)
+    edges: int | None = option(None, "--edges", "Maximum number of edges.", "M", min=1)
+    min_edges: int | None = option(None, "--min-edges", "Minimum number of edges.", "M", min=1)
     host_edges: int | None = option(
-        None, "--host-edges", "Most edges that leave a host (--nodes-per-host, --links).", "E", min=0
+        None, "--host-edges", "Maximum number of edges that leave a host (--nodes-per-host, --links).", "E", min=0
     )
     workers: int | None = option(
-        None, "--workers", "Processes that share the search, which finds the same; default: one a core.", "P", min=1
+        None, "--workers", "Worker processes, without effect on the result; default: one a core.", "P", min=1
     )
 
     network: NetworkOptions
-    place: bool = option(False, "--place", "Number the nodes such that rounds take least time; write the placement.")
+    place: bool = option(False, "--place", "Place nodes on hosts to minimise the time of a round.")
     keep: str | None = option(
         None,
         "--keep",
-        "Number the nodes such that they use links of this older schedule again.",
+        "Renumber the nodes to reuse the links of this older schedule.",
         "FILE",
         "A cluster that has changed",
     )
@@ -100,25 +100,25 @@ class DesignOptions:
     step_time: str | None = option(
         None,
         "--step-time",
-        "What a step takes a node without messages: 120ms. Ranks plans of training by time to a target.",
+        "Compute time of a step, without communication: 120ms. Ranks plans of training by time to a target.",
         "TIME",
         "Plans of training (--step-time)",
     )
-    optimizer: Literal["sgd", "adamw"] = option("sgd", "--optimizer", "What trains the model.", "NAME")
+    optimizer: Literal["sgd", "adamw"] = option("sgd", "--optimizer", "Optimizer: sgd or adamw.", "NAME")
     heterogeneity: float = option(
         0.0,
         "--heterogeneity",
-        "How much the nodes' data differs: 0 is i.i.d., 1 a class for each node.",
+        "Data heterogeneity: 0 is i.i.d., 1 a class for each node.",
         "X",
         min=0,
         max=1,
     )
-    speeds: str = option("1", "--speeds", "How fast nodes compute: 1,3:0.5 has node 3 take twice as long.", "TEXT")
+    speeds: str = option("1", "--speeds", "Relative compute speeds: 1,3:0.5 has node 3 take twice as long.", "TEXT")
     noise_scale: float | None = option(
         None, "--noise-scale", "Gradient noise scale in batches, from topokit measure --model.", "B"
     )
-    memory: str | None = option(None, "--memory", "What a node has beside its activations: 16GB.", "SIZE")
-    explain: bool = option(False, "--explain", "Show the formulas and what went into them.")
+    memory: str | None = option(None, "--memory", "Memory of a node, without activations: 16GB.", "SIZE")
+    explain: bool = option(False, "--explain", "Show the formulas and their inputs.")
 
     out: str | None = option(
         None, "--out -o", "Schedule file to write (.json, .json.gz or .npz); - is standard output.", "FILE", "Output"

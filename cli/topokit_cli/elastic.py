@@ -14,11 +14,11 @@ LOG = argument("The folder of ElasticMixer(log=...), or a file in it.", "LOG")
 
 
 def lighthouse(
-    bind: str = option("127.0.0.1:29510", "--bind", "Where to listen; 0.0.0.0 lets other hosts in.", "IP:PORT"),
-    heartbeat: float = option(5.0, "--heartbeat-timeout", "Drop a site that is silent so long.", "SECONDS", min=0.5),
+    bind: str = option("127.0.0.1:29510", "--bind", "Listen address; 0.0.0.0 is all interfaces.", "IP:PORT"),
+    heartbeat: float = option(5.0, "--heartbeat-timeout", "Drop a site without heartbeats.", "SECONDS", min=0.5),
     join: float = option(600.0, "--join-timeout", "Drop a site that hangs; longer than a round.", "SECONDS", min=0.5),
 ) -> None:
-    """Tell the sites of an elastic run who is there.
+    """Run the membership server of an elastic run.
 
     \b
     Examples:

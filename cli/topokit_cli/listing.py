@@ -42,7 +42,7 @@ def list_names(
 ) -> None:
     """List what can be named.
 
-    Of topologies, exact says when a period averages exactly, and peers is the most neighbours of a node in a round.
+    Of topologies, exact says when a period averages exactly, and degree is the maximum degree in a round.
 
     \b
     Examples:

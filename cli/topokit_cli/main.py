@@ -68,7 +68,7 @@ def _print_version(wanted: bool) -> None:
 @app.callback(invoke_without_command=True)
 def root(
     context: typer.Context,
-    quiet: bool = option(False, "--quiet -q", "Leave out notes."),
+    quiet: bool = option(False, "--quiet -q", "Suppress notes on standard error."),
     version: bool = option(False, "--version", "Show the version and exit.", callback=_print_version, is_eager=True),
 ) -> None:
     """Design, prove and analyse the communication topologies of decentralized deep learning, and train with them.

@@ -6,7 +6,6 @@ import os
 import shlex
 import time
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 import typer
@@ -15,22 +14,24 @@ from topokit.errors import TopokitError
 from topokit_cli.failures import BAD_INPUT
 from topokit_cli.options import JSON, option, refuse
 from topokit_cli.output import out
+from topokit_cli.train import settings_options
+from topokit_trainer.config import TrainConfig, flag
 
 if TYPE_CHECKING:
     from topokit_trainer.ranks.measure import Measurement, StepCost
+
+StepOptions: Any = settings_options(("data", "data_path", "batch_size", "optimizer", "lr", "momentum", "steps"))
 
 
 def measure(
     path: str = option("links.csv", "--out -o", "Links file to write (.csv).", "FILE"),
     size: str | None = option(None, "--size", "Largest message; default: what passes in 0.2 s, up to 64MB.", "SIZE"),
     repeats: int = option(4, "--repeats", "How often each size is timed.", "R", min=1),
-    time_limit: str = option(
-        "300s", "--time-limit", "Seconds, or with a unit, for all of it; messages get smaller to fit.", "TIME"
-    ),
+    time_limit: str = option("300s", "--time-limit", "Total time, 300 or 5min; messages get smaller to fit.", "TIME"),
     every_pair: bool = option(False, "--every-pair", "Measure every pair of ranks, not one for each pair of hosts."),
     device: str = option("auto", "--device", "auto, cpu, cuda or cuda:N.", "DEVICE"),
-    backend: Literal["auto", "gloo", "nccl"] = option("auto", "--backend", "How ranks talk."),
-    timeout: str = option("60s", "--timeout", "Seconds, or with a unit, that a rank waits for another.", "TIME"),
+    backend: Literal["auto", "gloo", "nccl"] = option("auto", "--backend", "Backend of torch.distributed."),
+    timeout: str = option("60s", "--timeout", "Time-out of a wait for another rank: 60 or 60s.", "TIME"),
     model: str | None = option(
         None,
         "--model",
@@ -38,13 +39,7 @@ def measure(
         "NAME",
         "Training step",
     ),
-    data: str | None = option(None, "--data", "Data set of the model.", "NAME"),
-    data_path: Path | None = option(None, "--data-path", "Folder of the data set.", "FOLDER"),
-    batch_size: int | None = option(None, "--batch-size", "Samples of each rank in a step.", "B", min=1),
-    optimizer: str | None = option(None, "--optimizer", "sgd, adam or adamw.", "NAME"),
-    lr: float | None = option(None, "--lr", "Learning rate of the run that estimates the gradient noise scale.", "X"),
-    momentum: float | None = option(None, "--momentum", "Its momentum, for sgd.", "X"),
-    steps: int | None = option(None, "--steps", "Its steps: 200, within half of --timeout.", "T", min=1),
+    training: StepOptions = ...,
     json: bool = JSON,
 ) -> None:
     """Measure the network between the ranks that torchrun started, and write a links file.
@@ -57,17 +52,16 @@ def measure(
 
     Every link is measured alone, then each host in both directions, then all hosts at once. Rank 0 prints and writes.
     With --model, it also prints the seconds of a step, the gradient noise scale, and the command that uses all this.
+    The noise scale is estimated in a run of --steps (200), which ends after half of --timeout at the latest.
     """
     from topokit.network import parse_size
 
-    options: dict[str, Any] = {"data": data, "data_path": data_path, "batch_size": batch_size, "optimizer": optimizer}
-    options |= {"lr": lr, "momentum": momentum, "steps": steps}
-    given = {name: value for name, value in options.items() if value is not None}
+    given = {name: value for name, value in vars(training).items() if value is not None}
+    adaptive = training.optimizer not in (None, "sgd")
     if given and model is None:
-        refuse(f"--{next(iter(given)).replace('_', '-')}", "it is of a training step: give --model")
+        refuse(flag(next(iter(given))), "it is of a training step: give --model")
     first = os.environ.get("RANK", "0") == "0"
     try:
-        from topokit_trainer.config import TrainConfig
         from topokit_trainer.launch.step_cost import measure_step
         from topokit_trainer.ranks.measure import MeasureSettings, run_measurement
         from topokit_trainer.ranks.process_group import open_world
@@ -83,7 +77,7 @@ def measure(
         )
         step = None
         if model is not None:
-            if optimizer not in (None, "sgd"):
+            if adaptive:
                 given.setdefault("lr", 0.003)
             config = TrainConfig(model=model, device=device, algorithm="dsgd", **given)
             step = partial(measure_step, config, noise_seconds=settings.timeout / 2)
@@ -107,7 +101,7 @@ def measure(
         out.note(f"wrote {path} after {found.seconds:.0f} s")
         if found.step is not None and not json:
             words = ["topokit", "design", "--links", path, *_show_step(found.step)]
-            words += [] if optimizer in (None, "sgd") else ["--optimizer", "adamw"]
+            words += ["--optimizer", "adamw"] if adaptive else []
             out.text(shlex.join([*words, "--nodes", str(found.network.nodes)]))
 
 

@@ -21,7 +21,7 @@ class NetworkOptions:
     model_size: str | None = option(
         None, "--model-size", "Size of a message, the parameters of a model: 100MB.", "SIZE", "Network"
     )
-    bandwidth: str | None = option(None, "--bandwidth", "What a host can send, and receive: 1Gbit/s, 100MB/s.", "RATE")
+    bandwidth: str | None = option(None, "--bandwidth", "Of a host, in each direction: 1Gbit/s, 100MB/s.", "RATE")
     latency: str | None = option(None, "--latency", "Of a message between hosts: 50us, 1ms.", "TIME")
     duplex: Literal["full", "half"] | None = option(
         None, "--duplex", "Whether a host sends and receives at full rate at the same time."
@@ -29,13 +29,13 @@ class NetworkOptions:
     nodes_per_host: int | None = option(
         None, "--nodes-per-host", "Nodes that share a host and its network card.", "G", min=1
     )
-    sites: int | None = option(None, "--sites", "Places with equally many hosts, which share an uplink.", "S", min=2)
-    uplink: str | None = option(None, "--uplink", "What a site can send and receive; UP,DOWN if they differ.", "RATE")
+    sites: int | None = option(None, "--sites", "Number of equal sites, each behind one uplink.", "S", min=2)
+    uplink: str | None = option(None, "--uplink", "Bandwidth of a site; UP,DOWN if they differ.", "RATE")
     uplink_latency: str | None = option(None, "--uplink-latency", "Added to a message between sites: 100ms.", "TIME")
     links: str | None = option(
         None, "--links", "A network that was measured (topokit measure) or written by hand.", "FILE"
     )
-    avoid: list[str] = option([], "--avoid", "Leave this host of --links out; may be repeated.", "HOST")
+    avoid: list[str] = option([], "--avoid", "Exclude this host of --links; may be repeated.", "HOST")
 
     @property
     def given(self) -> str | None:

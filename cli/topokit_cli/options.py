@@ -37,13 +37,13 @@ LATEX = option(False, "--latex", "Print results as a LaTeX table (package bookta
 FIGURE_WIDTH = option(None, "--figure-width", "Width of the figure; 3.3 fits a column.", "INCHES", min=2, max=50)
 LABELS = option([], "--label", "Name of a schedule; once for each, in order.", "TEXT")
 PLOT = option(None, "--plot", "Also draw a figure (.png, .svg or .pdf).", "FILE")
-SEED = option(0, "--seed", "Seed of everything random.", "S", min=0)
+SEED = option(0, "--seed", "Random seed.", "S", min=0)
 GRAPH = option(
     None, "--graph", "Your own graph: edge list (.csv ...), .graphml, .gml, Pajek .net, .json, .npz or .mtx.", "FILE"
 )
-WIDTH = option(None, "--width", "Of optimal weights: stop when (SLEM - bound)/(1 - SLEM) is at most this (1e-6).", "X")
+WIDTH = option(None, "--width", "Tolerance of optimal weights, on (SLEM - lower bound)/(1 - SLEM); default: 1e-6.", "X")
 TIME_LIMIT = option(
-    None, "--time-limit", "Of optimal weights and searches: stop then with the best so far.", "SECONDS", min=0.001
+    None, "--time-limit", "Stop optimal weights and searches then, with the best so far.", "SECONDS", min=0.001
 )
 
 

@@ -18,7 +18,7 @@ def plot(
         None, "--rounds", "Rounds a to b-1, from 0 without end; default: a period, up to 24.", "A:B"
     ),
     layout: Literal["auto", "circle", "spring", "spectral"] = option(
-        "auto", "--layout", "Where the nodes are put; auto shows how the topology is made."
+        "auto", "--layout", "Graph layout; auto chooses one by the structure of the topology."
     ),
     labels: list[str] = LABELS,
     figure_width: float | None = FIGURE_WIDTH,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import fields, make_dataclass, replace
 from json import loads
 from pathlib import Path
@@ -24,18 +24,22 @@ from topokit_trainer.config_file import read_run, read_settings
 SEVERAL = {"seed": "; several: 0,1,2", "algorithm": "; several: dsgd,allreduce", "lr": "; the best of: 0.03,0.1"}
 
 
-def _settings() -> type:
-    """Return a dataclass with an option for each field of `TrainConfig`, where they are declared and explained."""
+def settings_options(only: Collection[str] = ()) -> type:
+    """Return a dataclass with an option for each field of `TrainConfig`, or for `only` some, which default to None."""
     hints, made = get_type_hints(TrainConfig), []
     for f in fields(TrainConfig):
-        text = help_of(f) + SEVERAL.get(f.name, "")
-        default = str(f.default) if f.name in SEVERAL else f.default
-        declared = option(default, flag(f.name), f"{text[0].upper()}{text[1:]}.", heading=f.metadata["group"] or None)
-        made.append((f.name, str if f.name in SEVERAL else hints[f.name], declared))
+        text, kind, default, heading = help_of(f), hints[f.name], f.default, f.metadata["group"] or None
+        if only and f.name not in only:
+            continue
+        if only:
+            kind, default, heading = kind | None, None, None
+        elif f.name in SEVERAL:
+            text, kind, default = text + SEVERAL[f.name], str, str(default)
+        made.append((f.name, kind, option(default, flag(f.name), f"{text[0].upper()}{text[1:]}.", heading=heading)))
     return make_dataclass("Settings", made)
 
 
-Settings: Any = _settings()
+Settings: Any = settings_options()
 
 
 class TrainCommand(Command):

@@ -134,5 +134,5 @@ def test_names_stay_with_rounds_that_are_drawn_and_with_survivors():
     graph = nx.relabel_nodes(nx.cycle_graph(5), dict(enumerate("vwxyz")))
     schedule = design("pairwise", 5, graph=relabel(graph), seed=0)
     assert schedule.round(3).to_graph().nodes[1] == {"label": "w"}
-    assert Survivors(schedule, [0, 2]).sentence().startswith("without nodes v and x the living are no longer connected")
+    assert Survivors(schedule, [0, 2]).sentence().startswith("without nodes v and x the survivors are no longer")
     assert survivors(schedule, [1]).labels == ("v", "x", "y", "z")

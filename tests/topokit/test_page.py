@@ -11,7 +11,8 @@ import networkx as nx
 import pytest
 
 from topokit import analyze
-from topokit.analysis.report import Report, verdict
+from topokit.analysis.figures import verdict
+from topokit.analysis.report import Report
 from topokit.designer import design, design_graph
 from topokit.errors import InputError
 from topokit.page import PageEntry, render_page, save_page

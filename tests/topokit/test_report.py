@@ -10,8 +10,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from topokit import compare
-from topokit.analysis import analyze, figures, measurements
+from topokit import Report, compare
+from topokit.analysis import analyze, figures
+from topokit.analysis import report as reporting
 from topokit.designer import design, design_graph
 from topokit.errors import ConvergenceError
 from topokit.matrix import MixingMatrix
@@ -144,10 +145,10 @@ def test_a_matrix_that_never_averages_says_so():
 
 
 def test_what_is_too_expensive_is_left_out_with_a_reason(monkeypatch):
-    monkeypatch.setattr(measurements, "MAX_SIMULATED_WORK", 10)
+    monkeypatch.setattr(reporting, "MAX_SIMULATED_WORK", 10)
     schedule = design("base-2", 6)
     with monkeypatch.context() as small:
-        small.setattr(measurements, "MAX_PROOF_WORK", 10)
+        small.setattr(reporting, "MAX_PROOF_WORK", 10)
         report = analyze(schedule)
     assert (report.exact_averaging, report.simulated_rounds) == (None, None)
     assert report.contraction < 1e-12
@@ -161,7 +162,7 @@ def test_an_eigensolver_that_gives_up_leaves_a_note(monkeypatch):
     def give_up(_):
         raise ConvergenceError("the eigensolver gave up")
 
-    monkeypatch.setattr(measurements, "spectrum", give_up)
+    monkeypatch.setattr(reporting, "spectrum", give_up)
     report = analyze(design("ring", 8))
     assert report.slem is None
     assert "the spectrum of a round is not known: the eigensolver gave up" in report.notes
@@ -189,6 +190,7 @@ def test_the_json_form_is_stable_and_finite():
         assert values["messages"].keys() == {"per_period", "per_round", "per_node_and_round", "to_shrink"}
         assert json.loads(json.dumps(values, allow_nan=False)) == values
         assert values["hash"] == schedule.content_hash
+        assert Report(**analyze(schedule).figures()) == analyze(schedule) != analyze(schedule, seed=1)
 
 
 def test_a_random_schedule_reports_what_its_rules_say():
@@ -230,8 +232,8 @@ def test_push_sum_and_push_pull_are_told_apart():
 
 
 def test_a_figure_is_added_by_one_entry(request):
-    def diameter(measured):
-        return nx.diameter(nx.from_numpy_array(measured.rule.rounds[0].to_dense()))
+    def diameter(rule):
+        return nx.diameter(nx.from_numpy_array(rule.rounds[0].to_dense()))
 
     column = figures.Column("diameter", "diameter", "$D$", lambda r: r.more["diameter"])
     entry = figures.Figure(

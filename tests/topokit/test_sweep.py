@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import topokit
-from topokit.analysis import measurements
+from topokit.analysis import report
 from topokit.analysis.figures import columns
 from topokit.convergence.neighbours import effective_neighbours
 from topokit.convergence.transient import effective_mixing_time
@@ -45,7 +45,7 @@ def test_only_what_is_asked_for_is_computed(monkeypatch):
         pytest.fail("nobody asked for this")
 
     for name in ("worst_case_rounds", "simulated_rounds", "fiedler_value", "eigenvalues"):
-        monkeypatch.setattr(measurements, name, refuse)
+        monkeypatch.setattr(report, name, refuse)
     assert len(topokit.compare("ring", [8, 16]).rows) == 2
     assert topokit.compare("ring", 8, columns=["gap", "symmetric"]).rows[0]["symmetric"] is True
 

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import fields
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
 
-from topokit.analysis.measurements import OfPeriod, measure
 from topokit.analysis.report import Report
 from topokit.designer import ScheduleLike, as_schedule
 from topokit.errors import InputError, ScheduleError, located
-from topokit.kinds import Cyclic, Kind
+from topokit.kinds import Cyclic
 from topokit.matrix import MatrixLike, MixingMatrix
 from topokit.schedule import Schedule
 from topokit.spectral import spectral_gap as gap_of_matrix
@@ -58,17 +55,21 @@ def analyze(
     """
     if isinstance(what, str | Path):
         what = as_schedule(what, nodes)
-    if not isinstance(what, Schedule):
-        return _report(Cyclic([MixingMatrix.from_matrix(what)]), seed, name=name or "matrix", hash=None)
-    title = name or what.name
-    with located(title, ScheduleError):
-        optimality = check_optimality(what)
-    notes = [f"claims that would take too long to check: {', '.join(what.unchecked)}"] if what.unchecked else []
+    if isinstance(what, Schedule):
+        report = Report.of(what.rule, name=name or what.name, seed=seed, hash=what.content_hash)
+    else:
+        what = Schedule(Cyclic([MixingMatrix.from_matrix(what)]))
+        report = Report.of(what.rule, name=name or "matrix", seed=seed)
+    with located(report.name, ScheduleError):
+        report.optimality = check_optimality(what)
+    report.figures()
+    if what.unchecked:
+        report.notes += (f"claims that would take too long to check: {', '.join(what.unchecked)}",)
     for part, told in (("optimality", "weights"), ("search", "learned")):
         found = what.provenance.get(part)
-        if isinstance(found, Mapping) and "summary" in found and not (part == "optimality" and optimality):
-            notes.append(f"{told}, as the file says: {found['summary']}")
-    return _report(what.rule, seed, notes, name=title, hash=what.content_hash, optimality=optimality)
+        if isinstance(found, Mapping) and "summary" in found and not (part == "optimality" and report.optimality):
+            report.notes += (f"{told}, as the file says: {found['summary']}",)
+    return report
 
 
 def spectral_gap(matrix: MatrixLike | ScheduleLike, nodes: int | None = None) -> float:
@@ -100,16 +101,9 @@ def spectral_gap(matrix: MatrixLike | ScheduleLike, nodes: int | None = None) ->
         raise InputError(f"{schedule.name} draws its rounds: it has no spectral gap, but an expected contraction")
     if schedule.period == schedule.copies == 1:
         return gap_of_matrix(schedule.rounds[0])
-    measured = OfPeriod(schedule.rule)
+    measured = Report.of(schedule.rule)
     proof = measured.exact_averaging
     if proof is None or proof.contraction is None:
         why = measured.notes[0] if measured.notes else f"its rounds are for {schedule.mixing} methods"
         raise InputError(f"{schedule.name} has no spectral gap: {why}")
     return 1.0 if proof.status != "false" else 1 - float(proof.contraction ** (1 / schedule.rule.period))
-
-
-def _report(rule: Kind, seed: int, notes: Sequence[str] = (), **known: Any) -> Report:
-    """Measure everything, what leaves notes before these."""
-    measured = measure(rule, seed)
-    found = {f.name: getattr(measured, f.name) for f in fields(Report) if f.name not in known}
-    return Report(**{**found, **known, "notes": (*measured.notes, *notes)})

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cache, cached_property
 from itertools import product
 from pathlib import Path
@@ -16,7 +16,6 @@ from scipy import sparse
 from topokit.analysis.analyzer import analyze
 from topokit.analysis.figures import Cell, Column, columns_named
 from topokit.analysis.figures import columns as all_columns
-from topokit.analysis.measurements import Measurements, measure
 from topokit.analysis.report import Report
 from topokit.convergence.transient import transient_iterations
 from topokit.designer import design, design_graph, was_interrupted
@@ -50,7 +49,7 @@ class Compared:
     """
 
     name: str
-    report: Report | Measurements | None = None
+    report: Report | None = None
     prediction: Prediction | None = None
     bytes_per_node: float | None = None
     cells: dict[str, Cell] | None = None
@@ -58,7 +57,7 @@ class Compared:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the whole report as JSON values, with the prediction; the cells of an all-reduce."""
-        if not isinstance(self.report, Report):
+        if self.report is None:
             return dict(self.cells or {})
         return self.report.to_dict() | ({} if self.prediction is None else {"prediction": self.prediction.to_dict()})
 
@@ -244,7 +243,7 @@ def compare(
         names = distinct(names, [rule if rule and len(rules) > 1 else family.name for family, rule, _ in made])
     size, rows = None if message_bytes is None else parse_size(message_bytes, "the size of the model"), []
     for name, (_, _, schedule) in zip(names, made, strict=True):
-        report = measure(schedule.rule, seed) if chosen else analyze(schedule, name, seed=seed)
+        report = Report.of(schedule.rule, name=name, seed=seed) if chosen else analyze(schedule, name, seed=seed)
         prediction = None
         if network is not None and size is not None:
             if schedule.nodes != network.nodes:
@@ -257,7 +256,10 @@ def compare(
         tell("analysed", len(rows))
     if asked or not chosen:
         unlike = incomparable(rows)
-        rows = [_with_transient(row, sigma, zeta, asked or row.name not in unlike) for row in rows]
+        for report in (row.report for row in rows if row.report):
+            if (unit := report.transient) is not None:
+                scaled = transient_iterations(unit.nodes, unit.h, noise=sigma, heterogeneity=zeta)
+                report.transient = scaled if asked or report.name not in unlike else None
         if unlike:
             hidden = "" if asked else "; left out unless --columns names them"
             left_out.append(UNLIKE.format(", ".join(unlike)) + hidden)
@@ -279,16 +281,6 @@ def incomparable(rows: Sequence[Compared]) -> list[str]:
     times = [(row.name, row.report.mixing_time) for row in rows if row.report and row.report.transient]
     several = [name for name, found in times if found and found.period > 1]
     return list(dict.fromkeys(several)) if len(several) < len(times) else []
-
-
-def _with_transient(row: Compared, sigma: float, zeta: float, shown: bool) -> Compared:
-    if row.report is None or (unit := row.report.transient) is None:
-        return row
-    found = transient_iterations(unit.nodes, unit.h, noise=sigma, heterogeneity=zeta) if shown else None
-    if isinstance(row.report, Report):
-        return replace(row, report=replace(row.report, transient=found))
-    row.report.transient = found
-    return row
 
 
 class _Family(NamedTuple):

@@ -1,17 +1,19 @@
 """The figures of a report, one entry each: what it is called, what it means, how it is said, and its column.
 
-To add a figure, add an entry, with `measure` where `topokit.analysis.measurements` does not have it yet. Text, JSON,
+To add a figure, add an entry, with `measure` where `Report` does not compute it. Text, JSON,
 CSV, LaTeX, the page and its glossary are made from this list.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from math import isfinite, sqrt
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict, dataclass, is_dataclass
+from fractions import Fraction
+from math import inf, isfinite
 from typing import Any
 
 from topokit.errors import InputError, count, factor
+from topokit.tables import show
 
 FACTOR = 1000  # by which consensus errors are to shrink
 CLOSE = 1e-5  # relative to the gap: bounds this close need no words
@@ -51,7 +53,7 @@ class Figure:
     label: its name in the text; empty for one that is a column alone
     meaning: its sentence in the glossary
     say: gives its text from a report, or None where there is nothing to say
-    measure: gives its value from `Measurements`. `Report` keeps it as ``more[label]``.
+    measure: gives its value from the rule of the rounds. `Report` keeps it as ``more[label]``.
     """
 
     label: str = ""
@@ -59,16 +61,6 @@ class Figure:
     say: Callable[[Any], str | None] | None = None
     columns: Sequence[Column] = ()
     measure: Callable[[Any], Any] | None = None
-
-
-def contraction_of(r: Any) -> float | None:
-    """Return the contraction of a period; of rounds that are drawn the root of the expected square in a round."""
-    return r.contraction if r.expectation is None else sqrt(r.expectation.value)
-
-
-def gap_of(r: Any) -> float | None:
-    """Return the gap per round of either."""
-    return r.gap_per_round if r.expectation is None else 1 - sqrt(r.expectation.value)
 
 
 def _at(path: str) -> Callable[[Any], Any]:
@@ -128,7 +120,7 @@ def _bounds(r: Any) -> str | None:
 
 
 def _contraction(r: Any) -> str | None:
-    if r.contraction is None or r.contraction_per_round is None:
+    if r.period is None or r.contraction_per_round is None:
         return None
     per_period = "" if r.period == 1 else f"{factor(r.contraction)} per period, "
     return f"{per_period}{factor(r.contraction_per_round)} per round"
@@ -196,19 +188,19 @@ FIGURES = [
     ),
     Figure(
         label="peers of a node",
-        meaning="Number of others that a node receives from and sends to in a round, at most.",
+        meaning="Largest in-degree and out-degree in a round, without self-loops.",
         say=_peers,
         columns=[Column("max_degree", "degree", "degree", lambda r: r.out_degree.max)],
     ),
     Figure(
         label="period",
-        meaning="Number τ of rounds after which the schedule begins again.",
+        meaning="Number τ of rounds after which the schedule repeats.",
         say=lambda r: None if r.period is None else count(r.period, "round"),
         columns=[Column("period", "period", r"$\tau$", lambda r: r.period)],
     ),
     Figure(
         label="rounds",
-        meaning="Which rounds come is drawn at random, the same on all nodes from a common seed.",
+        meaning="Rounds are sampled from a seed that all nodes share.",
         say=lambda r: f"drawn at random ({r.kind})" if r.period is None else None,
     ),
     Figure(
@@ -216,7 +208,7 @@ FIGURES = [
         meaning="1 - SLEM. The SLEM is the second largest eigenvalue modulus of W, the factor per round after many "
         "rounds; beta = ||W - J|| is the factor on the worst disagreement in one round. They are equal for normal W.",
         say=_spectral_gap,
-        columns=[Column("gap_per_round", "gap/round", "gap", gap_of)],
+        columns=[Column("gap_per_round", "gap/round", "gap", lambda r: r.gap_per_round)],
     ),
     Figure(label="beta", meaning="||W - J||, the factor on the worst disagreement in one round.", say=_beta),
     Figure(label="beta of the rounds", meaning="The same for each round of a period.", say=_betas),
@@ -225,13 +217,13 @@ FIGURES = [
         meaning="What the certificate in the file proves about its weights, checked anew.",
         say=_sentence("optimality"),
     ),
-    Figure(label="bounds", meaning="Between which a value lies that was found by iteration.", say=_bounds),
+    Figure(label="bounds", meaning="Lower and upper bound from an iterative eigensolver.", say=_bounds),
     Figure(
         label="contraction",
         meaning="Factor by which the worst disagreement shrinks: the norm ||W(τ-1) ... W(0) - J|| of a period, and its "
         "τ-th root per round. 0 is the exact average, 1 no progress.",
         say=_contraction,
-        columns=[Column("contraction", "contraction", "contraction", contraction_of)],
+        columns=[Column("contraction", "contraction", "contraction", lambda r: r.contraction)],
     ),
     Figure(
         label="expected contraction",
@@ -326,8 +318,8 @@ FIGURES = [
     ),
     Figure(
         label="resistance",
-        meaning="Effective resistance between the two ends of an edge where each edge is a resistor: 1 where there is "
-        "no other way round.",
+        meaning="Effective resistance between the two ends of an edge where each edge is a unit resistor: 1 for a "
+        "bridge.",
         say=lambda r: r.resistance and r.resistance.sentence,
     ),
     Figure(
@@ -383,3 +375,80 @@ TERMS = {
     "eigenvalues cannot be computed reliably.",
     "consensus distance": "Root mean square distance of the nodes' values from their average.",
 }
+
+
+def verdict(r: Any) -> str:
+    """Say in a sentence or two how well a schedule averages, and at what price."""
+    return f"{_quality(r)} A node sends to at most {count(r.out_degree.max, 'other')} a round."
+
+
+def _quality(r: Any) -> str:
+    proof = r.exact_averaging
+    if proof is not None and proof.status == "numerical":
+        return f"Exact up to rounding: after {count(proof.period, 'round')} every node holds the average."
+    proved = proof.period if proof is not None and proof.status == "proved" else None
+    if (rounds := r.exact_after or proved) is not None:
+        return f"Exact: after {count(rounds, 'round')} every node holds the average, proved."
+    if r.push_pull is not None:
+        return f"For push-pull methods: {r.push_pull.sentence()}."
+    if r.period is not None and r.contraction_per_round is not None:
+        rate = f"Not exact: disagreement shrinks by the factor {r.contraction_per_round:.4g} a round"
+        worst = r.worst_case_rounds
+        return rate + (f", 1000 times in {count(worst, 'round')} at worst." if worst is not None else ".")
+    if r.expected_contraction is not None:
+        return (
+            "Rounds are drawn at random: the expected squared disagreement shrinks at least by the factor "
+            f"{r.expected_contraction:.4g} a round."
+        )
+    if r.period is None:
+        return "Rounds are drawn at random."
+    return "Rates of plain averaging do not apply to these weights."
+
+
+def key_figures(r: Any) -> dict[str, str]:
+    """Return the figures that a comparison would show, as headings and short texts, without those that do not exist."""
+    cells = {column.heading: column.read(r) for column in columns() if not column.of_row}
+    return {heading: show(value) for heading, value in cells.items() if value is not None}
+
+
+def as_json(figures: Mapping[str, Any]) -> dict[str, Any]:
+    """Arrange the figures of a report as `Report.to_dict` describes."""
+    values = dict(figures)
+    if (proof := values["exact_averaging"]) is not None:
+        values["exact_averaging"] = {"status": proof.status, "rounds": proof.period, "sentence": proof.sentence()}
+        values["exact_averaging"] |= {"witness": proof.witness, "closed_form": proof.closed_form}
+    if (found := values["spectrum"]) is not None:
+        values["spectrum"] = {"method": found.method, **asdict(found.bounds)}
+        values["spectrum"] |= {"ends": found.ends, "sentence": found.sentence()}
+    values["push_pull"] = values["push_pull"] and values["push_pull"].to_dict()
+    prefix = "messages_"
+    values["messages"] = {key[len(prefix) :]: values.pop(key) for key in figures if key.startswith(prefix)}
+    values["rounds_to_shrink"] = {
+        "factor": FACTOR,
+        "worst_case": values.pop("worst_case_rounds"),
+        "simulated": values.pop("simulated_rounds"),
+        "seed": values.pop("seed"),
+    }
+    expectation = _plain(values.pop("expectation")) or {}
+    values["expected_contraction"] = expectation.get("value")
+    values |= {f"expectation_{key}": expectation.get(key) for key in ("method", "interval", "confidence")}
+    for name, value in values.pop("more").items():
+        values[name] = value.to_dict() if hasattr(value, "to_dict") else value
+    for key in ("faults", "notes", "rounds", "eigenvalues"):  # the long lists last, where a reader can stop
+        values[key] = values.pop(key)
+    return {name: _plain(value) for name, value in values.items()}
+
+
+def _plain(value: Any) -> Any:
+    """Write fractions as text, tuples as lists, complex numbers as pairs, and infinity, which JSON lacks, as None."""
+    if is_dataclass(value) and not isinstance(value, type):
+        return _plain(asdict(value))
+    if isinstance(value, Mapping):
+        return {key: _plain(inner) for key, inner in value.items()}
+    if isinstance(value, (list, tuple)):
+        return [_plain(inner) for inner in value]
+    if isinstance(value, complex):
+        return [value.real, value.imag]
+    if isinstance(value, Fraction):
+        return str(value)
+    return None if value in (inf, -inf) else value

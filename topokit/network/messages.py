@@ -7,10 +7,9 @@ from typing import NamedTuple
 
 import numpy as np
 
+from topokit.convergence.messages import DRAWN
 from topokit.kinds import Kind, Teleport
 from topokit.matrix import FloatArray, IntArray, MixingMatrix
-
-DRAWN = 100  # rounds that the figures of random schedules are taken from
 
 
 class MessageList(NamedTuple):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from base64 import b64encode
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from importlib.resources import files
 from pathlib import Path
@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING
 
 from topokit import __version__
 from topokit.analysis.comparison import Compared, incomparable
-from topokit.analysis.figures import FIGURES, TERMS
-from topokit.analysis.report import Report, key_figures, verdict
+from topokit.analysis.figures import FIGURES, TERMS, key_figures, verdict
+from topokit.analysis.report import Report
 from topokit.errors import InputError, count
 from topokit.files import write_text
 from topokit.page.command import design_command
@@ -48,9 +48,12 @@ class PageEntry:
 def render_page(entries: Sequence[PageEntry], *, title: str | None = None) -> str:
     """Return one self-contained HTML page on one or several schedules.
 
-    entries: twelve at most; with several, an overview comes first
-    title: title of the page; by default the name of the schedule, or their number
-    returned: HTML with its style and pictures inside; the same entries give the same text
+    Parameters
+    ----------
+    entries : sequence of PageEntry
+        Twelve at most; with several, an overview comes first. The same entries give the same text.
+    title : str, optional
+        By default the name of the schedule, or the number of schedules.
 
     Examples
     --------
@@ -90,7 +93,7 @@ def save_page(path: str | Path, entries: Sequence[PageEntry], *, title: str | No
 def _overview(entries: Mapping[str, PageEntry]) -> str:
     figures = {name: key_figures(entry.report) for name, entry in entries.items()}
     for name in incomparable([Compared(name, entry.report) for name, entry in entries.items()]):
-        figures[name] = key_figures(replace(entries[name].report, transient=None))
+        figures[name] = key_figures(Report(**vars(entries[name].report) | {"transient": None}))
     columns = list(dict.fromkeys(column for each in figures.values() for column in each))
     rows = [
         [f'<a href="#schedule-{k}">{text(name)}</a>', *(text(each.get(column, "–")) for column in columns)]

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from topokit.analysis.measurements import Measurements, measure
+from topokit.analysis.report import Report
 from topokit.convergence.averaging import simulate_consensus
 from topokit.errors import InputError
 from topokit.matrix import FloatArray
@@ -76,7 +76,7 @@ def draw_consensus(
             raise InputError(
                 f"{label} is a pair of push and pull parts: mixing alone does not average; its rounds can be plotted"
             )
-    measured = {label: measure(schedule.rule) for label, schedule in named.items()}
+    measured = {label: Report.of(schedule.rule) for label, schedule in named.items()}
     horizon = rounds if rounds is not None else _horizon(named, measured)
     curves = [_distances(schedule, horizon, seed) for schedule in named.values()]
     curves = [curve / curve[0] for curve in curves]
@@ -133,17 +133,15 @@ def _distances(schedule: Schedule, horizon: int, seed: int) -> FloatArray:
     return np.array(distance)
 
 
-def _prediction(measured: Measurements) -> tuple[float | None, int | None]:
+def _prediction(measured: Report) -> tuple[float | None, int | None]:
     """Return the contraction per round and the number of rounds to the exact mean, as far as they are known."""
-    if measured.expectation is not None:
-        return measured.expectation.value**0.5, None
     proof = measured.exact_averaging
     if proof is not None and proof.status != "false":
         return 0.0, proof.period
     return measured.contraction_per_round, measured.exact_after
 
 
-def _horizon(named: Mapping[str, Schedule], measured: Mapping[str, Measurements]) -> int:
+def _horizon(named: Mapping[str, Schedule], measured: Mapping[str, Report]) -> int:
     # A linear axis cannot show 4 rounds and 4,000: the fastest decide, the slow ones are seen to be slow.
     needed = [
         measured[label].simulated_rounds or 1000 if schedule.mixing in ("doubly-stochastic", "row-stochastic") else 60

@@ -62,7 +62,10 @@ def to_npz(W: MixingMatrix) -> bytes:
 def to_send_receive(schedule: Schedule, rounds: Iterable[int] | None = None) -> dict[str, Any]:
     """Say for every round and node what it keeps, receives and sends, which is all that a runtime has to know.
 
-    returned: ``{"nodes": n, "period": tau, "rounds": [{"round": t, "nodes": [node 0, ...]}]}``; a node is ``{"self":
+    Returns
+    -------
+    dict
+        ``{"nodes": n, "period": tau, "rounds": [{"round": t, "nodes": [node 0, ...]}]}``; a node is ``{"self":
         weight, "receives": [{"from": j, "weight": w}], "sends": [i, ...]}``: its next value is ``self`` times its own
         plus the received ones times their weights. The period is None where rounds are drawn at random. With two copies
         a node is ``{"copies": [copy 0, copy 1], "sends": [{"to": i, "copy": c}]}``, and the next value of a copy,

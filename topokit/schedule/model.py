@@ -249,7 +249,13 @@ class Schedule:
         return self.rule.rounds
 
     def round(self, t: int) -> MixingMatrix:
-        """Return the mixing matrix of round t, counted from 0 without end."""
+        """Return the mixing matrix of round t, counted from 0 without end.
+
+        Examples
+        --------
+        >>> Schedule.cyclic([np.full((2, 2), 0.5)]).round(7).to_dense().tolist()
+        [[0.5, 0.5], [0.5, 0.5]]
+        """
         W = self.rule.round(t)
         return W if self.labels is None or W.labels is self.labels else replace(W, labels=self.labels)
 

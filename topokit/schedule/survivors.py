@@ -1,11 +1,11 @@
 """What is left of a schedule when nodes are lost: weights for the others that keep their mean.
 
-With L the living and d the lost nodes, the round W becomes the stochastic complement
+With L the surviving and d the lost nodes, the round W becomes the stochastic complement
 
     W' = W_LL + W_Ld (I - W_dd)^-1 W_dL
 
 What the lost nodes would have handed on goes straight from those they listen to, to those who listen to them. As a
-random walk: the walk of W, seen only while it is on living nodes. Rows and columns go on to sum to one, also where
+random walk: the walk of W, seen only while it is on surviving nodes. Rows and columns go on to sum to one, also where
 messages go one way: weights put back on oneself would keep the rows, and lose the columns and with them the mean.
 See C. D. Meyer, Stochastic complementation, uncoupling Markov chains, and the theory of nearly reducible systems,
 SIAM Review 31, 1989.
@@ -29,7 +29,7 @@ from topokit.matrix import INT64_MAX, IntArray, MixingMatrix
 from topokit.schedule.model import Schedule
 
 NEGLIGIBLE = 1e-12  # what rounding may leave of an entry that is zero
-DRAWS = 256  # rounds of a sampler that are looked at for messages between the living
+DRAWS = 256  # rounds of a sampler that are looked at for messages between survivors
 
 
 def stochastic_complement(matrix: MixingMatrix, lost: Iterable[int]) -> MixingMatrix:
@@ -102,7 +102,7 @@ class Survivors:
         self._made: dict[int, MixingMatrix] = {}
 
     def round(self, t: int) -> MixingMatrix:
-        """Return the mixing matrix of round t on the living nodes."""
+        """Return the mixing matrix of round t on the surviving nodes."""
         if self.period is None:
             return stochastic_complement(self.schedule.round(t), self.lost)
         place = t % self.period
@@ -111,12 +111,12 @@ class Survivors:
         return self._made[place]
 
     def parts(self) -> list[tuple[int, ...]]:
-        """Return the connected components of the living, numbered as in the schedule."""
+        """Return the connected components of the survivors, numbered as in the schedule."""
         joined: Any = sparse.csr_array((self.nodes, self.nodes))
         part: Any = None
         for matrix in self._connections():
             joined = joined + abs(matrix.to_csr())
-            # Of doubly stochastic rounds, whoever speaks to a group hears of it.
+            # For doubly stochastic rounds, weakly connected is strongly connected.
             count, part = connected_components(joined, directed=False)
             if count == 1:
                 break
@@ -139,15 +139,15 @@ class Survivors:
         return both[(both >= 0).all(axis=1)]
 
     def sentence(self) -> str:
-        """Say whether the living are still connected."""
+        """Say whether the survivors are still connected."""
         if not self.lost:
             return "no node is lost"
         names = self.schedule.labels or range(self.schedule.nodes)
         parts = [[names[node] for node in part] for part in self.parts()]
         who = f"{'nodes' if len(self.lost) > 1 else 'node'} {_shown([names[node] for node in self.lost])}"
         if len(parts) == 1:
-            return f"without {who} the living are still connected"
-        return f"without {who} the living are no longer connected: {' | '.join(map(_shown, parts))}"
+            return f"without {who} the survivors are still connected"
+        return f"without {who} the survivors are no longer connected: {' | '.join(map(_shown, parts))}"
 
 
 def _shown(part: Sequence[int | str]) -> str:
@@ -158,7 +158,7 @@ def _shown(part: Sequence[int | str]) -> str:
 
 
 def survivors(schedule: Schedule, lost: Iterable[int]) -> Schedule:
-    """Return the schedule of the living, numbered anew in their order; pairs with a lost node are left out."""
+    """Return the schedule of the survivors, numbered anew in their order; pairs with a lost node are left out."""
     left = Survivors(schedule, lost)
     rule, provenance = schedule.rule, dict(schedule.provenance) | {"without": list(left.lost)}
     provenance.pop("optimality", None)  # of the weights before

@@ -84,7 +84,13 @@ def replay(entries: Sequence[Entry], script: Sequence[str]) -> None:
         stderr = stack.enter_context(errors.open("ab"))
         # Shown only if a site has reached its mixer, which opens the store; before that, one line says why not.
         started = Path(folder, "store").exists
-        stack.callback(lambda: started() and sys.stderr.write(errors.read_text(errors="replace")))
+        unread = stack.enter_context(errors.open(errors="replace"))
+
+        @stack.callback
+        def show_stderr() -> None:
+            if started():
+                sys.stderr.write(unread.read())
+
         for site, report in sites.items():
             ranks = len(report.addresses)
             torchrun = ["-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={ranks}"] * report.grouped
@@ -94,6 +100,7 @@ def replay(entries: Sequence[Entry], script: Sequence[str]) -> None:
             stack.callback(running[site].terminate)
         while running:
             time.sleep(0.05)
+            show_stderr()
             for site in [site for site, process in running.items() if process.poll() is not None]:
                 if (differs := Path(folder, "differs")).exists():
                     raise CheckError(differs.read_text())
