@@ -143,12 +143,19 @@ class Recommendation:
     def __str__(self) -> str:
         return self.sentence()
 
+    def table(self) -> tuple[list[str], list[list[Any]]]:
+        """Return headings, and a row for each candidate that begins with its rank or ``"out"``."""
+        columns = {"topology": "label", "sends a round": "max_degree", "rounds": "rounds", "messages": "score"}
+        columns |= {"seconds": "seconds"} if any(c.seconds is not None for c in self.candidates) else {}
+        columns |= {"symmetric": "symmetric", "why": "why"}
+        return ["", *columns], [
+            [place if c.ranked else "out", *(getattr(c, name) for name in columns.values())]
+            for place, c in enumerate(self.candidates, start=1)
+        ]
+
     def _repr_html_(self) -> str:
-        columns = {"topology": "label", "messages a round": "max_degree", "rounds": "rounds", "messages": "score"}
-        columns |= {"why": "why"} if self.all_reduce is None else {"seconds": "seconds", "why": "why"}
-        ranked = [c for c in self.candidates if c.ranked][:SHOWN]
-        rows = [[getattr(c, key) for key in columns.values()] for c in ranked]
-        return f"<p>{escape(self.sentence())}</p>{to_html(list(columns), rows)}"
+        headings, rows = self.table()
+        return f"<p>{escape(self.sentence())}</p>{to_html(headings, rows[:SHOWN])}"
 
     def _way_out(self) -> str:
         if any(c.score is not None for c in self.candidates):  # in the ranking, but for the network

@@ -145,14 +145,7 @@ def _ranked(nodes: int, options: DesignOptions, network: Network | None) -> Reco
         fewest=options.fewest,
     )
     if not options.json:
-        columns = {"topology": "label", "sends a round": "max_degree", "rounds": "rounds", "messages": "score"}
-        columns |= {} if network is None else {"seconds": "seconds"}
-        columns |= {"symmetric": "symmetric", "why": "why"}
-        rows = [
-            [place if c.ranked else "out", *(getattr(c, name) for name in columns.values())]
-            for place, c in enumerate(found.candidates, start=1)
-        ]
-        out.table(["", *columns], rows, as_note=options.out == "-" or found.best is None)
+        out.table(*found.table(), as_note=options.out == "-" or found.best is None)
     if found.best is None:
         raise InputError(found.sentence())
     if not options.json:

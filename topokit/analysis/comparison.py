@@ -255,7 +255,7 @@ def compare(
             column.cell(rows[-1])  # computed now, so that the progress report is true
         tell("analysed", len(rows))
     if asked or not chosen:
-        unlike = incomparable(rows)
+        unlike = incomparable((row.name, row.report) for row in rows)
         for report in (row.report for row in rows if row.report):
             if (unit := report.transient) is not None:
                 scaled = transient_iterations(unit.nodes, unit.h, noise=sigma, heterogeneity=zeta)
@@ -276,9 +276,9 @@ def compare(
     return Comparison(tuple(rows), columns_named(list(dict.fromkeys(shown))), tuple(left_out))
 
 
-def incomparable(rows: Sequence[Compared]) -> list[str]:
-    """Name the rows whose transient iterations are bounded over several rounds, if others are over single rounds."""
-    times = [(row.name, row.report.mixing_time) for row in rows if row.report and row.report.transient]
+def incomparable(reports: Iterable[tuple[str, Report | None]]) -> list[str]:
+    """Name the reports whose transient iterations are bounded over several rounds, if others are over single rounds."""
+    times = [(name, report.mixing_time) for name, report in reports if report and report.transient]
     several = [name for name, found in times if found and found.period > 1]
     return list(dict.fromkeys(several)) if len(several) < len(times) else []
 

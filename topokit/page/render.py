@@ -13,7 +13,7 @@ from string import Template
 from typing import TYPE_CHECKING
 
 from topokit import __version__
-from topokit.analysis.comparison import Compared, incomparable
+from topokit.analysis.comparison import incomparable
 from topokit.analysis.figures import FIGURES, TERMS, key_figures, verdict
 from topokit.analysis.report import Report
 from topokit.errors import InputError, count
@@ -92,7 +92,7 @@ def save_page(path: str | Path, entries: Sequence[PageEntry], *, title: str | No
 
 def _overview(entries: Mapping[str, PageEntry]) -> str:
     figures = {name: key_figures(entry.report) for name, entry in entries.items()}
-    for name in incomparable([Compared(name, entry.report) for name, entry in entries.items()]):
+    for name in incomparable((name, entry.report) for name, entry in entries.items()):
         figures[name] = key_figures(Report(**vars(entries[name].report) | {"transient": None}))
     columns = list(dict.fromkeys(column for each in figures.values() for column in each))
     rows = [
