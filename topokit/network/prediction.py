@@ -20,8 +20,13 @@ from topokit.schedule.claims import averages
 class Analysed(Protocol):
     """What is read of a `topokit.Report`."""
 
-    worst_case_rounds: int | None
-    simulated_rounds: int | None
+    @property
+    def worst_case_rounds(self) -> int | None:
+        """Rounds that shrink every error 1000 times."""
+
+    @property
+    def simulated_rounds(self) -> int | None:
+        """Rounds that shrink a random error 1000 times."""
 
 
 @dataclass(frozen=True)
