@@ -97,7 +97,7 @@ def test_resistances_are_those_of_the_pseudo_inverse(graph, method, monkeypatch)
     found = effective_resistances(nx.to_scipy_sparse_array(graph))
     assert (found.method, found.largest) == (method, pytest.approx((largest, largest), rel=1e-10))
     assert found.kirchhoff == pytest.approx(len(graph) * np.trace(inverse), rel=1e-10)
-    monkeypatch.setattr(acid, "LARGEST", 1)
+    monkeypatch.setattr(acid, "MAX_DENSE", 1)
     low, high = effective_resistances(nx.to_scipy_sparse_array(graph)).largest
     assert low - 1e-12 <= largest <= high + 1e-12
 

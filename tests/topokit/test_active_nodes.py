@@ -10,7 +10,7 @@ from topokit.designer import design
 from topokit.errors import InputError
 from topokit.registry import TOPOLOGIES
 from topokit.topologies.active_nodes import CandidatePlan, candidate_plan, optimal_active_nodes
-from topokit.topologies.inner_mixing import RULES, inner_mixing
+from topokit.topologies.inner_mixing import CLOSED_FORMS, inner_mixing
 
 INNER = ["ring", "torus", "complete", "exponential", "hypercube", "one-peer-exponential", "base-2", "star"]
 
@@ -26,7 +26,7 @@ def dense_time(name, k):
 
 @pytest.mark.parametrize("name", [*INNER, "null-cascade", "erdos-renyi"])
 def test_mixing_times_of_every_size(name):
-    times, missing = inner_mixing(name, 17 if name in RULES else 8)
+    times, missing = inner_mixing(name, 17 if name in CLOSED_FORMS else 8)
     expected = [dense_time(name, k) for k in range(1, times.size + 1)]
     assert times == pytest.approx(np.array(expected), rel=1e-7)
     assert missing == ()
@@ -105,7 +105,7 @@ def test_where_the_inner_topology_is_missing():
     [
         ((0,), {"iterations": 5}, "the number of nodes must be a positive number"),
         ((5,), {"iterations": 0}, "the number of iterations must be a positive number"),
-        ((5,), {"iterations": 5, "noise": -1.0}, "noise must be a number from 0 on"),
+        ((5,), {"iterations": 5, "noise": -1.0}, "noise must be a nonnegative number"),
         ((5,), {"iterations": 5, "smoothness": 0.0}, "smoothness must be a positive number"),
         ((5,), {"iterations": 5, "noise": 0.0, "heterogeneity": 0.0}, "are both 0"),
         ((3, "torus"), {"iterations": 5}, "torus mixes for no number of active nodes from 2 to 3"),

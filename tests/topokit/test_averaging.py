@@ -124,7 +124,7 @@ def test_worst_case_rounds_by_every_method(monkeypatch):
 
 
 def test_what_never_converges(monkeypatch):
-    monkeypatch.setattr(consensus, "STEPPED", 500)
+    monkeypatch.setattr(consensus, "MAX_SIMULATED", 500)
     swapping = metropolis_boyd_weights(graphs.ring_graph(6))
     assert worst_case_rounds([swapping]) is None
     assert simulated_rounds([swapping]) is None
@@ -170,9 +170,9 @@ def test_simulations(rounds):
         (lambda: worst_case_rounds(one_peer_exponential(4), 1), "must be above 1, got 1"),
         (lambda: worst_case_rounds([]), "at least one round"),
         (lambda: exact_after([]), "at least one round"),
-        (lambda: worst_window(one_peer_exponential(5), copies=3), "1 or 2 copies of its values, got 3"),
-        (lambda: prove_exact_averaging(one_peer_exponential(5), copies=2), "rounds of 5 rows do not hold 2 copies"),
-        (lambda: prove_exact_averaging(one_peer_exponential(5), copies=0), "1 or 2 copies of its values, got 0"),
+        (lambda: worst_window(one_peer_exponential(5), copies=3), "copies is 3; expected 1 or 2"),
+        (lambda: prove_exact_averaging(one_peer_exponential(5), copies=2), "5 rows, which is not a multiple of 2"),
+        (lambda: worst_case_rounds(one_peer_exponential(5), copies=0), "copies is 0; expected 1 or 2"),
         (lambda: worst_case_rounds([from_rows([[2]])]), "round 0 is not doubly stochastic: its row"),
         (lambda: simulate_consensus(one_peer_exponential(4), -1), "must not be negative"),
         (lambda: simulate_consensus(one_peer_exponential(4), 1, start=np.ones(3)), "one row for each of the 4 nodes"),

@@ -188,8 +188,8 @@ def test_perron_vector_of_a_long_ring_with_a_shortcut():
 @pytest.mark.parametrize(
     ("matrix", "message"),
     [
-        (np.array([[1.5, 0.5], [-0.5, 0.5]]), r"W\[1, 0\] is -0.5; .* weights of at least 0"),
-        (np.array([[0.5, 0.5], [0.5, 0.25]]), "column 1 sums to 0.75; .* columns that sum to 1"),
+        (np.array([[1.5, 0.5], [-0.5, 0.5]]), r"W\[1, 0\] is -0.5"),
+        (np.array([[0.5, 0.5], [0.5, 0.25]]), "column 1 sums to 0.75, expected 1"),
         (np.array([[0.5, 0.0], [0.5, 1.0]]), r"\(2 strong components\): node 1 cannot reach node 0"),
     ],
 )

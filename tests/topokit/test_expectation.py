@@ -9,7 +9,7 @@ import pytest
 from brute import renumbered
 
 from topokit.convergence import expectation
-from topokit.convergence.expectation import expected_contraction, why_not
+from topokit.convergence.expectation import expectation_or_reason, expected_contraction
 from topokit.convergence.neighbours import effective_neighbours, neighbours_by_decay
 from topokit.designer import design
 from topokit.errors import ConvergenceError, InputError
@@ -179,7 +179,7 @@ def test_what_does_not_come_together_is_not_told_as_a_value(monkeypatch):
     graph = nx.random_regular_graph(3, 2002, seed=0)
     kind = Pairwise(2002, graph.edges, [1] * 3003, 0)
     assert expected_contraction(kind) is None
-    assert "of 2002 nodes is only known to be from" in why_not(kind)
+    assert "of 2002 nodes is only known to be from" in expectation_or_reason(kind)
 
 
 class Own(Kind):
@@ -212,7 +212,7 @@ def test_nothing_is_said_where_nothing_is_known():
         (Sampled([MOVING], [1], seed=0, mixing="row-stochastic"), "row-stochastic, and the mean moves"),
     ):
         assert expected_contraction(kind) is None
-        assert reason in why_not(kind)
+        assert reason in expectation_or_reason(kind)
 
 
 def test_walks_that_no_algorithm_takes_are_refused():

@@ -9,8 +9,11 @@ from brute import floats, from_rows, to_rows
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from topokit.convergence.proofs.push_pull import StillApart, prove_push_pull
-from topokit.errors import InputError
+from topokit.convergence.proofs import push_pull
+from topokit.convergence.proofs.push_pull import Mismatch, prove_push_pull
+from topokit.errors import ScheduleError
+from topokit.kinds import Cyclic
+from topokit.schedule import Schedule
 from topokit.topologies import de_bruijn, one_peer_exponential, tree_push_pull
 
 ROOT = to_rows(de_bruijn(9, 3))  # of J: two rounds are exact
@@ -34,8 +37,8 @@ def brute_force(rounds, limit):
     return found, (P[:n, :n], P[n:, n:])
 
 
-def assert_agrees(rounds, limit=None):
-    proof = prove_push_pull(rounds, limit=limit)
+def assert_agrees(rounds):
+    proof = prove_push_pull(rounds)
     (pull, push), products = brute_force(rounds, proof.searched)
     assert (None if proof.pull_rounds is None else (proof.pull_rounds, proof.pull_weights)) == pull
     assert (None if proof.push_rounds is None else (proof.push_rounds, proof.push_shares)) == push
@@ -90,11 +93,11 @@ def test_rounds_of_several_peers():
     )
 
 
-def test_pairs_that_never_agree():
+def test_pairs_that_never_agree(monkeypatch):
     identity, tree = np.eye(5, dtype=int), to_rows(tree_push_pull(5).round(0))
     R, C = tree[:5, :5], tree[5:, 5:]
     pull_fails = assert_agrees([pair(identity, C)])
-    assert pull_fails.apart == StillApart("pull", 0, 1)
+    assert pull_fails.apart == Mismatch("pull", 0, 1)
     assert (pull_fails.push_rounds, pull_fails.pull_rounds, pull_fails.never) == (2, None, True)
     assert pull_fails.sentence() == (
         "the pull copies of nodes 0 and 1 may still differ after 4 rounds, and after any other number of them"
@@ -102,11 +105,12 @@ def test_pairs_that_never_agree():
     push_fails = assert_agrees([pair(R, identity)])
     assert push_fails.apart.part == "push"
     assert push_fails.sentence().startswith("what nodes 0 and ")
-    early = assert_agrees([pair(R, C)], limit=1)
-    assert not early.never
-    assert early.sentence().endswith("after 1 round")
     six = [pair(to_rows(W), to_rows(W)) for W in one_peer_exponential(6)]
     assert assert_agrees(six).searched == 15
+    monkeypatch.setattr(push_pull, "MAX_ROUNDS", 1)
+    early = assert_agrees([pair(R, C)])
+    assert not early.never
+    assert early.sentence().endswith("after 1 round")
 
 
 @st.composite
@@ -144,7 +148,7 @@ def test_floating_point_weights_are_decided_up_to_rounding():
     skew = np.array([[1, 2, 0], [1, 2, 0], [0, 1, 2]], dtype=object) * Fraction(1, 3)
     proof = prove_push_pull([floats(pair(skew))])
     assert proof.status == "false"
-    assert proof.apart == StillApart("pull", 0, 2)
+    assert proof.apart == Mismatch("pull", 0, 2)
     proof = prove_push_pull([floats(pair(np.full((3, 3), Fraction(1, 3)), skew.T))])
     assert (proof.pull_rounds, proof.apart.part) == (1, "push")
     # Floats such as 0.5 are exact.
@@ -162,16 +166,12 @@ def test_proofs_as_json_values():
 
 
 @pytest.mark.parametrize(
-    ("rounds", "limit", "message"),
+    ("rounds", "message"),
     [
-        ([], None, "at least one round"),
-        (tree_push_pull(3).rounds, 0, "limit must be at least 1 round, got 0"),
-        ([*tree_push_pull(3).rounds, *tree_push_pull(4).rounds], None, "round 1 has 8 nodes, round 0 has 6"),
-        (one_peer_exponential(3), None, "round 0 is no push-pull round of two copies: it has an odd number of rows"),
-        (one_peer_exponential(4), None, r"W\[.*\] mixes the two copies"),
-        ([pair([[1, 1], [0, 1]], [[1, 0], [0, 1]])], None, "row 0 of the pull part sums to 2"),
+        (one_peer_exponential(4), r"W\[.*\] mixes the two copies"),
+        ([pair([[1, 1], [0, 1]], [[1, 0], [0, 1]])], "row 0 of the pull part sums to 2"),
     ],
 )
-def test_rounds_that_are_no_push_pull_pairs(rounds, limit, message):
-    with pytest.raises(InputError, match=message):
-        prove_push_pull(rounds, limit=limit)
+def test_rounds_that_are_no_push_pull_pairs(rounds, message):
+    with pytest.raises(ScheduleError, match=message):
+        Schedule.of(Cyclic(rounds, copies=2, mixing="push-pull"))

@@ -73,6 +73,7 @@ def test_every_method_against_numpy(name, method):
     assert result.beta == pytest.approx(norm, abs=1e-9)
     if name in ("in two parts", "ring that swaps sides"):
         assert (result.slem, result.bounds.failure) == (1, 0)
+        assert result.sentence().startswith("SLEM 1.000000: ")
     normal = np.abs(W @ W.T - W.T @ W).max() < 1e-11
     assert result.normal == normal == one_matrix.is_normal(W)
     assert one_matrix.is_symmetric(W) == (np.abs(W - W.T).max() < 1e-12)
@@ -122,6 +123,9 @@ def test_groups_are_recognised_by_their_entries():
     assert group_shape(torus) is None
     number = np.random.default_rng(0).permutation(144)
     assert group_shape(as_csr(torus[number][:, number])) is None
+    # A stored zero does not stand in for an entry that the other rows have.
+    W = MixingMatrix.from_entries(4, np.arange(8) // 2, [0, 1, 1, 2, 2, 0, 3, 0], [0.5] * 5 + [0.0, 0.5, 0.5])
+    assert periods.squared_symbols([W, W]) is None
 
 
 def ends_of(values, seed, failure):
@@ -161,7 +165,7 @@ def test_what_is_said():
     said = spectrum(W, tolerance=0.01).sentence()
     assert said.startswith("SLEM 0.8")
     assert "below by a Rayleigh quotient, above by a random start (" in said
-    assert said.endswith("but for a probability of 1e-06")
+    assert said.endswith("with a failure probability of 1e-06")
     result = spectrum(W, max_seconds=1e-9)
     assert "wider than the 0.001 asked for" in result.reason
     assert result.reason in result.sentence()

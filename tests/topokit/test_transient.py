@@ -117,7 +117,7 @@ def test_orders_of_growth(name, iid, non_iid):
         ((4, 0.5), {}, "at least 1, got 0.5"),
         ((4, 2.0), {"noise": 0.0}, "noise must be a positive number"),
         ((4, 2.0), {"initial_gap": inf}, "initial_gap"),
-        ((4, 2.0), {"heterogeneity": -0.1}, "heterogeneity must be a number that is not negative"),
+        ((4, 2.0), {"heterogeneity": -0.1}, "heterogeneity must be a nonnegative number"),
     ],
 )
 def test_what_makes_no_sense_is_refused(arguments, options, message):

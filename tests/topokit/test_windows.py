@@ -30,7 +30,7 @@ def check(rounds, limit, copies=1):
     exact = [{t for t in range(1, limit + 1) if not wrong_entries(run(rounds, s, t), copies)} for s in starts]
     length = min(set.intersection(*exact), default=None)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(windows, "SEARCHED", limit)
+        patch.setattr(windows, "MIN_SEARCHED", limit)
         found = worst_window(rounds, copies=copies)
     assert found.rounds_to_exact == length
     assert length in (None, 1) or length - 1 not in exact[found.start]
@@ -129,7 +129,7 @@ def test_every_path_agrees_with_singular_values(path, monkeypatch):
     if path != "modes":
         monkeypatch.setattr(numerical, "squared_symbols", lambda rounds: None)
     if path == "formed":
-        monkeypatch.setattr(numerical, "DECOMPOSED", 0)
+        monkeypatch.setattr(numerical, "MAX_SVD", 0)
     if path == "applied":
         monkeypatch.setattr(numerical, "DENSE_LIMIT", 0)
     for case, (rounds, copies) in CASES.items():

@@ -15,7 +15,7 @@ from scipy import sparse
 from topokit.analysis.figures import FACTOR, FIGURES, as_json, key_figures, verdict
 from topokit.convergence.acid import AcidConstants, acid_constants_of, effective_resistances, natural_rates
 from topokit.convergence.averaging import AveragingProof, prove_exact_averaging, simulated_rounds, worst_case_rounds
-from topokit.convergence.expectation import Expectation, expected_contraction, why_not
+from topokit.convergence.expectation import Expectation, expectation_or_reason
 from topokit.convergence.messages import DRAWN, busiest_messages, expected_rounds
 from topokit.convergence.neighbours import EffectiveNeighbours, effective_neighbours
 from topokit.convergence.perron import perron_vector
@@ -287,9 +287,10 @@ class Report:
     @cached_property
     def expectation(self) -> Expectation | None:
         """The expected contraction of rounds drawn at random, and how it was found."""
-        found = expected_contraction(self._rule) if self._drawn else None
-        if self._drawn and found is None:
-            self._note(f"the expected contraction {why_not(self._rule)}")
+        found = expectation_or_reason(self._rule) if self._drawn else None
+        if isinstance(found, str):
+            self._note(f"the expected contraction {found}")
+            return None
         return found
 
     @property

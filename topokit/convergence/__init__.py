@@ -1,7 +1,7 @@
 """How fast the nodes agree: exact averaging and its proofs, rounds until consensus, and the figures of papers.
 
 ==================  ==================================================================================================
-`averaging`         exact averaging: proved, seen numerically, or refuted
+`averaging`         exact averaging: proved, verified numerically, or refuted
 `proofs`            the arithmetic of these proofs; other starts, push-pull pairs
 `consensus`         rounds that shrink errors, in the worst case and from a random start
 `expectation`       what rounds drawn at random do to the squared consensus distance

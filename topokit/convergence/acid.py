@@ -4,8 +4,8 @@ Every edge e fires as a Poisson process of rate lambda_e; the unit of time is th
 how well that connects the nodes: chi1 says how slowly the slowest direction averages, chi2 how much an edge is needed.
 Plain averaging takes time proportional to chi1, A²CiD² to sqrt(chi1 chi2), where chi2 <= chi1.
 
-chi2 is half the largest effective resistance of an edge. One that is the only way between its two ends has the
-resistance 1 / conductance; many other ways make it small.
+chi2 is half the largest effective resistance of an edge. One that is the only path between its two ends has the
+resistance 1 / conductance; parallel paths make it small.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ from topokit.spectral.sparse_forms import as_csr
 
 __all__ = ["AcidConstants", "acid_constants", "acid_constants_of", "natural_rates"]
 
-LARGEST = 5000  # nodes: 200 MB a matrix, and some seconds
+MAX_DENSE = 5000  # nodes: 200 MB a matrix, and some seconds
 GOAL = Goal(tolerance=1e-4, max_seconds=20.0)  # for mu_2, of whose bounds the one that is used is far nearer to it
-WIDEST = 1e-2  # relative width of these bounds, beyond which nothing is said
-IN_TRAINING = 2  # times the averagings that it is worth, as measured on rings (docs/reproductions.md)
+MAX_WIDTH = 1e-2  # relative width of these bounds, beyond which no value is returned
+TRAINING_GAIN = 2  # speed-up in training, as measured on rings (docs/reproductions.md)
 
 
 @dataclass(frozen=True)
@@ -63,13 +63,13 @@ def effective_resistances(graph: sparse.csr_array) -> Resistances:
         green = np.fft.ifftn(inverse.reshape(shape)).real.ravel()
         largest = 2 * float((green[0] - green[graph[[0]].indices]).max())
         return Resistances((largest, largest), "Fourier", n * float(inverse.sum()))
-    if n > LARGEST:
+    if n > MAX_DENSE:
         foster = (n - 1) / half.data.sum()  # conductance times resistance adds up to n - 1
         return Resistances((float(foster), float(alone.max())), "bounds")
     # The inverse without node 0, of which LAPACK gives the lower half.
     factor, failed = lapack.dpotrf(laplacian_of(graph)[1:, 1:].toarray(), lower=True)
     if failed:
-        raise ConvergenceError("the graph is too badly conditioned for its effective resistances to be computed")
+        raise ConvergenceError("the graph is too ill-conditioned for its effective resistances to be computed")
     inverse = np.pad(lapack.dpotri(factor, lower=True)[0], ((1, 0), (1, 0)))
     diagonal = inverse.diagonal()
     largest = float(np.minimum(diagonal[u] + diagonal[v] - 2 * inverse[v, u], alone).max())
@@ -81,14 +81,14 @@ class AcidConstants:
     """Constants of a graph with rates, and the parameters of A²CiD² on it.
 
     chi1: 1 / mu_2 of the Laplacian of the rates
-    chi2: half the largest effective resistance of an edge, the rates being conductances. Where only bounds of it are
-        known it is the upper one: what is promised for A²CiD² holds with any number that is not too small.
+    chi2: half the largest effective resistance of an edge, the rates being conductances. Where only bounds are known
+        it is the upper one: the guarantee of A²CiD² holds with any upper bound.
     eta: rate at which the two values of a node mix with each other: 1 / (2 sqrt(chi1 chi2))
     alpha, alpha_tilde: how far an averaging moves the value of a node, 1/2, and its other value, sqrt(chi1 / chi2) / 2
-    chi2_bounds: between which chi2 lies; twice the same number where it is exact up to rounding
+    chi2_bounds: bounds on chi2; twice the same number where it is exact up to rounding
     method: how the resistances were found, see `Resistances`
-    confidence: kept for callers of the first release
-    chi1_bounds: between which chi1 lies, but for a probability of one in a million
+    confidence: unused; kept for backward compatibility
+    chi1_bounds: bounds on chi1, with a failure probability of 1e-6
     """
 
     chi1: float
@@ -123,8 +123,8 @@ class AcidConstants:
         if not self.exact:
             text += f" (at most; at least {self.chi2_bounds[0]:.6g})"
         gain = f"promised to be {self.acceleration:.4g} times faster at averaging"
-        if self.acceleration > IN_TRAINING:
-            gain += f" alone, in training about {IN_TRAINING} times"
+        if self.acceleration > TRAINING_GAIN:
+            gain += f" alone, in training about {TRAINING_GAIN} times"
         return f"{text}: eta {self.eta:.6g}, alpha 1/2, alpha~ {self.alpha_tilde:.6g}; {gain}"
 
 
@@ -135,7 +135,7 @@ def acid_constants(
 
     edges: shape (m, 2); undirected edges, each once
     rates: shape (m,); expected averagings of each edge in one unit of time; positive numbers, or fractions
-    max_work, seed: kept for callers of the first release
+    max_work, seed: unused; kept for backward compatibility
 
     chi2 is exact for rings, tori and hypercubes with equal rates, numbered as topokit numbers them, and for others of
     at most 5000 nodes. Beyond, only bounds are known, which the result says.
@@ -163,7 +163,7 @@ def acid_constants(
         Pairwise(nodes, pairs.tolist(), list(np.asarray(rates)), seed=0)  # says what is wrong
     graph = off_diagonal(-weighted_laplacian(nodes, pairs, values))
     require_connected(graph)
-    mu2 = weighted_connectivity(graph, GOAL, WIDEST)
+    mu2 = weighted_connectivity(graph, GOAL, MAX_WIDTH)
     chi1 = 1 / mu2.upper
     found = effective_resistances(graph)
     low, chi2 = (bound / 2 for bound in found.largest)
@@ -181,7 +181,7 @@ def acid_constants_of(
 
     source: see `natural_rates`
     rate: expected averagings of a node for each of its gradients, in the mean over the nodes: 1 by default
-    max_work: kept for callers of the first release
+    max_work: unused; kept for backward compatibility
 
     Examples
     --------

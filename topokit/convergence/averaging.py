@@ -1,8 +1,8 @@
-"""Exact averaging: does one period of rounds turn every start into the mean? Proved, seen numerically, or refuted."""
+"""Exact averaging: does one period of rounds turn every start into the mean? Proved, numerical, or refuted."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from fractions import Fraction
 from typing import Any, Literal
@@ -11,9 +11,10 @@ import numpy as np
 
 from topokit.convergence.consensus import consensus_distance, simulate_consensus, simulated_rounds, worst_case_rounds
 from topokit.convergence.proofs.exact import CirculantProducts, ExactProducts, exact_rounds
-from topokit.convergence.proofs.numerical import TOLERANCE, arrival, run_contraction, wrong_float_column
-from topokit.convergence.proofs.windows import Windows, exact_after, require_copies, worst_window
+from topokit.convergence.proofs.numerical import TOLERANCE, rounds_to_zero, run_contraction, wrong_float_column
+from topokit.convergence.proofs.windows import Windows, exact_after, worst_window
 from topokit.errors import ConvergenceError, InputError, by_name, count, factor
+from topokit.kinds import Cyclic
 from topokit.matrix import MixingMatrix
 from topokit.spectral.periods import mixed
 
@@ -63,7 +64,7 @@ class AveragingProof:
     nodes, period : int
         Number of nodes, and of rounds in the period.
     witness : Witness or None
-        Where the status is false: a wrong entry, always the same one. It is that with the smallest source and for it
+        Where the status is false: a wrong entry, chosen deterministically. It has the smallest source and for it
         the smallest target, values of copy 0 before those of copy 1, as far as random probes see it: in contrived
         cases a later one. Where weights are irrational or floating-point numbers it is one that is visibly wrong.
     contraction : float or None
@@ -153,7 +154,7 @@ def prove_exact_averaging(
     >>> proof.witness
     Witness(target=0, source=0, value=Fraction(1, 8), expected=Fraction(1, 12), copy=0)
     """
-    nodes = require_copies(rounds, copies)
+    nodes = Cyclic(rounds, copies=copies).nodes
     wrong: tuple[int, Sequence[Fraction | float]] | None
     if (exact := exact_rounds(rounds)) is not None:
         wrong = _wrong_column(exact, copies, max_work)
@@ -164,7 +165,7 @@ def prove_exact_averaging(
     else:
         proved = False
         found = wrong_float_column(rounds, TOLERANCE / nodes, copies=copies)
-        if found is None and not _arrives(rounds, copies):
+        if found is None and not _ends_abruptly(rounds, copies):
             found = wrong_float_column(rounds, 0.0, copies=copies)
         wrong = None if found is None else (found[0], found[1].tolist())
     witness = None if wrong is None else _witness(nodes, *wrong)
@@ -182,17 +183,14 @@ def prove_exact_averaging(
     )
 
 
-def _arrives(rounds: Sequence[MixingMatrix], copies: int) -> bool:
-    """Say whether floating-point rounds reach the mean at one stroke, seen in some columns of the product."""
+def _ends_abruptly(rounds: Sequence[MixingMatrix], copies: int) -> bool:
+    """Say whether a round removes the error of some columns of the product, instead of it decaying gradually."""
     nodes = rounds[0].nodes // copies
-
-    def errors() -> Iterator[float]:
-        state = np.eye(nodes * copies, min(nodes, PROBED_COLUMNS))
-        for matrix in rounds:
-            state = matrix @ state
-            yield float(np.abs(state[:nodes] - 1 / nodes).max()) * nodes
-
-    return arrival(errors()) is not None
+    state, errors = np.eye(nodes * copies, min(nodes, PROBED_COLUMNS)), []
+    for matrix in rounds:
+        state = matrix @ state
+        errors.append(float(np.abs(state[:nodes] - 1 / nodes).max()) * nodes)
+    return rounds_to_zero(errors) is not None
 
 
 def _wrong_column(

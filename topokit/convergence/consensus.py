@@ -17,13 +17,13 @@ from topokit.errors import InputError
 from topokit.kinds import Cyclic, Kind, Teleport
 from topokit.matrix import FloatArray
 from topokit.spectral import DENSE_LIMIT, centred, is_symmetric, iterative_norm, period_product, spectrum
-from topokit.spectral.periods import Rounds, require_rounds, squared_symbols
+from topokit.spectral.periods import Rounds, squared_symbols
 
 SLACK = 1 + 1e-9  # a norm that meets the factor up to rounding meets it
-PERIODS = 1 << 40  # beyond this many periods, or rounds, nothing is said to converge
-APPLIED = 1 << 14  # the same in rounds, where a product is only ever applied (large, and without modes)
-DIVERGED = 1e30  # times the limit: an error of this size will not come back
-STEPPED = 20_000  # the same in rounds, where each is simulated
+MAX_PERIODS = 1 << 40  # rounds, or periods, beyond which a search gives up
+MAX_APPLIED = 1 << 14  # the same in rounds, where the product is applied and never formed
+MAX_SIMULATED = 20_000  # the same in rounds, where each is simulated
+DIVERGED = 1e30  # times the limit: an error of this size counts as divergence
 
 
 def consensus_distance(values: ArrayLike) -> float:
@@ -63,7 +63,7 @@ def worst_case_rounds(rounds: Rounds, factor: float = 1000, *, copies: int = 1) 
     >>> [worst_case_rounds(one_peer_exponential(n)) for n in (16, 24)]
     [4, 24]
     """
-    nodes = require_rounds(rounds)
+    nodes = Cyclic(rounds, copies=copies).nodes
     _require_factor(factor)
     limit = SLACK / factor
     if copies > 1:
@@ -167,7 +167,7 @@ def simulated_rounds(
         if modes is not None and modes[0].max() <= SLACK**2:
             squares, shares = modes
             return _by_modes(squares, lambda left: (shares * left).sum(), limit)
-    for t, distance in enumerate(islice(_errors(kind, X), STEPPED + 1)):
+    for t, distance in enumerate(islice(_errors(kind, X), MAX_SIMULATED + 1)):
         if distance <= limit:
             return t
         if distance > DIVERGED * limit:
@@ -221,7 +221,7 @@ def _by_modes(squares: FloatArray, squared_error: Callable[[FloatArray], float],
         periods, rest = divmod(t, len(squares))
         return squared_error(period ** float(periods) * squares[:rest].prod(axis=0)) <= limit**2
 
-    return _first(small, PERIODS)
+    return _first(small, MAX_PERIODS)
 
 
 def _first(holds: Callable[[int], bool], most: int) -> int | None:
@@ -239,7 +239,7 @@ def _by_squaring(rounds: Rounds, limit: float) -> int | None:
     nodes = rounds[0].nodes
     powers = [period_product(rounds) - 1 / nodes]
     while product_norm(powers[-1]) > limit:
-        if 1 << len(powers) > PERIODS:
+        if 1 << len(powers) > MAX_PERIODS:
             return None
         powers.append(powers[-1] @ powers[-1])
     state = np.eye(nodes) - 1 / nodes
@@ -261,7 +261,7 @@ def _by_applying(rounds: Rounds, limit: float) -> int | None:
     def small(t: int) -> bool:
         return iterative_norm(*centred(list(islice(cycle(rounds), t))), rounds[0].nodes)[0] <= limit
 
-    return _first(small, APPLIED)
+    return _first(small, MAX_APPLIED)
 
 
 def _by_steps(rounds: Rounds, limit: float, copies: int = 1) -> int | None:
@@ -270,7 +270,7 @@ def _by_steps(rounds: Rounds, limit: float, copies: int = 1) -> int | None:
     # Doubly stochastic rounds keep J, so that it may be subtracted at once and rounding errors stay relative.
     early, late = (1 / nodes, 0.0) if copies == 1 else (0.0, 1 / nodes)
     state = np.tile(np.eye(nodes) - early, (copies, 1))
-    for t in range(APPLIED):
+    for t in range(MAX_APPLIED):
         state = rounds[t % len(rounds)] @ state
         size = product_norm(state[:nodes] - late)
         if size <= limit:

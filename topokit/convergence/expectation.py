@@ -28,7 +28,7 @@ from topokit.spectral.periods import squared_symbols
 from topokit.spectral.sparse_forms import as_csr
 
 GOAL = Goal(tolerance=1e-9, failure=1e-9, max_seconds=10.0)  # of an iterative eigenvalue
-WIDEST = 1e-6  # width of its bounds, relative to its distance from 1, beyond which it is not told
+MAX_WIDTH = 1e-6  # width of its bounds, relative to its distance from 1, beyond which no value is returned
 SQUARE_WORK = 1e8  # terms of a sum of sparse squares
 
 
@@ -50,25 +50,17 @@ class Expectation:
 
 
 def expected_contraction(kind: Kind) -> Expectation | None:
-    """Compute the expected squared contraction of a random round, or of an event of `Pairwise`; else see `why_not`."""
-    found = _found_or_reason(kind)
+    """Compute the expected squared contraction of a random round, or of an event of `Pairwise`, where possible."""
+    found = expectation_or_reason(kind)
     return found if isinstance(found, Expectation) else None
 
 
-def why_not(kind: Kind) -> str | None:
-    """Say why `expected_contraction` gives nothing, as the rest of a sentence; None where it gives a value."""
-    found = _found_or_reason(kind)
-    return None if isinstance(found, Expectation) else found
-
-
-def _found_or_reason(kind: Kind) -> Expectation | str:
+def expectation_or_reason(kind: Kind) -> Expectation | str:
+    """Compute the expected contraction, or say why there is none, as the rest of a sentence."""
     if isinstance(kind, Cyclic):
         return "is not defined: nothing is drawn, and the norm of the period says what rounds do"
     if isinstance(kind, Teleport):
-        return (
-            "is not defined: values travel with the tokens, and among these nothing is drawn "
-            "(prove_exact_averaging(team.rounds) has the contraction of a team)"
-        )
+        return "is not defined: values travel with the tokens, which mix by the fixed rounds of their team"
     if kind.mixing != "doubly-stochastic" or kind.copies != 1:
         return f"is not defined: its rounds are {kind.mixing}, and the mean moves"
     if (squares := expected_squares(kind)) is not None:
@@ -121,7 +113,7 @@ def _largest(square: Any) -> float:
         # Up to rounding, the constant vector is an eigenvector of E[W^T W] with the eigenvalue 1.
         return max(float(np.linalg.eigvalsh(square.toarray() - 1 / nodes)[-1]), 0.0)
     # Symmetric, with row sums 1: the identity minus a Laplacian, whose second smallest eigenvalue is what is lost.
-    return max(1 - weighted_connectivity(as_csr(square), GOAL, WIDEST, floor=1e-10).upper, 0.0)
+    return max(1 - weighted_connectivity(as_csr(square), GOAL, MAX_WIDTH, floor=1e-10).upper, 0.0)
 
 
 def _of_sampler(kind: Drawn) -> Expectation:

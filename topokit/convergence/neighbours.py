@@ -33,8 +33,8 @@ __all__ = ["DECAY", "EffectiveNeighbours", "effective_neighbours", "neighbours_b
 
 DECAY = 0.99
 ROUNDING = 1e-14  # of the covariance, which is up to 1/(1 - decay) times the noise
-LARGEST, DRAWN = 1500, 300  # nodes up to which it takes seconds, with a formula and without
-DRAWS = 200  # rounds that stand for all where there is no formula
+MAX_EXACT, MAX_SIMULATED = 1500, 300  # nodes up to which it takes seconds, with a formula and without
+DRAWS = 200  # sampled rounds, where there is no formula
 
 Method = Literal["closed form", "Fourier", "eigenvalues", "Lyapunov", "simulation"]
 Round: TypeAlias = Callable[[FloatArray], FloatArray]  # X -> E[W X W^T]
@@ -47,9 +47,9 @@ class EffectiveNeighbours:
     value: 1 (every node for itself) to n (exact averaging in every round); of rounds that are only row-stochastic less
         than n at best, and of weights that enlarge differences perhaps less than 1
     decay: part of the variance that is left after a round; noise is remembered for 1/(1 - decay) rounds
-    method: exact up to rounding but for the last, which takes some rounds that were drawn for all; "Lyapunov" is a
-        linear equation for the covariance
-    interval, confidence, probes: kept for callers of the first release
+    method: exact up to rounding except "simulation", which samples rounds; "Lyapunov" solves the linear equation
+        of the stationary covariance
+    interval, confidence, probes: unused; kept for backward compatibility
     """
 
     value: float
@@ -88,7 +88,7 @@ def effective_neighbours(
         step size s it is (1 - s h)^2: noise is remembered for 1/(1 - decay) rounds. The default remembers 100, long
         enough to tell a ring from a torus and a torus from a hypercube, short enough not to call all of them complete.
         Of `Pairwise` it belongs to a unit of time, not to an event: decay^(1 / sum of the rates) is left after one.
-    probes, confidence, seed: kept for callers of the first release
+    probes, confidence, seed: unused; kept for backward compatibility
 
     Notes
     -----
@@ -96,9 +96,9 @@ def effective_neighbours(
     sum of lambda^2 / (1 - decay lambda^2) over all eigenvalues, the 1 of the mean among them. Of a period, C is
     averaged over the rounds of the period; of rounds drawn at random, C is the expected covariance.
 
-    Rounds that look the same from every node of a product of cycles (circulant ones, tori, hypercubes) take a Fourier
+    Rounds that are translation-invariant on a product of cycles (circulant ones, tori, hypercubes) take a Fourier
     transform at any size, and most samplers have a closed form. Up to 1,500 nodes, one symmetric matrix is decomposed,
-    and of other rounds the equation for the covariance is solved. Of kinds without a formula, 200 rounds stand for all,
+    and of other rounds the equation for the covariance is solved. Of kinds without a formula, 200 rounds are sampled,
     up to 300 nodes: the value is up to a percent too small.
 
     References
@@ -171,8 +171,8 @@ def _excess(kind: Kind, decay: float) -> tuple[Method, float]:
         # All numberings are equally likely (or all shifts): E[W^T (I - J) W] is a multiple of I - J.
         return "closed form", (kind.nodes - 1) * factor.value / (1 - decay * factor.value)
     rounds = _expected_rounds(kind)
-    if kind.nodes > (most := DRAWN if rounds is None else LARGEST):
-        raise ConvergenceError(f"of such rounds it is worked out up to {most} nodes, these have {kind.nodes}")
+    if kind.nodes > (most := MAX_SIMULATED if rounds is None else MAX_EXACT):
+        raise ConvergenceError(f"for such rounds it is computed up to {most} nodes, these have {kind.nodes}")
     if isinstance(kind, Cyclic) and kind.period == 1 and is_symmetric(kind.rounds[0]):
         # The eigenvalue 1 of the constant vector goes, and leaves a 0 that adds nothing.
         values = np.linalg.eigvalsh(kind.rounds[0].to_dense() - 1 / kind.nodes)
@@ -199,7 +199,7 @@ def _by_modes(squares: FloatArray, decay: float) -> float:
     variance = np.zeros_like(growth)
     for row in squares:
         variance = row * (decay * variance + 1)
-    variance /= 1 - growth  # that which comes back after a period
+    variance /= 1 - growth  # the fixed point of a period
     total = 0.0
     for row in squares:
         variance = row * (decay * variance + 1)
@@ -208,7 +208,7 @@ def _by_modes(squares: FloatArray, decay: float) -> float:
 
 
 def _by_covariance(rounds: Sequence[Round], nodes: int, decay: float) -> float:
-    """Return the excess of a period by the covariance before it that comes back after it."""
+    """Return the excess of a period from its stationary covariance."""
     centre = np.eye(nodes) - 1 / nodes
 
     def period(X: FloatArray, noise: FloatArray | float) -> FloatArray:

@@ -10,13 +10,13 @@ from scipy.sparse.linalg import splu
 
 from topokit.errors import ConvergenceError, InputError
 from topokit.graphs.messages import require_connected
-from topokit.kinds.faults import sum_fault
+from topokit.kinds.faults import mixing_fault, sign_fault
 from topokit.matrix import EPS, FloatArray, MatrixLike, MixingMatrix
 
-FACTORED = 1000  # up to this many nodes a sparse factorisation is cheap whatever the graph
+MAX_FACTORED = 1000  # up to this many nodes a sparse factorisation is cheap whatever the graph
 POWER_STEPS = 2000  # of the power method, above that
-ERROR = 1e-6  # estimated relative error of the vector, above which it is not told; it is mostly near 1e-11
-RESIDUAL = 1e-9  # how far, relative to itself, an entry may be from solving its own equation
+MAX_ERROR = 1e-6  # estimated relative error of the vector, above which it is refused; it is mostly near 1e-11
+RESIDUAL = 1e-9  # tolerance on the relative residual of each entry
 
 
 def perron_vector(matrix: MatrixLike) -> FloatArray:
@@ -26,9 +26,11 @@ def perron_vector(matrix: MatrixLike) -> FloatArray:
     that is mixed in the same way and tends to n pi_i: the smallest one tells how far it has to divide.
     """
     W = MixingMatrix.from_matrix(matrix)
-    _require_stochastic(W)
+    if fault := sign_fault(W) or mixing_fault(W, "column-stochastic"):
+        raise InputError(f"a Perron vector needs a nonnegative column-stochastic matrix: {fault}")
     forward = W.to_csr()
-    pi = _power_method(forward) if W.nodes > FACTORED else None
+    require_connected(forward.T)
+    pi = _power_method(forward) if W.nodes > MAX_FACTORED else None
     if pi is None:
         pi = _factored(forward)
     if not (np.abs(forward @ pi - pi) < RESIDUAL * pi).all():
@@ -38,20 +40,8 @@ def perron_vector(matrix: MatrixLike) -> FloatArray:
     return pi
 
 
-def _require_stochastic(W: MixingMatrix) -> None:
-    negative = np.flatnonzero(W.weight < 0)
-    if negative.size:
-        k = int(negative[0])
-        raise InputError(
-            f"W[{W.target[k]}, {W.source[k]}] is {W.weight[k]}; a Perron vector needs weights of at least 0"
-        )
-    if (fault := sum_fault(W, "column")) is not None:
-        raise InputError(f"column {fault[0]} sums to {fault[1]}; a Perron vector needs columns that sum to 1")
-    require_connected(W.to_csr().T)
-
-
 def _power_method(W: sparse.csr_array) -> FloatArray | None:
-    """Approach pi by averaging a step with staying, which converges for periodic matrices too; None if that is slow."""
+    """Iterate the lazy chain (I + W) / 2, which converges for periodic matrices too; None if that is slow."""
     x, before = np.full(W.shape[0], 1 / W.shape[0]), np.inf
     for _ in range(POWER_STEPS):
         following = np.asarray((x + W @ x) / 2)
@@ -79,7 +69,7 @@ def _factored(W: sparse.csr_array) -> FloatArray:
     y += lu.solve(b - A[1:, 1:] @ y)
     # The inverse is nonnegative: its largest column sum turns rounding errors of 1 - W[i, i] into errors of y.
     error = float(lu.solve(np.ones(n - 1), trans="T").max() * EPS)
-    if not error <= ERROR:
+    if not error <= MAX_ERROR:
         raise ConvergenceError(
             f"the Perron vector is not known: its relative error may be {error:.1e} in double precision"
         )

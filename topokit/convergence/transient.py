@@ -19,7 +19,7 @@ from math import inf, isfinite
 from typing import Any
 
 from topokit.convergence.averaging import prove_exact_averaging
-from topokit.convergence.expectation import expected_contraction
+from topokit.convergence.expectation import expectation_or_reason
 from topokit.convergence.proofs.numerical import run_contraction
 from topokit.errors import ConvergenceError, InputError, count
 from topokit.kinds import Cyclic, Kind, Teleport
@@ -29,7 +29,7 @@ from topokit.matrix import MixingMatrix
 __all__ = ["MixingTime", "Transient", "effective_mixing_time", "transient_iterations"]
 
 MAX_WORK = 2e9  # multiplications of a proof: seconds
-MOST_PERIODS = 64
+MAX_PERIODS = 64
 ROUNDING = 1e-12  # of a norm of 1
 CLAIMED = ("exact_averaging", "period_contraction", "expected_contraction")
 
@@ -129,12 +129,11 @@ def effective_mixing_time(source: HasRule | Kind | MixingMatrix, *, contraction:
         what = f"{kind.copies} states a node" if kind.copies > 1 else f"{kind.mixing} rounds"
         raise InputError(f"an effective mixing time needs doubly stochastic rounds and one state a node, not {what}")
     if contraction is not None and not 0 <= contraction < inf:
-        raise InputError(f"a contraction is a number that is not negative, got {contraction}")
+        raise InputError(f"a contraction must be a nonnegative number, got {contraction}")
     claims, unchecked = getattr(source, "claims", None), getattr(source, "unchecked", ())
     known = {name: getattr(claims, name, None) for name in CLAIMED if name not in unchecked}
     if not isinstance(kind, Cyclic):
-        square = known.get("expected_contraction") if contraction is None else contraction**2
-        return _of_draws(kind, square)
+        return _of_draws(kind, known.get("expected_contraction") if contraction is None else contraction**2)
     if contraction is None:
         contraction = 0.0 if known.get("exact_averaging") else known.get("period_contraction")
     if contraction is None:
@@ -148,9 +147,9 @@ def effective_mixing_time(source: HasRule | Kind | MixingMatrix, *, contraction:
 
 def _of_draws(kind: Kind, square: float | None) -> MixingTime:
     if square is None:
-        found = expected_contraction(kind)
-        if found is None:
-            raise ConvergenceError(f"the expected contraction of {kind.nodes} nodes is not computed at this size")
+        found = expectation_or_reason(kind)
+        if isinstance(found, str):
+            raise ConvergenceError(f"the expected contraction {found}")
         square = found.value
     p = 1 - square
     if p <= ROUNDING:
@@ -162,8 +161,8 @@ def _of_norm(kind: Cyclic, contraction: float) -> MixingTime:
     periods = 1
     while contraction >= 1 - ROUNDING:
         periods *= 2
-        if periods > MOST_PERIODS:
-            return MixingTime(inf, kind.period, 0.0, f"no contraction in {count(MOST_PERIODS, 'period')}")
+        if periods > MAX_PERIODS:
+            return MixingTime(inf, kind.period, 0.0, f"no contraction in {count(MAX_PERIODS, 'period')}")
         left = run_contraction(kind.rounds * periods, max_work=MAX_WORK)
         if left is None:
             raise ConvergenceError(f"the contraction of {periods} periods of {kind.nodes} nodes takes too long")
@@ -203,9 +202,9 @@ def transient_iterations(
         if not (value > 0 and isfinite(value)):
             raise InputError(f"{name} must be a positive number, got {value}")
     if not (heterogeneity >= 0 and isfinite(heterogeneity)):
-        raise InputError(f"heterogeneity must be a number that is not negative, got {heterogeneity}")
+        raise InputError(f"heterogeneity must be a nonnegative number, got {heterogeneity}")
     scale = smoothness * initial_gap * float(nodes) ** 3
     iid = scale * (h / noise) ** 2
-    # 0 times infinity is nothing here: i.i.d. data do not care.
+    # 0 times infinity is 0 here: with i.i.d. data this term vanishes.
     unequal = 0.0 if heterogeneity == 0 else scale * heterogeneity**4 * h**4 / noise**6
     return Transient(iid, max(iid, unequal), nodes, float(h), smoothness, initial_gap, noise, heterogeneity)

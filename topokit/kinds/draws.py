@@ -12,6 +12,7 @@ import operator
 from bisect import bisect_right
 from collections.abc import Sequence
 from fractions import Fraction
+from itertools import accumulate
 from typing import Any
 
 import numpy as np
@@ -56,10 +57,7 @@ def thresholds(probabilities: Sequence[Fraction]) -> list[int]:
     >>> [bound / 2**64 for bound in thresholds([Fraction(1, 4), Fraction(3, 4)])]
     [0.25, 1.0]
     """
-    total, bounds = Fraction(0), []
-    for probability in probabilities:
-        total += probability
-        bounds.append(int(total * WORD))
+    bounds = [int(total * WORD) for total in accumulate(probabilities)]
     last = max((k for k, p in enumerate(probabilities) if p > 0), default=len(bounds))
     return bounds[:last] + [WORD] * (len(bounds) - last)
 
@@ -80,16 +78,13 @@ class Words:
 
     def __init__(self, seed: int, t: int) -> None:
         self._generator = np.random.Philox(key=np.array([seed, t], dtype=np.uint64))
-        self._words: list[int] = []
-        self._next = 0
+        self._words: list[int] = []  # fetched ahead, the next one last
 
     def word(self) -> int:
         """Take the next word, 0 to 2^64 - 1."""
-        if self._next == len(self._words):
-            self._words = self._generator.random_raw(64).tolist()  # words fetched at once
-            self._next = 0
-        self._next += 1
-        return self._words[self._next - 1]
+        if not self._words:
+            self._words = self._generator.random_raw(64)[::-1].tolist()
+        return self._words.pop()
 
     def below(self, bound: int) -> int:
         """Draw a whole number from 0 to bound - 1, all equally likely.

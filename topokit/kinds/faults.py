@@ -40,11 +40,17 @@ def _push_pull_fault(W: MixingMatrix, copies: int) -> str | None:
     if across.size:
         k = int(across[0])
         return f"W[{W.target[k]}, {W.source[k]}] mixes the two copies, expected 0"
-    for which, part, axis in (("pull", W.target < n, "row"), ("push", W.target >= n, "column")):
-        block = W.between(n, W.target[part] % n, W.source[part] % n, part)
-        if (fault := sum_fault(block, axis)) is not None:
-            return f"{axis} {fault[0]} of the {which} part sums to {fault[1]}, expected 1"
+    for part, axis in (("pull", "row"), ("push", "column")):
+        if (fault := sum_fault(push_pull_block(W, part), axis)) is not None:
+            return f"{axis} {fault[0]} of the {part} part sums to {fault[1]}, expected 1"
     return None
+
+
+def push_pull_block(W: MixingMatrix, part: str) -> MixingMatrix:
+    """Cut out the diagonal block of a round that acts on the "pull" copies, or on the "push" copies."""
+    n = W.nodes // 2
+    chosen = (W.target < n) == (part == "pull")
+    return W.between(n, W.target[chosen] % n, W.source[chosen] % n, chosen)
 
 
 def sum_fault(W: MixingMatrix, axis: str) -> tuple[int, Fraction | float] | None:
@@ -90,12 +96,13 @@ def _wrong_sum(W: MixingMatrix) -> str | None:
     return None if fault is None else fault.removesuffix(", expected 1")
 
 
-def _negative(W: MixingMatrix) -> str | None:
+def sign_fault(W: MixingMatrix) -> str | None:
+    """Find the first negative weight."""
     bad = np.flatnonzero(W.weight < 0)
     return f"W[{W.target[bad[0]]}, {W.source[bad[0]]}] is {W.value(int(bad[0]))}" if bad.size else None
 
 
-PROPERTIES = {"symmetric": symmetry_fault, "doubly_stochastic": _wrong_sum, "nonnegative": _negative}
+PROPERTIES = {"symmetric": symmetry_fault, "doubly_stochastic": _wrong_sum, "nonnegative": sign_fault}
 EXPECTED = {"symmetric": "the same", "doubly_stochastic": "1", "nonnegative": "at least 0"}
 
 

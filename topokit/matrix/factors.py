@@ -27,6 +27,11 @@ def divisors(number: int) -> list[int]:
     return sorted({*small, *(number // d for d in small)})[1:]
 
 
+def floor_log(number: int, base: int) -> int:
+    """Return floor(log_base number), by integers: floating-point logarithms of exact powers can fall short."""
+    return 0 if number < base else 1 + floor_log(number // base, base)
+
+
 def smooth_part(number: int, largest: int) -> int:
     """Return the largest divisor of a number that has no prime factor above a bound."""
     return prod(p for p in prime_factors(number) if p <= largest)

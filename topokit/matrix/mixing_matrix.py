@@ -27,8 +27,8 @@ Graph: TypeAlias = "nx.Graph[Any]"  # directed graphs are a subclass
 
 INT64_MAX = np.iinfo(np.int64).max
 EPS = float(np.finfo(np.float64).eps)
-WHOLE = 2**53  # up to which doubles hold every whole number
-MOST = 2**31  # rows of which pairs are numbered in 64 bits
+MAX_EXACT = 2**53  # up to which float64 holds every integer
+MAX_PACKED = 2**31  # rows up to which (row, column) fits into one 64-bit key
 
 
 def quotients(numerator: IntArray, denominator: IntArray) -> FloatArray:
@@ -40,7 +40,9 @@ def quotients(numerator: IntArray, denominator: IntArray) -> FloatArray:
     True
     """
     # NumPy rounds what has more than 53 bits before it divides.
-    wide = max(abs(int(numerator.min(initial=0))), *(int(x.max(initial=0)) for x in (numerator, denominator))) > WHOLE
+    wide = (
+        max(abs(int(numerator.min(initial=0))), *(int(x.max(initial=0)) for x in (numerator, denominator))) > MAX_EXACT
+    )
     return np.asarray((numerator.astype(object) if wide else numerator) / denominator, dtype=np.float64)
 
 
@@ -121,7 +123,7 @@ class MixingMatrix:
         if bad.size:
             k = int(bad[0])
             raise InputError(f"weight[{k}] (target {rows[k]}, source {cols[k]}) is {vals[k]}; weights must be finite")
-        order = np.lexsort((cols, rows)) if nodes > MOST else np.argsort(rows * nodes + cols, kind="stable")
+        order = np.lexsort((cols, rows)) if nodes > MAX_PACKED else np.argsort(rows * nodes + cols, kind="stable")
         rows, cols, vals = rows[order], cols[order], vals[order]
         twice = np.flatnonzero((np.diff(rows) == 0) & (np.diff(cols) == 0))
         if twice.size:

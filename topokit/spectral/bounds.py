@@ -9,7 +9,7 @@ DENSE_LIMIT = 1000  # nodes up to which dense eigenvalues cost less than a secon
 TOLERANCE = 1e-3  # width of an interval, relative to the spectral gap
 FAILURE = 1e-6  # probability with which an interval may be wrong, over the random start
 MAX_SECONDS = 60.0  # after which the interval that was reached is reported
-ROUNDING = 1e-5  # relative to the gap: bounds that close are told as one number
+ROUNDING = 1e-5  # relative to the gap: bounds that close are printed as one number
 
 
 @dataclass(frozen=True)
@@ -54,7 +54,7 @@ class Bounds:
         """Say how the bounds were obtained."""
         if self.how_lower == self.how_upper:
             return self.how_lower
-        doubt = f", but for a probability of {self.failure:.2g}" if self.failure else ""
+        doubt = f", with a failure probability of {self.failure:.2g}" if self.failure else ""
         return f"below by {self.how_lower}, above by {self.how_upper}{doubt}"
 
 
@@ -67,10 +67,10 @@ class Spectrum:
     beta: ||W - J||_2
     normal: whether W commutes with its transpose; then SLEM = beta
     method: "circulant" or "Fourier" (over a product of cycles), "dense", "Lanczos", or "components" (the norm 1 of a
-        graph that falls apart or swaps sides)
-    residual: kept for callers of the first release
+        disconnected or bipartite graph)
+    residual: unused; kept for backward compatibility
     reason: why there is no SLEM, or why its bounds are wider than was asked for
-    bounds: between which ||W - J||_2 lies, which for normal matrices is the SLEM
+    bounds: on ||W - J||_2, which for normal matrices is the SLEM
     ends: largest and smallest eigenvalue of W - J on the complement of the constant vector, where W is symmetric. Of
         Lanczos, the one that does not decide the SLEM may be a rough estimate.
     """
@@ -109,7 +109,7 @@ class Spectrum:
         gap = 1 - self.beta
         rounding = self.bounds.width <= ROUNDING * max(abs(gap), ROUNDING)
         # Enough decimals to show the gap, and the first digit of the width.
-        smallest = min(abs(gap) / 1e3, 1.0 if rounding else self.bounds.width / 3)
+        smallest = min(abs(gap) / 1e3 or 1.0, 1.0 if rounding else self.bounds.width / 3)
         digits = min(max(6, ceil(-log10(max(smallest, 1e-17)))), 16)
         low, high = (f"{value:.{digits}f}" for value in (self.bounds.lower, self.bounds.upper))
         number = f"{self.beta:.{digits}f}" if rounding else f"{low} to {high}"

@@ -1,4 +1,4 @@
-"""Matrices that look the same from every node of a product of cyclic groups: a Fourier transform gives all eigenvalues.
+"""Translation-invariant matrices on a product of cyclic groups: a Fourier transform gives all eigenvalues.
 
 Circulant matrices are those of one cycle. Tori and hypercubes are those of products: W[i, j] depends on the difference
 of i and j in mixed radix, digit by digit. That is read off the matrix, so that nothing rests on a name.
@@ -16,20 +16,20 @@ from scipy import sparse
 from topokit.matrix import FloatArray
 from topokit.matrix.factors import divisors
 
-SEARCHED = 4000  # sizes of digits that are tried on a few rows
-COMPARED = 8  # shapes that are compared with the whole matrix
+MAX_RADIXES = 4000  # sizes of digits that are tried on a few rows
+MAX_SHAPES = 8  # shapes that are compared with the whole matrix
 
 
 def group_shape(W: sparse.csr_array) -> tuple[int, ...] | None:
     """Find sizes (a, b, ...) such that W is invariant under a shift of any digit of the node's number.
 
     Node i has the digits ``np.unravel_index(i, shape)``. It is one cycle, (n,), where that is possible. Weights must
-    agree exactly. W has sorted rows, without zeros.
+    agree exactly. W has sorted rows; with stored zeros no shape is found.
     """
     n = W.shape[0]
-    if n < 2 or W.nnz == 0 or W.nnz % n or (np.diff(W.indptr) != W.nnz // n).any():
+    if n < 2 or W.nnz == 0 or not W.data.all() or (np.diff(W.indptr) != W.nnz // n).any():
         return None
-    return next((shape for shape in islice(_candidates(W), COMPARED) if _invariant(W, shape)), None)
+    return next((shape for shape in islice(_candidates(W), MAX_SHAPES) if _invariant(W, shape)), None)
 
 
 def _row(W: sparse.csr_array, i: int) -> tuple[Any, Any]:
@@ -45,7 +45,7 @@ def _candidates(W: sparse.csr_array) -> Iterator[tuple[int, ...]]:
     """Build shapes from the last digit on: a shift of it has to turn row 0 into row 1, and so forth."""
     n = W.shape[0]
     first = _row(W, 0)
-    left = SEARCHED
+    left = MAX_RADIXES
 
     def fits(stride: int, size: int) -> bool:
         columns, values = first

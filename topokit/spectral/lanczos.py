@@ -27,7 +27,7 @@ TooWide = Callable[[Interval, Interval, float], bool]  # of the low end, the hig
 
 
 class Goal(NamedTuple):
-    """What an iteration aims at; see `topokit.spectral.spectrum`."""
+    """The stopping criteria of an iteration, and the seed of its start; see `topokit.spectral.spectrum`."""
 
     tolerance: float = TOLERANCE
     failure: float = FAILURE

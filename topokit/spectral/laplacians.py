@@ -179,7 +179,7 @@ def laplacian_ends(weights: sparse.csr_array, too_wide: TooWide, goal: Goal) -> 
 
 
 def _has_small_separators(L: sparse.csr_array) -> bool:
-    """Tell whether a factorisation is short, as of trees and rings, and where some order keeps neighbours near."""
+    """Tell whether a factorisation has little fill-in: of trees and rings, and where the bandwidth is small."""
     nodes = L.shape[0]
     if L.nnz < 3.02 * nodes:
         return True

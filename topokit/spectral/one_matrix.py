@@ -120,7 +120,7 @@ def _spectrum(W: sparse.csr_array, goal: Goal) -> Spectrum:
     cover: Any = [[None, W], [W.T, None]]
     if error <= SUMS and (W.data >= 0).all() and connected_components(sparse.block_array(cover), directed=False)[0] > 1:
         # Where receivers fall into groups that share no sender, what is 1 on one and 0 on others keeps its norm.
-        return _result(1.0, _around(1.0, error, "nodes that never mix, or swap sides"), normal, "components")
+        return _result(1.0, _around(1.0, error, "groups of nodes that share no sender"), normal, "components")
     slack = apart if symmetric else 0.0
     if W.shape[0] <= DENSE_LIMIT:
         return _dense(W, symmetric, normal, error, slack)

@@ -97,7 +97,7 @@ def _common_group(matrices: Sequence[sparse.csr_array]) -> tuple[int, ...] | Non
     cycle = (matrices[0].shape[0],)
     if len(matrices) > 1 and all(group_shape(W) == cycle for W in matrices):  # the sum of a long period is dense
         return cycle
-    # Where two entries of the sum are equal, those of every round are, but for a probability of about 2^-50.
+    # Where two entries of the sum are equal, those of every round are, except with a probability of about 2^-50.
     coefficients = np.random.default_rng(0).uniform(1, 2, len(matrices))
     return group_shape(as_csr(reduce(add, (c * W for c, W in zip(coefficients, matrices, strict=True)))))
 

@@ -105,7 +105,7 @@ class ActiveNodes:
     candidate: int
 
     def lines(self) -> list[tuple[str, str]]:
-        """Return what there is to say in words: pairs of a label and a text.
+        """Describe the result as pairs of a label and a text.
 
         Examples
         --------
@@ -213,7 +213,9 @@ def optimal_active_nodes(
         ("heterogeneity", heterogeneity, False),
     ):
         if not (isfinite(value) and (value > 0 if positive else value >= 0)):
-            raise InputError(f"{name} must be {'a positive number' if positive else 'a number from 0 on'}, got {value}")
+            raise InputError(
+                f"{name} must be {'a positive number' if positive else 'a nonnegative number'}, got {value}"
+            )
     if noise == heterogeneity == 0:
         raise InputError("noise and heterogeneity are both 0: without either, one active node is as good as many")
     times, left_out = inner_mixing(inner, nodes, seed)

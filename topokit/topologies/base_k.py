@@ -16,7 +16,7 @@ import numpy as np
 
 from topokit.kinds.kind import Part, means_within, round_of_parts
 from topokit.matrix import MixingMatrix
-from topokit.matrix.factors import fewest_factors, smooth_part
+from topokit.matrix.factors import fewest_factors, floor_log, smooth_part
 from topokit.registry import Numbered, Promise, topology
 from topokit.topologies.hypercuboid import cliques, hyper_cuboid_rounds
 
@@ -37,14 +37,10 @@ class _NodeSet:
 def _node_sets(nodes: int, base: int) -> list[_NodeSet]:
     """Return a set for each digit of n that is not 0, the leading one first."""
     sets: list[_NodeSet] = []
-    start, block = 0, 1
-    while block * base <= nodes:
-        block *= base
-    while block:
-        if digit := (nodes - start) // block:
-            sets.append(_NodeSet(start, digit, block))
-            start += digit * block
-        block //= base
+    for exponent in range(floor_log(nodes, base), -1, -1):
+        block = base**exponent
+        if digit := nodes // block % base:
+            sets.append(_NodeSet(nodes - nodes % (block * base), digit, block))
     return sets
 
 
@@ -204,5 +200,5 @@ def simple_base_graph(nodes: int, peers: int = 1) -> tuple[MixingMatrix, ...]:
     (5, 3)
     """
     if smooth_part(nodes, peers + 1) == nodes:
-        return tuple(hyper_cuboid_rounds(fewest_factors(nodes, peers + 1)))
+        return hyper_cuboid_rounds(fewest_factors(nodes, peers + 1))
     return tuple(_simple_base(nodes, peers))

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from math import ceil, isqrt, log10, prod
+from typing import Any
 
 import numpy as np
 from numpy.typing import ArrayLike
 
-from topokit.errors import InputError
+from topokit.errors import InputError, count
 from topokit.graphs.adjacency import sorted_edges
 from topokit.matrix import FloatArray, Graph, IntArray, MixingMatrix
 
@@ -51,6 +52,17 @@ def six_decimals(values: FloatArray) -> FloatArray:
 def no_power_of_two(nodes: int) -> str | None:
     """Say why a family that needs a power of two does not exist, or None."""
     return None if nodes >= 2 and nodes & (nodes - 1) == 0 else "needs a power of two"
+
+
+def too_few_for_peers(nodes: int, peers: int = 1, **_: Any) -> str | None:
+    """Say why a node cannot have so many peers in a round, or None."""
+    return None if nodes > peers else f"with {count(peers, 'peer')} a round needs at least {peers + 1} nodes"
+
+
+def tree_degree(nodes: int, arity: int) -> int:
+    """Return the largest degree of a complete tree: that of the root, or of its first child."""
+    root = min(arity, nodes - 1)
+    return max(root, 1 + min(arity, nodes - 1 - root))
 
 
 def rectangle(nodes: int, first: int | None = None, second: int | None = None) -> tuple[int, int]:

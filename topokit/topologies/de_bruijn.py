@@ -10,14 +10,12 @@ from __future__ import annotations
 import numpy as np
 
 from topokit.matrix import MixingMatrix
+from topokit.matrix.factors import floor_log
 from topokit.registry import Promise, topology
 
 
 def _no_de_bruijn(nodes: int, base: int = 2) -> str | None:
-    power = base
-    while power < nodes:
-        power *= base
-    return None if power == nodes else f"of base {base} needs a power of {base}"
+    return None if nodes > 1 and base ** floor_log(nodes, base) == nodes else f"of base {base} needs a power of {base}"
 
 
 def _promise(nodes: int, base: int = 2) -> Promise:

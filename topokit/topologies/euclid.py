@@ -23,7 +23,7 @@ import numpy as np
 
 from topokit.kinds.kind import pair_averages
 from topokit.matrix import IntArray, MixingMatrix
-from topokit.registry import TOPOLOGIES, Promise, topology
+from topokit.registry import Promise, topology
 
 Step = tuple[int, Fraction]  # shift and weight
 
@@ -36,7 +36,7 @@ Step = tuple[int, Fraction]  # shift and weight
     degree="1",
     period="log2 n to about 1.44 log2 n",
     exact="always",
-    promise=lambda nodes: Promise(degree=1, period=euclid_length(nodes), exact=True),
+    promise=lambda nodes: Promise(degree=1, period=len(_steps(nodes)), exact=True),
 )
 def euclid_sequence(nodes: int) -> tuple[MixingMatrix, ...]:
     """Build one period of the shortest Euclid sequence.
@@ -47,13 +47,16 @@ def euclid_sequence(nodes: int) -> tuple[MixingMatrix, ...]:
     It takes log2 n rounds for powers of two, and up to about 1.44 log2 n for others, where base-2 has up to 2 log2 n:
     for 100 nodes 8 and 11.
     """
-    ring = nodes if nodes % 2 else nodes // 2
+    return tuple(pair_averages(nodes, _pairs(nodes, shift), weight) for shift, weight in _steps(nodes))
+
+
+def _steps(nodes: int) -> list[Step]:
+    stride = nodes if nodes % 2 else nodes // 2  # nodes of a ring
     steps: list[Step] = [(0, Fraction(1, 2))]
-    stride = ring
-    for factor in _factors(ring):
+    for factor in _factors(stride):
         stride //= factor
         steps += [(stride * shift, weight) for shift, weight in _cuts(factor)]
-    return tuple(pair_averages(nodes, _pairs(nodes, shift), weight) for shift, weight in steps)
+    return steps
 
 
 def _pairs(nodes: int, shift: int) -> IntArray:
@@ -64,26 +67,13 @@ def _pairs(nodes: int, shift: int) -> IntArray:
     return pairs[node < partner] if nodes % 2 else pairs
 
 
-def euclid_length(nodes: int) -> int:
-    """Count the rounds of `euclid_sequence`."""
-    TOPOLOGIES["euclid"].require(nodes)
-    return 1 + sum(len(_cuts(factor)) for factor in _factors(nodes if nodes % 2 else nodes // 2))
-
-
 @lru_cache
 def _factors(number: int) -> tuple[int, ...]:
     """Split a number into factors whose cuts are fewest together."""
     if number == 1:
         return ()
-    best: tuple[int, ...] = (number,)
-    least = len(_cuts(number))
-    for a in range(2, isqrt(number) + 1):
-        if number % a == 0:
-            both = _factors(a) + _factors(number // a)
-            rounds = sum(len(_cuts(factor)) for factor in both)
-            if rounds <= least:
-                best, least = both, rounds
-    return best
+    splits = [_factors(a) + _factors(number // a) for a in range(isqrt(number), 1, -1) if number % a == 0]
+    return min([*splits, (number,)], key=lambda factors: sum(len(_cuts(factor)) for factor in factors))
 
 
 @lru_cache

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from fractions import Fraction
-
 import numpy as np
 
-from topokit.errors import count
-from topokit.kinds.kind import pair_averages
 from topokit.matrix import MixingMatrix
+from topokit.matrix.factors import floor_log
 from topokit.registry import Promise, topology
-from topokit.topologies.common import circulant, no_power_of_two
+from topokit.topologies.common import circulant, no_power_of_two, too_few_for_peers
+from topokit.topologies.hypercuboid import hyper_cuboid_rounds
 
 
 def _promise(nodes: int) -> Promise:
@@ -66,27 +64,11 @@ def one_peer_hypercube(nodes: int) -> tuple[MixingMatrix, ...]:
     >>> one_peer_hypercube(4)[1].to_dense()[0]
     array([0.5, 0. , 0.5, 0. ])
     """
-    rounds = []
-    for t in range(nodes.bit_length() - 1):
-        lower = np.flatnonzero(np.arange(nodes) & (1 << t) == 0)
-        rounds.append(pair_averages(nodes, np.stack((lower, lower | 1 << t), axis=1), Fraction(1, 2)))
-    return tuple(rounds)
-
-
-def _period(nodes: int, peers: int) -> int:
-    """Return floor(log_{k+1} n), by integers: floating-point logarithms of exact powers can fall short."""
-    period, power = 0, peers + 1
-    while power <= nodes:
-        period, power = period + 1, power * (peers + 1)
-    return period
-
-
-def _no_k_peer(nodes: int, peers: int = 1) -> str | None:
-    return None if nodes > peers else f"with {count(peers, 'peer')} a round needs at least {peers + 1} nodes"
+    return hyper_cuboid_rounds([2] * (nodes.bit_length() - 1))
 
 
 def _k_peer_promise(nodes: int, peers: int = 1) -> Promise:
-    period = _period(nodes, peers)
+    period = floor_log(nodes, peers + 1)
     return Promise(degree=peers, period=period, exact=(peers + 1) ** period == nodes)
 
 
@@ -95,7 +77,7 @@ def _k_peer_promise(nodes: int, peers: int = 1) -> Promise:
     "sequence",
     summary="in round t the mean over i, i + m, ..., i + peers m (mod n), m = (peers + 1)^t",
     source="Niwa, Zhang, Takezawa, Kleijn 2025 (OpenReview 8UMlKkCrNj)",
-    obstacle=_no_k_peer,
+    obstacle=too_few_for_peers,
     directed=True,
     sizes="n > peers",
     degree="peers",
@@ -125,4 +107,4 @@ def k_peer_exponential(nodes: int, peers: int = 1) -> tuple[MixingMatrix, ...]:
     [[0, 1, 2], [0, 3, 6]]
     """
     step = np.arange(peers + 1)
-    return tuple(circulant(nodes, (peers + 1) ** t * step) for t in range(_period(nodes, peers)))
+    return tuple(circulant(nodes, (peers + 1) ** t * step) for t in range(floor_log(nodes, peers + 1)))

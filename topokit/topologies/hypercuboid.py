@@ -10,7 +10,7 @@ from math import prod
 
 import numpy as np
 
-from topokit.errors import InputError
+from topokit.errors import InputError, count
 from topokit.kinds.kind import means_within, round_of_parts
 from topokit.matrix import IntArray, MixingMatrix
 from topokit.matrix.factors import fewest_factors, prime_factors
@@ -22,23 +22,22 @@ def cliques(size: int, side: int, stride: int) -> IntArray:
     return np.arange(size).reshape(-1, side, stride).swapaxes(1, 2).reshape(-1, side)
 
 
-def hyper_cuboid_rounds(sides: Sequence[int], stride: int = 1) -> list[MixingMatrix]:
+def hyper_cuboid_rounds(sides: Sequence[int], stride: int = 1) -> tuple[MixingMatrix, ...]:
     """Build the rounds of a hyper-cuboid, least digit first, among groups of `stride` consecutive nodes."""
     nodes = stride * prod(sides)
     groups = (cliques(nodes, side, stride * prod(sides[:t])) for t, side in enumerate(sides))
-    return [round_of_parts(nodes, means_within(of_round)) for of_round in groups]
+    return tuple(round_of_parts(nodes, means_within(of_round)) for of_round in groups)
 
 
 def _no_hypercube(nodes: int, peers: int = 1) -> str | None:
     if nodes < 2:
         return "needs at least 2 nodes"
     if prime_factors(nodes)[-1] > peers + 1:
-        return f"with {peers} peer{'s' * (peers > 1)} a round needs a number without prime factors above {peers + 1}"
+        return f"with {count(peers, 'peer')} a round needs a number without prime factors above {peers + 1}"
     return None
 
 
-def _hypercube_promise(nodes: int, peers: int = 1) -> Promise:
-    sides = fewest_factors(nodes, peers + 1)
+def _promise(sides: Sequence[int]) -> Promise:
     return Promise(degree=max(sides) - 1, period=len(sides), exact=True)
 
 
@@ -52,7 +51,7 @@ def _hypercube_promise(nodes: int, peers: int = 1) -> Promise:
     degree="<= peers",
     period="fewest factors <= peers+1",
     exact="always",
-    promise=_hypercube_promise,
+    promise=lambda nodes, peers=1: _promise(fewest_factors(nodes, peers + 1)),
     least={"peers": 1},
     ranked=False,  # base is the same sequence wherever this one exists
 )
@@ -73,7 +72,7 @@ def hyper_hypercube(nodes: int, peers: int = 1) -> tuple[MixingMatrix, ...]:
     >>> [int(W.in_degree.max()) for W in hyper_hypercube(12, peers=3)]
     [2, 3]
     """
-    return tuple(hyper_cuboid_rounds(fewest_factors(nodes, peers + 1)))
+    return hyper_cuboid_rounds(fewest_factors(nodes, peers + 1))
 
 
 def _no_cuboid(nodes: int, sides: Sequence[int] | None = None) -> str | None:
@@ -87,11 +86,6 @@ def _no_cuboid(nodes: int, sides: Sequence[int] | None = None) -> str | None:
     return None if nodes >= 2 else "needs at least 2 nodes"
 
 
-def _cuboid_promise(nodes: int, sides: Sequence[int] | None = None) -> Promise:
-    sides = prime_factors(nodes) if sides is None else sides
-    return Promise(degree=max(sides) - 1, period=len(sides), exact=True)
-
-
 @topology(
     "hyper-cuboid",
     "sequence",
@@ -101,7 +95,7 @@ def _cuboid_promise(nodes: int, sides: Sequence[int] | None = None) -> Promise:
     degree="largest side - 1",
     period="number of sides",
     exact="always",
-    promise=_cuboid_promise,
+    promise=lambda nodes, sides=None: _promise(sides or prime_factors(nodes)),
     ranked=False,  # with enough peers, base is as good
 )
 def hyper_cuboid(nodes: int, sides: Sequence[int] | None = None) -> tuple[MixingMatrix, ...]:
@@ -123,4 +117,4 @@ def hyper_cuboid(nodes: int, sides: Sequence[int] | None = None) -> tuple[Mixing
     >>> len(hyper_cuboid(12, sides=(4, 3)))
     2
     """
-    return tuple(hyper_cuboid_rounds(prime_factors(nodes) if sides is None else sides))
+    return hyper_cuboid_rounds(prime_factors(nodes) if sides is None else sides)

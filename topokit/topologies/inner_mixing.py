@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import lru_cache
-from math import cos, pi
+from functools import lru_cache, reduce
 
 import numpy as np
 
@@ -18,9 +17,9 @@ from topokit.topologies.common import rectangle
 from topokit.topologies.underlying import rounds_obstacle, underlying_rounds
 
 MAX_WORK = 1e9  # numbers computed: some seconds for all sizes together
-CLOSED = 20  # numbers that a closed form takes for each node
-BUILT = 1000  # what building a round and looking at it costs for each node
-SQUARED = 100  # nodes from which norms are found by iteration
+FORMULA_WORK = 20  # numbers that a closed form takes for each node
+BUILD_WORK = 1000  # what building a round and looking at it costs for each node
+ITERATIVE_FROM = 100  # nodes from which norms are found by iteration
 
 
 @lru_cache(maxsize=32)
@@ -45,14 +44,14 @@ def inner_mixing(
         if promise is not None and promise.exact and promise.period is not None:
             times[k - 1] = promise.period
             continue
-        work = CLOSED * k if name in RULES else BUILT * k + float(k) ** 2 * min(k, SQUARED)
+        work = FORMULA_WORK * k if name in CLOSED_FORMS else BUILD_WORK * k + float(k) ** 2 * min(k, ITERATIVE_FROM)
         if work > max_work:
             missing.append(k)
             continue
         max_work -= work
         try:
-            if name in RULES:
-                times[k - 1] = RULES[name](k)
+            if name in CLOSED_FORMS:
+                times[k - 1] = CLOSED_FORMS[name](k)
             else:
                 times[k - 1] = effective_mixing_time(Cyclic(underlying_rounds(k, name, seed))).value
         except ConvergenceError:
@@ -65,21 +64,11 @@ def _of_norm(contraction: float, period: int = 1) -> float:
     return period / ((1 - contraction) * (1 + contraction))
 
 
-def _ring(k: int) -> float:
-    # The slowest mode turns by one step round the ring, or by about half a turn a node.
-    return _of_norm(max(abs(1 + 2 * cos(2 * pi * f / k)) for f in (1, k // 2)) / 3)
-
-
-def _torus(k: int) -> float:
-    def ends(side: int) -> tuple[float, float, float]:
-        """Largest eigenvalue of a ring of that length, adjacency alone, then the next and the least."""
-        if side == 2:
-            return 1.0, -1.0, -1.0
-        return 2.0, 2 * cos(2 * pi / side), 2 * cos(2 * pi * (side // 2) / side)
-
-    (top, next_, least), (other_top, other_next, other_least) = map(ends, rectangle(k))
-    slow = max(next_ + other_top, top + other_next)
-    return _of_norm(max(abs(1 + slow), abs(1 + least + other_least)) / (1 + top + other_top))
+def _torus(*sides: int) -> float:
+    # Eigenvalues of the adjacency matrix are sums of one for each ring; only its two largest and its least matter.
+    rings = [min(side - 1, 2) * np.cos(2 * np.pi * np.array([0, 1, side // 2]) / side) for side in sides]
+    values = 1 + reduce(np.add.outer, rings).ravel()
+    return _of_norm(float(np.abs(values[1:]).max() / values[0]))
 
 
 def _exponential(k: int) -> float:
@@ -91,9 +80,9 @@ def _exponential(k: int) -> float:
     return _of_norm(float(np.abs(np.fft.fft(row)[1:]).max()))
 
 
-RULES: dict[str, Callable[[int], float]] = {
-    "ring": _ring,
-    "torus": _torus,
+CLOSED_FORMS: dict[str, Callable[[int], float]] = {
+    "ring": _torus,
+    "torus": lambda k: _torus(*rectangle(k)),
     "hypercube": _exponential,
     "exponential": _exponential,
     "one-peer-exponential": lambda k: _of_norm(one_peer_exponential_contraction(k), (k - 1).bit_length()),

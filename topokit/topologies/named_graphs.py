@@ -7,15 +7,16 @@ from collections.abc import Callable
 import networkx as nx
 import numpy as np
 
+from topokit.errors import count
 from topokit.matrix import IntArray
 from topokit.registry import Promise, graph_topology
-from topokit.topologies.common import complete_edges, edges_of, path_edges
+from topokit.topologies.common import complete_edges, edges_of, path_edges, tree_degree
 
 LEAST_CLIQUE = 3  # nodes: two nodes are an edge, and the graph would be a path
 
 
-def _only(count: int) -> Callable[[int], str | None]:
-    return lambda nodes: None if nodes == count else f"has {count} nodes"
+def _only(size: int) -> Callable[[int], str | None]:
+    return lambda nodes: None if nodes == size else f"has {size} nodes"
 
 
 @graph_topology(
@@ -48,7 +49,7 @@ def _no_barbell(nodes: int, path: int = 0) -> str | None:
     least = 2 * LEAST_CLIQUE + path
     if nodes >= least and (nodes - path) % 2 == 0:
         return None
-    between = f"with {path} node{'s' if path > 1 else ''} between its cliques " if path else ""
+    between = f"with {count(path, 'node')} between its cliques " if path else ""
     return f"{between}needs an {'odd' if path % 2 else 'even'} number of nodes, at least {least}"
 
 
@@ -125,19 +126,13 @@ def lollipop_graph(nodes: int, clique: int | None = None) -> IntArray:
     return np.concatenate((complete_edges(size), path_edges(size - 1, nodes - 1)))
 
 
-def _tree_promise(nodes: int, arity: int = 2) -> Promise:
-    root = min(arity, nodes - 1)
-    first_child = 1 + min(arity, nodes - 1 - root)  # its parent and its own children, which no node has more of
-    return Promise(degree=max(root, first_child), exact=nodes == 2)
-
-
 @graph_topology(
     "tree",
     summary="a complete tree: node i exchanges with its parent (i - 1) // arity and with its children",
     source="folklore",
     degree="arity + 1",
     exact="n = 2",
-    promise=_tree_promise,
+    promise=lambda nodes, arity=2: Promise(degree=tree_degree(nodes, arity), exact=nodes == 2),
     least={"arity": 1},
     ranked=False,
 )

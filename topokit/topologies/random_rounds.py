@@ -12,12 +12,7 @@ from typing import Any
 from topokit.errors import InputError
 from topokit.kinds import Drawn
 from topokit.registry import Promise, topology
-
-
-def _too_few_peers(nodes: int, peers: int = 1, **_: Any) -> str | None:
-    if nodes < 2:
-        return "needs at least 2 nodes"
-    return None if nodes > peers else f"with {peers} peers needs more than {peers} nodes"
+from topokit.topologies.common import too_few_for_peers
 
 
 def _no_shifts(nodes: int, shifts: Sequence[int] | None = None, **_: Any) -> str | None:
@@ -35,7 +30,7 @@ def _no_shifts(nodes: int, shifts: Sequence[int] | None = None, **_: Any) -> str
 
 # What families have in common; the samplers check what does not depend on the number of nodes.
 WITH_PEERS: dict[str, Any] = {
-    "obstacle": _too_few_peers,
+    "obstacle": too_few_for_peers,
     "sizes": "n > peers",
     "degree": "peers",
     "period": "drawn",
@@ -108,7 +103,7 @@ def random_groups(nodes: int, peers: int = 1, seed: int = 0) -> Drawn:
 @topology(
     "od-equidyn",
     "random",
-    summary="node i averages with i + u (mod n), u drawn in every round: one message a node, half the square is left",
+    summary="node i averages with i + u (mod n), u drawn in every round: one message a node, halves the squared error",
     source="Song, Li, Jin, Shi, Yan, Yin, Yuan 2022 (arXiv 2210.07881)",
     directed=True,
     **WITH_SHIFTS,

@@ -47,7 +47,7 @@ def _no_teleportation(
     nodes: int, active: Sequence[int] | None = None, inner: str = "base-2", seed: int = 0
 ) -> str | None:
     if active is None:
-        return "needs active, how many nodes are at once, such as 4 or 1,2,4, besides the number of nodes"
+        return "needs active, the number of active nodes such as 4 or 1,2,4, besides the number of nodes"
     teams = _teams(active)
     for k in teams:
         reason = rounds_obstacle(k, inner) if k > 1 else None

@@ -20,6 +20,7 @@ from topokit.kinds import Cyclic
 from topokit.kinds.kind import round_of_parts
 from topokit.matrix import IntArray, MixingMatrix
 from topokit.registry import Promise, topology
+from topokit.topologies.common import tree_degree
 
 
 def _digits(nodes: int) -> Iterator[tuple[int, int]]:
@@ -112,12 +113,6 @@ def ceca_1p(nodes: int) -> Cyclic:
     return _ceca(nodes, lambda others, digit: (own + direction * (2 * others + 1)) % nodes)
 
 
-def _push_pull_promise(nodes: int, arity: int = 2) -> Promise:
-    # Node 1 hears from the root and from its children, the root from its own.
-    children = max(0, min(arity, nodes - 1 - arity))
-    return Promise(max(min(arity, nodes - 1), 1 + children), 1, None)
-
-
 @topology(
     "tree-push-pull",
     "static",
@@ -127,7 +122,7 @@ def _push_pull_promise(nodes: int, arity: int = 2) -> Promise:
     directed=True,
     degree="arity + 1",
     exact="no (push-pull in tree depth)",
-    promise=_push_pull_promise,
+    promise=lambda nodes, arity=2: Promise(degree=tree_degree(nodes, arity)),
     least={"arity": 1},
 )
 def tree_push_pull(nodes: int, arity: int = 2) -> Cyclic:

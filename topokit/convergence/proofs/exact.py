@@ -1,10 +1,10 @@
 """Products of rounds of exact weights: refuted modulo a prime, proved modulo as many as it takes.
 
-A round W with common denominator D is N / D with a matrix N of whole numbers. Two entries of a product of such N that
+A round W with common denominator D is N / D with a matrix N of integers. Two entries of a product of such N that
 are equal modulo primes whose own product exceeds their difference are equal.
 
 Random vectors modulo one prime show, in the time of a simulated period, nearly every product that does not average. Of
-the others, what is built alike is kept once. Nodes whose rows of the first round agree hold equal values after it;
+the others, duplicate rows are merged. Nodes whose rows of the first round agree hold equal values after it;
 nodes that add up the same of these in the second round do so after that; and so on. The transposed product shows in the
 same way which columns are equal. Little is left of most periods that average exactly, and often one number.
 
@@ -20,7 +20,6 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from fractions import Fraction
 from functools import cached_property
-from itertools import count
 from math import lcm, prod
 from typing import Any, NamedTuple, TypeAlias
 
@@ -85,7 +84,6 @@ class ExactProducts:
         self.rows = rounds[0].nodes
         self.nodes = self.rows // copies
         self.budget = Budget(max_work)
-        self._known: list[int] = []
 
     @cached_property
     def _weights(self) -> list[tuple[IntArray, list[int], IntArray]]:
@@ -100,12 +98,10 @@ class ExactProducts:
 
     def _primes(self) -> Iterator[int]:
         """Yield primes modulo which 1/n and all weights exist, because they divide no denominator."""
-        divisors = {self.nodes, *(q for _, denominators, _ in self._weights for q in denominators)}
-        for k in count():
-            if k == len(self._known):
-                below = range((self._known or [LARGEST_PRIME + 1])[-1] - 1, 1, -1)
-                self._known.append(next(p for p in below if prime_factors(p) == (p,) and all(q % p for q in divisors)))
-            yield self._known[k]
+        avoided = {self.nodes, *(q for _, denominators, _ in self._weights for q in denominators)}
+        for p in range(LARGEST_PRIME, 1, -1):
+            if prime_factors(p) == (p,) and all(q % p for q in avoided):
+                yield p
 
     @cached_property
     def prime(self) -> int:
@@ -141,7 +137,7 @@ class ExactProducts:
         return self._line([(t, self.rounds[t].source, self.rounds[t].target) for t in reversed(run)], i)
 
     def _line(self, factors: Sequence[tuple[int, IntArray, IntArray]], k: int) -> list[Fraction]:
-        """Multiply whole numbers of any size, and divide by all common denominators in the end."""
+        """Multiply integers of any size, and divide by all common denominators in the end."""
         state, whole = np.zeros(self.rows, dtype=object), 1
         state[k] = 1
         for t, to, source in factors:
@@ -194,12 +190,16 @@ class ExactProducts:
 
     def equal_rows(self, run: Sequence[int]) -> bool:
         """Prove or refute that the rows of a product, those of copy 0, are all equal."""
-        whole = None if any(self._whole[t] is None for t in run) else self._once([self._whole[t] for t in run])
+        whole = (
+            None
+            if any(self._integers[t] is None for t in run)
+            else self._deduplicated([self._integers[t] for t in run])
+        )
         if whole is not None and whole[-1].shape[0] == 1:
             return True
         bits = 1 + sum(self._bits[t] for t in run)
         for prime in self._primes():
-            factors = self._once([self._modulo(t, prime) for t in run], prime) if whole is None else whole
+            factors = self._deduplicated([self._modulo(t, prime) for t in run], prime) if whole is None else whole
             self.budget.spend(sum(N.nnz for N in factors) * factors[0].shape[1])
             state = factors[0].toarray() % prime
             for N in factors[1:]:
@@ -214,8 +214,8 @@ class ExactProducts:
         return True
 
     @cached_property
-    def _whole(self) -> list[IntMatrix | None]:
-        """The matrices N of whole numbers, where 64 bits hold all sums of entries."""
+    def _integers(self) -> list[IntMatrix | None]:
+        """The matrices N of integers, where 64 bits hold all sums of entries."""
         result: list[IntMatrix | None] = []
         for W, bits, (numerator, denominators, which) in zip(self.rounds, self._bits, self._weights, strict=True):
             if bits + self.rows.bit_length() > 62:
@@ -225,24 +225,24 @@ class ExactProducts:
             result.append(sparse.csr_array((numerator * scale[which], (W.target, W.source)), (self.rows, self.rows)))
         return result
 
-    def _once(self, factors: Sequence[IntMatrix], prime: int | None = None) -> list[IntMatrix]:
-        """Keep rows that are built alike once, and columns, until nothing more is."""
+    def _deduplicated(self, factors: Sequence[IntMatrix], prime: int | None = None) -> list[IntMatrix]:
+        """Merge duplicate rows and columns of the factors, until none are left."""
         factors = [*factors[:-1], factors[-1][: self.nodes]]
         size, before = sum(N.nnz for N in factors), np.inf
         while size < before and factors[-1].shape[0] > 1:
             self.budget.spend(2 * size)
-            factors = _turned(_rows_once(_turned(_rows_once(factors, prime)), prime))
+            factors = _transposed(_unique_rows(_transposed(_unique_rows(factors, prime)), prime))
             size, before = sum(N.nnz for N in factors), size
         return list(factors)
 
 
-def _turned(factors: Sequence[IntMatrix]) -> list[IntMatrix]:
+def _transposed(factors: Sequence[IntMatrix]) -> list[IntMatrix]:
     """Return the factors of the transposed product."""
     return [N.T.tocsr() for N in reversed(factors)]
 
 
-def _rows_once(factors: Sequence[IntMatrix], prime: int | None) -> list[IntMatrix]:
-    """Keep one of the rows that are built alike, from the first factor to the last."""
+def _unique_rows(factors: Sequence[IntMatrix], prime: int | None) -> list[IntMatrix]:
+    """Keep one of each set of equal rows, from the first factor to the last."""
     result = []
     random = np.random.default_rng(0).integers(1 << 62, size=max(N.shape[1] for N in factors))
     same = np.arange(factors[0].shape[1])

@@ -1,7 +1,7 @@
 """Products in floating point: whether they are J up to rounding, and what they do to consensus errors at worst.
 
-Errors that only fade away are told apart from those that a round removes. The worst case is the norm of a product minus
-J, also with two copies.
+Errors that decay gradually are told apart from those that a round removes. The worst case is the norm of a product
+minus J, also with two copies.
 """
 
 from __future__ import annotations
@@ -17,20 +17,20 @@ from topokit.matrix import FloatArray
 from topokit.spectral import DENSE_LIMIT, beta, centred, iterative_norm, require_rounds
 from topokit.spectral.periods import Rounds, mixed, squared_symbols
 
-TOLERANCE = 1e-9  # far above rounding errors, far below any mistake worth the name
-STROKE = 1000  # tolerances: what shrinks errors by less in one round converges, and is not exact
+TOLERANCE = 1e-9  # far above rounding errors, far below any wrong weight
+DROP = 1000  # tolerances: an error that was smaller a round before has decayed, and is not exact
 PROBES = 16  # random combinations of rows that tell which columns of a product to look at
-SUSPECT = 0.1  # of the tolerance: what a combination has to show of a column
-DECOMPOSED = 200  # rows up to which a singular value decomposition costs nothing
+SUSPECT = 0.1  # of the tolerance: the error in a combination from which a column is checked
+MAX_SVD = 200  # rows up to which a singular value decomposition costs nothing
 MAX_WORK = 5e9  # multiplications of an iterative norm
 
 
-def arrival(errors: Iterable[float]) -> int | None:
-    """Count the rounds until an error falls from far above the tolerance to below it; None if it only fades."""
+def rounds_to_zero(errors: Iterable[float]) -> int | None:
+    """Count the rounds until an error falls from far above the tolerance to below it; None if it only decays."""
     before = inf
     for count, error in enumerate(errors, start=1):
         if error <= TOLERANCE:
-            return count if before >= STROKE * TOLERANCE else None
+            return count if before >= DROP * TOLERANCE else None
         before = error
     return None
 
@@ -83,7 +83,7 @@ def run_contraction(rounds: Rounds, *, copies: int = 1, max_work: float | None =
 
 def product_norm(matrix: FloatArray) -> float:
     """Compute the spectral norm of a product that was formed, by iteration where it is large and that converges."""
-    if matrix.shape[1] > DECOMPOSED:
+    if matrix.shape[1] > MAX_SVD:
         with suppress(ConvergenceError):
             return iterative_norm(lambda x: matrix @ x, lambda x: matrix.T @ x, matrix.shape[1])[0]
     return float(np.linalg.norm(matrix, 2))

@@ -18,23 +18,21 @@ from typing import Any, Literal, TypeAlias
 import numpy as np
 
 from topokit.convergence.proofs.exact import PROBES, ExactProducts, exact_rounds
-from topokit.convergence.proofs.numerical import TOLERANCE, arrival
-from topokit.errors import InputError, count
-from topokit.kinds.faults import mixing_fault
+from topokit.convergence.proofs.numerical import TOLERANCE, rounds_to_zero
+from topokit.errors import count
+from topokit.kinds.faults import push_pull_block
 from topokit.kinds.kind import Number, number_content
 from topokit.matrix import MixingMatrix
-from topokit.spectral import require_rounds
 
 Part = Literal["pull", "push"]
 Vectors: TypeAlias = np.ndarray[Any, np.dtype[Any]]
 Settled: TypeAlias = tuple[int, dict[int, Number]]  # number of rounds, and the nonzero entries of a row (or column)
 
-PARTS: tuple[Part, Part] = ("pull", "push")
-LIMIT = 1 << 14  # rounds that are tried at most, unless the caller asks for more
+MAX_ROUNDS = 1 << 14
 
 
 @dataclass(frozen=True)
-class StillApart:
+class Mismatch:
     """Two nodes whose rows of the pull product differ, or whose columns of the push product do."""
 
     part: Part
@@ -68,7 +66,7 @@ class PushPullProof:
     push_rounds: int | None
     pull_weights: Mapping[int, Number] | None
     push_shares: Mapping[int, Number] | None
-    apart: StillApart | None = None
+    apart: Mismatch | None = None
     never: bool = False
 
     def sentence(self) -> str:
@@ -105,56 +103,28 @@ class PushPullProof:
         return {**values, "sentence": self.sentence()}
 
 
-def prove_push_pull(rounds: Sequence[MixingMatrix], *, limit: int | None = None) -> PushPullProof:
+def prove_push_pull(rounds: Sequence[MixingMatrix]) -> PushPullProof:
     """Find after how many rounds the pull copies agree and the push copies are summed up, whatever the start.
 
-    rounds: one period, used again and again. Each has 2 n rows: n of the pull copies, then n of the push copies.
-    limit: number of rounds to search; by default the period times n - 1, and at most 2^14. No more are ever needed: on
-        the n - 1 dimensions in which the copies can differ, the period is a matrix that has to be nilpotent.
+    The rounds are one period of a push-pull schedule. It is repeated n - 1 times, for at most 2^14 rounds. No more are
+    ever needed: on the n - 1 dimensions in which the copies can differ, the period has to be nilpotent.
     """
-    if limit is not None and limit < 1:
-        raise InputError(f"limit must be at least 1 round, got {limit}")
-    nodes = _require_push_pull(rounds)
-    period, enough = len(rounds), max(1, len(rounds) * (nodes - 1))
-    searched = min(enough, LIMIT) if limit is None else limit
-    found = [_settled([_block(W, part, nodes) for W in rounds], part, searched) for part in PARTS]
-    apart = next((each for each in found if isinstance(each, StillApart)), None)
-    (pull_rounds, pull), (push_rounds, push) = (
-        (None, None) if isinstance(each, StillApart) else each for each in found
-    )
+    nodes, period = rounds[0].nodes // 2, len(rounds)
+    enough = max(1, period * (nodes - 1))
+    searched = min(enough, MAX_ROUNDS)
+    found = _settled(rounds, "pull", searched), _settled(rounds, "push", searched)
+    apart = next((each for each in found if isinstance(each, Mismatch)), None)
+    (pull_rounds, pull), (push_rounds, push) = ((None, None) if isinstance(each, Mismatch) else each for each in found)
     holds: Literal["proved", "numerical"] = "numerical" if exact_rounds(rounds) is None else "proved"
-    return PushPullProof(
-        holds if apart is None else "false",
-        nodes,
-        period,
-        searched,
-        pull_rounds,
-        push_rounds,
-        pull,
-        push,
-        apart,
-        never=apart is not None and holds == "proved" and searched >= enough,
-    )
+    if apart is None:
+        return PushPullProof(holds, nodes, period, searched, pull_rounds, push_rounds, pull, push)
+    never = holds == "proved" and searched == enough
+    return PushPullProof("false", nodes, period, searched, pull_rounds, push_rounds, pull, push, apart, never)
 
 
-def _require_push_pull(rounds: Sequence[MixingMatrix]) -> int:
-    """Check the rounds and give the number of nodes."""
-    rows = require_rounds(rounds)
-    for t, W in enumerate(rounds):
-        fault = "it has an odd number of rows" if rows % 2 else mixing_fault(W, "push-pull", copies=2)
-        if fault is not None:
-            raise InputError(f"round {t} is no push-pull round of two copies: {fault}")
-    return rows // 2
-
-
-def _block(W: MixingMatrix, part: Part, nodes: int) -> MixingMatrix:
-    """Cut out what a round does to one of the two copies."""
-    chosen = (W.target < nodes) == (part == "pull")
-    return W.between(nodes, W.target[chosen] % nodes, W.source[chosen] % nodes, chosen)
-
-
-def _settled(rounds: Sequence[MixingMatrix], part: Part, limit: int) -> Settled | StillApart:
+def _settled(period: Sequence[MixingMatrix], part: Part, limit: int) -> Settled | Mismatch:
     """Find the smallest number of rounds whose product has equal rows, or columns, or two that differ in the end."""
+    rounds = [push_pull_block(W, part) for W in period]
     exact, rng, size = exact_rounds(rounds), np.random.default_rng(0), (rounds[0].nodes, PROBES)
     if exact is None:
         return _settled_up_to_rounding([W.to_csr() for W in rounds], part, limit, rng.standard_normal(size))
@@ -170,13 +140,13 @@ def _settled(rounds: Sequence[MixingMatrix], part: Part, limit: int) -> Settled 
         return _apart(factors, part, limit, int(error.any(axis=1).argmax()), prime)
     # Modulo the prime there is no difference.
     first = products.row(run, 0)
-    return StillApart(part, 0, next(i for i in range(1, products.nodes) if products.row(run, i) != first))
+    return Mismatch(part, 0, next(i for i in range(1, products.nodes) if products.row(run, i) != first))
 
 
-def _settled_up_to_rounding(factors: Sequence[Any], part: Part, limit: int, start: Vectors) -> Settled | StillApart:
-    """Decide by vectors that have to be, at one stroke, what equal lines make of them."""
+def _settled_up_to_rounding(factors: Sequence[Any], part: Part, limit: int, start: Vectors) -> Settled | Mismatch:
+    """Decide by random vectors, whose errors have to vanish in one round instead of decaying gradually."""
     errors = [np.abs(error).max(axis=1) for error in _errors(factors, part, limit, start)]
-    number = arrival(float(error.max()) for error in errors)
+    number = rounds_to_zero(float(error.max()) for error in errors)
     if number is None:
         return _apart(factors, part, limit, int(errors[-1].argmax()))
     used, line = [factors[t % len(factors)] for t in range(number)], np.eye(1, len(start))[0]
@@ -188,7 +158,7 @@ def _settled_up_to_rounding(factors: Sequence[Any], part: Part, limit: int, star
 def _errors(
     factors: Sequence[Any], part: Part, limit: int, state: Vectors, prime: int | None = None
 ) -> Iterator[Vectors]:
-    """Apply round after round to vectors, and yield how they differ from what equal lines make of them."""
+    """Apply round after round to vectors, and yield their errors: 0 where rows, or columns, are equal."""
     if part == "push":
         state[0] = _reduced(-state[1:].sum(axis=0), prime)  # then the sum is 0
     for t in range(limit):
@@ -196,15 +166,15 @@ def _errors(
         yield state - state[0] if part == "pull" else state
 
 
-def _apart(factors: Sequence[Any], part: Part, limit: int, node: int, prime: int | None = None) -> StillApart:
-    """Name two lines that differ, where a vector has shown that row `node` is not what equal lines demand."""
+def _apart(factors: Sequence[Any], part: Part, limit: int, node: int, prime: int | None = None) -> Mismatch:
+    """Name two rows, or columns, that differ, given a node at which a vector has kept an error."""
     if part == "pull":
-        return StillApart(part, 0, node)
+        return Mismatch(part, 0, node)
     row = np.zeros(factors[0].shape[0], dtype=factors[0].dtype)
     row[node] = 1
     for t in reversed(range(limit)):
         row = _reduced(factors[t % len(factors)].T @ row, prime)
-    return StillApart(part, 0, int(np.abs(row - row[0]).argmax()))
+    return Mismatch(part, 0, int(np.abs(row - row[0]).argmax()))
 
 
 def _reduced(values: Vectors, prime: int | None) -> Vectors:

@@ -14,12 +14,13 @@ import numpy as np
 
 from topokit.convergence.proofs.exact import PROBES, Budget, CirculantProducts, ExactProducts, exact_rounds
 from topokit.convergence.proofs.numerical import run_contraction
-from topokit.errors import InputError, count, factor
-from topokit.spectral.periods import Rounds, require_rounds
+from topokit.errors import count, factor
+from topokit.kinds import Cyclic
+from topokit.spectral.periods import Rounds
 
-SEARCHED = 64  # rounds that are searched even if the period is short: a static matrix may be a root of J
+MIN_SEARCHED = 64  # rounds that are searched even if the period is short: a static matrix may be a root of J
 WINDOW_WORK = 5e9  # multiplications for all the windows of a period, some seconds
-STEP = 25_000  # multiplications that take as long as a round by itself
+OVERHEAD = 25_000  # fixed cost of a round, in multiplications
 
 
 @dataclass(frozen=True)
@@ -58,16 +59,6 @@ class Windows:
         return f"{text}; {where} leave up to {factor(self.contraction)} of an error"
 
 
-def require_copies(rounds: Rounds, copies: int) -> int:
-    """Check that there are rounds, all of one size that fits the copies, and give the number of nodes."""
-    rows = require_rounds(rounds)
-    if copies not in (1, 2):
-        raise InputError(f"a node keeps 1 or 2 copies of its values, got {copies}")
-    if rows % copies:
-        raise InputError(f"rounds of {rows} rows do not hold {copies} copies of every node; expected an even number")
-    return rows // copies
-
-
 def exact_after(
     rounds: Rounds, *, copies: int = 1, limit: int | None = None, max_work: float | None = None
 ) -> int | None:
@@ -85,10 +76,9 @@ def exact_after(
     >>> exact_after([de_bruijn(8)])
     3
     """
-    require_copies(rounds, copies)
-    limit = max(2 * len(rounds), SEARCHED) if limit is None else limit
+    limit = max(2 * len(rounds), MIN_SEARCHED) if limit is None else limit
     runs = _Runs(rounds, copies, max_work)
-    return next((length for length in runs.passing(0, limit) if runs.proved(0, length)), None)
+    return next((length for length in runs.candidates(0, limit) if runs.proved(0, length)), None)
 
 
 def worst_window(rounds: Rounds, *, copies: int = 1, max_work: float = WINDOW_WORK) -> Windows:
@@ -104,11 +94,10 @@ def worst_window(rounds: Rounds, *, copies: int = 1, max_work: float = WINDOW_WO
     >>> worst_window(one_peer_exponential(8))
     Windows(period=3, rounds_to_exact=3, start=0, contraction=0.0, contraction_start=0)
     """
-    require_copies(rounds, copies)
     period, runs = len(rounds), _Runs(rounds, copies, max_work)
     exact: dict[int, set[int]] = {start: set() for start in range(period)}
     for start in range(period):
-        exact[start] = set(runs.passing(start, max(2 * period - 1, SEARCHED)))
+        exact[start] = set(runs.candidates(start, max(2 * period - 1, MIN_SEARCHED)))
         if not exact[start]:
             break  # no length does for this start
     common = sorted(set.intersection(*exact.values()))
@@ -121,7 +110,7 @@ def worst_window(rounds: Rounds, *, copies: int = 1, max_work: float = WINDOW_WO
         worst = next((start for start in range(period) if length - 1 not in exact[start]), 0)
     if period in common and all(runs.proved(start, period) for start in exact):
         return Windows(period, length, worst, 0.0, 0)
-    if period * sum(STEP + W.nonzeros for W in rounds) > max_work:
+    if period * sum(OVERHEAD + W.nonzeros for W in rounds) > max_work:
         return Windows(period, length, worst, None, None)
     norms: dict[int, float] = {}
     starts = [start for start in range(period) if period not in exact[start]] or list(range(period))
@@ -139,13 +128,13 @@ class _Runs:
     """Runs of consecutive rounds whose weights are known exactly."""
 
     def __init__(self, rounds: Rounds, copies: int, max_work: float | None) -> None:
-        self._period, self._budget = len(rounds), Budget(max_work)
+        self._period, self._budget = Cyclic(rounds, copies=copies).period, Budget(max_work)  # checks the sizes
         self.circulant = CirculantProducts.of(rounds) if copies == 1 else None
         exact = exact_rounds(rounds) if self.circulant is None else None
         self._products = None if exact is None else ExactProducts(exact, copies, max_work)
         self._proofs: set[tuple[int, int]] = set()
 
-    def passing(self, start: int, limit: int) -> Iterator[int]:
+    def candidates(self, start: int, limit: int) -> Iterator[int]:
         """Yield the lengths, ascending, of the runs from a round on that may be exact: no other one is."""
         if self.circulant is not None:
             yield from self._by_modes(self.circulant, start, limit)
@@ -157,7 +146,7 @@ class _Runs:
         removed, total = np.zeros_like(circulant.removed[0]), Fraction(1)
         for length in range(1, limit + 1):
             t = (start + length - 1) % self._period
-            self._budget.spend(STEP + removed.size)
+            self._budget.spend(OVERHEAD + removed.size)
             removed |= circulant.removed[t]
             total *= circulant.sums[t]
             if total == 1 and removed[1:].all():
@@ -171,7 +160,7 @@ class _Runs:
         mean = state[:nodes].sum(axis=0) % prime
         for length in range(1, limit + 1):
             factor = products.residues[(start + length - 1) % len(products.rounds)]
-            products.budget.spend(STEP + PROBES * factor.nnz)
+            products.budget.spend(OVERHEAD + PROBES * factor.nnz)
             state = factor @ state % prime
             if (state[:nodes] * nodes % prime == mean).all():
                 yield length
