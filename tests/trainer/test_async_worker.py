@@ -44,7 +44,7 @@ def settings(out, **others):
     ],
 )
 def test_runs_reach_their_accuracy_and_say_how(tmp_path, options, averagings):
-    config = settings(tmp_path / "run", **options)
+    config = settings(tmp_path / "run", lost_after=30.0, **options)  # no load makes a rank look lost
     results = run_ranks(train_in_lockstep, 4, RING, config, SOON)
     assert [result["error"] for result in results] == [None] * 4
     assert {path.name for path in config.out.iterdir()} == set(FILES.split())
@@ -56,7 +56,7 @@ def test_runs_reach_their_accuracy_and_say_how(tmp_path, options, averagings):
     assert rows[-1]["living"] == 4
     assert rows[0]["consensus_distance"] == 0
     assert rows[-1]["averagings_per_gradient"] == pytest.approx(averagings, rel=0.25 if averagings < 2 else 0.1)
-    assert 0 < rows[-1]["gradients_per_second"] < 4 / UNIT
+    assert rows[-1]["gradients_per_second"] == pytest.approx(4 * 30 / (rows[-1]["seconds"] - rows[-2]["seconds"]))
     assert (rows[-1]["lr"] < 0.01) == (config.lr_schedule == "cosine")
     assert sum(summary["gradients"]) >= 4 * config.steps
     assert summary["events"] == []

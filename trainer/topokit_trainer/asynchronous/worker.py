@@ -146,10 +146,12 @@ class Worker:
             self.report(f"gradients: {self.engine}")
             if resumed:
                 self.report(f"going on after step {max(self.step, 0)}")
+        self._started = time.perf_counter()
+        if not self.peers.incarnation:
+            self._save_if_due()  # step 0, before a faster neighbour can average with this node
         self.gossip.start()
 
     def _train(self) -> None:
-        self._started = time.perf_counter()
         while not self._over():
             if self.stop.is_set():
                 self._leave()

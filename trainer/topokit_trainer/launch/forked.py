@@ -27,7 +27,7 @@ def start_program(words: Sequence[str], environment: Mapping[str, str]) -> BaseP
     """Start ``python WORDS``, a file or ``-m MODULE`` with its arguments; it ends with this process."""
     start_server()
     context = multiprocessing.get_context("forkserver") if LINUX else multiprocessing.get_context("spawn")
-    process = context.Process(target=_run, args=(words, dict(environment)))
+    process = context.Process(target=_run, args=(words, dict(environment), os.getpid()))
     # A new process runs the main script again, for what it defines; this one has a program of its own.
     main, sys.modules["__main__"] = sys.modules["__main__"], ModuleType("__main__")
     try:
@@ -60,11 +60,11 @@ def end_with(parent: int) -> None:
     Thread(target=watch, daemon=True).start()
 
 
-def _run(words: Sequence[str], environment: dict[str, str]) -> None:
+def _run(words: Sequence[str], environment: dict[str, str], launcher: int) -> None:
     os.setsid()  # a terminal's Ctrl-C reaches the launcher alone, which tells the ranks
     os.environ.clear()
     os.environ.update(environment)
-    end_with(os.getppid())
+    end_with(os.getppid() if LINUX else launcher)  # a spawned process starts slowly: it may be an orphan already
     if LINUX:
         die_with_parent()
         if "RANK" in environment:
