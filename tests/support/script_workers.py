@@ -74,7 +74,7 @@ def meet_again() -> list[int]:
     os.environ["TORCHELASTIC_RESTART_COUNT"] = rank if again else "0"
     with open_world(TrainConfig(device="cpu", timeout=10)) as world:
         if not again:
-            world.announce("left over")
+            world.notify("left over")
             outside.set(f"met {rank}", "")
             time.sleep(60)
         assert world.store is not None

@@ -206,9 +206,9 @@ def wait_for_the_late() -> dict[str, float]:
         start = time.monotonic()
         if world.rank == 2:
             time.sleep(LATE)
-            world.announce("word")
+            world.notify("word")
         elif world.rank == 0:
-            world.await_word("word")
+            world.wait_for("word")
         seconds["word"] = time.monotonic() - start
         world.meet("after the word")
 

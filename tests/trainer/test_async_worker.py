@@ -86,7 +86,7 @@ def test_an_interrupted_run_goes_on_and_a_finished_one_says_so(tmp_path):
             ranks.signal(rank, signal.SIGINT if rank % 2 else signal.SIGTERM)
         first = ranks.results()
     assert [result["error"] for result in first] == ["interrupted"] * 4
-    assert "the same command again to go on" in first[0]["lines"][-1]
+    assert "the same command again to resume" in first[0]["lines"][-1]
     stopped = [torch.load(config.out / "marks" / "stopped" / f"rank-0000{r}.pt", weights_only=True) for r in range(4)]
     before = read_metrics(config.out)
     second, third, longer, fourth = (

@@ -151,7 +151,7 @@ def test_a_checkpoint_that_falls_into_a_round_is_made_at_its_end(tmp_path):
 def test_without_checkpoints_none_are_written_and_the_run_cannot_go_on(tmp_path):
     trainer_for(tmp_path, {"checkpoint_every": 0}).run()
     assert not (tmp_path / "checkpoints").exists()
-    with pytest.raises(InputError, match="holds a run without checkpoints, which cannot go on; use another --out or"):
+    with pytest.raises(InputError, match="holds a run without checkpoints, which cannot be resumed; use another --out"):
         trainer_for(tmp_path, {"checkpoint_every": 0})
 
 
@@ -215,9 +215,7 @@ def test_a_schedule_of_learning_rates_stays_that_of_the_first_steps_and_the_run_
     trainer_for(tmp_path, {"steps": 8, "lr_schedule": "step"}).run()
     lines = []
     result = trainer_for(tmp_path, {"lr_schedule": "step"}, {"report": lines.append}).run()
-    assert lines[0].startswith(
-        "note: the run was started with 8 steps, and goes on with the schedule of learning rates"
-    )
+    assert lines[0].startswith("note: the run was started with 8 steps, and keeps the learning-rate schedule")
     assert result.final["lr"] == pytest.approx(0.001)
 
 
@@ -337,7 +335,7 @@ NOWHERE = b'{"version": 3, "trajectory": {}, "progress": {}}'
 def test_damaged_checkpoints_are_named(finished, name, damage, message):
     file = finished / "checkpoints" / "step-00000010" / name
     file.write_bytes(damage(file.read_bytes()))
-    way_on = rf"{name} {message}.*; remove .*step-00000010 to go on from an older one"
+    way_on = rf"{name} {message}.*; remove .*step-00000010 to resume from an older one"
     with pytest.raises(InputError, match=way_on if message else "has version 4, this topokit reads version 3"):
         trainer_for(finished)
     shutil.rmtree(file.parent)

@@ -209,7 +209,7 @@ def test_what_vmap_cannot_carry_is_looped_or_refused_with_a_reason(make, loss, r
     stacks, batch = problem(make)
     engine, why = choose("auto", stacks, batch, loss)
     assert engine.name == "loop"
-    with pytest.raises(InputError, match=f"--gradients vmap cannot be had for this model: {reason}"):
+    with pytest.raises(InputError, match=f"--gradients vmap does not work with this model: {reason}"):
         choose("vmap", stacks, batch, loss)
     assert why.startswith(reason.replace("\\", ""))
     assert choose("loop", stacks, batch, loss)[1] == "asked for"

@@ -26,7 +26,7 @@ from topokit_trainer.loop import train
 from topokit_trainer.ranks.error_file import record_errors
 from topokit_trainer.ranks.run_store import launcher_store
 from topokit_trainer.ranks.world import BrokenOffError
-from topokit_trainer.record.telemetry import way_on
+from topokit_trainer.record.telemetry import how_to_resume
 
 SETTINGS = {"steps": 200, "eval_every": 100, "batch_size": 4, "dtype": "float64", "gradients": "loop", "device": "cpu"}
 OPTIONS = options_of(SETTINGS)
@@ -74,7 +74,7 @@ def test_a_rank_that_is_killed_is_named_and_the_run_goes_on(schedule, tmp_path, 
     assert errors.count("error") == 1, errors
     last = errors.splitlines()[-1]
     assert last.startswith("error: rank 0 was killed by SIGKILL")
-    assert last.endswith("give the same command again to go on from the last checkpoint")
+    assert last.endswith("give the same command again to resume from the last checkpoint")
     again = TrainConfig(**SETTINGS, checkpoint_every=20, out=out)
     assert all(begun > 0 for _, _, begun, *_ in run_ranks(train_on, 2, design("ring", 4), again, {}))
     check_result(out)
@@ -91,14 +91,14 @@ def test_a_rank_that_is_stopped_is_named_when_the_others_have_waited_long_enough
     assert errors.splitlines()[-1].startswith("error: rank 2 was stopped by a signal, which ended the run; nothing")
 
 
-def test_the_way_on_is_what_there_is(tmp_path):
+def test_the_advice_is_what_there_is(tmp_path):
     config, unfinished = TrainConfig(out=tmp_path), tmp_path / "checkpoints" / ".step-00000050.tmp"
     unfinished.mkdir(parents=True)
     (unfinished / "rank-00000.pt").touch()
-    assert way_on(config) == "there was no checkpoint yet; the same command starts the run anew"
+    assert how_to_resume(config) == "there was no checkpoint yet; the same command starts the run anew"
     unfinished.rename(tmp_path / "checkpoints" / "step-00000050")
-    assert way_on(config) == "give the same command again to go on from the last checkpoint"
-    assert "command without --overwrite again" in way_on(TrainConfig(out=tmp_path, overwrite=True))
+    assert how_to_resume(config) == "give the same command again to resume from the last checkpoint"
+    assert "command without --overwrite again" in how_to_resume(TrainConfig(out=tmp_path, overwrite=True))
 
 
 # Errors are said once

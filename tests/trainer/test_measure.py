@@ -20,7 +20,7 @@ from topokit.network import Network
 from topokit_cli.main import main
 from topokit_trainer import TrainConfig, Trainer
 from topokit_trainer.launch.step_cost import noise_ratio
-from topokit_trainer.ranks.measure import MeasureSettings, _hosts, _Place, pair_steps
+from topokit_trainer.ranks.measure import MeasureSettings, _hosts, pair_steps
 from topokit_trainer.ranks.probes import rate
 
 
@@ -47,7 +47,7 @@ def test_every_pair_comes_once_and_no_host_is_disturbed(sizes, every_pair):
 
 
 def test_ranks_that_share_a_machine_and_a_network_share_a_host():
-    places = [_Place("box", "a", "1"), _Place("box", "a", "2"), _Place("box", "a", "1"), _Place("77", "b", "1")]
+    places = [("box", "a 1"), ("box", "a 2"), ("box", "a 1"), ("77", "b 1")]
     assert _hosts(places) == {"box": [0, 2], "box-2": [1], "host-77": [3]}
 
 
@@ -138,7 +138,7 @@ def test_a_training_step_in_one_process(capsys, monkeypatch, tmp_path):
 @pytest.mark.dist
 def test_a_lost_rank_is_said_in_a_sentence():
     message, _ = run_ranks(lose_a_rank, 2, MeasureSettings(time_limit=30, timeout=20, device="cpu"))
-    assert message.startswith("measuring broke off: a rank is lost, or took longer than --timeout (")
+    assert message.startswith("measuring failed: a rank is lost, or took longer than --timeout (")
 
 
 @pytest.mark.slow

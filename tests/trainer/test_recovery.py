@@ -82,8 +82,8 @@ def test_by_default_the_run_ends_and_names_the_rank_that_was_lost():
     with mortal_ranks(end_of, 3, "ring", 3, settings, [(2, 3, "sent", KILL)], timeout=40) as group:
         errors = group.results(0, 1)
     for error in errors:
-        assert "broke off: rank 2 is lost" in error
-        assert error.endswith("start the same command again; it goes on from the last checkpoint, if --out has one")
+        assert "failed: rank 2 is lost" in error
+        assert error.endswith("start the same command again; it resumes from the last checkpoint, if --out has one")
         assert "\n" not in error
 
 
@@ -98,7 +98,7 @@ def test_ranks_that_lose_nobody_do_as_without_recovery():
 @pytest.mark.parametrize(
     ("settings", "backend", "message"),
     [
-        ({"outer_every": 10}, "gloo", "cannot be had with outer steps"),
+        ({"outer_every": 10}, "gloo", "does not work with outer steps"),
         ({"momentum": 0.9, "momentum_mixing": "quasi-global"}, "gloo", "--momentum-mixing local or mixed"),
         ({}, "nccl", "needs --backend gloo"),
     ],

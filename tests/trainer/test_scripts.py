@@ -111,8 +111,8 @@ def test_a_process_group_of_the_script_is_used_and_left_open(tmp_path, alone, gr
 @pytest.mark.dist
 def test_what_the_process_group_of_the_script_cannot_do_is_refused():
     cases = [
-        ("gloo", {"backend": "nccl"}, "--backend nccl cannot be had in a program whose process group has gloo"),
-        ("gloo", {"timeout": 7}, "--timeout 7 cannot be had in a program whose process group has a time-out of its"),
+        ("gloo", {"backend": "nccl"}, "--backend nccl cannot be set in a program whose process group has gloo"),
+        ("gloo", {"timeout": 7}, "--timeout 7 cannot be set in a program whose process group has a time-out of its"),
         ("gloo", {"on_failure": "reweight"}, "--on-failure reweight makes new process groups"),
         ("cuda:gloo", {}, "the process group of this program carries no tensors of --device cpu; take --device cuda"),
     ]

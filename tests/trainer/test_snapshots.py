@@ -59,7 +59,7 @@ def test_a_damaged_snapshot_is_named(snapshots):
     snapshots.write(0, 10, snapshot(0, 10))
     path = snapshots.folder / "00000010" / "rank-00000.pt"
     path.write_bytes(path.read_bytes()[:100])
-    with pytest.raises(InputError, match=r"rank-00000.pt cannot be read \(.*\); remove that file to go on"):
+    with pytest.raises(InputError, match=r"rank-00000.pt cannot be read \(.*\); remove that file to resume"):
         snapshots.newest(0)
     assert snapshots.at(0, 10) is None, "another rank's evaluation has to do without it"
 

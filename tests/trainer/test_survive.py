@@ -84,7 +84,7 @@ def test_a_rank_that_dies_is_started_again_so_many_times(tmp_path):
     assert run.of(1) == run.of(2) == ["started"]
     assert run.of(0, "signal") == ["SIGKILL", "SIGTERM"]
     assert run.said == [
-        "rank 0 was killed by SIGKILL; it is started again in 0 s (1 of 1)",
+        "rank 0 was killed by SIGKILL; it is restarted in 0 s (1 of 1)",
         "rank 0 was killed by SIGTERM and has used all its restarts (1); the others go on without it",
     ]
     assert whole_lines(tmp_path / "launcher.jsonl") == run.launcher.events

@@ -72,5 +72,5 @@ def test_a_rank_that_fails_is_the_end_of_those_that_sleep():
     assert messages.pop(failing) == "ValueError: out of order"
     assert set(messages) == {
         f"TopokitError: another rank has failed (rank {failing}: out of order); start the same command again; it "
-        "goes on from the last checkpoint, if --out has one"
+        "resumes from the last checkpoint, if --out has one"
     }

@@ -38,14 +38,14 @@ def test_a_word_is_heard_once(monkeypatch):
     monkeypatch.setattr(worlds, "WAIT_SLICE", 0.05)
     server = open_store()
     speaker, listener = (World(rank, 2, store=client(server)) for rank in range(2))
-    speaker.announce("word")
-    listener.await_word("word")
+    speaker.notify("word")
+    listener.wait_for("word")
     heard = []
-    thread = threading.Thread(target=lambda: heard.append(listener.await_word("word")))
+    thread = threading.Thread(target=lambda: heard.append(listener.wait_for("word")))
     thread.start()
     time.sleep(0.3)
     assert not heard, "the first word was forgotten when it had been heard"
-    speaker.announce("word")
+    speaker.notify("word")
     thread.join(timeout=10)
     assert heard == [None]
 
@@ -56,7 +56,7 @@ def test_a_lost_store_ends_the_wait(monkeypatch):
     listener = World(1, 2, store=client(server))
     del server
     with pytest.raises(TopokitError, match="the store of the run is lost: "):
-        listener.await_word("never")
+        listener.wait_for("never")
 
 
 @pytest.mark.dist
@@ -64,7 +64,7 @@ def test_a_rank_that_is_only_slow_is_not_taken_for_lost():
     # Rank 0 says nothing while the others look for who is lost: it comes long after them.
     with mortal_ranks(end_of_sum, 4, 2, KILL, 0, 2.0, timeout=40) as group:
         errors = group.results(0, 1, 3)
-    assert all("a sum over all ranks broke off: rank 2 is lost (" in error for error in errors), errors
+    assert all("an all-reduce failed: rank 2 is lost (" in error for error in errors), errors
 
 
 @pytest.mark.slow  # it waits
@@ -72,7 +72,7 @@ def test_a_rank_that_is_only_slow_is_not_taken_for_lost():
 def test_a_rank_that_hangs_is_named_as_one_that_does_not_answer():
     with mortal_ranks(end_of_sum, 4, 2, STOP, 0, 0.0, 3.0, timeout=40) as group:
         errors = group.results(0, 1, 3)
-    assert all("a sum over all ranks broke off: rank 2 does not answer (" in error for error in errors), errors
+    assert all("an all-reduce failed: rank 2 does not answer (" in error for error in errors), errors
 
 
 @pytest.mark.parametrize(
@@ -90,7 +90,7 @@ def test_no_more_is_said_than_is_known(monkeypatch, here, reason, cause):
         server.set(f"here {rank}", "")
     with pytest.raises(BrokenOffError) as raised, liveness.explain_failures(World(0, 3, store=client(server))):
         raise PeerLostError("a round", RuntimeError(reason), peer=1)
-    assert str(raised.value).startswith(f"a round broke off: {cause} ({reason}); start the same command again")
+    assert str(raised.value).startswith(f"a round failed: {cause} ({reason}); start the same command again")
 
 
 def nccl(what, advice, cause):

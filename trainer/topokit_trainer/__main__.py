@@ -3,7 +3,7 @@
 import os
 import sys
 
-# PyTorch, which is not imported yet, would warn of every wait in the store that ends without word; ranks without work
+# PyTorch, which is not imported yet, would warn of every wait in the store that times out; ranks without work
 # wait long.
 os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
 try:

@@ -81,13 +81,13 @@ def misplaced(schedule: Schedule, world: World) -> str | None:
     if schedule.placement is None or world.size == 1:
         return None
     wanted = {place.node: place.rank for place in schedule.placement if place.rank is not None}
-    for rank in range(world.size):
-        for node in world.nodes_of(rank, schedule.nodes):
-            if wanted.get(node, rank) != rank:
-                return (
-                    f"the schedule places node {node} on rank {wanted[node]}, and it runs on rank {rank} of "
-                    f"{world.size}: its seconds were predicted for {max(wanted.values()) + 1} ranks"
-                )
+    share = schedule.nodes // world.size
+    for node, rank in sorted(wanted.items()):
+        if node // share != rank:
+            return (
+                f"the schedule places node {node} on rank {rank}, and it runs on rank {node // share} of "
+                f"{world.size}: its seconds were predicted for {max(wanted.values()) + 1} ranks"
+            )
     return None
 
 

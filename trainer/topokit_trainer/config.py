@@ -60,7 +60,7 @@ def option(
     known: the names that it can have
     own: the form of what a user can give instead of a known name, which has a colon
     read: reads its words, and refuses those that mean nothing
-    changeable: whether a run can go on with another value, since the trajectory does not depend on it
+    changeable: whether a run can resume with another value, since the trajectory does not depend on it
     group: heading in the help that it begins; default: it stands under that of the setting before it
     everyday: whether `topokit train --help` shows it; `--help-all` shows all
     """
@@ -93,9 +93,7 @@ class TrainConfig:
     out: Path | None = option(
         None, "folder of the run: configuration, metrics, checkpoints, plot", changeable=True, everyday=True
     )
-    overwrite: bool = option(
-        False, "replace what --out holds instead of going on with it", changeable=True, everyday=True
-    )
+    overwrite: bool = option(False, "replace what --out holds instead of resuming it", changeable=True, everyday=True)
     tensorboard: bool = option(False, "write evaluations as TensorBoard events into --out, too", changeable=True)
     eval_every: int = option(50, "steps between two evaluations", at_least=1, changeable=True)
     average_only: bool = option(
@@ -126,7 +124,7 @@ class TrainConfig:
     )
     batch_size: int = option(32, "samples of each node in a step", at_least=1, everyday=True)
     perturb: float = option(0.0, "standard deviation of noise on each node's initial model", at_least=0)
-    dtype: Literal["float32", "float64", "bfloat16"] = option("float32", "number type of the parameters")
+    dtype: Literal["float32", "float64", "bfloat16"] = option("float32", "dtype of the parameters")
     optimizer: str = option(
         "sgd",
         "optimizer: sgd, adam, adamw, or muon (adamw for vectors and embeddings); Python takes others, too",
@@ -199,8 +197,8 @@ class TrainConfig:
     )
     trigger: str = option(
         "none",
-        "nodes speak where their squared change is above c lr^2: constant:C, step:C,INCREMENT,EVERY[,UNTIL] or "
-        "power:C,EXPONENT (C t^EXPONENT)",
+        "event trigger; a node sends when its squared change is above c lr^2: constant:C, "
+        "step:C,INCREMENT,EVERY[,UNTIL] or power:C,EXPONENT (C t^EXPONENT)",
         read=parse_trigger,
     )
     outer_compressor: str = option(
@@ -293,7 +291,7 @@ class TrainConfig:
         return {name: str(v) if isinstance(v, Path) else v for name, v in asdict(self).items()}
 
     def trajectory(self) -> dict[str, Any]:
-        """Return the settings that decide the trajectory: a run goes on only where these are unchanged."""
+        """Return the settings that decide the trajectory: a run resumes only where these are unchanged."""
         values = self.to_dict()
         return {f.name: values[f.name] for f in fields(self) if not f.metadata["changeable"]}
 

@@ -52,7 +52,7 @@ def read_run(path: str | Path) -> tuple[str, dict[str, Any]]:
 
 
 def write_run(path: Path, config: TrainConfig, schedule: Path, processes: int) -> None:
-    """Write the file that leads back to a run: given again, the run goes on, so that ``overwrite`` is left out."""
+    """Write the file that leads back to a run: given again, the run resumes, so that ``overwrite`` is left out."""
     lines = [_line("schedule", str(schedule)), _line("processes", processes)]
     if processes > 1 and config.on_failure == "reweight":
         lines.append(_line("survive", True))

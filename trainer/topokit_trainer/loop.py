@@ -1,4 +1,4 @@
-"""The training loop: set up, go on from a checkpoint, step, evaluate, save."""
+"""The training loop: set up, resume from a checkpoint, step, evaluate, save."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ class Trainer:
     on_step : callable, optional
         ``on_step(step)`` gets the number of steps done, after each of them, on rank 0.
     report : callable, optional
-        Gets lines for people, on rank 0.
+        Gets the log lines, on rank 0.
 
     Raises
     ------
@@ -142,7 +142,6 @@ class Trainer:
         self.on_step = on_step
         self.recovery: Recovery | None = None
         self.lost: list[dict[str, Any]] = []
-        self.progress = Progress()
         self.folder = RunFolder(config.out if self.world.rank == 0 else None)
         with self.world.agreed():
             if config.on_failure == "reweight":
@@ -158,27 +157,27 @@ class Trainer:
         self.algorithm = make_algorithm(config)
         self.checkpoints = self._checkpoints()
         saved = self.checkpoints.progress() if self.checkpoints and not config.overwrite else None
-        assembly = assemble(schedule, config, world, given, self.algorithm, saved.engine if saved else "")
+        self.progress = saved or Progress()
+        assembly = assemble(schedule, config, world, given, self.algorithm, self.progress.engine)
         self.data, self.nodes, self.evaluator = assembly.data, assembly.nodes, assembly.evaluator
         self._engine_for, self.given = assembly.engine_for, assembly.given
         if config.algorithm not in ASYNCHRONOUS:  # others draw when gradients happen from the speeds
             self.nodes.pace = pace_of(config, schedule.nodes, world)
         self.engine_reason = f"{self.nodes.engine.name} ({'as before' if saved else assembly.reason})"
         self.progress.engine = self.nodes.engine.name
-        self.algorithm.place(self.nodes, saved.step if saved else 0)
+        self.algorithm.place(self.nodes, self.progress.step)
         perturb(self.nodes, config)
-        self.algorithm.prepare(self.nodes, saved.step if saved else 0)
+        self.algorithm.prepare(self.nodes, self.progress.step)
         notes = list(assembly.notes)
         if not self.algorithm.rounds(config.steps) and schedule.nodes > 1 and config.algorithm not in ASYNCHRONOUS:
             notes.append(f"nodes never average: --local-steps {config.local_steps} are more than --steps")
         notes += self.algorithm.notes()
         if saved and self.checkpoints:
             revived = self.checkpoints.load(self.nodes)
-            self.progress = saved
             notes += notes_on_more_steps(self.checkpoints.planned, config, self.given)
             if revived:
                 who = " and ".join(f"node {node}" for node in revived)
-                notes.append(f"{who}, lost before, again: from the mean of the others")
+                notes.append(f"{who}, lost before: restarted from the mean of the others")
         for note in notes:
             self.report(f"note: {note}")
 
@@ -190,18 +189,15 @@ class Trainer:
         found = (out / "checkpoints").exists()
         if not found and (out / "metrics.jsonl").exists() and not self.config.overwrite:
             raise InputError(
-                f"{out} holds a run without checkpoints, which cannot go on; use another --out or --overwrite"
+                f"{out} holds a run without checkpoints, which cannot be resumed; use another --out or --overwrite"
             )
         trajectory = self.config.trajectory() | {"schedule": self.schedule.content_hash}
         return Checkpoints(out / "checkpoints", self.world, trajectory, self.config.keep_checkpoints)
 
     def _agree(self) -> None:
         """Make sure that the ranks are about to do the same thing."""
-        mine = {
-            "schedule": self.schedule.content_hash,
-            "first step": self.progress.step,
-            "engine": self.progress.engine,
-        }
+        progress = self.progress
+        mine = {"schedule": self.schedule.content_hash, "first step": progress.step, "engine": progress.engine}
         everyone = self.world.gather(mine)
         for what in ("schedule", "first step"):
             for rank, other in enumerate(everyone):
@@ -211,12 +207,12 @@ class Trainer:
                         "give all ranks the same files, on a folder they share"
                     )
         # Which engine is faster is measured, and may come out differently here and there.
-        if self.progress.engine != everyone[0]["engine"]:
+        if progress.engine != everyone[0]["engine"]:
             self.nodes.engine, _ = self._engine_for(everyone[0]["engine"])
-            self.progress.engine = self.nodes.engine.name
+            progress.engine = self.nodes.engine.name
 
     def run(self) -> RunResult:
-        """Train to the last step and give the result; a run that was interrupted goes on where it was saved.
+        """Train to the last step and give the result; a run that was interrupted resumes from its checkpoint.
 
         Raises
         ------
@@ -242,7 +238,7 @@ class Trainer:
         if self.progress.step == config.steps:
             self.report(f"the run is finished already, with {config.steps} steps")
         elif self.progress.step:
-            self.report(f"going on after step {self.progress.step}")
+            self.report(f"resuming after step {self.progress.step}")
         else:
             self._evaluate()
         if self.schedule.nodes > 1 and self.algorithm.rounds(config.steps):

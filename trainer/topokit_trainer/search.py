@@ -112,11 +112,15 @@ def search_active(
 ) -> SearchResult:
     """Find the number of active nodes; under a launcher every rank calls this with the same arguments.
 
-    schedule: see `plan_search`
-    config: of each of the two runs. Their folders ``together`` and ``everyone`` go into ``out``, beside
-        ``search.json``, the schedule with the best number, and its averaged model.
-    report: gets lines for people, on rank 0
-    **parts: as for `topokit_trainer.train`
+    Parameters
+    ----------
+    schedule : Schedule
+        See `plan_search`.
+    config : TrainConfig
+        Of each of the two runs. Their folders ``together`` and ``everyone`` go into ``out``, beside ``search.json``,
+        the schedule with the best number, and its averaged model.
+    world, report, **parts
+        As for `topokit_trainer.Trainer`.
 
     Notes
     -----

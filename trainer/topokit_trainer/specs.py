@@ -66,7 +66,7 @@ def parse_compressor(text: str, option: str = "--compressor") -> tuple[Stage, ..
 
 @dataclass(frozen=True)
 class Trigger:
-    """Thresholds of an event trigger: node i speaks where ||x_i - hat x_i||^2 > c_t eta^2.
+    """Thresholds of an event trigger: node i sends when ||x_i - hat x_i||^2 > c_t eta^2.
 
     numbers: c; c_0, increment, steps between two increments and (optional) the step after which it stays; c_0 and
         exponent

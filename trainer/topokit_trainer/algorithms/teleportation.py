@@ -216,10 +216,10 @@ class Teleportation(LocalUpdates):
         # A rank without tokens learns from the senders that something comes: until then it waits for nothing.
         for peer in plan.mixed.sends:
             if peer not in holding:
-                world.announce(f"round {t}, {world.rank} to {peer}")
+                world.notify(f"round {t}, {world.rank} to {peer}")
         if world.rank not in holding:
             for peer in plan.mixed.receives:
-                world.await_word(f"round {t}, {peer} to {world.rank}")
+                world.wait_for(f"round {t}, {peer} to {world.rank}")
         parameters, mixed = nodes.parameters, []
         received = nodes.exchange.start([(plan.mixed, parameters), (plan.moved, carried)]).wait()
         for x, arrived in zip(parameters, received, strict=False):

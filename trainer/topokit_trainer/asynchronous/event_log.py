@@ -11,7 +11,7 @@ from typing import Any
 SENTENCES = {
     "lost": "was lost after {gradients} gradients",
     "back": "came back",
-    "rejoined": "was started again and came back",
+    "rejoined": "was restarted and has rejoined",
     "left": "left after {gradients} gradients",
     "fetched": "goes on with the parameters of rank {of}",
     "kept": "found nobody to give it newer parameters, and goes on with its own",

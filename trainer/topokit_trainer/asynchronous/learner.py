@@ -116,7 +116,7 @@ class Learner:
         return saved
 
     def restore(self, snapshot: Snapshot) -> None:
-        """Go on from a snapshot of this node."""
+        """Resume from a snapshot of this node."""
         load_node_states(self.nodes, [snapshot | {"parameters": snapshot["x"]}])
         if len(self._schedulers) != len(snapshot["schedulers"]):
             raise InputError("the run was started with another scheduler; give that one, another --out, or --overwrite")

@@ -41,7 +41,7 @@ class Recorder:
                 store.set("folder", json.dumps(self._prepare(engine, given)))
             found = json.loads(store.get("folder"))
         except RuntimeError as error:
-            raise TopokitError(f"rank 0 did not come to the start: {reason_of(error)}") from error
+            raise TopokitError(f"rank 0 did not join the rendezvous: {reason_of(error)}") from error
         if "refused" in found:
             raise InputError(found["refused"])
         if found["schedule"] != self.schedule.content_hash:
@@ -96,7 +96,7 @@ class Recorder:
         nodes = torch.tensor([[s.get(name, math.nan) for name in MEASURED] for s in snapshots], dtype=torch.float64)
         quality = figures(self.evaluator.measure([self.evaluator.average])[0], nodes)
         here = [s for s in snapshots if s["mark"] == step] or snapshots
-        # The clock of a rank that was started again has stood still meanwhile.
+        # The clock of a restarted rank has stood still meanwhile.
         seconds, gradients = max(s["seconds"] for s in here), sum(s["count"] for s in snapshots)
         samples = sum(s["train_count"] for s in here)
         since = seconds - before["seconds"] if before else 0.0

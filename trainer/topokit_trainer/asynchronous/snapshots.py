@@ -1,4 +1,4 @@
-"""Snapshots: what every rank leaves of its node at some steps, to be evaluated and to go on from.
+"""Snapshots: what every rank leaves of its node at some steps, to be evaluated and to resume from.
 
 A step is counted by what an average node has taken. ``marks/00000050/rank-00003.pt`` is rank 3's snapshot at step 50,
 and ``marks/stopped/rank-00003.pt`` one that it wrote because it was asked to stop. No rank waits for another, and one
@@ -47,7 +47,7 @@ class Snapshots:
                 (self.out / "summary.json").unlink(missing_ok=True)
         elif (self.out / "checkpoints").exists() or (self.out / "metrics.jsonl").exists():
             raise InputError(
-                f"{self.out} holds a run that was not asynchronous, with which this one cannot go on; use another "
+                f"{self.out} holds a run that was not asynchronous, which this one cannot resume; use another "
                 "--out or --overwrite"
             )
         self.folder.mkdir(parents=True, exist_ok=True)
@@ -70,7 +70,7 @@ class Snapshots:
     def newest(self, rank: int) -> Snapshot | None:
         """Return a rank's newest snapshot, None where there is none."""
         path = self._stopped(rank) if self._stopped(rank).exists() else self._newest_file(rank)
-        return None if path is None else read_state(path, "remove that file to go on from an older one")
+        return None if path is None else read_state(path, "remove that file to resume from an older one")
 
     def at(self, rank: int, step: int) -> Snapshot | None:
         """Return a rank's snapshot at a step, or else its newest one; None where none can be read."""

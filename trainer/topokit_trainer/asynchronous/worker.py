@@ -145,7 +145,7 @@ class Worker:
                 self.report(f"note: {note}")
             self.report(f"gradients: {self.engine}")
             if resumed:
-                self.report(f"going on after step {max(self.step, 0)}")
+                self.report(f"resuming after step {max(self.step, 0)}")
         self._started = time.perf_counter()
         if not self.peers.incarnation:
             self._save_if_due()  # step 0, before a faster neighbour can average with this node
@@ -292,13 +292,13 @@ class Worker:
         """Take over a neighbour's parameters after an absence; the optimizer starts anew with them."""
         near = [rank for rank, _ in self.near]
         order = [*near, *sorted(set(range(self.world.size)).difference(near, [self.rank]))]
-        # Who was started again hears of the others one by one.
+        # A restarted rank hears of the others one by one.
         self.peers.wait(lambda: not self.peers.living().isdisjoint(near), self.config.lost_after)
         for rank in order:
             if rank in self.peers.living():
                 try:
                     self.gossip.fetch_from(rank)
-                except OSError:  # it has ended, or was itself started again
+                except OSError:  # it has ended, or was itself restarted
                     continue
                 self.learner.forget()
                 self._log("fetched", self.rank, of=rank)

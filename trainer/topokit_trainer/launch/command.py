@@ -15,7 +15,7 @@ from topokit.schedule import Schedule
 from topokit_trainer.config import TrainConfig, add_arguments, config_from_arguments
 from topokit_trainer.config_file import read_run
 from topokit_trainer.launch.forked import end_with
-from topokit_trainer.record.telemetry import Metrics, Reporter, way_on
+from topokit_trainer.record.telemetry import Metrics, Reporter, how_to_resume
 
 FAILED, REFUSED, INTERRUPTED = 1, 2, 130  # exit statuses; REFUSED tells the launcher that a restart is useless
 LAUNCHED = "TOPOKIT_LAUNCHED"  # in the environment of a rank whose launcher reports its errors
@@ -45,16 +45,13 @@ def run_schedule(schedule_path: str, config: TrainConfig, report: Reporter | Non
                 schedule = early or Schedule.load(schedule_path)
             if config.search_active:
                 metrics = search_active(schedule, config, world, line.say, on_step=line.show).metrics
-                folders = [config.out / name for name in ("together", "everyone")] if config.out else []
-                folders = [folder for folder in folders if (folder / "summary.json").exists()]
             else:
                 trainer = Trainer(schedule, config, world, on_step=line.show, report=line.say)
                 metrics = trainer.run().metrics
                 world = trainer.world  # others may be lost, and another rank be the first
-                folders = [config.out] if config.out else []
-            if world.rank == 0:
-                for folder in folders:
-                    plot_run(folder, line.say)
+            if world.rank == 0 and config.out:
+                for summary in config.out.glob("*/summary.json" if config.search_active else "summary.json"):
+                    plot_run(summary.parent, line.say)
             if config.on_failure == "stop":  # otherwise a rank that is lost now is no one's loss
                 world.barrier()
         return metrics
@@ -88,7 +85,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             return _explain(error)
     except KeyboardInterrupt:
         if under_torchrun and os.environ.get("RANK") == "0":
-            _report(f"interrupted: {way_on(config)}")
+            _report(f"interrupted: {how_to_resume(config)}")
         return INTERRUPTED
     return 0
 

@@ -24,7 +24,7 @@ from topokit_trainer.launch.rank_processes import POLL, Exit, RankProcesses
 from topokit_trainer.ranks.process_group import kind_of_device
 from topokit_trainer.ranks.signals import stop_request
 from topokit_trainer.ranks.world import World
-from topokit_trainer.record.telemetry import Reporter, make_folder, way_on, write_json
+from topokit_trainer.record.telemetry import Reporter, how_to_resume, make_folder, write_json
 
 RESTARTS = 3  # of each rank of an asynchronous run
 FIRST_BACKOFF = 1.0  # seconds before a rank is restarted: each time twice as long
@@ -64,7 +64,7 @@ def start_ranks(
     words = ["-m", "topokit_trainer", schedule_path, *arguments_from_config(config), *([] if report else ["--quiet"])]
     status = Launcher(words, processes, config, survival, say).run()
     if status == INTERRUPTED and not real_clock:  # whose ranks tell themselves
-        say(way_on(config))
+        say(how_to_resume(config))
     return status
 
 
@@ -152,7 +152,7 @@ class Launcher:
             return first.status
         hint = " (as the system does when memory runs out)" if first.signal_name == "SIGKILL" else ""
         lost = f"rank {min(stopped)} was stopped by a signal" if stopped and first.status > 0 else f"{first}{hint}"
-        raise TopokitError(f"{lost}, which ended the run; {way_on(self.config)}")
+        raise TopokitError(f"{lost}, which ended the run; {how_to_resume(self.config)}")
 
     def _go_on_without(self, one: Exit, restarts: int) -> None:
         who, starts = f"{one} ({one.reason})" if one.reason and one.status > 0 else str(one), self._starts[one.rank]
@@ -162,7 +162,7 @@ class Launcher:
         elif starts <= restarts:
             backoff = FIRST_BACKOFF * 2 ** min(starts - 1, DOUBLINGS)
             self._due[one.rank] = time.monotonic() + backoff
-            self.report(f"{who}; it is started again in {backoff:.0f} s ({starts} of {restarts})")
+            self.report(f"{who}; it is restarted in {backoff:.0f} s ({starts} of {restarts})")
         else:
             used = f" and has used all its restarts ({restarts})" if restarts else ""
             self.report(f"{who}{used}; the others go on without it")

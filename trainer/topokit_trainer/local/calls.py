@@ -36,7 +36,7 @@ def stacked(parts: Sequence[Any]) -> Any:
 
 
 def placed(inputs: Any, device: torch.device, dtype: torch.dtype) -> Any:
-    """Put inputs on a device; floating-point ones take the number type of the parameters."""
+    """Put inputs on a device; floating-point ones take the dtype of the parameters."""
     if isinstance(inputs, NamedTensors):
         return NamedTensors({name: placed(tensor, device, dtype) for name, tensor in inputs.tensors.items()})
     return inputs.to(device, dtype if inputs.is_floating_point() else inputs.dtype)

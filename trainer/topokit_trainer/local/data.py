@@ -15,7 +15,6 @@ from typing import Any, cast
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor
 from torch.utils.data import Dataset, IterableDataset, Subset, TensorDataset
 
@@ -81,22 +80,17 @@ def given_data(data: Any, wanted: str = "data must be a pair") -> Data:
 
 def digits() -> Data:
     """Scikit-learn's digits, scaled to [0, 1]; every fifth image is for testing."""
-    images, labels = _digits_of_sklearn()
-    return hold_out_fifth(torch.from_numpy(images).to(torch.float32).unsqueeze(1) / 16, torch.from_numpy(labels).long())
+    # Read from its file: importing the package costs every rank half as much as PyTorch does.
+    package = find_spec("sklearn")
+    path = Path(package.origin).parent / "datasets/data/digits.csv.gz" if package and package.origin else None
+    if path and path.is_file():
+        rows = np.loadtxt(path, delimiter=",")
+    else:
+        from sklearn.datasets import load_digits  # which knows where its file is, or is not installed
 
-
-def _digits_of_sklearn() -> tuple[NDArray[Any], NDArray[Any]]:
-    """Read scikit-learn's file: importing the package costs every rank half as much as PyTorch does."""
-    found = find_spec("sklearn")
-    for folder in (found and found.submodule_search_locations) or ():
-        path = Path(folder) / "datasets" / "data" / "digits.csv.gz"
-        if path.is_file():
-            rows = np.loadtxt(path, delimiter=",")
-            return rows[:, :-1].reshape(-1, 8, 8), rows[:, -1]
-    from sklearn.datasets import load_digits  # which knows where its file is, or is not installed
-
-    bunch = load_digits()
-    return bunch.images, bunch.target
+        rows = np.column_stack(load_digits(return_X_y=True))
+    images = torch.from_numpy(rows[:, :-1]).to(torch.float32).reshape(-1, 1, 8, 8)
+    return hold_out_fifth(images / 16, torch.from_numpy(rows[:, -1]).long())
 
 
 def mnist(folder: Path) -> Data:

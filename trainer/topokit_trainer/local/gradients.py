@@ -177,7 +177,7 @@ def choose_engine(
     obstacle = obstacle or _vmap_obstacle(stacks, loss, traits, batch)
     if obstacle is not None:
         if wanted != "auto":
-            raise InputError(f"--gradients {wanted} cannot be had for this model: {obstacle}; use loop or auto")
+            raise InputError(f"--gradients {wanted} does not work with this model: {obstacle}; use loop or auto")
         return loop, obstacle
     vmapped = (CompiledGradients if wanted == "compiled" else VmapGradients)(stacks, loss)
     if wanted != "auto":

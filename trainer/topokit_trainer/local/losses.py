@@ -23,13 +23,16 @@ def cross_entropy(outputs: Any, targets: Tensor) -> Tensor:
     for images.
     """
     found = answer(outputs)
-    if isinstance(found, tuple):
-        return found[1]
+    return found[1] if isinstance(found, tuple) else _on_any_axis(found, targets, prefer_last=targets.ndim == 2)
+
+
+def _on_any_axis(logits: Tensor, targets: Tensor, prefer_last: bool = False) -> Tensor:
+    """Return PyTorch's cross entropy, also with classes on the last axis instead of the second."""
     if targets.ndim > 1:
-        last, second = _fits(found, targets)
-        if last and (targets.ndim == 2 or not second):
-            found, targets = found.flatten(0, -2), targets.flatten()
-    return functional.cross_entropy(found, targets)
+        last, second = _fits(logits, targets)
+        if last and (prefer_last or not second):
+            logits, targets = logits.flatten(0, -2), targets.flatten()
+    return functional.cross_entropy(logits, targets)
 
 
 def _fits(logits: Tensor, targets: Tensor) -> tuple[bool, bool]:
@@ -49,14 +52,6 @@ def loss_of_logits(loss: LossFunction) -> LossFunction:
         return loss
     own = _on_any_axis if loss is functional.cross_entropy else loss
     return lambda outputs, targets: own(logits_of(outputs), targets)
-
-
-def _on_any_axis(logits: Tensor, targets: Tensor) -> Tensor:
-    """Return PyTorch's cross entropy, also where classes can only be on the last axis instead of the second."""
-    last, second = _fits(logits, targets)
-    if last and not second:
-        logits, targets = logits.flatten(0, -2), targets.flatten()
-    return functional.cross_entropy(logits, targets)
 
 
 def _last(values: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:

@@ -1,7 +1,7 @@
 """Node-stacked parameters: the models of the nodes on this rank, as rows of a few contiguous tensors.
 
 Every algorithm works on these stacks, so the same code runs one node on a rank or a thousand. A stack holds the
-parameters of one optimizer group and one number type; parameters are views into it. Tied parameters appear once, frozen
+parameters of one optimizer group and one dtype; parameters are views into it. Tied parameters appear once, frozen
 ones not at all. Buffers that training changes (BatchNorm's statistics) have a row for each node as well.
 """
 
@@ -76,29 +76,28 @@ class NodeStacks:
         self.stacks: list[nn.Parameter] = []
         self.group_of: list[int] = []
         self.wide: list[Tensor] = []
-        self._slopes: list[Tensor] = []
+        self._all_gradients: list[Tensor] = []
         for group, names in enumerate(groups):
             if lazy := [name for name in names if is_lazy(parameters[name])]:
                 raise InputError(f"parameter {lazy[0]} has no shape yet; run the lazy model once where it is made")
             if empty := [name for name in names if not parameters[name].numel()]:
                 raise InputError(f"parameter {empty[0]} has no values; leave it out, or freeze it")
-            kinds = list(dict.fromkeys((parameters[n].dtype, parameters[n].device) for n in names))
-            for dtype, device in kinds:
+            kinds: dict[tuple[torch.dtype, torch.device], dict[str, Tensor]] = {}
+            for name in names:
+                kinds.setdefault((parameters[name].dtype, parameters[name].device), {})[name] = parameters[name]
+            for (dtype, _), members in kinds.items():
                 if not dtype.is_floating_point:
                     raise InputError(f"parameters of type {dtype} cannot be averaged; use floating point")
-                offset, members = 0, []
-                for name in names:
-                    p = parameters[name]
-                    if (p.dtype, p.device) == (dtype, device):
-                        self.slots.append(Slot(name, p.shape, len(self.stacks), slice(offset, offset + p.numel())))
-                        members.append(p.detach().reshape(-1))
-                        offset += p.numel()
-                wide = torch.cat(members).repeat(copies * rows, 1)
+                offset = 0
+                for name, p in members.items():
+                    self.slots.append(Slot(name, p.shape, len(self.stacks), slice(offset, offset + p.numel())))
+                    offset += p.numel()
+                wide = torch.cat([p.detach().reshape(-1) for p in members.values()]).repeat(copies * rows, 1)
                 stack = nn.Parameter(wide[:rows])
                 stack.grad = torch.zeros_like(stack)
                 self.stacks.append(stack)
                 self.wide.append(wide)
-                self._slopes.append(stack.grad)
+                self._all_gradients.append(stack.grad)
                 self.group_of.append(group)
         if not self.stacks:
             raise InputError("the model has no parameters to train")
@@ -116,10 +115,10 @@ class NodeStacks:
     def occupy(self, rows: int) -> None:
         """Use the first rows only (at most as many as there were at the start); the others keep their memory."""
         self.rows = rows
-        for stack, wide, slopes in zip(self.stacks, self.wide, self._slopes, strict=True):
+        for stack, wide, gradients in zip(self.stacks, self.wide, self._all_gradients, strict=True):
             stack.grad = None
             stack.data = wide[:rows]
-            stack.grad = slopes[:rows]
+            stack.grad = gradients[:rows]
 
     @property
     def bytes_per_node(self) -> int:

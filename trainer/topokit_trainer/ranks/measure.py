@@ -18,14 +18,14 @@ from itertools import combinations, zip_longest
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
-from topokit.errors import InputError, count
+from topokit.errors import InputError, TopokitError, count
 from topokit.matrix import FloatArray
 from topokit.network import Host, Link, Network, Site, message_seconds
 from topokit.network.sites import find_sites
 from topokit_trainer.config import TrainConfig
-from topokit_trainer.ranks.probes import TRIPS, Flow, PairTime, Probes, lost_ranks
+from topokit_trainer.ranks.probes import TRIPS, Flow, PairTime, Probes
 from topokit_trainer.ranks.process_group import open_world
-from topokit_trainer.ranks.world import World
+from topokit_trainer.ranks.world import BrokenOffError, PeerLostError, World, reason_of
 
 SECONDS = 0.2  # that the largest message takes, if there is time
 LEAST_SECONDS = 0.005
@@ -94,14 +94,6 @@ class Measurement:
         }
 
 
-class _Place(NamedTuple):
-    """Where a rank runs: ranks that agree in machine and network share a network card."""
-
-    name: str
-    machine: str
-    network: str
-
-
 def run_measurement(
     settings: MeasureSettings,
     path: str | Path | None,
@@ -115,24 +107,30 @@ def run_measurement(
             "torchrun --nproc-per-node 8 -m topokit_cli measure --out links.csv"
         )
     config = TrainConfig(device=settings.device, backend=settings.backend, timeout=settings.timeout)
-    with lost_ranks(), open_world(config) as world:
-        with world.agreed():
-            if world.rank == 0 and path is not None and not Path(path).parent.is_dir():
-                raise InputError(f"cannot write {path}: the folder {Path(path).parent} does not exist")
-        cost = None if step is None else step(world)
-        found = replace(measure(world, settings, report), step=cost)
-        with world.agreed():
-            if world.rank == 0 and path is not None:
-                found.network.save(path)
-        world.barrier()
+    try:
+        with open_world(config) as world:
+            with world.agreed():
+                if world.rank == 0 and path is not None and not Path(path).parent.is_dir():
+                    raise InputError(f"cannot write {path}: the folder {Path(path).parent} does not exist")
+            cost = None if step is None else step(world)
+            found = replace(measure(world, settings, report), step=cost)
+            with world.agreed():
+                if world.rank == 0 and path is not None:
+                    found.network.save(path)
+            world.barrier()
+    except (RuntimeError, BrokenOffError) as error:
+        cause = error.__cause__ or error
+        reason = cause.reason if isinstance(cause, PeerLostError) else reason_of(cause)
+        raise TopokitError(
+            f"measuring failed: a rank is lost, or took longer than --timeout ({reason}); start all ranks again"
+        ) from error
     return found
 
 
 def measure(world: World, settings: MeasureSettings, report: Callable[[str], None] = lambda line: None) -> Measurement:
     """Measure the network between at least two ranks; every rank gets the result, and rank 0 reports progress."""
     say = report if world.rank == 0 else (lambda line: None)
-    with lost_ranks():
-        hosts = _hosts(world.gather(_place()))
+    hosts = _hosts(world.gather(_place()))
     every_pair = settings.every_pair or all(len(ranks) == 1 for ranks in hosts.values())
     steps = [[pair for pair in step if world.linked(*pair)] for step in pair_steps(list(hosts.values()), every_pair)]
     seconds = _affordable(len(steps), len(hosts), settings)
@@ -198,24 +196,25 @@ def pair_steps(hosts: Sequence[Sequence[int]], every_pair: bool) -> list[list[Pa
     return steps
 
 
-def _place() -> _Place:
+def _place() -> tuple[str, str]:
+    """Return the name of this host, and its machine and network namespace: ranks that agree in these share a card."""
     name = socket.gethostname().split(".")[0]
-    machine, network = name, ""
+    machine, namespace = name, ""
     with suppress(OSError):
         machine = Path("/proc/sys/kernel/random/boot_id").read_text()
     with suppress(OSError):
-        network = os.readlink("/proc/self/ns/net")
-    return _Place(name, machine, network)
+        namespace = os.readlink("/proc/self/ns/net")
+    return name, f"{machine} {namespace}"
 
 
-def _hosts(places: Sequence[_Place]) -> dict[str, list[int]]:
+def _hosts(places: Sequence[tuple[str, str]]) -> dict[str, list[int]]:
     """Return the ranks of each host under a name of its own."""
-    groups: dict[tuple[str, str], list[int]] = {}
-    for rank, place in enumerate(places):
-        groups.setdefault((place.machine, place.network), []).append(rank)
+    groups: dict[str, list[int]] = {}
+    for rank, (_, card) in enumerate(places):
+        groups.setdefault(card, []).append(rank)
     named: dict[str, list[int]] = {}
     for ranks in groups.values():
-        plain = "".join(c if c.isalnum() or c in "-_" else "-" for c in places[ranks[0]].name) or "host"
+        plain = "".join(c if c.isalnum() or c in "-_" else "-" for c in places[ranks[0]][0]) or "host"
         base = f"host-{plain}" if plain.isdecimal() or plain in ("host", "from", "fabric") else plain
         name, k = base, 2
         while name in named:

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import statistics
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -13,8 +12,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from topokit.errors import TopokitError
-from topokit_trainer.ranks.world import PeerLostError, World
+from topokit_trainer.ranks.world import World
 
 FIRST = 64 * 1024  # bytes with which the search for a telling size begins
 PINGS = 30  # round trips of a pair, at most
@@ -186,15 +184,3 @@ class Probes:
         n = self.world.size
         flows = [Flow(rank, (rank + offset) % n, 8) for rank in range(n) for offset in range(1, peers + 1)]
         return statistics.median(self.send_all(flows) for _ in range(ROUNDS))
-
-
-@contextmanager
-def lost_ranks() -> Iterator[None]:
-    """Say in one sentence that a rank is gone."""
-    try:
-        yield
-    except (RuntimeError, PeerLostError) as error:
-        reason = error.reason if isinstance(error, PeerLostError) else str(error).splitlines()[0]
-        raise TopokitError(
-            f"measuring broke off: a rank is lost, or took longer than --timeout ({reason}); start all ranks again"
-        ) from error

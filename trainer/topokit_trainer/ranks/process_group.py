@@ -7,6 +7,7 @@ import socket
 import uuid
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 from stat import S_ISSOCK
@@ -14,15 +15,15 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
+from torch.distributed import PrefixStore, Store, TCPStore  # type: ignore[attr-defined]
 
 from topokit.errors import InputError
 from topokit_trainer.config import TrainConfig
 from topokit_trainer.ranks.error_file import record_errors
-from topokit_trainer.ranks.firewalls import Connections, probe_connections
+from topokit_trainer.ranks.firewalls import probe_connections
 from topokit_trainer.ranks.interfaces import NAME, check_interface, choose_interface
 from topokit_trainer.ranks.liveness import explain_failures
-from topokit_trainer.ranks.run_store import agree_on_run, gather, launcher_store, open_store, program_store
+from topokit_trainer.ranks.run_store import agree_on_run, gather, launcher_store, open_store
 from topokit_trainer.ranks.world import World, collective
 
 
@@ -100,28 +101,21 @@ def _settings(config: TrainConfig, device: torch.device) -> Iterator[None]:
 def _group_of_launcher(config: TrainConfig, device: torch.device) -> Iterator[World]:
     before = tcp_connections()
     needs_all = "--on-failure reweight" if config.on_failure == "reweight" else ""
-    backend, why, store, firewalled = make_group(device, config.backend, config.timeout, needs_all)
-    failed = True
+    world, failed = make_group(device, config.backend, config.timeout, needs_all), True
     try:
-        connections = tcp_connections([int(os.environ["MASTER_PORT"])]) - before
-        yield World(
-            dist.get_rank(), dist.get_world_size(), device, backend, store, connections, why=why, firewalled=firewalled
-        )
+        yield replace(world, connections=tcp_connections([int(os.environ["MASTER_PORT"])]) - before)
         failed = False
     finally:
-        # There is none where ranks were lost, and the others could not find together. After an error NCCL may wait here
-        # for ranks that have gone, so that nobody would see the error.
-        if dist.is_initialized() and not (failed and backend == "nccl"):
+        # There is none where ranks were lost, and the others could not make a new one. After an error NCCL may wait
+        # here for ranks that have gone, so that nobody would see the error.
+        if dist.is_initialized() and not (failed and world.backend == "nccl"):
             dist.destroy_process_group()
 
 
 def make_group(
     device: torch.device, asked: str = "auto", timeout: float = 600.0, needs_all: str = "GossipMixer"
-) -> tuple[str, str, Store, Connections | None]:
-    """Make the default process group; return backend, why, store and firewalled, as `World` has them.
-
-    needs_all: who needs connections between all pairs of ranks, if anybody
-    """
+) -> World:
+    """Make the default process group; ``needs_all`` names what needs connections between all pairs of ranks."""
     launched = launcher_store(timeout)
     rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
     run = agree_on_run(launched, timeout)
@@ -158,7 +152,7 @@ def make_group(
         )
     if firewalled is not None:
         firewalled.open_inside_host()
-    return backend, why, store, firewalled
+    return World(rank, size, device, backend, store, why=why, firewalled=firewalled)
 
 
 @contextmanager
@@ -185,23 +179,21 @@ def choose_backend(asked: str, devices: Sequence[str]) -> tuple[str, str]:
     >>> choose_backend("nccl", ["GPU 1", "cpu"])
     Traceback (most recent call last):
     ...
-    topokit.errors.InputError: --backend nccl needs a GPU of its own for each rank, and rank 1 has none; use gloo
+    topokit.errors.InputError: --backend nccl needs a GPU of its own for each rank, and rank 1 has no GPU; use gloo
     """
     obstacle = ""
     for rank, device in enumerate(devices):
-        if device == "cpu" or device in devices[:rank]:
-            shared = f"ranks {devices.index(device)} and {rank} share a GPU"
-            obstacle = f"rank {rank} has none" if device == "cpu" else shared
-            break
+        if device == "cpu":
+            obstacle = obstacle or f"rank {rank} has no GPU"
+        elif device in devices[:rank]:
+            obstacle = obstacle or f"ranks {devices.index(device)} and {rank} share a GPU"
     if asked == "nccl" and obstacle:
         raise InputError(f"--backend nccl needs a GPU of its own for each rank, and {obstacle}; use gloo")
     if asked != "auto":
         return asked, ""
     if not obstacle:
         return "nccl", "each rank has a GPU of its own"
-    if set(devices) == {"cpu"}:
-        return "gloo", ""
-    return "gloo", f"through host memory, as {obstacle.replace('has none', 'has no GPU')}"
+    return "gloo", "" if set(devices) == {"cpu"} else f"through host memory, as {obstacle}"
 
 
 @contextmanager
@@ -216,12 +208,12 @@ def _group_of_program(config: TrainConfig, device: torch.device) -> Iterator[Wor
         )
     if config.backend not in ("auto", backend):
         raise InputError(
-            f"--backend {config.backend} cannot be had in a program whose process group has {backend}; leave it out, "
+            f"--backend {config.backend} cannot be set in a program whose process group has {backend}; leave it out, "
             "or give it to init_process_group"
         )
     if config.timeout not in (TrainConfig.timeout, _program_timeout(device)):
         raise InputError(
-            f"--timeout {config.timeout:g} cannot be had in a program whose process group has a time-out of its own; "
+            f"--timeout {config.timeout:g} cannot be set in a program whose process group has a time-out of its own; "
             "leave it out, or give it to init_process_group"
         )
     if config.on_failure == "reweight":
@@ -235,9 +227,14 @@ def _group_of_program(config: TrainConfig, device: torch.device) -> Iterator[Wor
 def _store_of_program(timeout: float) -> Store:
     """Open the store that the program's process group was made with, for one run of all its ranks."""
     run = [uuid.uuid4().hex]
-    with collective("a meeting of all ranks"):
+    with collective("a barrier"):
         dist.broadcast_object_list(run)
-    return PrefixStore(f"topokit {run[0]}", program_store(timeout))
+    store = dist.distributed_c10d._get_default_store()
+    while isinstance(store, PrefixStore):
+        store = store.underlying_store
+    if isinstance(store, TCPStore):  # a connection of its own, beside that of the group
+        store = TCPStore(store.host, store.port, wait_for_workers=False, timeout=timedelta(seconds=timeout))
+    return PrefixStore(f"topokit {run[0]}", store)
 
 
 def _program_timeout(device: torch.device) -> float | None:

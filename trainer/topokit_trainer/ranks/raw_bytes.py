@@ -1,4 +1,4 @@
-"""Tensors as bytes: so every backend carries all number types, and ranks can tell whether they hold the same."""
+"""Tensors as bytes: so every backend carries all dtypes, and ranks can tell whether they hold the same."""
 
 from __future__ import annotations
 

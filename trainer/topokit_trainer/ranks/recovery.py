@@ -42,11 +42,11 @@ def require_recoverable(config: TrainConfig, world: World) -> None:
     """Refuse what cannot go on without lost ranks."""
     option = "--on-failure reweight"
     if config.outer_every:
-        raise InputError(f"{option} cannot be had with outer steps, whose momentum all nodes share; leave one of them")
+        raise InputError(f"{option} does not work with outer steps, whose momentum all nodes share; leave one of them")
     if config.momentum_mixing == "quasi-global":
         raise InputError(f"{option} goes with --momentum-mixing local or mixed: quasi-global learns from torn rounds")
     if world.backend == "nccl":
-        raise InputError(f"{option} needs --backend gloo: NCCL's ranks cannot find together again in a running process")
+        raise InputError(f"{option} needs --backend gloo: NCCL cannot make a new process group after a loss")
 
 
 class Recovery:

@@ -94,7 +94,7 @@ def agree_on_run(store: Store, timeout: float) -> str:
         try:
             run = store.get(f"topokit answer {own}").decode()
         except (dist.DistError, RuntimeError) as error:
-            raise TopokitError(f"rank 0 did not come to the start: {str(error).splitlines()[0]}") from error
+            raise TopokitError(f"rank 0 did not join the rendezvous: {str(error).splitlines()[0]}") from error
         store.set(f"{run} {rank}", "")
         return run
     run, until = f"topokit {own}", time.monotonic() + timeout
@@ -109,13 +109,3 @@ def agree_on_run(store: Store, timeout: float) -> str:
             raise TopokitError(f"rank {missing[0]} did not start within {timeout:g} seconds")
         time.sleep(POLL)
     return run
-
-
-def program_store(timeout: float) -> Store:
-    """Connect to the store that the program's process group was made with, beside the group's own connection."""
-    store = dist.distributed_c10d._get_default_store()
-    while isinstance(store, PrefixStore):
-        store = store.underlying_store
-    if not isinstance(store, TCPStore):
-        return store
-    return TCPStore(store.host, store.port, is_master=False, wait_for_workers=False, timeout=timedelta(seconds=timeout))

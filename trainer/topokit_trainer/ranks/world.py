@@ -24,9 +24,9 @@ from topokit_trainer.ranks.raw_bytes import as_bytes
 from topokit_trainer.ranks.run_store import FAILED
 
 SHOWN = 8  # ranks named in a message
-AGAIN = "start the same command again; it goes on from the last checkpoint, if --out has one"
+AGAIN = "start the same command again; it resumes from the last checkpoint, if --out has one"
 WAIT_SLICE = 5.0  # seconds of one wait in the store; signals are handled in between
-# Words of gloo and NCCL where another process is gone, silent, or out of reach. Their other errors begin at this rank.
+# Messages of gloo and NCCL when another process is dead, silent or unreachable. Their other errors are local.
 CONTACT = re.compile(r"peer|connect|socket|pipe|network|unreachable|aborted|closed|time[d-]? ?out", re.IGNORECASE)
 TIMED_OUT = re.compile(r"timed? ?out", re.IGNORECASE)
 
@@ -46,8 +46,8 @@ class PeerLostError(BrokenOffError):
         super().__init__(self.sentence(f"{'a rank' if peer is None else f'rank {peer}'} is lost{late}"))
 
     def sentence(self, cause: str) -> str:
-        """Say what broke off, and why."""
-        return f"{self.what} broke off: {cause} ({self.reason}); {AGAIN}"
+        """Say what failed, and why."""
+        return f"{self.what} failed: {cause} ({self.reason}); {AGAIN}"
 
 
 def is_lost_contact(error: BaseException) -> bool:
@@ -137,7 +137,7 @@ class World:
         if self.backend is None:
             return lambda: tensor
         host = (tensor.cpu() if self.staged else tensor).contiguous()
-        with collective("a sum over all ranks"):
+        with collective("an all-reduce"):
             if self.firewalled is not None:
                 tensor.detach().copy_(self.firewalled.sum(host.detach()))
                 return lambda: tensor
@@ -146,7 +146,7 @@ class World:
                 work.wait()
 
         def finish() -> Tensor:
-            with collective("a sum over all ranks"):
+            with collective("an all-reduce"):
                 work.wait()
             return tensor if host is tensor else tensor.copy_(host)
 
@@ -157,7 +157,7 @@ class World:
         if self.backend is None:
             return [value]
         values: list[Any] = [None] * self.size
-        with collective("a gathering of all ranks"):
+        with collective("an all-gather"):
             if self.firewalled is not None:
                 return [pickle.loads(data) for data in self.firewalled.gather(pickle.dumps(value))]
             dist.all_gather_object(values, value, group=self.group)
@@ -171,7 +171,7 @@ class World:
             return [one.to(tensor.device) for one in self.gather(tensor.detach().cpu().clone())]
         host = (tensor.cpu() if self.staged else tensor).contiguous()
         found = [torch.empty_like(host) for _ in range(self.size)]
-        with collective("a gathering of all ranks"):  # as bytes: gloo does not know all types
+        with collective("an all-gather"):  # as bytes: gloo does not know all types
             dist.all_gather([as_bytes(one) for one in found], as_bytes(host), group=self.group)
         return [one.to(tensor.device) for one in found]
 
@@ -184,16 +184,16 @@ class World:
         if self.firewalled is not None:
             self.sum(torch.zeros(1))
         elif self.backend is not None:
-            with collective("a meeting of all ranks"):
+            with collective("a barrier"):
                 dist.barrier(group=self.group)
 
-    def announce(self, name: str) -> None:
+    def notify(self, name: str) -> None:
         """Set the key that another rank waits for."""
         if self.store is not None:
             self.store.set(name, "")
 
-    def await_word(self, name: str) -> None:
-        """Sleep until another rank has announced this name, however long that takes; then forget it."""
+    def wait_for(self, name: str) -> None:
+        """Sleep until another rank has set this key, without a time-out; then delete it."""
         if self.store is None:
             return
         while True:
@@ -201,7 +201,7 @@ class World:
                 self.store.wait([name], timedelta(seconds=WAIT_SLICE))
             except RuntimeError as error:
                 if not TIMED_OUT.search(str(error)):
-                    raise TopokitError(f"the store of the run is lost: {str(error).splitlines()[0]}") from error
+                    raise TopokitError(f"the store of the run is lost: {reason_of(error)}") from error
                 if self.store.check([FAILED]):
                     reason = self.store.get(FAILED).decode()
                     raise TopokitError(f"another rank has failed ({reason}); {AGAIN}") from error
@@ -210,16 +210,16 @@ class World:
                 return
 
     def meet(self, name: str) -> None:
-        """Sleep until all ranks have come to this point, however long that takes."""
+        """Wait for all ranks in the store: a barrier without a time-out."""
         if self.store is None:
             return
         if self.store.add(f"{name} count", 1) == self.size:
             self.store.delete_key(f"{name} count")
             for rank in range(self.size):
                 if rank != self.rank:
-                    self.announce(f"{name} {rank}")
+                    self.notify(f"{name} {rank}")
         else:
-            self.await_word(f"{name} {self.rank}")
+            self.wait_for(f"{name} {self.rank}")
 
     @contextmanager
     def agreed(self) -> Iterator[None]:
@@ -227,14 +227,13 @@ class World:
         failure: str | None = None
         try:
             yield
-        except Exception as error:
+        except TopokitError as error:
             if self.size == 1:
                 raise
-            expected = isinstance(error, TopokitError)
-            failure = str(error) if expected else f"{type(error).__name__}: {error}"
-            if not expected:  # a defect, not a mistake: this rank shows its traceback, the others need not wait
-                self.gather(failure)
-                raise
+            failure = str(error)
+        except Exception as error:  # a defect, not a mistake: this rank shows its traceback, the others need not wait
+            self.gather(f"{type(error).__name__}: {error}")
+            raise
         failures = [(rank, text) for rank, text in enumerate(self.gather(failure)) if text]
         if failures:
             rank, text = failures[0]
@@ -244,7 +243,7 @@ class World:
 
 @contextmanager
 def collective(what: str, peer: int | None = None) -> Iterator[None]:
-    """Around a collective operation: say what broke off when a rank is lost."""
+    """Around a collective operation: say what failed when a rank is lost."""
     try:
         yield
     except RuntimeError as error:

@@ -1,8 +1,8 @@
-"""Checkpoints: per node, atomic, enough to go on along the same trajectory.
+"""Checkpoints: per node, atomic, enough to resume along the same trajectory.
 
 A checkpoint is a folder ``step-00000100`` with one file for each rank, which holds the state of that rank's nodes (or
-of the tokens that they hold) by number, so that a run can go on with another number of ranks, and one with the averaged
-model. The folder gets its name when all files are on disk: what is there is whole.
+of the tokens that they hold) by number, so that a run can resume with another number of ranks, and one with the
+averaged model. The folder gets its name when all files are on disk: what is there is whole.
 """
 
 from __future__ import annotations
@@ -144,25 +144,25 @@ class Checkpoints:
             states = [state for name in sorted(places) for state in self._read(path / name)["nodes"].values()]
             found |= dict.fromkeys(revived, _mean(states))
         if missing := [key for key in nodes.keys if key not in found]:
-            raise InputError(f"{path} holds no state of node {missing[0]}; remove it to go on from an older checkpoint")
+            raise InputError(f"{path} holds no state of node {missing[0]}; remove it to resume from an older one")
         load_node_states(nodes, [found[key] for key in nodes.keys], next(iter(found.values())))
         if not same_ranks and self.world.rank == 0:  # sums over the ranks: whoever has them
             _load_counts(nodes, [self._read(path / name) for name in sorted(places)])
         return revived
 
     def _header(self, path: Path) -> dict[str, Any]:
-        way_on = f"remove {path} to go on from an older one"
-        return read_header(path / "run.json", VERSION, ("trajectory", "progress", "places"), way_on)
+        advice = f"remove {path} to resume from an older one"
+        return read_header(path / "run.json", VERSION, ("trajectory", "progress", "places"), advice)
 
     def _read(self, file: Path) -> dict[str, Any]:
-        return read_state(file, f"remove {file.parent} to go on from an older one")
+        return read_state(file, f"remove {file.parent} to resume from an older one")
 
     def _complete(self) -> list[Path]:
         return sorted(p for p in self.folder.glob("step-*") if re.fullmatch(r"step-\d{8,}", p.name))
 
 
-def read_header(path: Path, version: int, needed: Collection[str], way_on: str) -> dict[str, Any]:
-    """Read what a run has saved in JSON; where it is damaged, or of another version, say so and how to go on."""
+def read_header(path: Path, version: int, needed: Collection[str], advice: str) -> dict[str, Any]:
+    """Read what a run has saved in JSON; where it is damaged, or of another version, say so and what to do."""
     try:
         header = dict(json.loads(read_bytes(path)))
         if header["version"] == version:
@@ -170,17 +170,17 @@ def read_header(path: Path, version: int, needed: Collection[str], way_on: str) 
                 raise KeyError(*missing)
             return header
     except (ValueError, TypeError, KeyError) as error:
-        raise InputError(f"{path} is damaged; {way_on}") from error
+        raise InputError(f"{path} is damaged; {advice}") from error
     raise InputError(f"{path.parent} has version {header['version']}, this topokit reads version {version}")
 
 
-def read_state(file: Path, way_on: str) -> dict[str, Any]:
-    """Read the state of nodes; where it is damaged, say so and how to go on."""
+def read_state(file: Path, advice: str) -> dict[str, Any]:
+    """Read the state of nodes; where it is damaged, say so and what to do."""
     try:
         content: dict[str, Any] = torch.load(file, map_location="cpu", weights_only=True)
     except (OSError, RuntimeError, EOFError, ValueError, KeyError, UnpicklingError) as error:
         reason = (str(error) or type(error).__name__).splitlines()[0]
-        raise InputError(f"{file} cannot be read ({reason}); {way_on}") from error
+        raise InputError(f"{file} cannot be read ({reason}); {advice}") from error
     return content
 
 
@@ -207,7 +207,7 @@ def notes_on_more_steps(planned: int, config: TrainConfig, given: Collection[str
     """Return what a user should know of a run that gets more steps than it was to have."""
     if planned == config.steps or not (config.lr_schedule != "constant" or "scheduler" in given):
         return []
-    return [f"the run was started with {planned} steps, and goes on with the schedule of learning rates made for them"]
+    return [f"the run was started with {planned} steps, and keeps the learning-rate schedule made for them"]
 
 
 def _file_name(rank: int) -> str:

@@ -121,12 +121,12 @@ class Evaluator:
         self.average.eval()
         found = self.own(self.average)
         try:
-            figures = {str(name): float(value) for name, value in found.items()}
+            own = {str(name): float(value) for name, value in found.items()}
         except (AttributeError, TypeError, ValueError) as error:
             raise InputError(f"evaluate must return a dictionary of numbers: {error}") from error
-        if clash := sorted(set(figures) & {*taken, *held}):
+        if clash := sorted(set(own) & {*taken, *held}):
             raise InputError(f"evaluate returns {clash[0]!r}, which every evaluation has already; choose another name")
-        return held | figures
+        return held | own
 
     @torch.no_grad()
     def measure(self, models: Sequence[nn.Module], shared: int = 0, dataset: Dataset[Any] | None = None) -> Tensor:
@@ -172,9 +172,8 @@ class Evaluator:
             if not len(targets):
                 return torch.zeros(4, dtype=torch.float64)
             entropy = float(functional.cross_entropy(logits, targets))
-            hits = _hits(logits, targets)
-        else:
-            hits = _hits(logits, targets) if targets.ndim == 1 else math.nan
+        classes = targets.ndim == 1 and logits.ndim == 2 and not targets.is_floating_point()
+        hits = float((logits.argmax(1) == targets).double().mean()) if classes else math.nan
         return torch.tensor([loss, hits, entropy, 1], dtype=torch.float64) * len(targets)
 
     def _batches(self, dataset: Dataset[Any]) -> Iterator[tuple[Any, Tensor]]:
@@ -186,10 +185,3 @@ class Evaluator:
             pairs = DataLoader(dataset, batch_size=self.chunk, collate_fn=collate)
         for inputs, targets in pairs:
             yield placed(inputs, device, self.dtype), targets.to(device)
-
-
-def _hits(outputs: Tensor, targets: Tensor) -> float:
-    """Return the share of right classes, NaN where targets are none."""
-    if targets.is_floating_point() or outputs.ndim != targets.ndim + 1:
-        return math.nan
-    return float((outputs.argmax(1) == targets).double().mean())

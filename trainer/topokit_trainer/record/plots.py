@@ -124,9 +124,8 @@ def plot_runs(
     firsts = [run for run, *_ in runs.methods.values()]
     along = ["" if run.config.algorithm in ALL_REDUCING else run.topology for run in firsts]
     schedules = [None if run.config.algorithm in ALL_REDUCING else run.schedule for run in firsts]
-    groups: Sequence[object] = (
-        along if len(set(along)) > 1 else range(len(along))
-    )  # on one topology, colours tell the methods apart
+    # On a single topology, colours tell the methods apart.
+    groups: Sequence[object] = along if len(set(along)) > 1 else range(len(along))
     coloured = dict(zip(groups, schedules, strict=True))
     styles, lines = dict(zip(coloured, topology_styles(list(coloured.values())), strict=True)), {}
     with canvas(ax, width, min(2.8, 0.62 * width) * math.ceil(len(keys) / columns), len(keys), columns) as panels:

@@ -1,4 +1,4 @@
-"""What a run leaves: its result; configuration, schedule and metrics in its folder; lines for people; TensorBoard."""
+"""What a run leaves: its result; configuration, schedule and metrics in its folder; log lines; TensorBoard."""
 
 from __future__ import annotations
 
@@ -171,22 +171,22 @@ def describe(row: Metrics) -> str:
 
 
 def interruption(config: TrainConfig) -> str:
-    """Say how a run goes on that was saved when it was interrupted."""
+    """Say how to resume a run that was saved when it was interrupted."""
     # The command line gives runs without --out a folder that is gone afterwards, and asks for no checkpoints there.
     return f"saved; {_again(config)}{'' if config.checkpoint_every else ', if it has --out'}"
 
 
-def way_on(config: TrainConfig) -> str:
-    """Say how a run goes on that has ended without saving."""
+def how_to_resume(config: TrainConfig) -> str:
+    """Say how to resume a run that has ended without saving."""
     if config.out is None or not config.checkpoint_every:
-        return "nothing was saved; with --out and --checkpoint-every it could go on from a checkpoint"
+        return "nothing was saved; with --out and --checkpoint-every it could resume from a checkpoint"
     if not any(config.out.rglob("[!.]*/rank-*.pt")):
         return "there was no checkpoint yet; the same command starts the run anew"
     return f"{_again(config)} from the last checkpoint"
 
 
 def _again(config: TrainConfig) -> str:
-    return f"give the same command{' without --overwrite' if config.overwrite else ''} again to go on"
+    return f"give the same command{' without --overwrite' if config.overwrite else ''} again to resume"
 
 
 def observers(config: TrainConfig, given: Observer | None) -> list[Observer]:
