@@ -73,6 +73,12 @@ def test_a_slow_link_is_avoided_also_when_a_site_is_gone():
         assert "b" not in Plans("ring", network, 1000).weights(0, "a", dict.fromkeys(there, 1))
 
 
+def test_sites_stay_in_the_order_of_their_names_where_no_placement_has_all_links():
+    star = [Link(*ends, 1e9) for leaf in "bcd" for ends in (("a", leaf), (leaf, "a"))]
+    network = Network(tuple(Host(name, (k,)) for k, name in enumerate("abcd")), tuple(star))
+    assert set(Plans("ring", network, 1000).weights(0, "a", dict.fromkeys("abcd", 1))) == {"b", "d"}
+
+
 @pytest.mark.parametrize("topology", ["rign", "ceca-2p"])
 def test_topologies_are_refused_before_the_run(topology):
     with pytest.raises(InputError, match=topology):

@@ -96,7 +96,10 @@ def _grown(flow: FloatArray, distance: FloatArray, pinned: IntArray, rng: np.ran
 
 
 def _descended(flow: FloatArray, distance: FloatArray, place: IntArray, free: IntArray, deadline: float) -> IntArray:
-    """Let the two nodes change places whose swap lowers the sum most, again and again."""
+    """Make the swap that lowers the sum most, until none does (steepest descent).
+
+    Ties go to the first pair, not to rounding errors: the sites of an elastic run have to find the same placement.
+    """
     place = place.copy()
     D = distance[np.ix_(place, place)]
     G = flow @ D
@@ -104,9 +107,10 @@ def _descended(flow: FloatArray, distance: FloatArray, place: IntArray, free: In
         # Half of what a swap of r and s changes: sum_k (F_rk - F_sk) (D_sk - D_rk) over all others.
         own = np.diag(G)
         change = (G + G.T - own - own[:, None] + 2 * flow * D)[np.ix_(free, free)]
-        r, s = free[list(np.unravel_index(change.argmin(), change.shape))]
-        if change.min() >= -SAME * (1 + np.abs(own).max()):
+        rounding = SAME * (1 + np.abs(own).max())
+        if change.min() >= -rounding:
             break
+        r, s = free[np.argwhere(change <= change.min() + rounding)[0]]
         pair, swapped = [r, s], [s, r]
         place[pair] = place[swapped]
         before = D[pair]

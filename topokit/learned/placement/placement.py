@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 
 import numpy as np
 
-from topokit.errors import InputError
+from topokit.errors import InputError, LinkError
 from topokit.kinds import Pairwise
 from topokit.learned.placement.assignment import SAME, assign
 from topokit.learned.placement.renumbering import checked_pins, renumbered, require_renumberable
@@ -131,8 +131,10 @@ def place(
     Raises
     ------
     InputError
-        If the number of nodes differs, a pinned node is none, the schedule cannot be numbered anew or is pairwise, or
-        in every placement that was looked at some message has no link.
+        If the number of nodes differs, a pinned node does not exist, or the schedule is pairwise or cannot be
+        renumbered.
+    LinkError
+        If some message has no link in every placement that was tried.
 
     Examples
     --------
@@ -159,7 +161,7 @@ def place(
         total = np.zeros(2)
         for (source, target, vectors), share in rounds:
             busy = busy_seconds(network, MessageList(place[source], place[target], vectors), size)
-            total += share * np.array([busy.max(initial=0.0), math.sqrt(np.vdot(busy, busy))])
+            total += share * np.array([busy.max(initial=0.0), math.sqrt(np.square(busy).sum())])  # no BLAS
         return (float(total[0]), float(total[1])) if np.isfinite(total[0]) else (math.inf, math.inf)
 
     def better(place: IntArray) -> None:
@@ -182,7 +184,7 @@ def place(
     assign(search, traffic, distance, fixed, rng, seconds, restarts=restarts, polish=POLISH, at_most=at_most)
     least = search.cost[0] + overhead
     if math.isinf(least):
-        raise InputError(f"no placement was found in which every message of {schedule.name} has a link")
+        raise LinkError(f"no placement was found in which every message of {schedule.name} has a link")
     return Placement(search.best, before, least, min(lower, least), search.stopped, network)
 
 

@@ -64,7 +64,7 @@ class Plans:
             return sites
         network = without_hosts(self._network, hosts - set(sites))
         try:
-            found = place(schedule_of(self._topology, len(sites)), network, self._bytes, restarts=0)
+            found = place(schedule_of(self._topology, len(sites)), network, self._bytes, restarts=2)
         except LinkError:
             return sites
         return tuple(network.hosts[network.host_of[node]].name for node in found.permutation)
