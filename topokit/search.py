@@ -6,7 +6,7 @@ import math
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Generic, Literal, Protocol, TypeAlias, TypeVar
 
 from topokit.errors import InputError
@@ -17,7 +17,7 @@ Tell: TypeAlias = "Callable[[Progress], None]"
 TellValue: TypeAlias = Callable[[float, float], None]  # takes a better value, and the seconds since the start
 T = TypeVar("T")
 
-ENDINGS = {"time": "; the search was stopped when time was up", "interrupt": "; the search was interrupted"}
+ENDINGS = {"time": "; stopped when time was up", "interrupt": "; interrupted"}
 
 
 class Progress(Protocol):
@@ -57,15 +57,18 @@ def deadline_of(time_limit: float | None) -> float:
     return time.monotonic() + time_limit
 
 
+@dataclass(eq=False)
 class Search(Generic[T]):
     """A search under way. It keeps the solution of least cost; `cost` is None until there is one."""
 
-    best: T
+    deadline: float = math.inf
+    tell: Tell | None = None
+    on_better: Callable[[T], None] | None = None
+    tell_cost: TellValue | None = None
+    best: T = field(init=False, repr=False)
 
-    def __init__(
-        self, deadline: float = math.inf, tell: Tell | None = None, on_better: Callable[[T], None] | None = None
-    ) -> None:
-        self.begin, self.deadline, self.tell, self.on_better = time.monotonic(), deadline, tell, on_better
+    def __post_init__(self) -> None:
+        self.begin = time.monotonic()
         self.cost: Any = None
         self.stopped: Stopped = "end"
 
@@ -91,6 +94,8 @@ class Search(Generic[T]):
         self.best, self.cost = solution, cost
         if self.on_better is not None:
             self.on_better(solution)
+        if self.tell_cost is not None:
+            self.tell_cost(cost, self.seconds)
         return True
 
     def say(self, text: str) -> None:

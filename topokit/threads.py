@@ -1,4 +1,4 @@
-"""Cores that there are, and threads of linear algebra where they cost more than they bring."""
+"""The number of usable cores, and a limit on BLAS threads for small matrices."""
 
 from __future__ import annotations
 
@@ -9,10 +9,8 @@ from pathlib import Path
 
 from threadpoolctl import threadpool_limits
 
-__all__ = ["few_threads", "usable_cores"]
-
 GROUPS = Path("/sys/fs/cgroup")
-# Of a container, by version 2 and 1 of control groups: microseconds of processor time, and in how many.
+# Of a container, by cgroup v2 and v1: the CPU quota and its period, in microseconds.
 QUOTAS = (("cpu.max",), ("cpu/cpu.cfs_quota_us", "cpu/cpu.cfs_period_us"))
 SMALL = 1500  # order of matrices up to which more threads gain less than waiting for one another can cost
 

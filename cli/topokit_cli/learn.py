@@ -157,20 +157,21 @@ def _sequence(
     limits: Limits, options: DesignOptions, network: Network | None, time_limit: float | None
 ) -> LearnedSequence:
     """Search for a sequence of rounds."""
-    from topokit.learned import host_sequence, learn_sequence
+    from topokit.learned import learn_sequence
     from topokit.search import deadline_of
 
-    common: dict[str, Any] = {
-        "allowed": limits.pairs,
-        "nonnegative": options.weights != "fdla",
-        "seed": options.seed,
-        "deadline": deadline_of(time_limit),
-        "tell": Ticker(),
-    }
-    if network is not None:
-        return host_sequence(network, options.network.model_size or "", degree=options.max_degree, **common)
-    period = None if options.period == "auto" else int(options.period or 0)
-    return learn_sequence(limits.nodes, degree=options.max_degree or 1, period=period, **common)
+    return learn_sequence(
+        limits.nodes,
+        degree=options.max_degree or (1 if network is None else limits.nodes - 1),
+        period=None if options.period in (None, "auto") else int(options.period or 0),
+        allowed=limits.pairs,
+        network=network,
+        message_bytes=options.network.model_size or "",
+        nonnegative=options.weights != "fdla",
+        seed=options.seed,
+        deadline=deadline_of(time_limit),
+        tell=Ticker(),
+    )
 
 
 def _on_network(limits: Limits, options: DesignOptions, network: Network) -> Schedule:

@@ -45,7 +45,7 @@ class TestFit:
         D = incidence(edges, np.ones(w.shape), 6)
         before, after = products(D, w)
         for c in range(3):
-            rounds = [W.to_dense() for W in rounds_of(6, edges[c].tolist(), w[c].tolist())]
+            rounds = [W.to_dense() for W in rounds_of(6, edges[c], w[c].tolist())]
             P = reduce(lambda P, W: W @ P, rounds)
             assert np.allclose(before[-1][c], P)
             assert np.allclose(after[1][c] @ rounds[1] @ before[1][c], P)
@@ -58,7 +58,7 @@ class TestFit:
         _, found = exact_weights(edges, np.ones((3, 2)), start, 4, True, np.inf)
         assert found is not None
         assert max(w.denominator for row in found for w in row) <= 6
-        rounds = rounds_of(4, edges.tolist(), found)
+        rounds = rounds_of(4, edges, found)
         assert not wrong_entries(rounds)
 
 
@@ -140,7 +140,7 @@ class TestSequences:
             ({"nodes": 4, "period": 0}, "period must be at least 1"),
             ({"nodes": 4, "weights": "half"}, "expected 'free' or 'equal'"),
             ({"nodes": 4, "allowed": np.ones((3, 3), dtype=bool)}, "shape"),
-            ({"nodes": 4, "allowed": np.triu(np.ones((4, 4), dtype=bool))}, "different things of the pairs"),
+            ({"nodes": 4, "allowed": np.triu(np.ones((4, 4), dtype=bool))}, "not symmetric"),
             ({"nodes": 4, "network": Network.uniform(4, 1.0)}, "message_bytes"),
             ({"nodes": 4, "directed": True}, "give a period"),
             ({"nodes": 4, "network": Network.uniform(5, 1.0), "message_bytes": 1}, "the same number"),

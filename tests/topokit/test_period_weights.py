@@ -57,7 +57,7 @@ def test_a_period_of_one_round_is_the_plain_problem(nonnegative, slem):
 
 
 def test_the_sentence_says_that_time_was_up():
-    assert "stopped (time was up)" in period_weights([EIGHT], time_limit=1e-9).sentence()
+    assert "stopped when time was up" in period_weights([EIGHT], time_limit=1e-9).sentence()
 
 
 def test_directed_rounds():
@@ -104,7 +104,7 @@ def test_no_other_weights_are_below_the_bounds(seed, nonnegative):
     [
         ([], InputError, "at least one round"),
         ([np.array([[0, 1]]), np.array([[2, 3]])], GraphError, "no weights of these rounds can mix: together the"),
-        ([design("exponential", 8).round(0)], GraphError, "round 0 is directed, and node 0 hears 3"),
+        ([design("exponential", 8).round(0)], GraphError, "round 0 is directed, and node 0 has in-degree 3"),
         ([MixingMatrix.from_matrix(np.array([[0.5, 0.5], [0.25, 0.75]]))], InputError, "no start"),
         ([MixingMatrix.from_matrix(np.array([[-0.5, 1.5], [1.5, -0.5]]))], InputError, "nonnegative=False"),
         ([nx.path_graph(3), nx.path_graph(4)], InputError, "round 1 has 4 nodes"),

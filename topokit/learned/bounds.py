@@ -1,4 +1,4 @@
-"""What no graph can beat.
+"""Lower bounds on the objectives of all graphs within limits.
 
 Balls bound the SLEM of all symmetric weights W with W 1 = 1: let p be a polynomial of degree k with p(1) = 1, and V_i
 the number of nodes within distance k of node i. Row i of p(W) sums to 1 and has V_i entries that are not 0, so that its
@@ -28,7 +28,7 @@ from math import acosh, cos, cosh, inf, pi, sqrt
 from typing import Any, NamedTuple
 
 import numpy as np
-from numpy.polynomial import chebyshev
+from numpy.polynomial import Chebyshev
 from scipy import optimize
 
 from topokit.learned.limits import Limits
@@ -37,10 +37,10 @@ from topokit.matrix import FloatArray
 
 MOST_DISTANCE = 2000  # of balls that grow slowly
 MOST_TERMS = 30  # of polynomials
-PROGRAMMES = 12  # each with the maxima of f so far
+PROGRAMS = 12  # each with the maxima of f so far
 PIECES, FEWER = 50, 20  # into which the places of the smallest eigenvalue are cut; fewer for more than 50 nodes
 PIECES_A_SECOND = 5  # that there is time for
-CLOSE = 5e-7  # relative: how near a bound comes to what its programmes allow
+CLOSE = 5e-7  # relative: how near a bound comes to what its programs allow
 MARGIN = 1e-10  # part of the nodes that may be one of rounding
 
 
@@ -123,8 +123,8 @@ def _least_slem(nodes: int, degree: int, first: float, count: int) -> float:
     """Bound the SLEM with the best constant weight, which falls with mu_2 and grows with mu_n.
 
     The smaller the smallest eigenvalue a of A is, the smaller the second largest can be, h(a). Where a lies between two
-    places, mu_2 is at most d - h(the first) and mu_n at least d - the second: the piece with the least cost is cut in
-    two, again and again.
+    places, mu_2 is at most d - h(the first) and mu_n at least d - the second: the piece with the least cost is
+    bisected (branch and bound).
     """
     cost, last = SPECTRAL["laplacian"].of_ends, -degree / (nodes - 1)
     # A piece is its least cost, its ends, between what h(its first end) lies, and what h is at most.
@@ -149,7 +149,7 @@ def _least_high(nodes: int, degree: int, low: float, least: float, most: float, 
 
 
 def _largest(excluded: Callable[[float], bool], least: float, most: float, close: float) -> float:
-    """Return nearly the largest number that is excluded; the first is, and the last is not."""
+    """Bisect for the largest number that is excluded; the first is, and the last is not."""
     while most - least > close:
         middle = (least + most) / 2
         least, most = (middle, most) if excluded(middle) else (least, middle)
@@ -160,9 +160,10 @@ def _excluded(nodes: int, degree: int, low: float, high: float) -> bool:
     """Say whether polynomials exclude a graph whose eigenvalues, except d, lie in an interval."""
     terms = _terms(nodes, degree)
     at_degree = _orthonormal(degree, terms, np.array([float(degree)]))[0]
-    places, most = np.cos(np.linspace(0, np.pi, 10 * terms)), nodes * (1 - MARGIN)
-    for _ in range(PROGRAMMES):
-        values = _orthonormal(degree, terms, (low + high) / 2 + (high - low) / 2 * places)
+    places = (low + high) / 2 + (high - low) / 2 * np.cos(np.linspace(0, np.pi, 10 * terms))
+    most = nodes * (1 - MARGIN)
+    for _ in range(PROGRAMS):
+        values = _orthonormal(degree, terms, places)
         found: Any = optimize.linprog(
             at_degree[1:],
             A_ub=np.vstack((values, -at_degree))[:, 1:],  # at d, f is not negative
@@ -174,7 +175,7 @@ def _excluded(nodes: int, degree: int, low: float, high: float) -> bool:
             return False
         f = np.append(1.0, found.x)
         f[3:] = np.maximum(f[3:], 0)
-        # The programme has fewer inequalities than there are: no polynomial gives less than this.
+        # The program has fewer inequalities than there are: no polynomial gives less than this.
         reached = float(at_degree @ f)
         if reached >= most:
             return False
@@ -186,7 +187,6 @@ def _excluded(nodes: int, degree: int, low: float, high: float) -> bool:
     return False
 
 
-@lru_cache
 def _terms(nodes: int, degree: int) -> int:
     """Return the degree of the polynomials: twice the least diameter that a graph can have (Moore)."""
     distance, ball, sphere = 0, 1, degree
@@ -206,15 +206,9 @@ def _orthonormal(degree: int, terms: int, x: FloatArray) -> FloatArray:
 
 
 def _maxima(degree: int, f: FloatArray, low: float, high: float) -> tuple[FloatArray, FloatArray]:
-    """Return the values of a polynomial where it may be largest on the interval, which is [-1, 1] for the places."""
+    """Return the places of an interval where a polynomial may be largest, and its values there."""
     terms = len(f) - 1
-
-    def at(places: FloatArray) -> FloatArray:
-        return np.asarray(_orthonormal(degree, terms, (low + high) / 2 + (high - low) / 2 * places) @ f)
-
-    interpolate: Any = chebyshev.chebinterpolate
-    derivative = chebyshev.chebder(interpolate(at, terms))
-    # Roots that rounding made complex are near to real ones.
-    flat = np.real(chebyshev.chebroots(chebyshev.chebtrim(derivative, 1e-14 * np.abs(derivative).max())))
-    places = np.append(flat[np.abs(flat) < 1], (-1.0, 1.0))
-    return places, at(places)
+    slope = Chebyshev.interpolate(lambda x: _orthonormal(degree, terms, x) @ f, terms, (low, high)).deriv()
+    flat = slope.trim(1e-14 * np.abs(slope.coef).max()).roots().real  # those that rounding made complex, too
+    places = np.append(flat[(low < flat) & (flat < high)], (low, high))
+    return places, _orthonormal(degree, terms, places) @ f

@@ -25,7 +25,7 @@ from topokit.learned.objectives import SPECTRAL, Objective, objective_of
 from topokit.learned.restarts import Found, Report, Restarts
 from topokit.learned.starts import random_start
 from topokit.matrix import IntArray
-from topokit.search import News, Stopped, Tell, deadline_of
+from topokit.search import ENDINGS, News, Stopped, Tell, deadline_of
 
 # Searches that are made if no time limit says how many, up to so many nodes.
 SEARCHES = ((5, 16), (12, 48), (32, 16), (64, 8), (256, 4), (sys.maxsize, 2))
@@ -96,7 +96,7 @@ class LearnedGraph:
         if self.bound_name != "trivial":
             side = "above" if self.objective == "fiedler" else "below"
             text += f"; no {rival} goes {side} {self.bound:.6g} ({self.bound_name})"
-        return text + {"time": "; stopped when time was up", "interrupt": "; interrupted"}.get(self.stopped, "")
+        return text + ENDINGS.get(self.stopped, "")
 
     def provenance(self) -> dict[str, Any]:
         """Return what a schedule file says about the search."""
@@ -135,14 +135,14 @@ def learn(
         Seconds. Searches go on until then; without it, their number depends on the number of nodes, and the result on
         nothing but the arguments.
     searches : int, optional
-        Number of searches; by default as many as there is time for, or as the number of nodes suggests.
+        Number of restarts; by default as many as there is time for, or as the number of nodes suggests.
     workers : int
         Processes that share the searches. The result does not depend on it. With more than one, a script needs
         ``if __name__ == "__main__":`` before it calls this.
     structured : bool
-        Whether to try graphs with symmetry.
+        Whether to try circulant graphs, Cayley graphs and lifts.
     progress : callable, optional
-        Told of every better graph, with the bound beside it.
+        Called for every better graph, with its value and the bound in words.
     on_better : callable, optional
         Called with the seconds since the beginning and the value of every better graph.
 

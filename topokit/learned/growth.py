@@ -1,8 +1,8 @@
 """Edges added to a graph such that its Fiedler value mu_2 grows most, and a bound on how much any could raise it.
 
 Adding k of the candidates, with room for r_i more at node i, is choosing x_e in {0, 1}. With 0 <= x_e <= 1 instead, it
-is a semidefinite programme [1]_. Each point of its dual is a bound: a positive semidefinite Z with Z 1 = 0 and trace 1,
-and prices p >= 0 of the nodes, prove that
+is a semidefinite program [1]_. Each point of its dual is a bound: a positive semidefinite Z with Z 1 = 0 and trace 1,
+and Lagrange multipliers (prices) p >= 0 of the nodes, prove that
 
     mu_2(L + sum_e x_e a_e a_e^T) <= <Z, L> + sum_i p_i r_i + the sum of the k largest max(a_e^T Z a_e - p_u - p_v, 0).
 
@@ -25,6 +25,7 @@ from scipy.spatial.distance import cdist
 
 from topokit.errors import InputError
 from topokit.graphs.adjacency import adjacency_of_edges, sorted_edges, weighted_laplacian
+from topokit.kinds.kind import edge_array
 from topokit.learned.limits import Limits
 from topokit.learned.moves import State
 from topokit.matrix import BoolArray, FloatArray, IntArray
@@ -111,7 +112,7 @@ def greedy_edges(
     Raises
     ------
     InputError
-        If an edge is none or given twice, a node has more edges than it may have, or there are too many nodes.
+        If an edge is invalid or given twice, a node has more edges than it may have, or there are too many nodes.
 
     Notes
     -----
@@ -185,15 +186,14 @@ def fiedler_upper_bound(
 ) -> FiedlerBound:
     """Bound mu_2 of a graph with k edges added.
 
-    An interior-point method solves the relaxation by column generation: candidates join while its prices show that
-    some are worth more than they cost.
+    An interior-point method solves the relaxation by column generation: candidates with a positive reduced gain join.
 
     Parameters
     ----------
     edges, nodes, k, allowed, max_degree, tell
         As in `greedy_edges`, but at most 2,000 nodes: 50 take seconds, 100 a minute or more.
     tolerance : float, default 1e-6
-        Relative width, from the relaxed weights to the bound, at which to stop.
+        Relative duality gap at which to stop.
     deadline : float, optional
         Value of time.monotonic() at which to stop. The bound holds all the same, but is larger.
 
@@ -274,22 +274,13 @@ class _Choice:
         if mask is not None and mask.dtype == np.bool_ and mask.shape == (nodes, nodes):
             mask = mask | mask.T
         limits = Limits(nodes, max_degree=max_degree, allowed=mask)
-        self.nodes, self.k, self.edges = nodes, k, np.asarray(edges, dtype=np.int64).reshape(-1, 2)
-        wrong = ((self.edges < 0) | (self.edges >= nodes)).any(axis=1) | (self.edges[:, 0] == self.edges[:, 1])
-        if wrong.any():
-            u, v = self.edges[wrong][0]
-            raise InputError(f"an edge is {u}-{v}; expected two different nodes from 0 to {nodes - 1}")
-        different, count = np.unique(np.sort(self.edges, axis=1), axis=0, return_counts=True)
-        if (count > 1).any():
-            u, v = different[count > 1][0]
-            raise InputError(f"the edge {u}-{v} is given {count.max()} times; expected each edge once")
+        self.nodes, self.k = nodes, k
+        self.edges = edge_array(nodes, np.asarray(edges, dtype=np.int64).reshape(-1, 2).tolist(), "edges")
         degree = np.bincount(self.edges.reshape(-1), minlength=nodes)
         self.room = limits.degrees - degree
         if (self.room < 0).any():
             i = int(np.argmax(self.room < 0))
-            raise InputError(
-                f"node {i} has {degree[i]} edges already, more than the {limits.degrees[i]} that it may have"
-            )
+            raise InputError(f"node {i} has {degree[i]} edges already; its max_degree is {limits.degrees[i]}")
         self.open = limits.pairs & ~State(nodes, self.edges).adjacency & (self.room > 0) & (self.room > 0)[:, None]
 
     @cached_property

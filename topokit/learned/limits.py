@@ -1,4 +1,4 @@
-"""What a learned graph has to keep to: degrees, edges, pairs that may be joined, messages through network cards."""
+"""Constraints on a learned graph: degrees, edges, allowed pairs, and edges between hosts."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ class Limits:
             if value is not None and int(_whole(value, what, ())) < 1:
                 raise InputError(f"{what} must be at least 1, got {value}")
         if self.hosts is None and self.host_edges is not None:
-            raise InputError("a limit on the edges that leave a host needs to know the hosts: give hosts too")
+            raise InputError("host_edges needs the host of each node: give hosts too")
         if self.degrees.min() < 1:
             node = int(self.degrees.argmin())
             raise InputError(f"max_degree of node {node} is {self.degrees[node]}; expected at least 1")
@@ -100,7 +100,7 @@ class Limits:
             if given.shape == (n, n):
                 if not np.array_equal(given, given.T):
                     u, v = np.argwhere(given != given.T)[0]
-                    raise InputError(f"allowed says different things of the pairs ({u}, {v}) and ({v}, {u})")
+                    raise InputError(f"allowed is not symmetric: it differs at ({u}, {v}) and ({v}, {u})")
                 mask = given.astype(np.bool_)
             elif given.ndim == 2 and given.shape[1] == 2 and given.dtype.kind in "iu":
                 if given.size and not (given.min() >= 0 and given.max() < n):
@@ -163,7 +163,7 @@ class Limits:
     def require(self) -> None:
         """Refuse limits that no connected graph can meet, naming the one that cannot be met.
 
-        The `GraphError` is for simple reasons. Of others, only the search for a start can tell.
+        Only necessary conditions are checked; a search may still find no graph.
 
         Examples
         --------

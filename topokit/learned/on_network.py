@@ -95,7 +95,7 @@ def learn_on_network(
     Raises
     ------
     InputError
-        If the network has another number of nodes than the limits, or the size makes no sense.
+        If the network has another number of nodes than the limits, or the size is invalid.
     GraphError
         If no connected graph meets the limits.
 

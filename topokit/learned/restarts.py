@@ -1,4 +1,4 @@
-"""Searches that know nothing of each other, one after the other or on several processes, with the same result.
+"""Independent restarts of a search, in one process or in several, with the same result.
 
 Searches are numbered. The best is the one of least cost, and of equal ones the first; where one meets the bound, those
 after it do not count. So it does not matter how many processes share the work, unless time or Ctrl-C cuts it short.
@@ -22,7 +22,7 @@ DIGITS = 10  # of costs that are compared: the same graph, numbered otherwise, h
 
 
 class Found(NamedTuple):
-    """What the search of this number came upon."""
+    """A solution that the search of this number found."""
 
     number: int
     cost: float

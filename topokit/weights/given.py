@@ -95,12 +95,16 @@ def given_weights(graph: GraphLike, attribute: str = "weight") -> MixingMatrix:
                 raise GraphError(
                     f"the {line} of node {i} ({whose}) sums to {total}; every row and column must sum to 1"
                 )
-    target, source = np.array([key for key, w in entries.items() if w != 0], dtype=np.int64).reshape(-1, 2).T
-    weights = [w for w in entries.values() if w != 0]
-    fractions = [w for w in weights if isinstance(w, Fraction)]
-    if exact and all(max(abs(w.numerator), w.denominator) <= INT64_MAX for w in fractions):
+    return matrix_of_entries(nodes, {key: w for key, w in entries.items() if w != 0})
+
+
+def matrix_of_entries(nodes: int, entries: dict[tuple[int, int], Fraction | float]) -> MixingMatrix:
+    """Make a matrix of the weights of (target, source); it is exact if all are fractions of 64-bit integers."""
+    target, source = np.array(list(entries), dtype=np.int64).reshape(-1, 2).T
+    fractions = [w for w in entries.values() if isinstance(w, Fraction)]
+    if len(fractions) == len(entries) and all(max(abs(w.numerator), w.denominator) <= INT64_MAX for w in fractions):
         return MixingMatrix.from_fractions(nodes, target, source, fractions)
-    return MixingMatrix.from_entries(nodes, target, source, [float(w) for w in weights])
+    return MixingMatrix.from_entries(nodes, target, source, [float(w) for w in entries.values()])
 
 
 def _sums(nodes: int, entries: dict[tuple[int, int], Fraction | float], axis: int) -> list[Fraction | float]:

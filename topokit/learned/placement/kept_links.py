@@ -23,10 +23,7 @@ RESTARTS = 40  # and fewer for more than 64 nodes
 
 
 class KeptLinks(NamedTuple):
-    """A schedule numbered anew, and what it has in common with the old one.
-
-    It uses `kept` of the `links` of the old schedule.
-    """
+    """A renumbered schedule, which uses `kept` of the `links` of the old one."""
 
     schedule: Schedule
     kept: int
@@ -55,7 +52,7 @@ def keep_links(
     Raises
     ------
     InputError
-        If there are too many nodes, a pinned node is none, or the schedule draws its rounds by node number.
+        If there are too many nodes, a pinned node does not exist, or the schedule draws its rounds by node number.
 
     Examples
     --------

@@ -92,7 +92,7 @@ class Placement:
         return [Place(node, *found[there]) for node, there in enumerate(self.permutation.tolist())]
 
     def sentence(self) -> str:
-        """Say what the placement is worth."""
+        """Give the seconds of a round before and after, and their lower bound."""
         before = "without a link" if math.isinf(self.before) else f"{self.before:.3g} s"
         return f"placed: {self.seconds:.3g} s a round, {before} as numbered, no less than {self.lower:.3g} s anywhere"
 
@@ -113,7 +113,7 @@ def place(
     Parameters
     ----------
     schedule : Schedule
-        Of any kind whose nodes can be numbered anew: a period, rounds or matchings drawn from a list. Of rounds drawn
+        Of any kind that can be renumbered: a period, rounds or matchings drawn from a list. Of rounds drawn
         at random the first 100 are looked at.
     network : Network
         Of as many nodes.
@@ -157,7 +157,7 @@ def place(
     rounds = _rounds_of(schedule)
 
     def seconds(place: IntArray) -> tuple[float, float]:
-        """Return what a round takes without overhead, and the root mean square of what things are busy for."""
+        """Return what a round takes without overhead, and the 2-norm of the seconds that links and cards are busy."""
         total = np.zeros(2)
         for (source, target, vectors), share in rounds:
             busy = busy_seconds(network, MessageList(place[source], place[target], vectors), size)

@@ -1,4 +1,4 @@
-"""The same schedule with its nodes numbered anew."""
+"""The same schedule with its nodes renumbered."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from topokit.weights.optimal.recheck import KEY
 
 
 def renumbered(schedule: Schedule, permutation: ArrayLike, *, placement: Iterable[Place] | None = None) -> Schedule:
-    """Return the schedule with its nodes numbered anew: node i becomes node ``permutation[i]``.
+    """Return the schedule with its nodes renumbered: node i becomes node ``permutation[i]``.
 
     Weights stay as exact as they are, except that a round with a null filter, whose irrational weights are defined by
-    distances between node numbers, keeps them as rounded numbers: exact averaging is then seen, no longer proved, and
-    not claimed. Certificates of optimal weights, names of nodes and, by default, their `placement` are numbered anew
+    distances between node numbers, keeps them as rounded numbers: exact averaging is then only numerical, and
+    not claimed. Certificates of optimal weights, names of nodes and, by default, their `placement` are renumbered
     too. The provenance tells the old numbers, as ``order``: node r was node ``order[r]``.
 
     Examples
@@ -62,8 +62,8 @@ def require_renumberable(schedule: Schedule) -> None:
     """Refuse schedules whose rounds are drawn by node number."""
     if not isinstance(schedule.rule, Cyclic | Sampled | Matchings | Pairwise):
         raise InputError(
-            f"{schedule.name} draws its rounds by node number ({schedule.kind}), so that its nodes cannot be numbered "
-            "anew; expected a period, rounds or matchings drawn from a list, or pairwise averaging"
+            f"{schedule.name} draws its rounds by node number ({schedule.kind}), so that it cannot be renumbered; "
+            "expected a period, rounds or matchings drawn from a list, or pairwise averaging"
         )
 
 

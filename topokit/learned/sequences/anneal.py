@@ -9,15 +9,7 @@ from typing import Any, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from topokit.learned.sequences.period_fit import (
-    LARGEST,
-    WeightLimits,
-    error_norms,
-    fit_weights,
-    incidence,
-    products,
-    rounds_of,
-)
+from topokit.learned.sequences.period_fit import error_norms, fit_weights, incidence, products, rounds_of
 from topokit.matrix import BoolArray, FloatArray, IntArray, MixingMatrix
 from topokit.search import local_search
 
@@ -65,7 +57,7 @@ class Exchanges:
         shape = (count, period, self.edges)
         weights = 0.5 / degree * rng.uniform(0.8, 1.2, shape) if free else np.full(shape, 1 / (degree + 1))
         order = rng.permuted(np.tile(stubs, (count, period, 1)), axis=2)
-        self.start = self._judged(order, weights, 15)
+        self.start = self._fitted(order, weights, 15)
 
     def joined(self, stubs: IntArray) -> tuple[IntArray, BoolArray]:
         """Return the edges of rounds, shape (..., edges, 2), and which of them carry something."""
@@ -85,16 +77,14 @@ class Exchanges:
         alone = (one ^ 1) >= row.shape[1]
         first, second = np.where(alone, one, one ^ 1), np.where(alone, np.minimum(other ^ 1, row.shape[1] - 1), other)
         stubs[b, t, first], stubs[b, t, second] = stubs[b, t, second], stubs[b, t, first]
-        return self._judged(stubs, chains["weights"], 6)
+        return self._fitted(stubs, chains["weights"], 6)
 
-    def _judged(self, stubs: IntArray, weights: FloatArray, iterations: int) -> Chains:
+    def _fitted(self, stubs: IntArray, weights: FloatArray, iterations: int) -> Chains:
         """Fit the weights, and work out the cost."""
         edges, used = self.joined(stubs)
         D = incidence(edges, used, len(self.allowed))
         if self.free:
-            bound = np.ones(weights.shape) if self.nonnegative else np.full(weights.shape, LARGEST)
-            limits = WeightLimits(0 * bound if self.nonnegative else -bound, bound, self.nonnegative)
-            weights, _ = fit_weights(D, weights, limits, iterations)
+            weights, _ = fit_weights(D, weights, np.ones(weights.shape, dtype=np.bool_), self.nonnegative, iterations)
         return {"stubs": stubs, "weights": weights, "cost": np.log(error_norms(products(D, weights)[0][-1]) + SMALLEST)}
 
     def rounds(self, chain: Chains) -> tuple[MixingMatrix, ...]:
@@ -103,7 +93,7 @@ class Exchanges:
         weights = (chain["weights"] * used).tolist()
         if not self.free:
             weights = [[Fraction(int(on), self.degree + 1) for on in row] for row in used]
-        return rounds_of(len(self.allowed), edges.tolist(), weights)
+        return rounds_of(len(self.allowed), edges, weights)
 
 
 class Permutations:

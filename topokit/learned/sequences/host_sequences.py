@@ -13,6 +13,7 @@ import math
 from collections.abc import Callable
 from fractions import Fraction
 from functools import cache
+from itertools import combinations
 
 import numpy as np
 from scipy.sparse.csgraph import connected_components
@@ -20,9 +21,9 @@ from scipy.sparse.csgraph import connected_components
 from topokit.convergence.consensus import worst_case_rounds
 from topokit.errors import InputError
 from topokit.learned.placement.assignment import random_swaps
-from topokit.learned.sequences.host_tiers import Exchange, Rounds, exact_rounds, exchanges_of, tiers
+from topokit.learned.sequences.host_tiers import Rounds, exact_rounds, exchanges_of, in_parallel, tiers
 from topokit.learned.sequences.learned_sequence import BestSequence, LearnedSequence, least_rounds, sequence_seconds
-from topokit.learned.sequences.period_fit import rounds_of
+from topokit.learned.sequences.period_fit import Exchange, round_of
 from topokit.learned.sequences.sequence_search import SequenceSearch, colour_rounds
 from topokit.matrix import BoolArray, IntArray, MixingMatrix
 from topokit.network.cost import card_rates, exchange_seconds, message_seconds, round_seconds
@@ -155,16 +156,11 @@ class _HostSearch:
             if math.isfinite(cost(order)[0]):
                 self._try(rounds(order))
         if self.found.cost is None:  # some hosts have no links to each other
-            self._try(self._paired(colour_rounds(self.between, 1, None) or ()))
+            self._try(exchanges_of(colour_rounds(self.between, 1, None) or (), range(hosts), self.masses))
             if hosts <= SEARCHED:
-                search = SequenceSearch(
-                    BestSequence(self.found.deadline), self.between, 1, self.nonnegative, seed, steps
-                )
-                self._try(self._paired(search.shortest().rounds))
-
-    def _paired(self, rounds: tuple[MixingMatrix, ...]) -> Rounds:
-        """Let hosts exchange as the nodes of a sequence do."""
-        return tuple(exchanges_of(W, range(len(self.masses)), self.masses) for W in rounds)
+                best = BestSequence(self.found.deadline)
+                SequenceSearch(best, self.between, 1, self.nonnegative, seed, steps).shortest()
+                self._try(exchanges_of(best.best.rounds, range(hosts), self.masses))
 
     @cache  # noqa: B019, the search is gone soon
     def _seconds(self, exchanges: tuple[Exchange, ...]) -> float:
@@ -230,35 +226,23 @@ class _HostSearch:
             weights = [w / max(1, total[i], total[j]) for (i, j), w in zip(pairs, weights, strict=True)]
         moved = np.bincount(of, list(map(float, weights)))
         named = [(hosts[a].name, hosts[b].name, float(w)) for (a, b, _), w in zip(exchanges, moved, strict=True)]
-        return rounds_of(self.network.nodes, [pairs], [weights])[0], named
+        return round_of(self.network.nodes, ((*pair, w) for pair, w in zip(pairs, weights, strict=True))), named
 
     def _inside(self) -> tuple[tuple[MixingMatrix, ...], float]:
         """Return the fastest of the sequences in which every host averages exactly, and its seconds."""
         hosts = self.network.hosts
         for host in hosts:
-            blocked = [(i, j) for i in host.nodes for j in host.nodes if i < j and not self.joined[i, j]]
-            if blocked:
-                i, j = blocked[0]
-                raise InputError(
-                    f"nodes {i} and {j} of host {host.name} may not exchange; expected all pairs of a host"
-                )
-        choices = []
+            for i, j in combinations(host.nodes, 2):
+                if not self.joined[i, j]:
+                    raise InputError(
+                        f"nodes {i} and {j} of host {host.name} may not exchange; allow all pairs of a host"
+                    )
+        choices, n = [], self.network.nodes
         for peers in range(1, min(max(self.masses) - 1, self.most) + 1):
-            rounds = self._on_hosts([exact_rounds(len(host.nodes), peers) for host in hosts])
+            each = (exchanges_of(exact_rounds(len(host.nodes), peers), host.nodes, [1] * n) for host in hosts)
+            rounds = tuple(round_of(n, exchanges) for exchanges in in_parallel(*each))
             choices.append((rounds, sum(round_seconds(W, self.network, self.size).seconds for W in rounds)))
         return min(choices, key=lambda choice: (float(f"{choice[1]:.9g}"), len(choice[0])), default=((), 0.0))
-
-    def _on_hosts(self, parts: list[tuple[MixingMatrix, ...]]) -> tuple[MixingMatrix, ...]:
-        """Run one sequence a host, side by side; the shorter ones pause at the end."""
-        pairs: list[list[tuple[int, int]]] = [[] for _ in range(max(map(len, parts)))]
-        weights: list[list[Fraction | float]] = [[] for _ in pairs]
-        for host, part in zip(self.network.hosts, parts, strict=True):
-            for t, W in enumerate(part):
-                for i, j, w in zip(W.target.tolist(), W.source.tolist(), W.fractions() or (), strict=True):
-                    if i < j:
-                        pairs[t].append((host.nodes[i], host.nodes[j]))
-                        weights[t].append(w)
-        return rounds_of(self.network.nodes, pairs, weights)
 
     def _offer(self, rounds: tuple[MixingMatrix, ...], exchanges: list[list[tuple[str, str, float]]]) -> None:
         """Offer rounds that mix, but for those after the last that is needed."""

@@ -15,6 +15,7 @@ from fractions import Fraction
 from functools import cache, lru_cache
 from itertools import combinations, zip_longest
 
+from topokit.learned.sequences.period_fit import Exchange
 from topokit.matrix import MixingMatrix
 from topokit.topologies import base_graph
 from topokit.topologies.euclid import euclid_sequence
@@ -22,8 +23,7 @@ from topokit.topologies.euclid import euclid_sequence
 MOST_PEERS = 4  # in a round of a group, unless all exchange with all
 ALL_AT_ONCE = 8  # hosts that may do so
 
-Exchange = tuple[int, int, Fraction | float]  # two hosts, and how many nodes' worth of their difference moves
-Rounds = tuple[tuple[Exchange, ...], ...]
+Rounds = tuple[tuple[Exchange, ...], ...]  # of hosts, whose weight is how many nodes' worth of their difference moves
 
 
 @lru_cache(maxsize=256)
@@ -79,7 +79,7 @@ def tiers(
         sizes = {masses[host] for host in hosts}
         if len(sizes) == 1:
             sequences = (exact_rounds(len(hosts), peers) for peers in range(1, min(MOST_PEERS, len(hosts))))
-            found += [tuple(exchanges_of(W, hosts, masses) for W in rounds) for rounds in sequences]
+            found += [exchanges_of(rounds, hosts, masses) for rounds in sequences]
         if sizes != {1}:
             one, other = hosts[: len(hosts) // 2], hosts[len(hosts) // 2 :]
             found.append((*in_parallel(among(one), among(other)), merged(one, other)))
@@ -105,13 +105,16 @@ def tiers(
     return tuple(filter(None, fastest(len(order))))
 
 
-def in_parallel(one: Rounds, other: Rounds) -> Rounds:
-    """Let two groups exchange at the same time."""
-    return tuple(a + b for a, b in zip_longest(one, other, fillvalue=()))
+def in_parallel(*groups: Rounds) -> Rounds:
+    """Let groups exchange at the same time; the shorter ones pause at the end."""
+    return tuple(sum(parts, ()) for parts in zip_longest(*groups, fillvalue=()))
 
 
-def exchanges_of(W: MixingMatrix, hosts: Sequence[int], masses: Sequence[int]) -> tuple[Exchange, ...]:
-    """Let hosts exchange as nodes do in a round."""
-    entries = zip(W.target.tolist(), W.source.tolist(), W.fractions() or W.weight.tolist(), strict=True)
-    ends = ((hosts[i], hosts[j], w) for i, j, w in entries if i < j)
-    return tuple((a, b, w * Fraction(2 * masses[a] * masses[b], masses[a] + masses[b])) for a, b, w in ends)
+def exchanges_of(rounds: Sequence[MixingMatrix], hosts: Sequence[int], masses: Sequence[int]) -> Rounds:
+    """Let hosts exchange as the nodes of a sequence do."""
+    found = []
+    for W in rounds:
+        entries = zip(W.target.tolist(), W.source.tolist(), W.fractions() or W.weight.tolist(), strict=True)
+        ends = ((hosts[i], hosts[j], w) for i, j, w in entries if i < j)
+        found.append(tuple((a, b, w * Fraction(2 * masses[a] * masses[b], masses[a] + masses[b])) for a, b, w in ends))
+    return tuple(found)

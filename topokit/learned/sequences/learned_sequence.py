@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from topokit.convergence.averaging import prove_exact_averaging
-from topokit.errors import InputError
+from topokit.errors import InputError, count
 from topokit.matrix import MixingMatrix
 from topokit.network.cost import round_seconds
 from topokit.network.model import Network
@@ -87,27 +87,18 @@ class LearnedSequence:
 
     def provenance(self) -> dict[str, Any]:
         """Return what a schedule file says about it."""
-        names = (
-            "method",
-            "period",
-            "contraction",
-            "exact",
-            "bound",
-            "seconds",
-            "amplification",
-            "evaluations",
-            "stopped",
-        )
-        return {**{name: getattr(self, name) for name in names}, "summary": self.sentence(), **self.details}
+        names = ("method", "period", "contraction", "exact", "bound", "seconds", "amplification", "evaluations")
+        figures = {name: getattr(self, name) for name in names}
+        return {**figures, "stopped": self.stopped, "summary": self.sentence(), **self.details}
 
     def sentence(self) -> str:
         """Say it in one sentence."""
-        count = f"{self.period} round{'s' * (self.period > 1)}"
+        rounds = count(self.period, "round")
         if self.solved:
             how = "exact" if self.exact else "exact up to rounding"
-            found = f"{count}, {how}" + f" (at least {self.bound} are needed)" * (self.bound > 1)
+            found = f"{rounds}, {how}" + f" (at least {self.bound} are needed)" * (self.bound > 1)
         else:
-            found = f"{count} shrink errors to {self.contraction:.6g}, {self.per_round:.6g} a round"
+            found = f"{rounds} shrink errors to {self.contraction:.6g}, {self.per_round:.6g} a round"
         if self.seconds is not None:
             found += f", {self.seconds:.4g} s to shrink errors 1000-fold"
         if self.amplification > 1 + 1e-9:
@@ -142,7 +133,7 @@ def least_rounds(nodes: int, degree: int, *, directed: bool = False) -> int:
 
     A round multiplies the values that a node has heard of by k + 1 at most, so that ceil(log_(k+1) n) are needed. In
     pairs of an odd number of nodes somebody pauses in every round, and it takes one more [1]_; not so where nodes may
-    hear one and tell another.
+    receive from one peer and send to another.
 
     .. [1] W. Knödel, "New gossips and telephones", Discrete Mathematics 13, 1975.
     """

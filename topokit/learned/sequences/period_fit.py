@@ -15,27 +15,22 @@ rational points show in their digits. Whether the fractions are right is for `pr
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
 from fractions import Fraction
-from typing import NamedTuple
 
 import numpy as np
 
 from topokit.matrix import BoolArray, FloatArray, IntArray, MixingMatrix
+from topokit.weights.given import matrix_of_entries
+
+Exchange = tuple[int, int, Fraction | float]  # two nodes, and the weight of their edge
 
 LARGEST = 100.0  # size of a weight that may have any sign
 LARGEST_DENOMINATOR = 5_000
 ROUNDING = 1e-10  # a random number is this near such a fraction in 1 of 300 cases
 SIMPLE = 6  # largest denominator of the fractions that free weights are set to
 TRIED = 8  # of them
-
-
-class WeightLimits(NamedTuple):
-    """What weights must keep to; one whose limits are equal stays as it is."""
-
-    low: FloatArray  # shape (chains, rounds, edges)
-    high: FloatArray
-    sums: bool  # whether those of a node add up to 1 at most
 
 
 def incidence(edges: IntArray, used: IntArray | BoolArray, nodes: int) -> FloatArray:
@@ -68,19 +63,30 @@ def error_norms(product: FloatArray) -> FloatArray:
     return np.asarray(np.sqrt(np.maximum(squares, 0.0)), dtype=np.float64)
 
 
-def fit_weights(D: FloatArray, w: FloatArray, limits: WeightLimits, iterations: int) -> tuple[FloatArray, FloatArray]:
-    """Bring the product of every chain near J, by Levenberg-Marquardt steps from w.
+def fit_weights(
+    D: FloatArray, w: FloatArray, free: BoolArray, nonnegative: bool, iterations: int
+) -> tuple[FloatArray, FloatArray]:
+    """Bring the product of every chain near J, by Levenberg-Marquardt steps in the free weights.
 
     Also returns ||product - J||_F^2 of each chain, which is never more than at the start.
     """
-    free = (limits.high > limits.low).reshape(len(D), -1)
-    both, identity = free[:, :, None] & free[:, None, :], np.eye(free.shape[1])
     touches, damping = (D != 0).astype(np.float64), np.full((len(D), 1, 1), 1e-2)
-    w = _within(w, limits, touches)
+
+    def within(w: FloatArray) -> FloatArray:
+        """Bring weights within their limits, and the sums at nodes: an edge gives way by its more crowded end."""
+        w = np.clip(w, *_range(nonnegative))
+        if not nonnegative:
+            return w
+        crowded = touches @ w[..., None]
+        return np.where(free, w / (touches * crowded).max(axis=2, initial=1.0), w)
+
+    moves = free.reshape(len(D), -1)
+    both, identity = moves[:, :, None] & moves[:, None, :], np.eye(moves.shape[1])
+    w = within(w)
     normal, slope, squares = _linearised(D, w)
     for _ in range(iterations):
-        step = np.linalg.solve(normal * both + damping * identity, (slope * free)[..., None])
-        trial = _within(w + step.reshape(w.shape), limits, touches)
+        step = np.linalg.solve(normal * both + damping * identity, (slope * moves)[..., None])
+        trial = within(w + step.reshape(w.shape))
         there = _linearised(D, trial)
         better = there[2] < squares
         for old, new in zip((w, normal, slope, squares), (trial, *there), strict=True):
@@ -99,14 +105,8 @@ def _linearised(D: FloatArray, w: FloatArray) -> tuple[FloatArray, FloatArray, F
     return normal, ((error @ right) * left).sum(axis=1), (error * error).sum((1, 2))
 
 
-def _within(w: FloatArray, limits: WeightLimits, touches: FloatArray) -> FloatArray:
-    """Bring weights within their limits, and the sums at nodes: an edge gives way by its more crowded end."""
-    w = np.clip(w, limits.low, limits.high)
-    if not limits.sums:
-        return w
-    crowded = (touches @ w[..., None])[..., 0]
-    most = (touches * crowded[..., None]).max(axis=2, initial=1.0)
-    return np.asarray(np.where(limits.high > limits.low, w / most, w), dtype=np.float64)
+def _range(nonnegative: bool) -> tuple[float, float]:
+    return (0.0, 1.0) if nonnegative else (-LARGEST, LARGEST)
 
 
 def exact_weights(
@@ -117,34 +117,24 @@ def exact_weights(
     Edges and weights are those of one period; those that are not used carry nothing.
     """
     D = incidence(edges[None], used[None], nodes)
-    on = np.abs(D[0]).sum(axis=1) > 0
-    w, high = np.where(on, weights, 0.0), np.where(on, 1.0 if nonnegative else LARGEST, 0.0)
-    low = 0.0 * high if nonnegative else -high
+    free = np.abs(D[0]).sum(axis=1) > 0
 
-    def solved(start: FloatArray, fixed: FloatArray, iterations: int) -> tuple[FloatArray, bool]:
-        known = ~np.isnan(fixed)
-        start = np.where(known, fixed, start)
-        limits = WeightLimits(np.where(known, fixed, low)[None], np.where(known, fixed, high)[None], nonnegative)
-        found, squares = fit_weights(D, start[None], limits, iterations)
+    def solved(start: FloatArray, iterations: int) -> tuple[FloatArray, bool]:
+        found, squares = fit_weights(D, start[None], free[None], nonnegative, iterations)
         return found[0], bool(squares[0] < 1e-22)  # ||product - J||_F^2 of a solution
 
-    fixed = np.where(on, np.nan, 0.0)
-    w, good = solved(w, fixed, 60)
+    w, good = solved(weights * free, 60)
     if not good:
         return w, None
-    while time.monotonic() < deadline:
-        at = _most_movable(D, w, np.isnan(fixed))
-        if at is None:
-            break
-        for value in _simple_fractions(float(w[at]), float(low[at]), float(high[at])):
-            trial = fixed.copy()
+    while time.monotonic() < deadline and (at := _most_movable(D, w, free)) is not None:
+        free[at] = False  # also where it becomes no simple fraction: the others still may
+        for value in _simple_fractions(float(w[at]), *_range(nonnegative)):
+            trial = w.copy()
             trial[at] = value
-            found, good = solved(w, trial, 30)
+            found, good = solved(trial, 30)
             if good:
-                w, fixed = found, trial
+                w = found
                 break
-        else:
-            fixed[at] = w[at]  # no simple fraction: the others may still be simple
     fractions = [[_fraction(float(x)) for x in row] for row in w]
     off = np.array([[float(f) for f in row] for row in fractions]) - w
     return w, fractions if (np.abs(off) < ROUNDING).all() else None
@@ -177,27 +167,21 @@ def _simple_fractions(value: float, low: float, high: float) -> list[float]:
     return [float(f) for f in inside[:TRIED]]
 
 
-def rounds_of(
-    nodes: int, edges: Sequence[Sequence[tuple[int, int]]], weights: Sequence[Sequence[Fraction | float]]
-) -> tuple[MixingMatrix, ...]:
-    """Make the rounds I - sum w (e_a - e_b)(e_a - e_b)^T; parallel edges add up."""
-    rounds = []
-    for pairs, values in zip(edges, weights, strict=True):
-        entries: dict[tuple[int, int], Fraction | float] = {}
-        own: list[Fraction | float] = [Fraction(1)] * nodes
-        for (a, b), w in zip(pairs, values, strict=True):
-            if a == b or w == 0:
-                continue
+def round_of(nodes: int, exchanges: Iterable[Exchange]) -> MixingMatrix:
+    """Make the round I - sum w (e_a - e_b)(e_a - e_b)^T; parallel edges add up."""
+    entries: dict[tuple[int, int], Fraction | float] = defaultdict(Fraction)
+    entries.update({(i, i): Fraction(1) for i in range(nodes)})
+    for a, b, w in exchanges:
+        if a != b and w:
             for i, j in ((a, b), (b, a)):
-                entries[i, j] = entries.get((i, j), Fraction(0)) + w
-                own[i] = own[i] - w
-        for i, value in enumerate(own):
-            if abs(float(value)) > (0 if isinstance(value, Fraction) else 1e-15):  # not what rounding leaves of 0
-                entries[i, i] = value
-        target, source = np.array(sorted(entries), dtype=np.int64).T
-        listed = [entries[key] for key in sorted(entries)]
-        if all(isinstance(value, Fraction) for value in listed):
-            rounds.append(MixingMatrix.from_fractions(nodes, target, source, listed))  # type: ignore[arg-type]
-        else:
-            rounds.append(MixingMatrix.from_entries(nodes, target, source, [float(value) for value in listed]))
-    return tuple(rounds)
+                entries[i, j] += w
+                entries[i, i] -= w
+    # Of a float that ought to be 0, rounding leaves 1e-15 at most.
+    kept = {key: w for key, w in entries.items() if abs(w) > (0 if isinstance(w, Fraction) else 1e-15)}
+    return matrix_of_entries(nodes, kept)
+
+
+def rounds_of(nodes: int, edges: IntArray, weights: Sequence[Sequence[Fraction | float]]) -> tuple[MixingMatrix, ...]:
+    """Make the rounds of one chain."""
+    rows = zip(edges.tolist(), weights, strict=True)
+    return tuple(round_of(nodes, ((a, b, w) for (a, b), w in zip(*row, strict=True))) for row in rows)

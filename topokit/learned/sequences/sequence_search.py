@@ -12,6 +12,7 @@ import numpy as np
 
 from topokit.errors import ConvergenceError, GraphError
 from topokit.graphs.edge_colouring import decompose
+from topokit.kinds.kind import pair_averages
 from topokit.learned.sequences.anneal import Exchanges, Permutations, anneal
 from topokit.learned.sequences.learned_sequence import BestSequence, LearnedSequence, least_rounds
 from topokit.learned.sequences.period_fit import exact_weights, rounds_of
@@ -127,7 +128,7 @@ class SequenceSearch:
         solution, fractions = exact_weights(edges, used, weights, self.nodes, self.nonnegative, self.found.deadline)
         for values in (fractions, solution.tolist()):
             if values is not None:
-                found = LearnedSequence.of(rounds_of(self.nodes, edges.tolist(), values), self.bound)
+                found = LearnedSequence.of(rounds_of(self.nodes, edges, values), self.bound)
                 if found.solved:
                     self.found.keep(found)
                     return found.exact
@@ -157,8 +158,7 @@ def colour_rounds(allowed: BoolArray, degree: int, period: int | None) -> tuple[
     groups = [np.concatenate(matchings[k : k + degree]) for k in range(0, len(matchings), degree)]
     if period is not None and period < len(groups):
         return None
-    weights = [[Fraction(1, degree + 1)] * len(edges) for edges in groups]
-    rounds = rounds_of(len(allowed), [edges.tolist() for edges in groups], weights)
+    rounds = [pair_averages(len(allowed), edges, Fraction(1, degree + 1)) for edges in groups]
     return tuple(rounds[k % len(rounds)] for k in range(period or len(rounds)))
 
 

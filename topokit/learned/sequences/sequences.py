@@ -62,10 +62,10 @@ def learn_sequence(
     nonnegative : bool, default True
         Whether weights and self weights are to be at least 0.
     directed : bool, default False
-        Whether nodes may hear one peer and tell another, with the same number of messages. Where rounds are too few to
-        be exact, that shrinks errors more. Needs a period.
+        Whether a node may receive from one peer and send to another, with the same number of messages. Where rounds are
+        too few to be exact, that shrinks errors more. Needs a period.
     steps : int, optional
-        Moves of a chain, for each number of rounds that is tried: 1000 by default, and 400 among hosts.
+        Steps of simulated annealing for each period that is tried: 1000 by default, and 400 among hosts.
     deadline : float
         A time of `time.monotonic`.
     tell : callable, optional
@@ -83,7 +83,7 @@ def learn_sequence(
     Raises
     ------
     InputError
-        If a number makes no sense, or the mask is not symmetric.
+        If a number is out of range, or the mask is not symmetric.
     GraphError
         If the allowed pairs, or those of them that have links both ways, leave the nodes disconnected.
 

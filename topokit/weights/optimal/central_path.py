@@ -22,7 +22,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import cached_property, partial
+from functools import cached_property
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
 import numpy as np
@@ -136,8 +136,8 @@ def _step(program: Program, point: Point, least: float) -> Point:
         dS, dz = program.change(float(step[0]), step[1:]), slope @ step[1:]
         dY = [T - Y - _symmetric(X @ (D @ Y)) for T, Y, X, D in zip(aim, point.duals, inverses, dS, strict=True)]
         dy = aim_z - y - dz * y / z
-        primal = min(_longest(z, dz), *map(longest_step, point.factors, dS))
-        dual = min(_longest(y, dy), *map(longest_step, point.dual_factors, dY))
+        primal = min(_longest(z, dz), *map(_longest_definite, point.factors, dS))
+        dual = min(_longest(y, dy), *map(_longest_definite, point.dual_factors, dY))
         return _Direction(step, dS, dY, dz, dy, primal, dual)
 
     guess = direction(0.0, [np.zeros(())] * len(inverses), 0.0)
@@ -223,16 +223,17 @@ def _longest(values: FloatArray, direction: FloatArray) -> float:
     return float((values[falling] / -direction[falling]).min(initial=np.inf))
 
 
-def longest_step(factor: FloatArray, direction: FloatArray) -> float:
+def _longest_definite(factor: FloatArray, direction: FloatArray) -> float:
     """Return the largest a with F F^T + a D positive semidefinite, up to some percent where matrices are large."""
-    solve = partial(linalg.solve_triangular, factor, lower=True, check_finite=False)
+
+    def solve(right: FloatArray, transposed: int = 0) -> FloatArray:
+        return np.asarray(linalg.lapack.dtrtrs(factor, right, lower=1, trans=transposed)[0])
+
     n = len(direction)
     if n <= 160:  # order up to which all eigenvalues cost less than one
-        smallest = float(np.linalg.eigvalsh(solve(solve(direction).T))[0])
+        smallest = np.linalg.eigvalsh(solve(solve(direction).T))[0]
     else:
-        scaled = sparse.linalg.LinearOperator(
-            (n, n), matvec=lambda v: solve(direction @ solve(v, trans="T")), dtype=np.float64
-        )
+        scaled = sparse.linalg.LinearOperator((n, n), lambda v: solve(direction @ solve(v, 1)), dtype=np.float64)
         start = np.random.default_rng(n).standard_normal(n)
         smallest = sparse.linalg.eigsh(scaled, 1, which="SA", v0=start, ncv=10, tol=0.01, return_eigenvectors=False)[0]
     return np.inf if smallest >= 0 else float(-1 / smallest)

@@ -1,9 +1,9 @@
-"""Proof that no weights on the same edges can be much better: a bound from below that anyone can compute again.
+"""Proof that no weights on the same edges can be much better: a lower bound that anyone can recompute.
 
-Let ||Y||_* <= 1 (sum of the singular values). For every W = I - sum_e w_e L_e within the limits of a problem,
+Let ||Y||_* <= 1 (the nuclear norm). For every W = I - sum_e w_e L_e within the limits of a problem,
 ||W - J||_2 >= <Y, W - J> = <Y, I - J> - sum_e w_e y_e with y_e = <Y, L_e>. What the sum can be at most follows
-from prices p_i of the nodes' sums (at least 0 where the sum of weights at a node is at most 1, of any sign where it is
-1) and from the range of each weight:
+from the range of each weight and from prices p_i, the Lagrange multipliers of the nodes' sums (at least 0 where the sum
+of weights at a node is at most 1, of any sign where it is 1):
 
     sum_e w_e y_e <= sum_i p_i + sum_e max over w_e in its range of w_e (y_e - p_u - p_v).
 
@@ -35,7 +35,7 @@ NOTHING = 1e-8  # of the spectral gap, that may be lost in any case
 
 
 def width(upper: float, lower: float) -> float:
-    """Return (upper - lower) / (1 - upper): how far the spectral gap can still be off, relative to itself."""
+    """Return the duality gap relative to the spectral gap."""
     if upper >= 1:
         return np.inf
     return max(0.0, (upper - lower) / (1 - upper))
@@ -68,7 +68,7 @@ class Certificate:
     left, right : ndarray of float64, shape (n, r)
         Y = left right^T; any scale.
     prices : ndarray of float64, shape (n,)
-        Of the nodes' sums, for Y scaled to norm 1.
+        Lagrange multipliers of the nodes' sums, for Y scaled to norm 1.
     potentials : ndarray of float64, shape (n,), optional
         Of a directed problem: the multipliers of the column sums, on the same scale.
     """

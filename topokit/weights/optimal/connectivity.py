@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -28,13 +27,13 @@ from topokit.weights.optimal.affine import Laplacians
 from topokit.weights.optimal.central_path import LinearLimits, Point, central_path
 from topokit.weights.optimal.problem import WeightProblem, numbers_of
 
-TOLERANCE = 1e-8  # relative width at which to stop
+TOLERANCE = 1e-8  # relative duality gap at which to stop
 MEMORY = 4e9  # bytes, for some 12 matrices of n^2 numbers and 4 of K^2
 
 
 @dataclass(frozen=True)
 class Connectivity:
-    """Weights of edges, the connectivity that they reach, and a proof of how much more others could.
+    """Weights of edges, their algebraic connectivity, and an upper bound on that of any others.
 
     Attributes
     ----------
@@ -63,7 +62,7 @@ class Connectivity:
 
     @property
     def width(self) -> float:
-        """How much more others could reach at most, relative to what these do."""
+        """The relative duality gap, (bound - mu2)/mu2."""
         return (self.bound - self.mu2) / self.mu2 if self.mu2 > 0 else np.inf
 
 
@@ -85,16 +84,12 @@ class ConnectivityProblem:
         """Number K of groups."""
         return int(self.limits.shape[1])
 
-    @cached_property
-    def most(self) -> FloatArray:
-        """The largest weight that each group can have, if all others have none, shape (K,)."""
-        return self._within(np.ones(self.limits.shape[0]))
-
     def start(self) -> FloatArray:
         """Return weights within the limits: of every limit, each group takes at most an equal part."""
         return self.filled(self._within(np.maximum(np.diff(self.limits.tocsr().indptr), 1)))
 
     def _within(self, parts: FloatArray | IntArray) -> FloatArray:
+        """Return the largest weight of each group that takes at most one of so many parts of each limit."""
         entries = self.limits.tocoo()
         used = entries.data > 0
         row, column = entries.row[used], entries.col[used]
@@ -121,8 +116,9 @@ class ConnectivityProblem:
         worth = np.bincount(self.groups, np.einsum("ij,ij->i", apart, apart), self.count) * ((1 + rounding) / trace)
         prices = np.maximum(prices, 0) / trace
         left = worth - self.limits.T @ prices * (1 - rounding)
-        # What a group is worth beyond its price is earned by its largest weight at most.
-        return (float(self.bounds @ prices) + float(self.most @ np.maximum(left, 0))) * (1 + rounding)
+        # What a group is worth beyond its price is earned at most by the weight that it can have alone.
+        most = self._within(np.ones(self.limits.shape[0]))
+        return (float(self.bounds @ prices) + float(most @ np.maximum(left, 0))) * (1 + rounding)
 
 
 def maximal_connectivity(
@@ -130,8 +126,8 @@ def maximal_connectivity(
 ) -> Connectivity:
     """Maximise mu_2(sum_k x_k L_k) by an interior-point method, some 15 iterations of some n^3 + m^2 + K^3 operations.
 
-    It ends at a relative width of `tolerance`, or with the best values so far; an iteration that would not end in time,
-    by the last, is not begun. Where several values are optimal, those close to the centre of all optima are taken:
+    It ends at a relative duality gap of `tolerance`, or with the best values so far; an iteration that would overrun
+    the time limit is not begun. Where several values are optimal, those close to the centre of all optima are taken:
     groups that a symmetry of the problem interchanges get the same.
     """
     memory = 8 * (12 * problem.nodes**2 + 4 * problem.count**2)
@@ -207,7 +203,7 @@ def fastest_mixing_process(
     groups : ndarray of int64, shape (m,), optional
         Edges of a group, 0 to K - 1, get the same rate; by default each edge is one.
     tolerance : float, default 1e-8
-        Relative distance of mu_2 from its bound at which to stop.
+        Relative duality gap at which to stop.
     time_limit : float, optional
         Seconds after which to stop with the best rates so far.
 

@@ -64,10 +64,9 @@ class _Solver:
 
     def measure(self, weights: FloatArray) -> float:
         """Compute what weights reach, and keep the best."""
-        W = sparse.csr_array(sparse.eye_array(self.problem.nodes) - self.problem.sparse_laplacian(weights))
         try:
             tolerance = min(max(1e-2 * width(self.upper, self.lower), 1e-9), 1e-4)
-            reached = spectrum(W, tolerance=tolerance).bounds.upper
+            reached = spectrum(self.problem.sparse_matrix(weights), tolerance=tolerance).bounds.upper
         except ConvergenceError:
             reached = 1 + 2 * float(self.problem.node_sums(np.abs(weights)).max())
         if reached < self.upper:
@@ -124,7 +123,7 @@ class _Solver:
         """Take the maximiser for the multipliers, and see what the weights reach."""
         point, lagrangian = self.point, self.lagrangian
         fixed = self.problem.repaired(point.weights)
-        reached = lagrangian.promised(fixed)
+        reached = lagrangian.estimate(fixed)
         if reached < self.upper - min(0.2 * (self.upper - self.lower), 0.05 * abs(1 - self.upper)):
             reached = self.measure(fixed)
         # Stiffer terms bring the weights near sooner, softer ones the dual point.
@@ -209,23 +208,17 @@ class _Lagrangian:
         trace, (positive, negative) = traces[0] - traces[1], factors
         return _Point(weights, value, gradient, level, trace, worth, positive, negative, nodes, edges)
 
-    def promised(self, weights: FloatArray) -> float:
-        """Return a number that the SLEM of these weights exceeds a little, or not at all."""
-        L = self.problem.sparse_laplacian(weights)
-        ends = [np.linalg.eigvalsh(block.basis.T @ (L @ block.basis)) for block in self._blocks]
-        return float(max(max(1 - values[0], values[-1] - 1) for values in ends))
+    def estimate(self, weights: FloatArray) -> float:
+        """Estimate the SLEM of weights from below, by Ritz values."""
+        W = self.problem.sparse_matrix(weights)
+        return max(float(np.linalg.norm(block.basis.T @ (W @ block.basis), 2)) for block in self._blocks)
 
     def _operators(self, weights: FloatArray) -> list[_Operator]:
         """Return P' + s_P (W - J) and N' - s_N (W - J), but for J, as all vectors are orthogonal to it."""
-        L = self.problem.sparse_laplacian(weights)
-        lower = self._blocks[1].basis
-        # A Ritz value is too small, by 2 % at most, to bound the spectrum.
-        highest = max(2.0, 1.02 * float(np.linalg.norm(lower.T @ (L @ lower), 2)))
-        operators = []
-        parts = (self.centre.positive, 1 - highest), (self.centre.negative, -1.0)
-        for (factors, low), sign, s in zip(parts, (1, -1), self.sizes, strict=True):
-            operators.append(_Operator((sparse.eye_array(L.shape[0], format="csr") - L) * (sign * s), factors, s * low))
-        return operators
+        W, lower, (s_P, s_N) = self.problem.sparse_matrix(weights), self._blocks[1].basis, self.sizes
+        # A Ritz value of I - W is too small, by 2 % at most, to bound the spectrum.
+        least = min(-1.0, 1 - 1.02 * (1 - np.linalg.eigvalsh(lower.T @ (W @ lower))[0]))
+        return [_Operator(W * s_P, self.centre.positive, s_P * least), _Operator(W * -s_N, self.centre.negative, -s_N)]
 
     def _top_pairs(self, operators: list[_Operator]) -> list[tuple[FloatArray, FloatArray]]:
         for block, A in zip(self._blocks, operators, strict=True):

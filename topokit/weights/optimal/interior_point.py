@@ -38,39 +38,39 @@ def interior_point(problem: WeightProblem) -> Iterator[Iterate]:
             return
 
 
+def _limits(problem: WeightProblem, fixed: BoolArray) -> LinearLimits:
+    """Return the inequalities of a problem, but for those of fixed edges."""
+    sums = problem.sums[: problem.nodes if problem.self_weights == "nonnegative" else 0]
+    low, high = 0.0 if problem.nonnegative else -np.inf, np.inf if problem.upper is None else problem.upper
+    return LinearLimits(np.where(fixed, -np.inf, low), np.where(fixed, np.inf, high), sums, np.ones(sums.shape[0]))
+
+
 def _undirected(problem: WeightProblem) -> Iterator[Iterate]:
     start, fixed = _weights_inside(problem)
-    count = len(problem.edges)
-    sums = problem.sums if problem.self_weights == "nonnegative" else sparse.csr_array((0, count))
-    low = np.full(count, 0.0 if problem.nonnegative else -np.inf)
-    high = np.full(count, np.inf) if problem.upper is None else problem.upper
-    limits = LinearLimits(np.where(fixed, -np.inf, low), np.where(fixed, np.inf, high), sums, np.ones(sums.shape[0]))
     basis = None
     if problem.self_weights == "zero":
-        basis = linalg.null_space(np.vstack((problem.sums.toarray(), np.eye(count)[fixed])))
-    program = Laplacians(problem, limits, both=True, basis=basis)
+        basis = linalg.null_space(np.vstack((problem.sums.toarray(), np.eye(fixed.size)[fixed])))
+    program = Laplacians(problem, _limits(problem, fixed), both=True, basis=basis)
     # A start without self-weights may not mix at all: the path begins a good way above its SLEM then.
     above = 0.1 if problem.self_weights == "zero" else 0.0
     for point in central_path(program, start, problem.dense_slem(start) - 1 + above):
-        yield _iterate(problem, limits, point)
+        yield _iterate(problem, program, point)
 
 
-def _iterate(problem: WeightProblem, limits: LinearLimits, point: Point) -> Iterate:
+def _iterate(problem: WeightProblem, program: Laplacians, point: Point) -> Iterate:
     """Return what a point of the central path reaches and proves."""
     upper = problem.dense_slem(point.x)
-    positive, negative = (Y - Y.mean() for Y in point.duals)
-    ends = np.trace(positive), np.trace(negative)
-    scale = 1 / (ends[0] + ends[1])
-    u, v = problem.edges.T
-    Y = positive - negative
-    worth = scale * (np.diag(Y)[u] + np.diag(Y)[v] - Y[u, v] - Y[v, u])
+    paired = program.paired(point.duals)
+    scale = 1 / paired[0]
+    positive, negative = (np.trace(Y - Y.mean()) for Y in point.duals)
+    worth = scale * paired[1:]
     prices = np.zeros(problem.nodes)
     if problem.self_weights == "nonnegative":
-        prices = limits.prices(point.multipliers) * scale
+        prices = program.limits.prices(point.multipliers) * scale
     elif problem.self_weights == "zero":  # the best bound that Y allows: the most that weights are worth to it
         found: Any = _without_self_weights(problem, -worth, *problem.box(upper))
         prices = -found.eqlin.marginals
-    lower = dual_bound(problem, float(ends[0] - ends[1]) * scale, worth, prices, upper)
+    lower = dual_bound(problem, float(positive - negative) * scale, worth, prices, upper)
 
     def certificate() -> Certificate:
         return compact(Certificate.symmetric(problem, point.dual_factors[0], point.dual_factors[1], prices), upper)
@@ -118,19 +118,17 @@ def _without_self_weights(
 
 def _directed(problem: WeightProblem) -> Iterator[Iterate]:
     n, m, (u, v) = problem.nodes, len(problem.edges), problem.edges.T
-    high = np.full(m, np.inf) if problem.upper is None else problem.upper
-    if n > MOST_NODES or m > MOST_EDGES or problem.self_weights == "zero" or not high.all():
+    limits = _limits(problem, np.zeros(m, dtype=np.bool_))
+    if n > MOST_NODES or m > MOST_EDGES or problem.self_weights == "zero" or not limits.high.all():
         raise GraphError(
             f"optimal weights of a directed graph that is not circulant need self-loops, bounds above 0, and at most "
             f"{MOST_NODES} nodes and {MOST_EDGES} edges; balanced weights serve any strongly connected graph"
         )
     start = balanced_weights(sparse.csr_array((np.ones(m), (u, v)), shape=(n, n))).to_dense()[v, u]
-    start *= min(1.0, 0.9 * (high / start).min())
+    start *= min(1.0, 0.9 * (limits.high / start).min())
     eye = np.eye(n)
     incidence = eye[u] - eye[v]
     affine = AffineMatrix(eye - 1 / n, eye[v], incidence, np.arange(m), m)
-    sums = sparse.csr_array(eye[v].T[: n if problem.self_weights == "nonnegative" else 0])
-    limits = LinearLimits(np.full(m, 0.0 if problem.nonnegative else -np.inf), high, sums, np.ones(sums.shape[0]))
     program, inverse = Embedded(affine, limits), linalg.pinv(incidence)
     program.basis = linalg.null_space(incidence.T)
     for point in central_path(program, start, affine.norm(start)):
@@ -138,7 +136,7 @@ def _directed(problem: WeightProblem) -> Iterator[Iterate]:
         Y -= Y.mean(axis=0)
         left, values, right = np.linalg.svd(Y - Y.mean(axis=1, keepdims=True))
         scale = values.sum() or 1.0  # of an exact average, Y is 0
-        prices = limits.prices(point.multipliers) / scale if sums.shape[0] else np.zeros(n)
+        prices = limits.prices(point.multipliers) / scale if limits.most.size else np.zeros(n)
         # The multipliers of the column sums are what the equations of the dual leave over.
         potentials = inverse @ (affine.inner(Y) - limits.slope.T @ point.multipliers) / scale
         certificate = partial(Certificate, problem, left * values, right.T, prices, potentials)

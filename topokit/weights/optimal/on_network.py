@@ -10,7 +10,6 @@ round that is met this way, edges that cost nothing more come back where the dua
 from __future__ import annotations
 
 import math
-import sys
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, NamedTuple
 
@@ -25,14 +24,13 @@ from topokit.network.cost import RoundCost, busy_seconds, message_seconds
 from topokit.network.messages import MessageList
 from topokit.network.model import Network
 from topokit.network.quantities import parse_size
-from topokit.search import ENDINGS, Search, Stopped, TellValue, deadline_of, local_search, unless_worse
+from topokit.search import ENDINGS, Search, Stopped, TellValue, deadline_of
 from topokit.weights.optimal.certificate import UNUSED, Certificate
 from topokit.weights.optimal.interior_point import interior_point
 from topokit.weights.optimal.problem import WeightProblem, weight_problem
 
 WIDTH = 1e-5  # of the certificates
 FALL = 0.9  # of the limit on a round's seconds, from one level to the next
-REFILLS = 5  # steps at each level in which edges come back
 ROUNDING = 1 + 1e-9
 
 
@@ -150,16 +148,16 @@ def network_weights(
     size = parse_size(message_bytes, "the size of a message")
     if not (math.isfinite(factor) and factor > 1):
         raise InputError(f"the factor by which errors shrink is a number above 1, got {factor}")
-    deadline = deadline_of(time_limit)
+    search: Search[_Support] = Search(deadline_of(time_limit), tell_cost=progress)
     problem = weight_problem(sparse.csr_array(network.linked) if graph is None else graph, objective)
     _require_fitting(problem, network)
-    search = _EdgeSearch(problem, network, size, factor, deadline, progress)
+    edges = _EdgeSearch(problem, network, size, factor, search)
     with search.running(problem.nodes):
-        search.run()
-    best, optimal = search.best, search.solutions[0]
+        edges.run()
+    best, optimal = search.best, edges.solutions[0]
     metropolis = problem.dense_slem(problem.metropolis_weights())
     # No SLEM is below that of all edges, and a round takes at least as long as the slowest edge of the quickest tree.
-    alone = np.array([search.round([edge]).seconds for edge in range(len(problem.edges))])
+    alone = np.array([edges.round([edge]).seconds for edge in range(len(problem.edges))])
     tree = minimum_spanning_tree(sparse.csr_array((alone + 1e-300, tuple(problem.edges.T)), (problem.nodes,) * 2))
     return NetworkWeights(
         matrix=problem.matrix(best.weights),
@@ -171,8 +169,8 @@ def network_weights(
         seconds=best.cost,
         lower=min(best.cost, float(tree.data.max()) * rounds_to_shrink(optimal.lower, factor) / ROUNDING),
         optimal_seconds=optimal.cost,
-        metropolis_seconds=search.round(search.all_edges).seconds * rounds_to_shrink(metropolis, factor),
-        solved=len(search.solutions),
+        metropolis_seconds=edges.round(edges.all_edges).seconds * rounds_to_shrink(metropolis, factor),
+        solved=len(edges.solutions),
         stopped=search.stopped,
         elapsed=search.seconds,
     )
@@ -211,34 +209,28 @@ class _Support(NamedTuple):
     cost: float  # seconds until the nodes agree
 
 
-class _EdgeSearch(Search[_Support]):
-    """A local search over sets of edges. `limit` is on the seconds of a round, and falls level by level."""
+class _EdgeSearch:
+    """A search over sets of edges. `limit` is on the seconds of a round, and falls level by level."""
 
     def __init__(
-        self,
-        problem: WeightProblem,
-        network: Network,
-        size: float,
-        factor: float,
-        deadline: float,
-        progress: TellValue | None,
+        self, problem: WeightProblem, network: Network, size: float, factor: float, search: Search[_Support]
     ) -> None:
-        super().__init__(deadline)
-        self.problem, self.network, self.size, self.factor, self.progress = problem, network, size, factor, progress
+        self.problem, self.network, self.size, self.factor, self.search = problem, network, size, factor, search
         self.all_edges = np.ones(len(problem.edges), dtype=np.bool_)
         self.limit = self.round(self.all_edges).seconds  # refuses edges without links
         self.solutions: list[_Support] = []
 
     def run(self) -> None:
         """Go down all levels: one that is slower can lead to one that is faster."""
-        start = self.solve(self.all_edges)
-        list(local_search(start, self.next_level, lambda _, level, done: level, sys.maxsize, self.deadline))
-        if not self.problem.nonnegative and not self.timed_out:
+        found: _Support | None = self.solve(self.all_edges)
+        while found is not None and not self.search.timed_out:
+            found = self.next_level(found)
+        if not self.problem.nonnegative and not self.search.timed_out:
             # Weights of any sign are never slower on the edges that suit nonnegative ones.
             nonnegative = replace(self.problem, nonnegative=True, self_weights="nonnegative")
-            other = _EdgeSearch(nonnegative, self.network, self.size, self.factor, self.deadline, None)
+            other = _EdgeSearch(nonnegative, self.network, self.size, self.factor, Search(self.search.deadline))
             other.run()
-            self.solve(other.best.mask)
+            self.solve(other.search.best.mask)
 
     def messages(self, chosen: BoolArray | list[int]) -> MessageList:
         """Return the messages of some edges, one each way."""
@@ -272,26 +264,25 @@ class _EdgeSearch(Search[_Support]):
             if helps and reached_from(adjacency_of_edges(self.problem.nodes, edges[fewer]), 0).all():
                 mask, excess = fewer, after
             if not excess:
-                *_, refilled = local_search(self.solve(mask), self.refill, unless_worse, REFILLS, self.deadline)
-                return refilled
+                return self.refill(self.solve(mask))
         return None
 
-    def refill(self, found: _Support) -> _Support | None:
-        """Add the edges that promise most while a round keeps the limit; None if there is no room for any."""
+    def refill(self, found: _Support) -> _Support:
+        """Add the edges that promise most while a round keeps the limit, if that helps. A second time gains nothing."""
         mask = found.mask.copy()
         outside = np.flatnonzero(~mask & (found.gain > 1e-9))
         for edge in outside[np.argsort(-found.gain[outside], kind="stable")]:
             mask[edge] = True
-            mask[edge] = self.round(mask).seconds <= self.limit * ROUNDING
-        if np.array_equal(mask, found.mask):
-            return None
+            mask[edge] = not self.excess(mask)
+        if np.array_equal(mask, found.mask) or self.search.timed_out:
+            return found
         more = self.solve(mask)
-        return more if more.slem * ROUNDING < found.slem else None
+        return more if more.slem * ROUNDING < found.slem and more.cost <= found.cost else found
 
     def solve(self, mask: BoolArray) -> _Support:
         """Compute the optimal weights on some edges, leave out those that are not used, and keep the best."""
         for iterate in interior_point(replace(self.problem, edges=self.problem.edges[mask])):
-            if iterate.width <= WIDTH or self.timed_out:
+            if iterate.width <= WIDTH or self.search.timed_out:
                 break
         weights, gain = np.zeros(mask.size), self._gain(iterate.certificate())
         weights[mask] = iterate.weights
@@ -302,11 +293,11 @@ class _EdgeSearch(Search[_Support]):
             choices.append(_Support(used, weights * used, slem, iterate.lower, gain, each, seconds))
         found = min(choices, key=lambda support: support.cost)
         self.solutions.append(found)
-        if self.offer(found, found.cost) and self.progress is not None:
-            self.progress(found.cost, self.seconds)
+        self.search.offer(found, found.cost)
         return found
 
     def _gain(self, certificate: Certificate) -> FloatArray:
+        """Return the reduced gain of every edge, those outside the support too."""
         u, v = self.problem.edges.T
         left, right = certificate.left, certificate.right
         norm = float((np.linalg.norm(left, axis=0) * np.linalg.norm(right, axis=0)).sum()) or 1.0

@@ -28,7 +28,7 @@ from topokit.graphs.messages import messages_of, require_connected
 from topokit.kinds import Cyclic
 from topokit.matrix import EPS, FloatArray, IntArray, MixingMatrix
 from topokit.schedule import Schedule
-from topokit.search import Search, TellValue, deadline_of
+from topokit.search import ENDINGS, Search, TellValue, deadline_of
 from topokit.threads import few_threads
 from topokit.weights.optimal.affine import AffineMatrix, least_affine_norm
 from topokit.weights.optimal.central_path import LinearLimits
@@ -37,7 +37,6 @@ from topokit.weights.optimal.problem import WeightProblem
 RoundLike: TypeAlias = "MixingMatrix | GraphLike | IntArray"
 Weights: TypeAlias = list[FloatArray]  # of each round
 
-STOPPED = {"time": "time was up", "interrupt": "interrupted"}
 LARGEST_PERIOD = 2000  # nodes; a step takes seconds from 300 on
 NOTHING = 1e-6  # weights below are left out where that costs nothing
 LARGEST = 100.0  # size of a weight that may have any sign
@@ -85,15 +84,13 @@ class PeriodWeights:
 
     def sentence(self) -> str:
         """Say it in one sentence."""
+        before = f"{self.norm_before:.6g}"
         if self.exact and self.norm_before == self.norm:
             return "the period averages exactly as it is: no weights are better"
         if self.exact:
-            return (
-                f"the period averages exactly with these weights (before, it shrank errors to {self.norm_before:.6g})"
-            )
-        proved = self.stopped == "optimum of every round"
-        end = "; no round can be improved alone" if proved else f" when it was stopped ({STOPPED[self.stopped]})"
-        return f"the period shrinks errors to {self.norm:.6g} (before, to {self.norm_before:.6g}){end}"
+            return f"the period averages exactly with these weights (before, it shrank errors to {before})"
+        end = ENDINGS.get(self.stopped, "; no round can be improved alone")
+        return f"the period shrinks errors to {self.norm:.6g} (before, to {before}){end}"
 
 
 def period_norm(rounds: Sequence[MixingMatrix]) -> float:
@@ -120,8 +117,8 @@ def period_weights(
     ----------
     rounds : Schedule, or sequence of MixingMatrix, graphs, or arrays of edges of shape (m, 2)
         Which nodes exchange values in each round, round 0 first. The weights of mixing matrices are the start; on
-        graphs, it is 1/(1 + largest degree). A directed round must be a permutation: every node that sends, sends to
-        one node and hears one. All messages along a cycle of it have the same weight then, as all sums are 1.
+        graphs, it is 1/(1 + largest degree). A directed round must be a permutation. All messages along a cycle of it
+        have the same weight then, as all sums are 1.
     nodes : int, optional
         Where the rounds are arrays of edges; by default one more than the largest.
     nonnegative : bool, default True
@@ -156,7 +153,7 @@ def period_weights(
     >>> found.exact, found.rounds[0].to_dense()[0].tolist()
     (True, [0.5, 0.5, 0.0, 0.0])
     """
-    deadline = deadline_of(time_limit)
+    search: Search[Weights] = Search(deadline_of(time_limit), tell_cost=progress)
     if starts < 1 or not tolerance > 0:
         raise InputError(f"starts is at least 1 and the tolerance above 0, got {starts} and {tolerance}")
     matrices = _start_matrices(rounds, nodes)
@@ -169,12 +166,12 @@ def period_weights(
         require_connected(adjacency_of_edges(n, np.unique(np.sort(edges, axis=1), axis=0)))
     except GraphError as error:
         raise GraphError(f"no weights of these rounds can mix: together {error}") from None
-    search = _PeriodSearch(patterns, nonnegative, tolerance, deadline, progress)
+    descent = _Descent(patterns, nonnegative, tolerance, search)
     start = list(first)
     with search.running(n):
-        search.measure(start)
-        for weights in search.starts(start, starts, np.random.default_rng(seed)):
-            search.improve(weights)
+        descent.measure(start)
+        for weights in descent.starts(start, starts, np.random.default_rng(seed)):
+            descent.improve(weights)
             if search.timed_out or search.cost <= TOLERANCE / n:
                 break
     found = tuple(matrices)  # with exact fractions, where they are known
@@ -183,10 +180,10 @@ def period_weights(
     with few_threads(n):
         norm, before, lower = period_norm(found), period_norm(matrices), _reach_bound(patterns)
     exact = norm <= TOLERANCE / n
-    proved = search.bounds if search.bounds_of is search.best else [lower] * len(patterns)
+    proved = descent.bounds if descent.bounds_of is search.best else [lower] * len(patterns)
     bounds = tuple(min(norm, max(bound, lower)) for bound in proved)
     stopped: Any = "exact" if exact else "optimum of every round" if search.stopped == "end" else search.stopped
-    return PeriodWeights(found, norm, before, lower, bounds, exact, stopped, search.steps, search.seconds)
+    return PeriodWeights(found, norm, before, lower, bounds, exact, stopped, descent.steps, search.seconds)
 
 
 class _Pattern(NamedTuple):
@@ -204,8 +201,8 @@ class _Pattern(NamedTuple):
         return int(self.group.max(initial=-1)) + 1
 
     def csr(self, weights: FloatArray) -> sparse.csr_array:
-        """Return W, zeros included."""
-        return sparse.csr_array(sparse.eye_array(self.graph.nodes) - self.graph.sparse_laplacian(weights[self.group]))
+        """Return W."""
+        return self.graph.sparse_matrix(weights[self.group])
 
     def factors(self, after: FloatArray, before: FloatArray) -> tuple[FloatArray, FloatArray]:
         """Return `after` left_i and right_i^T `before` as rows, shape (terms, n) each."""
@@ -215,13 +212,11 @@ class _Pattern(NamedTuple):
 
     def limits(self, nonnegative: bool) -> LinearLimits:
         """Return the limits of the weights: nonnegative with self weights, or at most 100 in size."""
-        ones = np.ones(self.groups)
-        if not nonnegative:
-            return LinearLimits(-LARGEST * ones, LARGEST * ones, sparse.csr_array((0, self.groups)), np.ones(0))
-        # A weight alone is at most 1 anyway, as all are in directed rounds.
-        sums = sparse.csr_array((0, self.groups)) if self.graph.directed else self.graph.sums
-        sums = sparse.csr_array(sums[np.diff(sums.indptr) > 1])
-        return LinearLimits(0 * ones, ones, sums, np.ones(sums.shape[0]))
+        low, high = (0.0, 1.0) if nonnegative else (-LARGEST, LARGEST)
+        sums = sparse.csr_array((0, self.groups))
+        if nonnegative and not self.graph.directed:  # where a node has one edge, `high` limits its sum
+            sums = self.graph.sums[self.graph.degrees() > 1]
+        return LinearLimits(np.full(self.groups, low), np.full(self.groups, high), sums, np.ones(sums.shape[0]))
 
 
 def _pattern_of(W: MixingMatrix, t: int, nonnegative: bool) -> tuple[_Pattern, FloatArray]:
@@ -237,8 +232,8 @@ def _pattern_of(W: MixingMatrix, t: int, nonnegative: bool) -> tuple[_Pattern, F
         if (wrong := np.flatnonzero((heard > 1) | (heard != sent))).size:
             i = wrong[0]
             raise GraphError(
-                f"round {t} is directed, and node {i} hears {heard[i]} and sends to {sent[i]}; in a directed round "
-                "every node hears one and sends to one, or none, as in one-peer exponential rounds"
+                f"round {t} is directed, and node {i} has in-degree {heard[i]}, out-degree {sent[i]}; a directed round "
+                "must be a permutation, as in the one-peer exponential graph"
             )
         cycle = connected_components(adjacency_of_edges(n, edges), directed=False)[1]
         pattern = _Pattern(WeightProblem(n, edges, directed=True), np.unique(cycle[target], return_inverse=True)[1])
@@ -301,20 +296,14 @@ def _reach_bound(patterns: Sequence[_Pattern]) -> float:
     return float(np.sqrt(max(off.max(), off.sum(axis=1).max() / max(1, n - 1))) * (1 - 8 * EPS))
 
 
-class _PeriodSearch(Search[Weights]):
+class _Descent:
     """The search for the least norm. `bounds` of single rounds hold for the weights `bounds_of`."""
 
     def __init__(
-        self,
-        patterns: Sequence[_Pattern],
-        nonnegative: bool,
-        tolerance: float,
-        deadline: float,
-        progress: TellValue | None,
+        self, patterns: Sequence[_Pattern], nonnegative: bool, tolerance: float, search: Search[Weights]
     ) -> None:
-        super().__init__(deadline)
         self.nodes, self.patterns, self.tolerance = patterns[0].graph.nodes, patterns, tolerance
-        self.progress, self.steps = progress, 0
+        self.search, self.steps = search, 0
         self.limits = [pattern.limits(nonnegative) for pattern in patterns]
         self.zero = 64 * EPS * len(patterns) * float(np.sqrt(self.nodes))
         self.bounds: list[float] = []
@@ -323,8 +312,7 @@ class _PeriodSearch(Search[Weights]):
     def measure(self, weights: Weights) -> float:
         """Compute the norm, and keep the weights if they are the best."""
         norm = self._norm(weights)
-        if self.offer(weights, norm) and self.progress is not None:
-            self.progress(norm, self.seconds)
+        self.search.offer(weights, norm)
         return norm
 
     def _norm(self, weights: Weights) -> float:
@@ -354,7 +342,7 @@ class _PeriodSearch(Search[Weights]):
         Of constant weights of any sign, these are the best known (Golub, Varga 1961).
         """
         one, p = self.patterns[0], len(self.patterns)
-        L = np.eye(self.nodes) - one.csr(np.ones(one.groups)).toarray()
+        L = one.graph.laplacian(np.ones(one.groups))
         values = np.linalg.eigvalsh(L)
         low, high = float(values[1]), float(values[-1])
         roots = (high + low) / 2 + (high - low) / 2 * np.cos(np.pi * (2 * np.arange(p) + 1) / (2 * p))
@@ -364,15 +352,15 @@ class _PeriodSearch(Search[Weights]):
     def improve(self, weights: Weights) -> None:
         """Improve weights until no round can be changed alone to any gain."""
         norm, again = self.measure(weights), True
-        while again and norm > self.zero and not self.timed_out:
-            weights, norm = self._together(weights, norm)
-            weights, norm = self._tidied(weights, norm)
-            weights, norm, again = self._one_by_one(weights, norm)
+        while again and norm > self.zero and not self.search.timed_out:
+            weights, norm = self._jointly(weights, norm)
+            weights, norm = self._snapped(weights, norm)
+            weights, norm, again = self._by_coordinates(weights, norm)
 
-    def _together(self, weights: Weights, norm: float) -> tuple[Weights, float]:
-        """Improve all rounds at once: minimise the norm of the product to first order, within a radius."""
+    def _jointly(self, weights: Weights, norm: float) -> tuple[Weights, float]:
+        """Improve all rounds at once: minimise the norm of the product to first order, within a trust region."""
         every, radius = range(len(weights)), 0.25
-        while norm > self.zero and radius > 1e-9 and not self.timed_out:
+        while norm > self.zero and radius > 1e-9 and not self.search.timed_out:
             trial, model, _ = self._least(weights, every, radius, 0.05 * norm)
             after = self._norm(trial)
             kept = (norm - after) / max(norm - model, EPS * norm)
@@ -383,11 +371,11 @@ class _PeriodSearch(Search[Weights]):
                 break  # smaller gains are left: weights that are optimal already stay as they are
         return weights, norm
 
-    def _one_by_one(self, weights: Weights, norm: float) -> tuple[Weights, float, bool]:
-        """Improve the rounds one at a time, each to its optimum, and say whether any gained."""
+    def _by_coordinates(self, weights: Weights, norm: float) -> tuple[Weights, float, bool]:
+        """Make a sweep of block coordinate descent, a round at a time, and say whether any gained."""
         again, bounds = False, []
         for t, pattern in enumerate(self.patterns):
-            if norm <= self.zero or self.timed_out:
+            if norm <= self.zero or self.search.timed_out:
                 return weights, norm, again
             if not pattern.groups:
                 bounds.append(norm)
@@ -397,11 +385,11 @@ class _PeriodSearch(Search[Weights]):
             # Here too, so that all bounds hold for the same weights.
             if self._norm(trial) < norm * (1 - self.tolerance):
                 weights, norm, again = trial, self.measure(trial), True
-        if not again and self.best is weights:
+        if not again and self.search.best is weights:
             self.bounds, self.bounds_of = bounds, weights
         return weights, norm, again
 
-    def _tidied(self, weights: Weights, norm: float) -> tuple[Weights, float]:
+    def _snapped(self, weights: Weights, norm: float) -> tuple[Weights, float]:
         """Round weights near their limits to them, where it costs nothing: edges of weight 0 send no messages."""
         trial = []
         for w, limits in zip(weights, self.limits, strict=True):
@@ -409,8 +397,8 @@ class _PeriodSearch(Search[Weights]):
             trial.append(np.where(np.abs(near) < NOTHING, 0.0, near))
         if self._norm(trial) > norm:
             return weights, norm
-        if self.best is weights:
-            self.best = trial
+        if self.search.best is weights:
+            self.search.best = trial
         return trial, self.measure(trial)
 
     def _least(
@@ -432,7 +420,7 @@ class _PeriodSearch(Search[Weights]):
         low, high, most = (np.concatenate([getattr(L, name) for L in limits]) for name in ("low", "high", "most"))
         sums = sparse.csr_array(sparse.block_diag([L.sums for L in limits], format="csr"))
         region = LinearLimits(np.maximum(low, w - radius), np.minimum(high, w + radius), sums, most)
-        found, model, bound = least_affine_norm(affine, region, w, scale * self.tolerance, self.deadline)
+        found, model, bound = least_affine_norm(affine, region, w, scale * self.tolerance, self.search.deadline)
         trial = list(weights)
         for t, own in zip(chosen, np.split(found, parts[1:-1]), strict=True):
             trial[t] = own

@@ -67,10 +67,10 @@ class WeightProblem:
 
     @property
     def sums(self) -> sparse.csr_array:
-        """The matrix of `node_sums` of an undirected problem, shape (n, m)."""
-        count = len(self.edges)
-        entries = np.ones(2 * count), (self.edges.T.ravel(), np.tile(np.arange(count), 2))
-        return sparse.csr_array(entries, shape=(self.nodes, count))
+        """The matrix of `node_sums`, shape (n, m)."""
+        ends = self.edges[:, 1:] if self.directed else self.edges
+        entries = np.ones(ends.size), (ends.ravel(), np.arange(len(ends)).repeat(ends.shape[1]))
+        return sparse.csr_array(entries, shape=(self.nodes, len(ends)))
 
     def degrees(self) -> IntArray:
         """Count the edges at each node; of a directed problem, those that end there."""
@@ -82,7 +82,9 @@ class WeightProblem:
 
     def laplacian(self, weights: FloatArray) -> FloatArray:
         """Return the dense matrix I - W."""
-        return np.asarray(self.sparse_laplacian(weights).toarray(), dtype=np.float64)
+        n, (u, v) = self.nodes, self.edges.T
+        heard = np.bincount(v * n + u, weights, n * n).reshape(n, n)
+        return np.diag(self.node_sums(weights)) - (heard if self.directed else heard + heard.T)
 
     def dense_slem(self, weights: FloatArray) -> float:
         """Compute ||W - J||_2 of symmetric weights from all eigenvalues, for sizes at which that is cheap."""
@@ -99,11 +101,14 @@ class WeightProblem:
         entries = np.concatenate(values), (np.concatenate(rows), np.concatenate(columns))
         return sparse.csr_array(entries, shape=(self.nodes, self.nodes))
 
+    def sparse_matrix(self, weights: FloatArray) -> sparse.csr_array:
+        """Return the sparse matrix W."""
+        return sparse.csr_array(sparse.eye_array(self.nodes) - self.sparse_laplacian(weights))
+
     def matrix(self, weights: FloatArray) -> MixingMatrix:
         """Return W without its zeros; edges of weight 0 send no messages."""
-        W = sparse.csr_array(sparse.eye_array(self.nodes) - self.sparse_laplacian(weights))
+        W = self.sparse_matrix(weights)
         W.data[np.abs(W.data) <= 1e-14] = 0  # what is left of a self weight that ought to be 0
-        W.eliminate_zeros()
         return MixingMatrix.from_matrix(W)
 
     def box(self, slem: float) -> tuple[FloatArray, FloatArray]:

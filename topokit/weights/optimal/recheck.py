@@ -13,13 +13,14 @@ from topokit.errors import ScheduleError
 from topokit.kinds import Cyclic
 from topokit.matrix import FloatArray, MixingMatrix
 from topokit.schedule import Schedule
+from topokit.search import ENDINGS
 from topokit.spectral import beta
 from topokit.weights.optimal.certificate import Certificate, width
 from topokit.weights.optimal.problem import WeightProblem
 
 KEY = "optimality"  # in the provenance
 SEARCHED = ("network", "period")  # weights that were searched, with figures that no certificate proves
-STOPPED = {"time": "; stopped when time was up", "interrupt": "; interrupted", "end": "; the solver could do no better"}
+STOPPED = {**ENDINGS, "end": "; the solver could do no better"}
 HUGE = 1e6  # what no SLEM of a file can be
 NARROW = 1e-6  # width that is near enough, however the solver ended
 TOLERANCE = 1e-9  # on limits, bounds and claims

@@ -31,7 +31,7 @@ def sdp_weights(problem: WeightProblem, time_limit: float | None) -> Iterate:
     above = W - J << s * I
     below = W >> -s * I  # the same as W - J >> -s I, as s >= 0 by the other limit, and sparse
     limits = [above, below]
-    node_sums = abs(A) @ w <= 1 if problem.self_weights == "nonnegative" else abs(A) @ w == 1
+    node_sums = problem.sums @ w <= 1 if problem.self_weights == "nonnegative" else problem.sums @ w == 1
     if problem.self_weights != "free":
         limits.append(node_sums)
     if problem.nonnegative:

@@ -37,7 +37,7 @@ Stop = Literal["width", "end", "time", "interrupt"]
 
 @dataclass(frozen=True)
 class Reached(News):
-    """Progress of a solver, with what its weights reach and what none go below."""
+    """Progress of a solver, with the upper and lower bound on the optimal SLEM."""
 
     upper: float
     lower: float
@@ -45,7 +45,7 @@ class Reached(News):
 
 @dataclass(frozen=True)
 class OptimalWeights:
-    """Weights, and the proof of how near to the optimum they are.
+    """Weights, and a dual certificate of how near to the optimum they are.
 
     Attributes
     ----------
@@ -81,7 +81,7 @@ class OptimalWeights:
 
     @property
     def certificate_width(self) -> float:
-        """(slem - lower)/(1 - slem): how much of the spectral gap may still be missing, relative to it."""
+        """The duality gap relative to the spectral gap, (slem - lower)/(1 - slem)."""
         return width_of(self.slem, self.lower)
 
     def sentence(self) -> str:
@@ -131,13 +131,13 @@ def optimal_weights(
     graph, objective, upper, self_loops
         As in `weight_problem`. `graph` may also be such a problem, which then stands for all four.
     width : float
-        Stop when (SLEM - bound)/(1 - SLEM) is no more.
+        Tolerance: stop when the relative duality gap (SLEM - bound)/(1 - SLEM) is at most this.
     time_limit : float, optional
         Stop after this many seconds, at the end of an iteration, with the best weights so far. Ctrl-C does the same.
     method : {"auto", "closed-form", "characters", "interior-point", "first-order", "sdp"}
         By default the fastest that proves an optimum. "sdp" needs cvxpy.
     progress : callable, optional
-        Called after every iteration with what has a `sentence`, and the `upper` and `lower` bound.
+        Called after every iteration with a `Progress` that also has the bounds `upper` and `lower`.
 
     Returns
     -------
