@@ -177,7 +177,7 @@ def round_of(nodes: int, exchanges: Iterable[Exchange]) -> MixingMatrix:
                 entries[i, j] += w
                 entries[i, i] -= w
     # Of a float that ought to be 0, rounding leaves 1e-15 at most.
-    kept = {key: w for key, w in entries.items() if abs(w) > (0 if isinstance(w, Fraction) else 1e-15)}
+    kept = {key: w for key, w in entries.items() if abs(float(w)) > (0 if isinstance(w, Fraction) else 1e-15)}
     return matrix_of_entries(nodes, kept)
 
 
