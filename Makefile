@@ -140,6 +140,7 @@ reproduce-plans: .venv/ready
 # of all pages: build/site/index.html.
 docs: .venv/ready
 	$(BIN)/python docs/generate_cli.py
+	$(BIN)/python docs/generate_algorithms.py
 	$(BIN)/python docs/draw_figures.py
 	$(BIN)/python docs/draw_vectors.py
 	$(BIN)/zensical build --clean --strict

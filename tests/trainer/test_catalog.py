@@ -1,7 +1,9 @@
 """What `topokit list algorithms` says of memory and bytes, against the memory kept and the bytes sent."""
 
+import runpy
 from dataclasses import fields
 from functools import cache
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -16,6 +18,7 @@ from topokit_trainer.catalog import ALGORITHMS
 from topokit_trainer.config import readers
 from topokit_trainer.local.stacks import NodeStacks
 from topokit_trainer.nodes import Nodes
+from topokit_trainer.ranks.world import World
 
 STEPS, NODES = 6, 8
 MOMENTUM = {"momentum": 0.9}
@@ -32,7 +35,7 @@ def given(name):
 
 def trainer_for(name, schedule=None, **changes):
     config = settings(algorithm=name, steps=STEPS, **(given(name) | NEEDED.get(name, {}) | changes))
-    return Trainer(schedule or SCHEDULES[name], config, model=linear, data=blobs())
+    return Trainer(schedule or SCHEDULES[name], config, model=linear, data=blobs(dtype=getattr(torch, config.dtype)))
 
 
 def copy_rows(trainer):
@@ -186,7 +189,19 @@ def test_momentum_travels_with_the_model_or_not_at_all(handover, carried):
     assert moves > STEPS
 
 
+def test_local_sgd_counts_the_float32_sums_that_ranks_send_of_half_precision():
+    trainer = trainer_for("local-sgd", dtype="bfloat16")
+    trainer.nodes.exchange.world = World(size=2)
+    trainer.algorithm.step(trainer.nodes, 0)
+    assert trainer.nodes.exchange.bytes_sent == 2 * trainer.nodes.stacks.bytes_per_node
+
+
 # The catalogue as a whole
+
+
+def test_the_table_in_the_docs_is_what_algorithms_declare():
+    script = runpy.run_path(str(Path(__file__).parents[2] / "docs" / "generate_algorithms.py"))
+    assert script["table"]() in script["PAGE"].read_text(encoding="utf-8"), "run python docs/generate_algorithms.py"
 
 
 @pytest.mark.parametrize("name", ALGORITHMS)

@@ -1,6 +1,7 @@
 """Isotropic outer steps against NumPy's SVD, exact means in compressed messages, and Muon against PyTorch's."""
 
 import copy
+from itertools import product
 
 import numpy as np
 import pytest
@@ -55,7 +56,7 @@ def test_all_nodes_get_the_same_mean_and_nothing_is_lost(name, n, compressor):
     means = step.means(schedule, RoundEngine(schedule, Exchange(World())), compressor)
     given, error, total = normal(5, n, 320, dtype=torch.float32), torch.zeros(n, 320), 0
     for number, x in enumerate(given.clone()):
-        with means.start(number, [x], [error], layout):
+        with means.start(number, [x, x[:, :0]], [error, error[:, :0]], layout):  # a stack may have no columns
             torch.testing.assert_close(x, x[:1].expand_as(x), rtol=0, atol=1e-6 if n == 12 else 0)
             total += x[0]
     assert error.mean(0).norm() < given.sum(0).mean(0).norm()
@@ -90,10 +91,10 @@ def by_hand(method, nodes, name, shape):
 
 @pytest.mark.dist
 def test_mixers_with_shards_tied_embeddings_and_convolutions():
-    hidden = OuterStep("gossip-isoloco", fragments=2, overlap=2)
+    hidden = [OuterStep(method, fragments=2, overlap=2) for method in ("gossip-isoloco", "isoloco")]
     calls = {(method, sharded): (take_steps, method, None, sharded) for method in METHODS for sharded in (False, True)}
     cases = list(calls)
-    calls |= {(s, stop, "hidden"): (take_steps, hidden, "int:4", s, stop) for s in (False, True) for stop in (None, 9)}
+    calls |= {(o, s, t): (take_steps, o, "int:4", s, t) for o, s, t in product(hidden, (False, True), (None, 9))}
     calls["apart"] = take_steps, "gossip-isoloco", "int:4", False, None, torch.bfloat16, True
     calls |= {(s, "all-reduce"): (take_steps, "isoloco", "int:16", s) for s in (False, True)}
     calls["packed"] = take_steps, "isotropic", "int:16"
@@ -104,8 +105,8 @@ def test_mixers_with_shards_tied_embeddings_and_convolutions():
         for method, sharded in cases:
             expected = by_hand(method, 2 if sharded else 4, name, parameter.shape).repeat(1 + sharded, axis=0)
             np.testing.assert_allclose([rank[name] for rank in found[method, sharded]], expected, atol=1e-9)
-        for sharded in (False, True):
-            for whole, resumed in zip(found[sharded, None, "hidden"], found[sharded, 9, "hidden"], strict=True):
+        for outer, sharded in product(hidden, (False, True)):
+            for whole, resumed in zip(found[outer, sharded, None], found[outer, sharded, 9], strict=True):
                 assert np.array_equal(whole[name], resumed[name])  # saved in the first round of an exchange
             for whole, packed in zip(found["isoloco", sharded], found[sharded, "all-reduce"], strict=True):
                 np.testing.assert_allclose(packed[name], whole[name], atol=0.02)

@@ -24,8 +24,7 @@ from mixer_workers import (
     while_others_compute,
 )
 from queued_backend import fewer_steps, late_peer
-from ranks import mortal_ranks, run_ranks
-from script_workers import KILL
+from ranks import KILL, mortal_ranks, run_ranks
 from torch import nn
 
 from topokit import design

@@ -16,6 +16,8 @@ from topokit.designer import design
 from topokit.errors import InputError
 from topokit_trainer import TrainConfig
 from topokit_trainer.gossip import GossipMixer, OuterStep
+from topokit_trainer.gossip.engine import Changes
+from topokit_trainer.gossip.outer import OuterSteps
 
 NODES = 4
 METHODS = ("gossip-diloco", "diloco", "noloco", "gasloc")
@@ -104,14 +106,26 @@ def test_the_mixer_takes_outer_steps_in_one_s_own_loop_and_goes_on(monkeypatch):
     assert all("the ranks have not gossiped yet: a round takes 10 calls of mix()" in warning for warning in said)
 
 
-def test_a_mixer_says_what_does_not_go_together():
-    model = torch.nn.Linear(2, 2)
-    with pytest.raises(InputError, match=r"the outer step must be one of gossip-diloco, .*; got 'adam'"):
-        GossipMixer(model, "ring", every=10, outer="adam")
-    with pytest.raises(InputError, match="4 fragments cannot take turns within 10 local steps"):
-        GossipMixer(model, "ring", every=10, outer=OuterStep(fragments=4))
-    with pytest.raises(InputError, match="such a compressor works on the whole model at once"):
-        GossipMixer(model, "ring", outer=OuterStep(fragments=2), compressor="sign")
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"outer": "adam"}, "the outer step must be one of gossip-diloco, .*; got 'adam'"),
+        ({"outer": OuterStep(fragments=2), "compressor": "sign"}, "such a compressor works on the whole model at once"),
+        ({"outer": "diloco", "compressor": "low-rank:2"}, "the all-reduce of diloco sends flat shards"),
+    ],
+)
+def test_a_mixer_says_what_does_not_go_together(options, message):
+    with pytest.raises(InputError, match=message):
+        GossipMixer(torch.nn.Linear(2, 2), "ring", **options)
+
+
+def test_a_loaded_state_drops_the_exchange_under_way():
+    x = [torch.zeros(1, 2)]
+    outer = OuterSteps(OuterStep(overlap=1), 2, x, lambda _, sent: Changes(sent))
+    state = outer.state_dict()
+    outer.after(2, x)
+    outer.load_state_dict(state)
+    assert not outer.under_way
 
 
 def test_settings_name_the_step():

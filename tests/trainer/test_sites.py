@@ -11,6 +11,7 @@ SHARED = {
     "start": Case(how="start", model="DDP"),
     "outer": Case(model="DDP", options={"every": 2, "outer": OuterStep(fragments=2)}),
     "diloco": Case(model="DDP", options={"every": 2, "outer": "diloco"}),
+    "shards": Case(model="DDP", options={"every": 2, "outer": "diloco", "compressor": "int:8"}),
     "compressed": Case(model="DDP", options={"compressor": "top-k:0.2", "consensus_step": 0.5}),
 }
 UNSHARED = {

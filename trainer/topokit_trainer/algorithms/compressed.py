@@ -36,6 +36,7 @@ from topokit_trainer.config import TrainConfig
 from topokit_trainer.gossip.channels import ChannelPlans, require_channels
 from topokit_trainer.gossip.compressed import theoretical_step, tuned_step
 from topokit_trainer.gossip.compression import Codec, make_compressor
+from topokit_trainer.gossip.engine import Changes
 from topokit_trainer.gossip.replicas import Replicas
 from topokit_trainer.local.optimizers import NodeOptimizer, StackedOptimizer
 from topokit_trainer.nodes import Nodes
@@ -89,11 +90,8 @@ class CompressedGossip(Algorithm):
         """Refuse schedules that are not symmetric, and settings that do not go together."""
         require_mean_preserving(schedule, self.name)
         require_channels(schedule, self.name)
-        groups = optimizer.optimizer.param_groups
-        nesterov = isinstance(optimizer, StackedOptimizer) and all(
-            g.get("momentum") and g.get("nesterov") for g in groups
-        )
-        if self.config.algorithm == "squarm-sgd" and not nesterov:
+        nesterov = all(g.get("momentum") and g.get("nesterov") for g in optimizer.optimizer.param_groups)
+        if self.config.algorithm == "squarm-sgd" and not (nesterov and isinstance(optimizer, StackedOptimizer)):
             raise InputError(
                 "squarm-sgd needs Nesterov momentum: --momentum (0.9 is usual) or, from Python, an SGD with momentum "
                 "and nesterov=True; sparq-sgd takes any optimizer"
@@ -108,7 +106,7 @@ class CompressedGossip(Algorithm):
 
     def prepare(self, nodes: Nodes, step: int) -> None:
         """Set up replicas, and settle the consensus step size."""
-        schedule, config = nodes.schedule, self.config
+        self.nodes, schedule, config = nodes, nodes.schedule, self.config
         make = make_compressor(self.compressor)
         plans = ChannelPlans(schedule, nodes.world)
         codec = Codec.of(nodes.stacks, make, config.compress_by, config.seed)
@@ -143,16 +141,17 @@ class CompressedGossip(Algorithm):
 
     def _mix(self, nodes: Nodes, round_number: int, threshold: float) -> None:
         with nodes.measured():
-            changes = self.exchange(nodes, round_number, nodes.parameters, threshold)
+            changes = self._exchange(round_number, nodes.parameters, threshold)
             for x, change in zip(nodes.parameters, changes, strict=True):
                 x.add_(change, alpha=self.gamma)
 
-    def exchange(
-        self, nodes: Nodes, round_number: int, tensors: Sequence[Tensor], threshold: float = 0.0
-    ) -> Sequence[Tensor]:
-        """Update the replicas; return sum_j w_ij (hat x_j - hat x_i), of which nodes take the part gamma."""
+    def start(self, round_number: int, tensors: Sequence[Tensor]) -> Changes:
+        """Take a round of outer steps on other tensors than the parameters."""
+        return Changes([self.gamma * change for change in self._exchange(round_number, tensors, 0.0)])
+
+    def _exchange(self, round_number: int, tensors: Sequence[Tensor], threshold: float) -> list[Tensor]:
         if not self.settled:
-            self._settle(nodes)
+            self._settle(self.nodes)
         return self.replicas.exchange(tensors, round_number, threshold)
 
     def _settle(self, nodes: Nodes) -> None:

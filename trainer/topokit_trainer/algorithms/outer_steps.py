@@ -6,25 +6,19 @@ state it keeps to itself; then an outer step, whose result is mixed along the sc
 
 from __future__ import annotations
 
-from functools import partial
-
 import torch
-from torch import Tensor
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.algorithms.algorithm import Algorithm, require_mean_preserving
 from topokit_trainer.algorithms.compressed import CompressedGossip
 from topokit_trainer.config import TrainConfig
-from topokit_trainer.gossip.engine import Changes
 from topokit_trainer.gossip.exact_mean import order_of_rounds
 from topokit_trainer.gossip.layout import Layout
 from topokit_trainer.gossip.outer import OuterStep, OuterSteps
 from topokit_trainer.local.optimizers import NodeOptimizer
 from topokit_trainer.nodes import Nodes
 from topokit_trainer.specs import parse_outer_step
-
-__all__ = ["OuterGossip"]
 
 DECLARED = {
     "gossip-diloco": {
@@ -42,56 +36,39 @@ DECLARED = {
         "needs": "any schedule: it gives the number of nodes alone",
         "options": ["local_steps", "outer_step", "fragments", "outer_overlap", "outer_compressor"],
         "kept": 2,
-        "memory": "two models more, and a third for error feedback; one more during an exchange, three if compressed",
+        "memory": "two models more, a third for error feedback; in an exchange one more, or three and the packed ones",
         "traffic": "2 (n - 1)/n models every --local-steps (as a ring all-reduce); packed with --outer-compressor",
         "source": "Douillard et al. 2023; Douillard et al. 2025 (fragments: Streaming DiLoCo)",
     },
     "noloco": {
+        "like": "gossip-diloco",
         "summary": "many local steps, then momentum towards what neighbours' local steps have made on average",
         "needs": "doubly stochastic rounds: cyclic, sampled or matchings; random pairs in its paper",
         "options": ["local_steps", "outer_step", "fragments", "outer_overlap", "outer_compressor"],
-        "kept": 2,
-        "memory": "two models more: slow weights and outer momentum; one more while an exchange is under way",
-        "sent": 1,
-        "traffic": "one model a message every --local-steps; packed with --outer-compressor",
         "source": "Kolehmainen et al. 2025",
     },
-    "gasloc": {
-        "summary": "many local steps, then an outer step whose momentum acts on what is sent, round by round",
-        "needs": "doubly stochastic rounds: cyclic, sampled or matchings",
-        "options": ["local_steps", "outer_step", "fragments", "outer_overlap", "outer_compressor"],
-        "kept": 2,
-        "memory": "two models more: slow weights and the message before; one more while an exchange is under way",
-        "sent": 1,
-        "traffic": "one model a message every --local-steps; packed with --outer-compressor",
-        "source": "GASLoC, arXiv:2606.11081",
-    },
     "isotropic": {
+        "like": "gossip-diloco",
         "summary": "gossip-diloco, where each node first makes the singular values of its outer gradient equal",
-        "needs": "doubly stochastic rounds: cyclic, sampled or matchings",
         "options": ["local_steps", "outer_step", "fragments", "outer_overlap", "outer_compressor"],
-        "kept": 2,
-        "memory": "two models more: slow weights and outer momentum; one more while an exchange is under way",
-        "sent": 1,
-        "traffic": "one model a message every --local-steps; packed with --outer-compressor",
         "source": "IsoLoCo, arXiv:2607.03011, applied before gossip instead of after an all-reduce",
     },
+    "gasloc": {
+        "like": "isotropic",
+        "summary": "many local steps, then an outer step whose momentum acts on what is sent, round by round",
+        "memory": "two models more: slow weights and the message before; one more while an exchange is under way",
+        "source": "GASLoC, arXiv:2606.11081",
+    },
     "isoloco": {
+        "like": "diloco",
         "summary": "a baseline: diloco, with the singular values of the mean outer gradient made equal",
-        "needs": "any schedule: it gives the number of nodes alone",
-        "options": ["local_steps", "outer_step", "fragments", "outer_overlap", "outer_compressor"],
-        "kept": 2,
-        "memory": "two models more, and a third for error feedback; one more during an exchange, three if compressed",
-        "traffic": "2 (n - 1)/n models every --local-steps (as a ring all-reduce); packed with --outer-compressor",
         "source": "IsoLoCo, arXiv:2607.03011",
     },
     "gossip-isoloco": {
+        "like": "isotropic",
         "summary": "isoloco without an all-reduce: one period of an exact schedule gives the mean outer gradient",
         "needs": "an exact schedule; with --outer-compressor hyper-cuboid, or one-peer graphs of 2^k nodes",
-        "options": ["local_steps", "outer_step", "fragments", "outer_overlap", "outer_compressor"],
-        "kept": 2,
         "memory": "two models more, and a third for error feedback; three more during an exchange",
-        "sent": 1,
         "traffic": "one model a message, a whole period every --local-steps; 0.14 with --outer-compressor int:4",
         "source": "IsoLoCo, arXiv:2607.03011, with exact gossip in the place of its all-reduce",
     },
@@ -111,7 +88,7 @@ class OuterGossip(Algorithm):
     ) -> None:
         self.name, self.local_steps, self.outer_step = step.method, local_steps, step
         self.compressor, self.packed, self.packs = compressor, packed, packed is not None
-        step.check(local_steps, None if packed is None else packed.name)
+        step.check(local_steps, compressor if packed is None else packed.compressor)
 
     @classmethod
     def of(cls, config: TrainConfig) -> Algorithm:
@@ -119,14 +96,8 @@ class OuterGossip(Algorithm):
         lr, momentum = parse_outer_step(config.outer_step)
         if config.momentum_mixing == "quasi-global":
             raise InputError("--momentum-mixing of outer steps is local or mixed; quasi-global belongs to dsgd")
-        step = OuterStep(
-            config.algorithm,
-            lr,
-            momentum,
-            config.fragments,
-            config.outer_overlap,
-            mix_momentum=config.momentum_mixing == "mixed",
-        )
+        mixed = config.momentum_mixing == "mixed"
+        step = OuterStep(config.algorithm, lr, momentum, config.fragments, config.outer_overlap, mix_momentum=mixed)
         compressor = None if config.outer_compressor == "none" else config.outer_compressor
         if step.packs_weights(compressor):
             return cls(step, config.local_steps, packed=CompressedGossip(config, config.outer_compressor))
@@ -146,8 +117,8 @@ class OuterGossip(Algorithm):
 
     def prepare(self, nodes: Nodes, step: int) -> None:
         """Begin with slow weights that are the parameters."""
-        self.nodes = nodes
-        slow, start = nodes.parameters, partial(self._start_round, nodes)
+        self.nodes, slow = nodes, nodes.parameters
+        start = self.outer_step.rounds_on(nodes, self.compressor, self.packed.start if self.packed else None)
         means = self.outer_step.means(nodes.schedule, nodes, self.compressor)
         if self.outer_step.averages_gradients or means:  # nodes differ with --perturb
             mean = [nodes.world.sum(x.sum(0, dtype=torch.float64)) / nodes.living for x in slow]
@@ -176,17 +147,6 @@ class OuterGossip(Algorithm):
         """While an exchange is under way, the run cannot be saved."""
         return not self.outer.under_way
 
-    def rounds(self, steps: int) -> int:
-        """Return the number of times that the whole model was exchanged."""
-        return steps // self.local_steps
-
     def finish(self) -> None:
         """Take the result of the exchange under way."""
         self.outer.finish(self.nodes.parameters)
-
-    def _start_round(self, nodes: Nodes, number: int, sent: list[Tensor]) -> Changes:
-        if self.packed is not None:
-            return Changes([self.packed.gamma * x for x in self.packed.exchange(nodes, number, sent)])
-        if self.outer_step.all_reduces:
-            return nodes.start_mean(sent)
-        return nodes.start((nodes.plans(number), sent), half=self.compressor == "bf16")

@@ -32,9 +32,8 @@ NeurIPS 2020.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
 from functools import reduce
-from itertools import pairwise
+from itertools import accumulate, pairwise
 
 import numpy as np
 import torch
@@ -47,8 +46,10 @@ from topokit_trainer.algorithms.algorithm import LocalUpdates, require_mean_pres
 from topokit_trainer.gossip.channels import LinkEnds, require_channels
 from topokit_trainer.gossip.compression.low_rank import as_matrix
 from topokit_trainer.gossip.consensus import sum_type
+from topokit_trainer.gossip.exchange import with_received
 from topokit_trainer.local.optimizers import NodeOptimizer
 from topokit_trainer.local.seeding import keyed_generator
+from topokit_trainer.local.stacks import Slot
 from topokit_trainer.nodes import Nodes
 
 DECLARED = {
@@ -70,7 +71,7 @@ class Blocks:
     """Blocks of r directions for several matrices, in one row for each link; `columns` has the place of each."""
 
     def __init__(self, rank: int, lengths: Sequence[int]) -> None:
-        ends = np.concatenate(([0], np.cumsum([rank * n for n in lengths]))).tolist()
+        ends = [0, *accumulate(rank * n for n in lengths)]
         self.width = ends[-1]
         self.columns = [slice(start, end) for start, end in pairwise(ends)]
         # Matrices of similar length are worked on together, padded with zeros to a power of two.
@@ -209,18 +210,48 @@ def _product_type(dtype: torch.dtype) -> torch.dtype:
         return torch.float64
 
 
-@dataclass(frozen=True)
-class Matrix:
-    """A parameter that is compressed: columns of a stack, as a matrix of a rows and b columns."""
+class Matrices:
+    """The compressed parameters of one number type; `kept` has the blocks of all ends, to the right and to the left.
 
-    stack: int
-    columns: slice
-    sides: tuple[int, int]  # b and a: the length of directions to the right and to the left of X
+    normal: for each end, a generator for each matrix; its first blocks are drawn from these
+    """
 
-    def of(self, stacks: Sequence[Tensor]) -> Tensor:
-        """Return it for all nodes, shape (nodes, a, b)."""
-        b, a = self.sides
-        return stacks[self.stack][:, self.columns].view(-1, a, b)
+    def __init__(self, slots: Sequence[Slot], rank: int, like: Tensor, normal: list[list[np.random.Generator]]) -> None:
+        self.slots = slots
+        self.sides: list[Blocks] = []
+        self.kept: list[Tensor] = []
+        for side in (RIGHT, LEFT):
+            blocks = Blocks(rank, [as_matrix(slot.shape)[1 - side] for slot in slots])
+            drawn = np.empty((len(normal), blocks.width))
+            for row, generators in zip(drawn, normal, strict=True):
+                for generator, columns in zip(generators, blocks.columns, strict=True):
+                    generator.standard_normal(out=row[columns])
+            start = torch.from_numpy(drawn).to(like.device)
+            self.sides.append(blocks)
+            self.kept.append(blocks.turned(torch.zeros_like(start), start, start).to(sum_type(like.dtype)))
+
+    def _each(self, stacks: Sequence[Tensor]) -> Iterator[tuple[Tensor, list[slice]]]:
+        """Yield each matrix of all nodes, shape (nodes, a, b), and its columns in the blocks of both sides."""
+        for slot, *columns in zip(self.slots, self.sides[RIGHT].columns, self.sides[LEFT].columns, strict=True):
+            yield stacks[slot.stack][:, slot.columns].view(-1, *as_matrix(slot.shape)), columns
+
+    def seen(self, stacks: Sequence[Tensor], half: HalfStep) -> Tensor:
+        """Return what the ends send: their models as seen along their block, shape (ends, width of the other side)."""
+        block = self.kept[half.side][half.ends]
+        result = block.new_empty((len(block), self.sides[1 - half.side].width))
+        for X, columns in self._each(stacks):
+            half.look(X if half.side == LEFT else X.mT, block[:, columns[half.side]], result[:, columns[1 - half.side]])
+        return result
+
+    def move(self, stacks: Sequence[Tensor], half: HalfStep, own: Tensor, other: Tensor) -> None:
+        """From what both ends of the links have sent, add w_ij D V^T to the models, and make the next blocks of D."""
+        block, change = self.kept[half.side][half.ends], (other - own) * half.weight.to(own)
+        right, left = (block, change) if half.side == RIGHT else (change, block)
+        for X, columns in self._each(stacks):
+            half.add(X, left[:, columns[LEFT]], right[:, columns[RIGHT]])
+        first, second = torch.where(half.lower, own, other), torch.where(half.lower, other, own)
+        kept = self.kept[1 - half.side]
+        kept[half.ends] = self.sides[1 - half.side].turned(first, second, kept[half.ends])
 
 
 class PowerGossip(LocalUpdates):
@@ -248,46 +279,26 @@ class PowerGossip(LocalUpdates):
 
     def prepare(self, nodes: Nodes, step: int) -> None:
         """Give every link its first blocks, the same at both ends, and keep them with the half steps it has done."""
-        self._ends = LinkEnds(nodes.schedule, nodes.world)
-        # What is compressed, by number type, and which columns of each stack travel whole.
-        self._matrices: dict[torch.dtype, list[Matrix]] = {}
-        whole: list[list[Tensor]] = [[] for _ in nodes.stacks.stacks]
+        self._ends = ends = LinkEnds(nodes.schedule, nodes.world)
+        x = nodes.parameters
+        compressed: dict[torch.dtype, list[Slot]] = {}
+        whole: list[list[Tensor]] = [[] for _ in x]  # the columns of each stack that travel whole
         for slot in nodes.stacks.slots:
-            a, b = as_matrix(slot.shape)
-            if min(a, b) <= self.rank:
+            if min(as_matrix(slot.shape)) <= self.rank:
                 whole[slot.stack].append(torch.arange(slot.columns.start, slot.columns.stop))
             else:
-                dtype = nodes.stacks.stacks[slot.stack].dtype
-                self._matrices.setdefault(dtype, []).append(Matrix(slot.stack, slot.columns, (b, a)))
+                compressed.setdefault(x[slot.stack].dtype, []).append(slot)
         self._whole = {stack: torch.cat(parts).to(nodes.world.device) for stack, parts in enumerate(whole) if parts}
-        self._sides = {
-            dtype: [Blocks(self.rank, [m.sides[side] for m in several]) for side in (RIGHT, LEFT)]
-            for dtype, several in self._matrices.items()
-        }
-
-        first: tuple[list[Tensor], list[Tensor]] = ([], [])
-        number = 0
-        for dtype, matrices in self._matrices.items():
-            for side, drawn in enumerate(self._drawn(number, matrices)):
-                start = torch.from_numpy(drawn).to(nodes.world.device)
-                turned = self._sides[dtype][side].turned(torch.zeros_like(start), start, start)
-                first[side].append(turned.to(sum_type(dtype)))
-            number += len(matrices)
-        rows = self._ends.of_nodes
-        self._blocks = nodes.keep("right", first[RIGHT], rows), nodes.keep("left", first[LEFT], rows)
-        (self._turns,) = nodes.keep("half steps", [torch.zeros((len(self._ends.owner), 1), dtype=torch.int64)], rows)
-
-    def _drawn(self, number: int, matrices: Sequence[Matrix]) -> list[FloatArray]:
-        """Draw the first blocks of all ends, to the right and to the left; `number` is that of the first matrix."""
-        widths = [self.rank * sum(m.sides[side] for m in matrices) for side in (RIGHT, LEFT)]
-        drawn = [np.empty((len(self._ends.owner), width)) for width in widths]
-        for row, (i, j) in enumerate(zip(self._ends.owner.tolist(), self._ends.neighbour.tolist(), strict=True)):
-            link = "power gossip", min(i, j), max(i, j)
-            normal = [keyed_generator(self.seed, *link, number + k).standard_normal for k in range(len(matrices))]
-            for side in (RIGHT, LEFT):
-                parts = [draw(self.rank * m.sides[side]) for draw, m in zip(normal, matrices, strict=True)]
-                drawn[side][row] = np.concatenate(parts)
-        return drawn
+        links = np.sort([ends.owner, ends.neighbour], axis=0).T.tolist()
+        self._matrices: list[Matrices] = []
+        for slots in compressed.values():
+            first = sum(len(matrices.slots) for matrices in self._matrices)
+            numbers = range(first, first + len(slots))
+            normal = [[keyed_generator(self.seed, "power gossip", i, j, k) for k in numbers] for i, j in links]
+            self._matrices.append(Matrices(slots, self.rank, x[slots[0].stack], normal))
+        for side, name in ((RIGHT, "right"), (LEFT, "left")):
+            nodes.keep(name, [matrices.kept[side] for matrices in self._matrices], ends.of_nodes)
+        (self._turns,) = nodes.keep("half steps", [torch.zeros((len(links), 1), dtype=torch.int64)], ends.of_nodes)
 
     def _communicate(self, nodes: Nodes, round_number: int) -> None:
         with nodes.measured():
@@ -298,25 +309,13 @@ class PowerGossip(LocalUpdates):
     def _half_step(self, nodes: Nodes, number: int, first: bool) -> None:
         """Move the ends of open links by what their blocks show, and turn the blocks; first, mix what travels whole."""
         x, parts = nodes.parameters, self._open(nodes, number)
-        sent = [
-            (half, k, dtype, self._seen(x, half, self._blocks[half.side][k], dtype))
-            for half in parts
-            for k, dtype in enumerate(self._matrices)
-        ]
+        sent = [(half, matrices, matrices.seen(x, half)) for half in parts for matrices in self._matrices]
         plan = nodes.plans(number)
         whole = {stack: x[stack][:, columns] for stack, columns in self._whole.items()} if first else {}
-        messages = nodes.exchange.start(
-            [*((half.route, [values]) for half, *_, values in sent), (plan.route, [*whole.values()])]
-        )
-        received = iter(messages.wait())
-        for half, k, dtype, values in sent:
-            arrived = next(received)
-            other = (values if arrived is None else torch.cat((values, arrived)))[half.partner]
-            change = (other - values) * half.weight.to(values)
-            self._move(x, half, self._blocks[half.side][k][half.ends], change, dtype)
-            ends = torch.where(half.lower, values, other), torch.where(half.lower, other, values)
-            kept = self._blocks[1 - half.side][k]
-            kept[half.ends] = self._sides[dtype][1 - half.side].turned(*ends, kept[half.ends])
+        routes = [(half.route, [values]) for half, _, values in sent]
+        received = iter(nodes.exchange.start([*routes, (plan.route, [*whole.values()])]).wait())
+        for half, matrices, values in sent:
+            matrices.move(x, half, values, with_received(values, next(received))[half.partner])
         for stack, values in whole.items():
             plan.mix_(values, next(received))
             x[stack][:, self._whole[stack]] = values
@@ -344,20 +343,3 @@ class PowerGossip(LocalUpdates):
                 HalfStep(side, links, ends, weights, nodes.world.device) for side, ends in chosen if ends.size
             ]
         return self._made[key]
-
-    def _seen(self, x: Sequence[Tensor], half: HalfStep, block: Tensor, dtype: torch.dtype) -> Tensor:
-        """Return what the ends send: their models as seen along their block, shape (ends, width of the other side)."""
-        here, there = self._sides[dtype][half.side], self._sides[dtype][1 - half.side]
-        block = block[half.ends]
-        result = block.new_empty((len(block), there.width))
-        for number, matrix in enumerate(self._matrices[dtype]):
-            models = matrix.of(x) if half.side == LEFT else matrix.of(x).mT
-            half.look(models, block[:, here.columns[number]], result[:, there.columns[number]])
-        return result
-
-    def _move(self, x: Sequence[Tensor], half: HalfStep, block: Tensor, change: Tensor, dtype: torch.dtype) -> None:
-        """Add what the ends see of the difference: the sum over the ends of a node of D V^T."""
-        rows = (block, change) if half.side == RIGHT else (change, block)
-        for number, matrix in enumerate(self._matrices[dtype]):
-            v, u = (rows[k][:, self._sides[dtype][k].columns[number]] for k in (RIGHT, LEFT))
-            half.add(matrix.of(x), u, v)

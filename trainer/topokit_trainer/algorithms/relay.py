@@ -38,6 +38,7 @@ from topokit.schedule import Schedule
 from topokit.spectral import is_symmetric
 from topokit_trainer.algorithms.algorithm import LocalUpdates, require_one_matrix
 from topokit_trainer.gossip.channels import LinkEnds
+from topokit_trainer.gossip.exchange import with_received
 from topokit_trainer.gossip.mixing import MixingOperator
 from topokit_trainer.local.optimizers import NodeOptimizer
 from topokit_trainer.nodes import Nodes
@@ -108,8 +109,7 @@ class Relay(LocalUpdates):
         sent = [self._outgoing(x, old) for x, old in zip(nodes.parameters, self._received, strict=True)]
         arrived = nodes.exchange.start([(self._route, sent)]).wait()
         for x, received, own, others in zip(nodes.parameters, self._received, sent, arrived, strict=True):
-            rows = own if others is None else torch.cat((own, others))
-            torch.index_select(rows, 0, self._partner, out=received)
+            torch.index_select(with_received(own, others), 0, self._partner, out=received)
             self._operator.mix_(x, received)
         nodes.count_messages(2 * (nodes.schedule.nodes - 1), nodes.parameters)
 

@@ -34,6 +34,7 @@ from topokit.kinds import Teleport
 from topokit.matrix import IntArray, MixingMatrix
 from topokit.schedule import Schedule
 from topokit_trainer.algorithms.algorithm import LocalUpdates
+from topokit_trainer.gossip.exchange import with_received
 from topokit_trainer.gossip.mixing import MixingOperator
 from topokit_trainer.gossip.rounds import Plans, Route, off_diagonal, route_rows
 from topokit_trainer.local.optimizers import NodeOptimizer, StackedOptimizer
@@ -68,12 +69,6 @@ class Relocation(NamedTuple):
     own: IntArray
     carried: IntArray
     operator: MixingOperator
-
-
-def _joined(rows: Tensor, received: Tensor | None) -> Tensor:
-    if received is None:
-        return rows
-    return received if not len(rows) else torch.cat((rows, received))
 
 
 def _plan_relocation(matrix: MixingMatrix, before: IntArray, after: IntArray, rank: int) -> Relocation:
@@ -223,9 +218,10 @@ class Teleportation(LocalUpdates):
         parameters, mixed = nodes.parameters, []
         received = nodes.exchange.start([(plan.mixed, parameters), (plan.moved, carried)]).wait()
         for x, arrived in zip(parameters, received, strict=False):
-            values = _joined(x, arrived)
+            values = with_received(x, arrived)
             mixed.append(plan.operator.mix_(values[plan.own], values))
-        moved = [_joined(x, rows)[plan.carried] for x, rows in zip(carried, received[len(parameters) :], strict=True)]
+        arrivals = zip(carried, received[len(parameters) :], strict=True)
+        moved = [with_received(x, rows)[plan.carried] for x, rows in arrivals]
         self._settle(nodes, plan.tokens)
         for stack, rows in zip(nodes.parameters, mixed, strict=True):
             stack.copy_(rows)

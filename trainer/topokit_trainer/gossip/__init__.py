@@ -11,6 +11,7 @@
 `exchange`, `shared_memory`, `sites`  the transport: messages, memory inside a host, DistributedDataParallel in a site
 `compression`, `compressed`           compressors; compressed rounds and their step size, on `replicas` and `channels`
 `outer`                               DiLoCo and its relatives: local steps, then an outer step with momentum
+`exact_mean`, `compressed_allreduce`  their mean outer gradient, with error feedback; `isotropy` equalizes its spectrum
 ====================================  ==================================================================================
 """
 

@@ -26,7 +26,7 @@ from topokit.spectral import slem
 from topokit_trainer.gossip.channels import ChannelPlans, require_channels
 from topokit_trainer.gossip.compression import Codec, CompressorFactory, make_compressor
 from topokit_trainer.gossip.compression.codec import Key, Piece
-from topokit_trainer.gossip.engine import RoundEngine
+from topokit_trainer.gossip.engine import Changes, RoundEngine
 from topokit_trainer.gossip.exchange import Exchange
 from topokit_trainer.gossip.finite import finite_rows, rows_or
 from topokit_trainer.gossip.parameters import ParameterRows
@@ -74,16 +74,15 @@ class CompressedRounds:
         fine = finite_rows(stacks)
         for stack, own in zip(stacks, self._replicas.own, strict=True):
             stack.copy_(rows_or(stack, fine, own[:1]))
-        for stack, change in zip(stacks, self.changes(stacks, round_number), strict=True):
-            stack.add_(change)
+        self.start(round_number, stacks).apply_(stacks)
         return fine
 
-    def changes(self, stacks: Sequence[Tensor], round_number: int) -> list[Tensor]:
+    def start(self, round_number: int, stacks: Sequence[Tensor]) -> Changes:
         """Update the replicas, and return what the round changes."""
         if not self._in_sync:
             self._replicas.fetch()
             self._in_sync = True
-        return [self.gamma * change for change in self._replicas.exchange(stacks, round_number)]
+        return Changes([change.mul_(self.gamma) for change in self._replicas.exchange(stacks, round_number)])
 
     def state_dict(self) -> dict[str, Any]:
         """Return the step size and this rank's replicas."""
@@ -132,7 +131,7 @@ class _Trial:
     def __init__(self, schedule: Schedule, codec: Codec, make: CompressorFactory, seed: int) -> None:
         self.plans = ChannelPlans(schedule, World(), kept=ROUNDS[1])
         self.engine = RoundEngine(schedule, Exchange(World()))
-        shapes = sorted((segment.shape for segment in codec.segments), key=torch.Size.numel)[-TENSORS:]
+        shapes = sorted((segment.compressor.shape for segment in codec.segments), key=torch.Size.numel)[-TENSORS:]
         pieces = _smaller(shapes, max(NUMBERS // self.plans.rows, 64 * TENSORS))
         self.codec = Codec(pieces, make, seed)
         generator = keyed_generator(seed, "consensus step")
@@ -165,9 +164,8 @@ class _Trial:
 
 def _contractions(codec: Codec, rows: Tensor) -> list[float]:
     """Measure omega of each segment on some rows: the share of their squares that one message carries."""
-    decoded = torch.zeros_like(rows)
     keys: list[Key] = [(row, 0, 0) for row in range(len(rows))]
-    codec.add_([decoded], None, codec.encode([rows], keys), keys)
+    (decoded,) = codec.decode(codec.encode([rows], keys), keys, [rows])
     shares = []
     for segment in codec.segments:
         part, rest = rows[:, segment.columns], (rows - decoded)[:, segment.columns]

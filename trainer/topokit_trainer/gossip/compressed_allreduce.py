@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from topokit_trainer.gossip.compression import Codec, make_compressor
-from topokit_trainer.gossip.compression.codec import Key, Piece
+from topokit_trainer.gossip.compression.codec import Key, whole_rows
 from topokit_trainer.gossip.engine import Changes, RoundEngine
 from topokit_trainer.gossip.exact_mean import RoundsUnderWay
 from topokit_trainer.gossip.layout import Layout
@@ -41,21 +41,21 @@ class CompressedAllReduce:
         """Reduce and gather, and pause whenever messages are under way."""
         n, rows, world = self.engine.living, len(values[0]), self.engine.world
         own = torch.arange(rows) * (n + 1) + world.rank * rows  # row i n + j is shard j of local node i
-        shards = [_in_shards(x + error, n) for x, error in zip(values, errors, strict=True)]
-        pieces = [Piece(k, slice(None), x.shape[1:], x.dtype) for k, x in enumerate(shards)]
-        codec = Codec(pieces, self._make, seed=0)
+        left = [_in_shards(x + error, n) for x, error in zip(values, errors, strict=True)]
+        codec = Codec(whole_rows(left), self._make, seed=0)
+        parts = [slice(first, first + rows) for first in range(0, n * rows, rows)]  # compressors need scratch memory
 
         def decoded(packed: Tensor, key: Key) -> list[Tensor]:
-            found = [x.new_zeros((len(packed), x.shape[1])) for x in shards]
-            codec.add_(found, None, packed, [key] * len(packed))
+            found = [x.new_zeros((len(packed), x.shape[1])) for x in left]
+            for part in parts[: len(packed) // rows]:
+                codec.add_([x[part] for x in found], None, packed[part], [key] * rows)
             return found
 
-        packed = codec.encode(shards, [(number, 0)] * (rows * n))
-        left = [x.sub_(sent) for x, sent in zip(shards, decoded(packed, (number, 0)), strict=True)]
-        by_rank = packed.view(rows, world.size, -1).transpose(0, 1).flatten(1)
-        arrived = yield from self._all_to_all(by_rank)
-        parts = decoded(arrived.view(n * rows, -1), (number, 0))
-        means = [(x.unflatten(0, (n, rows)).sum(0) + e[own]) / n for x, e in zip(parts, left, strict=True)]
+        packed = torch.cat([codec.encode([x[part] for x in left], [(number, 0)] * rows) for part in parts])
+        left = [x.sub_(sent) for x, sent in zip(left, decoded(packed, (number, 0)), strict=True)]
+        arrived = yield from self._all_to_all(packed.view(rows, world.size, -1).transpose(0, 1).flatten(1))
+        sums = [x.unflatten(0, (n, rows)).sum(0) for x in decoded(arrived.view(n * rows, -1), (number, 0))]
+        means = [(total + e[own]) / n for total, e in zip(sums, left, strict=True)]
 
         packed = codec.encode(means, [(number, 1)] * rows)
         arrived = yield from self._all_to_all(packed.view(1, -1).expand(world.size, -1))

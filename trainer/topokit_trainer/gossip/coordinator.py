@@ -158,9 +158,8 @@ class Coordinator:
         missing, pause = deque(range(self.world.size)), BACKOFF[0]
         self._write(name, Arrival(self._own, what, came))
         while True:
-            begun = [
-                Counters(*each) for each in self._read("begun")
-            ]  # read first: a rank that has seen all arrive goes on
+            # Read first: a rank that has seen all arrive goes on.
+            begun = [Counters(*each) for each in self._read("begun")]
             while missing and self._store.check([f"{name} {missing[0]}"]):
                 missing.popleft()
             arrivals = [] if missing else [Arrival(Counters(*own), *rest) for own, *rest in self._read(name)]

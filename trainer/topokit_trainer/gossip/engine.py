@@ -40,8 +40,7 @@ class Changes:
     def apply_(self, sent: Sequence[Tensor]) -> None:
         """Replace the tensors that were sent by the result."""
         for number, x in enumerate(sent):
-            for columns in blocks(x.shape[1]):
-                x[:, columns] += self.of(number, columns)
+            x.add_(self.of(number))
 
     def of(self, number: int, columns: slice = slice(None)) -> Tensor:
         """Return what changes in some columns of a tensor."""

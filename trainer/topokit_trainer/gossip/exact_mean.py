@@ -15,7 +15,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Self
 
-import torch
 from torch import Tensor
 
 from topokit.convergence.averaging import prove_exact_averaging
@@ -25,6 +24,7 @@ from topokit_trainer.gossip.compression import Codec, make_compressor
 from topokit_trainer.gossip.compression.codec import Piece
 from topokit_trainer.gossip.consensus import blocks
 from topokit_trainer.gossip.engine import Changes, RoundEngine
+from topokit_trainer.gossip.exchange import with_received
 from topokit_trainer.gossip.layout import Layout
 
 
@@ -42,14 +42,7 @@ def merges_groups(schedule: Schedule, order: Sequence[int]) -> bool:
 
 
 def order_of_rounds(schedule: Schedule, compressed: bool) -> Sequence[int]:
-    """Return the rounds that give all nodes the mean; one-peer exponential graphs merge groups when run backwards.
-
-    Examples
-    --------
-    >>> from topokit import design
-    >>> list(order_of_rounds(design("one-peer-exponential", 8), compressed=True))
-    [2, 1, 0]
-    """
+    """Return the rounds that give all nodes the mean; one-peer exponential graphs merge groups when run backwards."""
     period = range(schedule.period or 0)
     for order in (period, period[::-1]):
         if merges_groups(schedule, order):
@@ -93,9 +86,8 @@ class ExactMeans:
             yield
             with under_way:
                 (arrived,) = under_way.wait()
-                both = packed if arrived is None else torch.cat([packed, arrived])
-            decoded = [x.new_zeros((len(both), x.shape[1])) for x in values]
-            codec.add_(decoded, None, both, [key] * len(both))
+                both = with_received(packed, arrived)
+            decoded = codec.decode(both, [key] * len(both), values)
             for x, error, rows in zip(values, errors, decoded, strict=False):
                 error.add_(x.sub_(rows[: len(x)]))
             for x, rows in zip(values, decoded, strict=True):

@@ -167,6 +167,13 @@ class Messages:
             self._shared.done()
 
 
+def with_received(rows: Tensor, received: Tensor | None) -> Tensor:
+    """Return the local rows, and below them those that have arrived."""
+    if received is None:
+        return rows
+    return torch.cat((rows, received)) if len(rows) else received
+
+
 def ring_bytes(members: int, size: int) -> float:
     """Return what each member sends in a ring all-reduce of so many bytes."""
     return 2 * (members - 1) / members * size

@@ -95,7 +95,7 @@ class FiniteOnly:
                 state = "its steps are lost: its optimizer's state is" if again else "its optimizer's state may be"
                 warnings.warn(
                     f"the parameters of rank {self.rank} are not finite in round {number} of gossip{again}; they are "
-                    f"left out and replaced; {state} not finite, either; begin it anew, with optimizer.state.clear(), "
+                    f"left out and replaced; {state} not finite, either; reset it with optimizer.state.clear(), "
                     "where mix() or finish() returns a Round that is `replaced`",
                     RuntimeWarning,
                     stacklevel=5,

@@ -17,8 +17,6 @@ from torch import Tensor
 
 from topokit_trainer.gossip.layout import Layout
 
-__all__ = ["isotropic", "make_isotropic_", "polar_by_eigenvalues", "polar_by_newton_schulz"]
-
 FLOOR = 1e-3
 TOLERANCE = 0.02  # of singular values after Newton-Schulz iterations
 

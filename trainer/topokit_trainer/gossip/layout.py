@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from itertools import pairwise
-from typing import Any
+from itertools import accumulate, pairwise
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -69,8 +69,8 @@ class Layout:
             entries.append(Entry(parameter, slot.stack, slot.columns, local, parameter in embeddings))
         return cls(entries)
 
-    def fragments(self, count: int) -> list[tuple[list[slice], Layout]]:
-        """Cut the model between tensors into parts of similar size; give the columns of each, and the layout in them.
+    def fragments(self, count: int) -> list[Fragment]:
+        """Cut the model between tensors into fragments of similar size.
 
         The sizes are those of whole tensors, so that ranks with different shards cut alike.
         """
@@ -86,11 +86,31 @@ class Layout:
             cuts.append(min(max(nearest, cuts[-1] + 1), tensors - count + k))
         return [self._fragment(self.entries[first:last]) for first, last in pairwise([*cuts, tensors])]
 
-    def _fragment(self, entries: Sequence[Entry]) -> tuple[list[slice], Layout]:
+    def _fragment(self, entries: Sequence[Entry]) -> Fragment:
         columns, shifted = [], []
         for stack in range(self.entries[-1].stack + 1):
             own = [entry for entry in entries if entry.stack == stack]
             start, stop = (own[0].columns.start, own[-1].columns.stop) if own else (0, 0)
             columns.append(slice(start, stop))
             shifted += [replace(e, columns=slice(e.columns.start - start, e.columns.stop - start)) for e in own]
-        return columns, Layout(shifted)
+        return Fragment(columns, Layout(shifted))
+
+
+class Fragment(NamedTuple):
+    """A part of a model: its columns in each stack, and the layout within them."""
+
+    columns: list[slice]
+    layout: Layout
+
+    def of(self, stacks: Sequence[Tensor]) -> list[Tensor]:
+        """Return its views of stacks, of which there may be none."""
+        return [stack[:, columns] for stack, columns in zip(stacks, self.columns, strict=False)]
+
+
+def equal_fragments(stacks: Sequence[Tensor], count: int, layout: Layout) -> list[Fragment]:
+    """Cut a model into equal fragments, also within tensors; the layout holds only for a single one."""
+    edges, found = [0, *accumulate(stack.shape[1] for stack in stacks)], []
+    for first, last in pairwise(edges[-1] * k // count for k in range(count + 1)):
+        columns = [slice(max(first - start, 0), max(last - start, 0)) for start in edges[:-1]]
+        found.append(Fragment(columns, layout))
+    return found

@@ -26,11 +26,10 @@ from topokit_trainer.gossip.averaged import averaged, full_state_dict, write_sta
 from topokit_trainer.gossip.compressed import CompressedRounds
 from topokit_trainer.gossip.consensus import consensus_distance
 from topokit_trainer.gossip.coordinator import AVERAGE, JOIN, UNFREEZE, Coordinator
-from topokit_trainer.gossip.engine import Changes, RoundEngine, RoundUnderWay
+from topokit_trainer.gossip.engine import RoundEngine, RoundUnderWay
 from topokit_trainer.gossip.exchange import CROWDED
 from topokit_trainer.gossip.finite import FiniteOnly
 from topokit_trainer.gossip.layout import Layout
-from topokit_trainer.gossip.mixer_state import check_state, state_of
 from topokit_trainer.gossip.outer import OuterStep, OuterSteps
 from topokit_trainer.gossip.parameters import ParameterRows, given_parameters, local_part, require_same, writable
 from topokit_trainer.gossip.ranks import ranks_of, require_whole, schedule_for
@@ -92,9 +91,10 @@ class GossipMixer:
         Whether ranks begin with the parameters and buffers of rank 0, instead of their own.
     compressor : str, optional
         Compress what is sent, as ``topokit train --compressor`` does: ``"top-k:0.01"``, ``"sign"``, ``"qsgd:16"``. For
-        `mix` on symmetric schedules; ``"bf16"`` with outer steps on all; any with gossip-isoloco, isoloco, diloco.
+        `mix` on symmetric schedules; ``"bf16"`` with outer steps on all; any with gossip-isoloco; any but
+        low-rank with isoloco and diloco.
     consensus_step : float, optional
-        Share of the way that a compressed round goes. Default: what a short trial finds.
+        The consensus step size of compressed rounds (CHOCO-SGD's gamma). Default: what a short trial finds.
 
     Attributes
     ----------
@@ -175,7 +175,6 @@ class GossipMixer:
             self._overwritten = initial_sync.broadcast_model(self._world, self._rows, [*self._frozen, *self._buffers()])
             if self.model is None:
                 initial_sync.warn_of_unequal_buffers(self._world, buffers)
-        self._half = outer is not None and compressor == "bf16"
         if compressor is not None and (outer is None or outer.packs_weights(compressor)):
             self._compressed = CompressedRounds(
                 self.schedule, self._engine, self._rows, compressor, consensus_step, in_sync=broadcast
@@ -185,7 +184,8 @@ class GossipMixer:
             means = outer.means(self.schedule, self._engine, compressor)
             if (outer.averages_gradients or means) and not broadcast:
                 stacks = [self._world.sum(x / self.size) for x in stacks]
-            self._outer = OuterSteps(outer, self.every, stacks, self._start_round, layout, means)
+            start = outer.rounds_on(self._engine, compressor, self._compressed.start if self._compressed else None)
+            self._outer = OuterSteps(outer, self.every, stacks, start, layout, means)
 
     # Rounds
 
@@ -226,14 +226,6 @@ class GossipMixer:
             with under_way:
                 under_way.add_to(stacks, self._finite.mix_)
         return self._done(measure)
-
-    def _start_round(self, number: int, sent: list[torch.Tensor]) -> Changes:
-        """Begin an exchange of outer steps."""
-        if self._outer is not None and self._outer.step.all_reduces:
-            return self._engine.start_mean(sent)
-        if self._compressed is not None:
-            return Changes(self._compressed.changes(sent, number))
-        return self._engine.start((self._engine.plans(number), sent), half=self._half)
 
     @torch.no_grad()
     def start(self) -> None:
@@ -458,7 +450,15 @@ class GossipMixer:
     def state_dict(self) -> dict[str, Any]:
         """Return what a run needs to resume, besides the model and the optimizer; each rank saves its own."""
         self._require_rest("the state is saved")
-        return state_of(self._steps, self.rounds, self.schedule, self._compressed, self._outer)
+        return {
+            "version": 1,
+            "schedule": None if self.schedule is None else self.schedule.content_hash,
+            "name": None if self.schedule is None else self.schedule.name,
+            "steps": self._steps,
+            "rounds": self.rounds,
+            "compressed": None if self._compressed is None else self._compressed.state_dict(),
+            "outer": None if self._outer is None else self._outer.state_dict(),
+        }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Resume from a saved state; load model and optimizer after the mixer was made, as that broadcasts the model.
@@ -468,7 +468,18 @@ class GossipMixer:
         InputError
             If it is not a mixer's, or was saved with another schedule, or with compression where there is none now.
         """
-        check_state(state, self.schedule, self._compressed, self._outer)
+        if not {"schedule", "steps", "rounds", "compressed"} <= state.keys():
+            raise InputError("the state is not one that GossipMixer.state_dict() gave")
+        name, own = ("none", None) if self.schedule is None else (self.schedule.name, self.schedule.content_hash)
+        if state["schedule"] != own and not (self.schedule and self.schedule.has_hash(state["schedule"])):
+            raise InputError(
+                f"the state was saved with the schedule {state.get('name')} ({state['schedule']}), and this is {name} "
+                f"({own}); take the one that the run was started with, or begin with a new mixer"
+            )
+        if (state["compressed"] is None) != (self._compressed is None):
+            raise InputError("the state was saved with another compressor; take the one that the run was started with")
+        if (state.get("outer") is None) != (self._outer is None):
+            raise InputError("the state was saved with other outer steps; take those that the run was started with")
         if state["rounds"] and self._overwritten and self._overwritten == [fingerprint(x) for x in self._rows.gather()]:
             raise InputError(
                 "the model that was loaded was replaced by that of rank 0 when the mixer was made; make the mixer "

@@ -36,7 +36,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
-from itertools import accumulate, cycle, pairwise
+from itertools import cycle
 from typing import Any, NamedTuple, TypeAlias
 
 import torch
@@ -45,15 +45,14 @@ from torch import Tensor
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.gossip.compressed_allreduce import CompressedAllReduce
-from topokit_trainer.gossip.consensus import blocks
+from topokit_trainer.gossip.consensus import blocks, sum_type
 from topokit_trainer.gossip.engine import Changes, RoundEngine
 from topokit_trainer.gossip.exact_mean import ExactMeans
 from topokit_trainer.gossip.finite import finite_rows
 from topokit_trainer.gossip.isotropy import make_isotropic_
-from topokit_trainer.gossip.layout import Layout
+from topokit_trainer.gossip.layout import Fragment, Layout, equal_fragments
 from topokit_trainer.local.timing import seconds_when_done
-
-__all__ = ["METHODS", "OuterStep", "OuterSteps", "StartRound"]
+from topokit_trainer.specs import parse_compressor
 
 METHODS = {  # learning rate and momentum: of diloco, noloco and gasloc as published, else as tuned
     "gossip-diloco": (1.0, 0.7),
@@ -108,7 +107,7 @@ class OuterStep:
     mix_momentum: bool = False
 
     def __post_init__(self) -> None:
-        """Take the usual values where none are given."""
+        """Fill in the method's defaults."""
         if self.method not in METHODS:
             raise InputError(f"the outer step must be one of {', '.join(METHODS)}; got {self.method!r}")
         for name, usual in zip(("lr", "momentum"), METHODS[self.method], strict=True):
@@ -116,10 +115,10 @@ class OuterStep:
                 object.__setattr__(self, name, usual)
         if self.mix_momentum and self.method != "gossip-diloco":
             raise InputError(f"the momentum of {self.method} is not mixed: leave it out, or take gossip-diloco")
-        if not (self.rate > 0 and 0 <= self.inertia < 1):
+        eta, mu = self._constants
+        if not (eta > 0 and 0 <= mu < 1):
             raise InputError(
-                f"an outer step needs a learning rate above 0 and a momentum from 0 to below 1; got {self.rate:g} and "
-                f"{self.inertia:g}"
+                f"an outer step needs a learning rate above 0 and a momentum from 0 to below 1; got {eta:g} and {mu:g}"
             )
 
     def check(self, every: int, compressor: str | None = None) -> None:
@@ -136,6 +135,11 @@ class OuterStep:
         if self.packs_weights(compressor) and (self.fragments > 1 or self.overlap or self.mix_momentum):
             raise InputError(
                 "such a compressor works on the whole model at once: take bf16, or no fragments and no overlap"
+            )
+        if self.all_reduces and compressor and parse_compressor(compressor, "compressor")[0].name == "low-rank":
+            raise InputError(
+                f"low-rank compresses matrices, and the all-reduce of {self.method} sends flat shards; take another "
+                "compressor, such as int:4, or gossip-isoloco"
             )
 
     def packs_weights(self, compressor: str | None) -> bool:
@@ -164,45 +168,45 @@ class OuterStep:
         return self.method == "isotropic" or self.averages_gradients
 
     @property
-    def rate(self) -> float:
-        """The learning rate, eta."""
+    def _constants(self) -> tuple[float, float]:
         assert self.lr is not None
-        return self.lr
-
-    @property
-    def inertia(self) -> float:
-        """The momentum, mu."""
         assert self.momentum is not None
-        return self.momentum
+        return self.lr, self.momentum
 
     def message(self, slow: Tensor, fast: Tensor, kept: Tensor) -> tuple[Tensor, Tensor]:
         """Return the weights that a node sends, and what it keeps from now on."""
+        eta, _ = self._constants
         if self.method == "noloco":
             return fast, kept
         if self.method == "gasloc":
-            return slow - self.rate * (slow - fast), kept
+            return slow - eta * (slow - fast), kept
         return self.nesterov(slow, slow - fast, kept)
 
     def nesterov(self, slow: Tensor, gradient: Tensor, momentum: Tensor) -> tuple[Tensor, Tensor]:
         """Return weights and momentum after a step of SGD with Nesterov momentum."""
-        momentum = self.inertia * momentum + gradient
-        return slow - self.rate * (gradient + self.inertia * momentum), momentum
+        eta, mu = self._constants
+        momentum = mu * momentum + gradient
+        return slow - eta * (gradient + mu * momentum), momentum
 
     def result(self, slow: Tensor, sent: Tensor, mixed: Tensor, kept: Tensor) -> tuple[Tensor, Tensor]:
         """Return the slow weights after the round, and what is kept from now on."""
+        eta, mu = self._constants
         if self.method == "noloco":
-            kept = self.inertia * kept + self.rate * (mixed - slow)
+            kept = mu * kept + eta * (mixed - slow)
             return slow + kept, kept
         if self.method == "gasloc":
-            return mixed + self.inertia * (sent - kept), sent
+            return mixed + mu * (sent - kept), sent
         return mixed, kept
+
+    def rounds_on(self, engine: RoundEngine, compressor: str | None, packed: StartRound | None) -> StartRound:
+        """Return what begins an exchange: an all-reduce, a round of the schedule, or one of `packed` weights."""
+        if self.all_reduces:
+            return lambda _, sent: engine.start_mean(sent)
+        return packed or (lambda number, sent: engine.start((engine.plans(number), sent), half=compressor == "bf16"))
 
 
 class UnderWay(NamedTuple):
-    """An exchange that has begun after some local steps: of which fragment, what was sent, and from which weights.
-
-    These are kept only where local steps go on meanwhile.
-    """
+    """An exchange that began after so many steps; `fast` has the weights of then, if local steps overlap it."""
 
     steps: int
     fragment: int
@@ -220,17 +224,6 @@ class OuterSteps:
     errors: what its compressor has left out
     slow, kept: the slow weights, and what else the method keeps: in float32 or wider
     rounds: exchanges that are complete
-
-    Examples
-    --------
-    >>> x = [torch.zeros(2, 1)]
-    >>> mean = lambda _, sent: Changes([s.mean(0) - s for s in sent])
-    >>> outer = OuterSteps(OuterStep(lr=1.0, momentum=0.0), 3, x, mean)
-    >>> for step in (1, 2, 3):
-    ...     x[0] += torch.tensor([[1.0], [3.0]])
-    ...     outer.after(step, x)
-    >>> x[0].tolist()
-    [[6.0], [6.0]]
     """
 
     def __init__(
@@ -244,28 +237,25 @@ class OuterSteps:
     ) -> None:
         step.check(every)
         self._means, self._sends_gradients = means, step.averages_gradients or means is not None
+        layout = layout or Layout(())
         if step.is_isotropic and step.fragments > 1:
-            assert layout is not None
             self._fragments = layout.fragments(step.fragments)
         else:
-            self._fragments = [(parts, layout or Layout(())) for parts in _equal_parts(stacks, step.fragments)]
+            self._fragments = equal_fragments(stacks, step.fragments, layout)
         feedback = means is not None and means.compressed
-        self.errors = [torch.zeros_like(stack, dtype=_wide(stack.dtype)) for stack in stacks if feedback]
+        self.errors = [torch.zeros_like(stack, dtype=sum_type(stack.dtype)) for stack in stacks if feedback]
         self.step, self.pace, self._start = step, every // step.fragments, start
         self._devices = [stack.device for stack in stacks]
-        self.slow = [self._memory_for(stack).copy_(stack) for stack in stacks]
-        self.kept = [self._memory_for(stack).zero_() for stack in stacks]
-        if step.method == "gasloc":
-            for kept, stack in zip(self.kept, stacks, strict=True):
-                kept.copy_(stack)
+        self.slow = [self._copy_of(stack) for stack in stacks]
+        self.kept = [self._copy_of(x) if step.method == "gasloc" else self._copy_of(x).zero_() for x in stacks]
         self.rounds = 0
         self._under_way: UnderWay | None = None
 
-    def _memory_for(self, stack: Tensor) -> Tensor:
-        """Return memory like a stack, for wider numbers; away from a GPU it is pinned, which spares the GPU a wait."""
+    def _copy_of(self, stack: Tensor) -> Tensor:
+        """Copy a stack, at least in float32: outer steps are small against the values. Offloaded memory is pinned."""
         away = self.step.offload and stack.is_cuda
         place = "cpu" if away else stack.device
-        return torch.empty(stack.shape, dtype=_wide(stack.dtype), device=place, pin_memory=away)
+        return torch.empty(stack.shape, dtype=sum_type(stack.dtype), device=place, pin_memory=away).copy_(stack)
 
     @property
     def under_way(self) -> bool:
@@ -285,8 +275,8 @@ class OuterSteps:
             for stack, slow in zip(stacks, self.slow, strict=True):
                 stack.copy_(torch.where(fine, stack, _moved(slow, stack)))
             if (there := self._under_way) is not None:  # what was done since it began is counted from there
-                for then, slow, part in zip(there.fast, self.slow, self._fragments[there.fragment][0], strict=True):
-                    then.copy_(torch.where(fine, then, _moved(slow[:, part], then)))
+                for then, slow in zip(there.fast, self._fragments[there.fragment].of(self.slow), strict=True):
+                    then.copy_(torch.where(fine, then, _moved(slow, then)))
         return fine
 
     @torch.no_grad()
@@ -298,76 +288,71 @@ class OuterSteps:
             self._under_way.changes.advance((steps - self._under_way.steps) / self.step.overlap)
         if steps % self.pace:
             return
-        turn, fragment = divmod(steps // self.pace - 1, self.step.fragments)
-        sent, before, momenta = [], [], []
-        parts, layout = self._fragments[fragment]
-        for stack, slow, kept, part in zip(stacks, self.slow, self.kept, parts, strict=True):
-            message = torch.empty_like(stack[:, part], dtype=_wide(stack.dtype))
-            for columns, here in _blocks(part):
-                fast = stack[:, columns].to(message.dtype)
-                if self._sends_gradients or self.step.is_isotropic:
-                    message[:, here] = _moved(slow[:, columns], fast) - fast
-                    continue
-                message[:, here], momentum = self.step.message(
-                    _moved(slow[:, columns], fast), fast, _moved(kept[:, columns], fast)
-                )
-                kept[:, columns].copy_(momentum, non_blocking=True)
-            sent.append(message)
-            if self.step.overlap:
-                before.append(stack[:, part].to(message.dtype, copy=True))
-            if self.step.mix_momentum:
-                momenta.append(_moved(kept[:, part], message))
+        turn, number = divmod(steps // self.pace - 1, self.step.fragments)
+        fragment = self._fragments[number]
+        fast = fragment.of(stacks)
+        sent = [torch.empty_like(x, dtype=sum_type(x.dtype)) for x in fast]
+        before = [x.to(sum_type(x.dtype), copy=True) for x in fast if self.step.overlap]
+        gradients = self._sends_gradients or self.step.is_isotropic
+        for k, columns, x, slow, kept in self._blocks(fragment, sent):
+            if gradients:
+                torch.sub(_moved(slow, x), fast[k][:, columns], out=x)
+            else:
+                x[:], momentum = self.step.message(_moved(slow, x), fast[k][:, columns].to(x.dtype), _moved(kept, x))
+                kept.copy_(momentum, non_blocking=True)
         if self.step.method == "isotropic":
-            self._descend_(sent, fragment)
-        if self._means is None:
-            changes = self._start(turn, [*sent, *momenta])
+            self._descend_(fragment, sent)
+        if self.step.mix_momentum:
+            changes = self._start(turn, [*sent, *map(_moved, fragment.of(self.kept), sent)])
+        elif self._means is None:
+            changes = self._start(turn, sent)
         else:
-            errors = [error[:, part] for error, part in zip(self.errors, parts, strict=False)]
-            changes = self._means.start(turn, sent, errors, layout)
-        self._under_way = UnderWay(steps, fragment, sent, before, changes)
+            changes = self._means.start(turn, sent, fragment.of(self.errors), fragment.layout)
+        self._under_way = UnderWay(steps, number, sent, before, changes)
         if not self.step.overlap:
             self.finish(stacks)
 
-    def _descend_(self, gradients: list[Tensor], fragment: int) -> None:
+    def _blocks(self, fragment: Fragment, sent: list[Tensor]) -> Iterator[tuple[int, slice, Tensor, Tensor, Tensor]]:
+        """Yield blocks of a fragment: the stack's number, the columns, and views of `sent`, `slow` and `kept`."""
+        views = zip(sent, fragment.of(self.slow), fragment.of(self.kept), strict=True)
+        for number, (x, slow, kept) in enumerate(views):
+            for columns in blocks(x.shape[1]):
+                yield number, columns, x[:, columns], slow[:, columns], kept[:, columns]
+
+    def _descend_(self, fragment: Fragment, gradients: list[Tensor]) -> None:
         """Replace the outer gradients of a fragment by its weights after the outer step."""
-        parts, layout = self._fragments[fragment]
         if self.step.is_isotropic:
-            make_isotropic_(gradients, layout)
-        for x, slow, kept, part in zip(gradients, self.slow, self.kept, parts, strict=True):
-            for columns, here in _blocks(part):
-                old = _moved(slow[:, columns], x), x[:, here], _moved(kept[:, columns], x)
-                x[:, here], momentum = self.step.nesterov(*old)
-                kept[:, columns].copy_(momentum, non_blocking=True)
+            make_isotropic_(gradients, fragment.layout)
+        for _, _, x, slow, kept in self._blocks(fragment, gradients):
+            x[:], momentum = self.step.nesterov(_moved(slow, x), x, _moved(kept, x))
+            kept.copy_(momentum, non_blocking=True)
 
     @torch.no_grad()
     def finish(self, stacks: Sequence[Tensor]) -> None:
         """Wait for the exchange under way, and take its result."""
         if self._under_way is None:
             return
-        (_, fragment, sent, before, under_way), self._under_way = self._under_way, None
+        (_, number, sent, before, changes), self._under_way = self._under_way, None
+        fragment = self._fragments[number]
         if self._sends_gradients:
-            under_way = _applied(under_way, sent)
-            self._descend_(sent, fragment)
-        parts = zip(stacks, self.slow, self.kept, self._fragments[fragment][0], sent, strict=True)
-        with under_way as changes:
-            for number, (stack, slow, kept, part, message) in enumerate(parts):
-                for columns, here in _blocks(part):
-                    own = message[:, here]
-                    momentum = _moved(kept[:, columns], own)
-                    if self.step.mix_momentum:
-                        momentum = momentum + changes.of(len(sent) + number, here)
-                    after, momentum = self.step.result(
-                        _moved(slow[:, columns], own), own, own + changes.of(number, here), momentum
-                    )
-                    slow[:, columns].copy_(after, non_blocking=True)
-                    kept[:, columns].copy_(momentum, non_blocking=True)
-                    if self.step.overlap:  # what the steps since then have done stays
-                        after = after + (stack[:, columns] - before[number][:, here])
-                    stack[:, columns] = after
+            changes = _applied(changes, sent)
+            self._descend_(fragment, sent)
+        fast = fragment.of(stacks)
+        with changes:
+            for k, columns, x, slow, kept in self._blocks(fragment, sent):
+                momentum = _moved(kept, x)
+                if self.step.mix_momentum:
+                    momentum = momentum + changes.of(len(sent) + k, columns)
+                after, momentum = self.step.result(_moved(slow, x), x, x + changes.of(k, columns), momentum)
+                slow.copy_(after, non_blocking=True)
+                kept.copy_(momentum, non_blocking=True)
+                if self.step.overlap:  # what the steps since then have done stays
+                    after = after + (fast[k][:, columns] - before[k][:, columns])
+                fast[k][:, columns] = after
         self.rounds += 1
 
     def state_dict(self) -> dict[str, Any]:
-        """Return what a run needs to go on; waits for the messages of an exchange under way."""
+        """Return what a run needs to resume; waits for the messages of an exchange under way."""
         changes: list[Tensor] = []
         if (there := self._under_way) is not None:
             with _applied(there.changes, there.sent) if self._sends_gradients else there.changes as found:
@@ -384,28 +369,22 @@ class OuterSteps:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Go on from a saved state."""
+        """Resume from a saved state; an exchange under way is waited for, and dropped."""
         errors = state.get("errors", [])
         if len(errors) != len(self.errors):
             raise InputError("the state was saved with another compressor; take the one that the run was started with")
-        self.rounds = state["rounds"]
-        for own, saved in zip(
-            self.slow + self.kept + self.errors, (*state["slow"], *state["kept"], *errors), strict=True
-        ):
+        if self._under_way is not None:
+            with self._under_way.changes:
+                self._under_way = None
+        self.rounds, tensors = state["rounds"], (*state["slow"], *state["kept"], *errors)
+        for own, saved in zip(self.slow + self.kept + self.errors, tensors, strict=True):
             own.copy_(saved)
         if state["under way"] is not None:
-            steps, fragment, *tensors = state["under way"]
+            steps, fragment, *lists = state["under way"]
             sent, before, changes = (
-                [x.to(d, copy=True) for x, d in zip(t, cycle(self._devices), strict=False)] for t in tensors
+                [x.to(d, copy=True) for x, d in zip(t, cycle(self._devices), strict=False)] for t in lists
             )
             self._under_way = UnderWay(steps, fragment, sent, before, Changes(changes))
-
-
-def _equal_parts(stacks: Sequence[Tensor], count: int) -> Iterator[list[slice]]:
-    """Cut all parameters into so many equal parts, and yield the columns of each stack that belong to each."""
-    edges = [0, *accumulate(stack.shape[1] for stack in stacks)]
-    for first, last in pairwise(edges[-1] * k // count for k in range(count + 1)):
-        yield [slice(min(max(first, a), b) - a, min(max(last, a), b) - a) for a, b in pairwise(edges)]
 
 
 def _applied(changes: Changes, sent: list[Tensor]) -> Changes:
@@ -415,16 +394,5 @@ def _applied(changes: Changes, sent: list[Tensor]) -> Changes:
     return Changes([x.new_zeros(()).expand_as(x) for x in sent])
 
 
-def _blocks(part: slice) -> Iterator[tuple[slice, slice]]:
-    """Yield columns of a stack that belong to a fragment, and their places within the fragment."""
-    for here in blocks(part.stop - part.start):
-        yield slice(part.start + here.start, part.start + here.stop), here
-
-
 def _moved(tensor: Tensor, like: Tensor) -> Tensor:
     return tensor.to(like.device, non_blocking=True)
-
-
-def _wide(dtype: torch.dtype) -> torch.dtype:
-    """Return float32 for half precision: outer steps are small against such values."""
-    return torch.promote_types(dtype, torch.float32)

@@ -6,7 +6,7 @@ it is the same on every rank, on any number of ranks, and for a run that goes on
 
 - gradients, by (the run's seed, "gradient clocks", t): the ticks of every node, then their times by node;
 - averagings, by (the schedule's seed, "edge clocks", t): the ticks of every edge, then their times by edge;
-- partners of AD-PSGD, by (the schedule's seed, "partners", t): a word for each gradient, in its order.
+- partners of AD-PSGD, by (the schedule's seed, "partners", t): a uniform number for each gradient, in its order.
 
 Given their number, the ticks of a Poisson process are independent and uniform, and what happens in different units is
 independent: cutting time into units changes nothing.
@@ -14,7 +14,6 @@ independent: cutting time into units changes nothing.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -100,23 +99,17 @@ def waves(events: Events, nodes: int) -> list[Events]:
     takes, and then all gradients that can be computed, in one.
     """
     stage, turn = [0] * nodes, [0] * nodes  # of each node: gradient waves behind it, and averagings since the last
-    averagings: dict[tuple[int, int], list[int]] = {}
-    gradients: dict[int, list[int]] = {}
+    found: dict[tuple[int, float], list[int]] = {}  # by stage and turn; gradients come last
     for k, (i, j) in enumerate(zip(events.node.tolist(), events.partner.tolist(), strict=True)):
         if j < 0:
-            gradients.setdefault(stage[i], []).append(k)
+            found.setdefault((stage[i], np.inf), []).append(k)
             stage[i] += 1
             turn[i] = 0
             continue
         # Of two nodes in different stages the one behind has no more to do in its own.
         now = max(stage[i], stage[j])
         place = max(turn[node] for node in (i, j) if stage[node] == now)
-        averagings.setdefault((now, place), []).append(k)
+        found.setdefault((now, place), []).append(k)
         stage[i] = stage[j] = now
         turn[i] = turn[j] = place + 1
-    keyed: list[tuple[tuple[int, float], Sequence[int]]] = [*averagings.items()]
-    keyed += [((number, np.inf), chosen) for number, chosen in gradients.items()]
-    return [
-        Events(events.times[chosen], events.node[chosen], events.partner[chosen])
-        for _, chosen in sorted(keyed, key=lambda item: item[0])
-    ]
+    return [Events(events.times[own], events.node[own], events.partner[own]) for _, own in sorted(found.items())]

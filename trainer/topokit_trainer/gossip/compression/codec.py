@@ -12,8 +12,6 @@ from topokit_trainer.gossip.compression.compressor import Compressor, Compressor
 from topokit_trainer.local.seeding import keyed_generator
 from topokit_trainer.local.stacks import NodeStacks
 
-__all__ = ["Codec", "Key", "Piece", "drawn_seeds"]
-
 Key = tuple[int, ...]
 
 
@@ -31,7 +29,6 @@ class Segment(NamedTuple):
 
     stack: int
     columns: slice
-    shape: torch.Size
     packed: slice
     compressor: Compressor
 
@@ -52,36 +49,29 @@ class Codec:
                 continue
             compressor = make(shape, dtype)
             packed = slice(self.size, self.size + compressor.size)
-            self.segments.append(Segment(stack, columns, shape, packed, compressor))
+            self.segments.append(Segment(stack, columns, packed, compressor))
             self.size += compressor.size
         self.contraction = min((segment.compressor.contraction for segment in self.segments), default=1.0)
 
     @classmethod
     def of(cls, stacks: NodeStacks, make: CompressorFactory, by: Literal["tensor", "model"], seed: int) -> Codec:
         """Return the codec of a model: by its parameter tensors, or each stack as one long vector."""
-        kinds = [stack.dtype for stack in stacks.stacks]
-        if by == "tensor":
-            pieces = [Piece(slot.stack, slot.columns, slot.shape, kinds[slot.stack]) for slot in stacks.slots]
-        else:
-            widths = [stack.shape[1] for stack in stacks.stacks]
-            pieces = [
-                Piece(k, slice(0, width), torch.Size((width,)), kind)
-                for k, (width, kind) in enumerate(zip(widths, kinds, strict=True))
-            ]
-        return cls(pieces, make, seed)
+        tensors = [Piece(s.stack, s.columns, s.shape, stacks.stacks[s.stack].dtype) for s in stacks.slots]
+        return cls(tensors if by == "tensor" else whole_rows(stacks.stacks), make, seed)
 
     @torch.no_grad()
     def encode(self, values: Sequence[Tensor], keys: Sequence[Key]) -> Tensor:
         """Compress rows of all stacks; draws follow from keys, which are others for the rows of every call."""
         if not keys or not self.segments:
             return values[0].new_empty((len(keys), self.size), dtype=torch.uint8)
-        return torch.cat(
-            [
-                segment.compressor.encode(values[segment.stack][:, segment.columns], draws)
-                for segment, draws in zip(self.segments, self._draws(keys), strict=True)
-            ],
-            dim=1,
-        )
+        drawn = zip(self.segments, self._draws(keys), strict=True)
+        return torch.cat([s.compressor.encode(values[s.stack][:, s.columns], draws) for s, draws in drawn], dim=1)
+
+    def decode(self, packed: Tensor, keys: Sequence[Key], like: Sequence[Tensor]) -> list[Tensor]:
+        """Return what packed rows stand for, in stacks as wide as others."""
+        stacks = [x.new_zeros((len(packed), x.shape[1])) for x in like]
+        self.add_(stacks, None, packed, keys)
+        return stacks
 
     @torch.no_grad()
     def add_(self, targets: Sequence[Tensor], rows: Tensor | None, packed: Tensor, keys: Sequence[Key]) -> None:
@@ -98,6 +88,11 @@ class Codec:
             return [[0] * len(keys)] * len(self.segments)
         seeds = [drawn_seeds(self.seed, len(self.segments), *key) for key in keys]
         return [list(of_segment) for of_segment in zip(*seeds, strict=True)]
+
+
+def whole_rows(stacks: Sequence[Tensor]) -> list[Piece]:
+    """Return a piece for each stack, whose rows are compressed as vectors."""
+    return [Piece(k, slice(0, x.shape[1]), x.shape[1:], x.dtype) for k, x in enumerate(stacks)]
 
 
 def drawn_seeds(seed: int, segments: int, *key: int) -> list[int]:

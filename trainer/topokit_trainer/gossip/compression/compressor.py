@@ -29,7 +29,7 @@ class Compressor(ABC):
 
     def __init__(self, shape: Sequence[int], dtype: torch.dtype) -> None:
         self.shape, self.dtype = torch.Size(shape), dtype
-        self.columns = self.shape.numel()
+        self.columns, self._wide = self.shape.numel(), torch.promote_types(dtype, torch.float32)
 
     @abstractmethod
     def encode(self, x: Tensor, draws: Sequence[int]) -> Tensor:

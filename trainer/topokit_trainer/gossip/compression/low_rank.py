@@ -67,7 +67,7 @@ class LowRank(Compressor):
         if self._factors is None:
             return self._whole.encode(x, draws)
         left, right = self._factors
-        (a, b), kind = self.matrix, torch.promote_types(self.dtype, torch.float32)
+        (a, b), kind = self.matrix, self._wide
         packed = x.new_empty((len(x), self.size), dtype=torch.uint8)
         for row, draw in enumerate(draws):  # one by one: products in batches round differently for each number of rows
             values = x[row].to(kind).reshape(a, b)
@@ -86,9 +86,8 @@ class LowRank(Compressor):
         if self._factors is None:
             return self._whole.decode(packed, draws)
         left, right = self._factors
-        kind = torch.promote_types(self.dtype, torch.float32)
-        p = left.decode(packed[:, : left.size], draws).to(kind).view(len(packed), self.rank, self.matrix[0], 1)
-        q = right.decode(packed[:, left.size :], draws).to(kind).view(len(packed), self.rank, 1, self.matrix[1])
+        p = left.decode(packed[:, : left.size], draws).to(self._wide).view(len(packed), self.rank, self.matrix[0], 1)
+        q = right.decode(packed[:, left.size :], draws).to(self._wide).view(len(packed), self.rank, 1, self.matrix[1])
         total = p[:, 0] * q[:, 0]
         for k in range(1, self.rank):
             total += p[:, k] * q[:, k]  # two operations, each rounded

@@ -38,7 +38,6 @@ class Halved(Compressor):
     def __init__(self, shape: Sequence[int], dtype: torch.dtype, kind: str) -> None:
         super().__init__(shape, dtype)
         self.kind = torch.bfloat16 if kind == "bf16" else torch.float16
-        self._wide = torch.promote_types(dtype, torch.float32)
         # The square of the unit roundoff. The bound on a rounded number is a little less than that, by more than what
         # the smallest numbers of a row can add.
         self.contraction = 1 - 2.0**-16 if kind == "bf16" else 1 - 2.0**-22

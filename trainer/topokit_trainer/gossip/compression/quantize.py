@@ -20,9 +20,7 @@ from topokit_trainer.gossip.compression.bits import (
 from topokit_trainer.gossip.compression.compressor import Compressor, on_cpu
 from topokit_trainer.gossip.mixing import cpu_kernels
 
-__all__ = ["Integers", "Quantize", "uniform_numbers"]
-
-MANY = 1 << 14
+MANY = 1 << 14  # squares that a sum in float32 can take
 LONG = 1 << 16  # numbers in a row from which on compiled kernels are worth loading
 
 
@@ -58,7 +56,6 @@ class Quantize(Compressor):
         self.levels, self.bucket = levels, min(bucket, self.columns)
         self.tau = 1 + min(self.bucket / levels**2, sqrt(self.bucket) / levels)
         self.contraction = 1 / self.tau
-        self._wide = torch.promote_types(dtype, torch.float32)
         self._bits = levels.bit_length()  # = ceil(log2(s + 1))
         self._head = -(-self.columns // self.bucket) * self._wide.itemsize
         self._kind = torch.uint8 if self._bits < 8 else torch.int64

@@ -22,7 +22,6 @@ class Sign(Compressor):
 
     def __init__(self, shape: Sequence[int], dtype: torch.dtype) -> None:
         super().__init__(shape, dtype)
-        self._wide = torch.promote_types(dtype, torch.float32)
         self._head = self._wide.itemsize
         self.size, self.contraction = self._head + -(-self.columns // 8), 1 / self.columns
 

@@ -95,7 +95,7 @@ class RandK(Sparse):
 
     def encode(self, x: Tensor, draws: Sequence[int]) -> Tensor:
         """Return the numbers at the places drawn."""
-        self._known = {draw: drawn_places(draw, self.kept, self.columns) for draw in draws}
+        self._known = {draw: drawn_places(draw, self.kept, self.columns) for draw in set(draws)}
         return self.values.encode(x.gather(1, self._places([self._known[draw] for draw in draws], x.device)), draws)
 
     def _decode(self, packed: Tensor, draws: Sequence[int]) -> tuple[Tensor, Tensor]:
