@@ -1,6 +1,7 @@
 """Benchmarks run in small, and what docs/benchmarks.md says of them holds."""
 
 import json
+from dataclasses import replace
 from functools import partial
 from importlib import import_module
 
@@ -41,22 +42,20 @@ def test_figures_are_printed_as_a_table_and_as_json(name, capsys):
 
 @pytest.mark.dist
 @pytest.mark.parametrize(
-    "names",
-    [
-        (["dsgd", "squarm"], ["gossip-isoloco, int:4"]),
-        pytest.param((bench_compression.SUBJECTS, bench_outer.SUBJECTS), marks=pytest.mark.slow),
-    ],
-    ids=["few", "all"],
+    "names", [["dsgd", "squarm"], pytest.param(bench_compression.SUBJECTS, marks=pytest.mark.slow)]
 )
 def test_subjects_take_their_turns_on_ranks(names):
-    compressed = bench_compression.configs(names[0])
-    results = bench_outer.Results(bench_outer.REPRODUCTION.results)
-    outer = {name: bench_outer.config_of(bench_outer.run_of(name, 30, results)) for name in names[1]}
-    made = partial(bench_compression.make, 3000, 2)
-    for configs, *arguments in ((compressed, "ring", 1, made), (outer, "one-peer-exponential", 1)):
-        found, _ = run_ranks(time_training, 2, configs, *arguments, timeout=100)
-        assert found.keys() == configs.keys()
-        assert all(one["seconds"] > 0 for one in found.values())
+    configs = bench_compression.configs(names)
+    found, _ = run_ranks(time_training, 2, configs, "ring", 1, partial(bench_compression.make, 3000, 2), timeout=100)
+    assert found.keys() == configs.keys()
+    assert all(one["seconds"] > 0 for one in found.values())
+
+
+@pytest.mark.dist
+def test_all_ranks_report_the_seconds_of_the_slowest():
+    run = replace(bench_outer.FULL, data="digits", steps=4).run("gossip-isoloco", (0.01, 1, 0.5), (2, 2))
+    first, second = run_ranks(bench_outer.seconds_of, 2, run, None)
+    assert first == second > 0
 
 
 def test_steps_are_counted_until_the_loss():
