@@ -85,8 +85,9 @@ class OuterGossip(Algorithm):
         *,
         compressor: str | None = None,
         packed: CompressedGossip | None = None,
+        perturbed: bool = False,
     ) -> None:
-        self.name, self.local_steps, self.outer_step = step.method, local_steps, step
+        self.name, self.local_steps, self.outer_step, self.perturbed = step.method, local_steps, step, perturbed
         self.compressor, self.packed, self.packs = compressor, packed, packed is not None
         step.check(local_steps, compressor if packed is None else packed.compressor)
 
@@ -101,7 +102,7 @@ class OuterGossip(Algorithm):
         compressor = None if config.outer_compressor == "none" else config.outer_compressor
         if step.packs_weights(compressor):
             return cls(step, config.local_steps, packed=CompressedGossip(config, config.outer_compressor))
-        return cls(step, config.local_steps, compressor=compressor)
+        return cls(step, config.local_steps, compressor=compressor, perturbed=config.perturb > 0)
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Refuse schedules that would move the mean."""
@@ -120,7 +121,7 @@ class OuterGossip(Algorithm):
         self.nodes, slow = nodes, nodes.parameters
         start = self.outer_step.rounds_on(nodes, self.compressor, self.packed.start if self.packed else None)
         means = self.outer_step.means(nodes.schedule, nodes, self.compressor)
-        if self.outer_step.averages_gradients or means:  # nodes differ with --perturb
+        if self.perturbed and (self.outer_step.averages_gradients or means):  # all need the same slow weights
             mean = [nodes.world.sum(x.sum(0, dtype=torch.float64)) / nodes.living for x in slow]
             slow = [row.to(x.dtype).expand_as(x) for row, x in zip(mean, slow, strict=True)]
         self.outer = OuterSteps(self.outer_step, self.local_steps, slow, start, Layout.of_stacks(nodes.stacks), means)
