@@ -55,6 +55,9 @@ def train_in_own_group(group: dict[str, Any], runs: list[tuple[Schedule, TrainCo
 def refusal_in_own_group(backend: str, schedule: Schedule, config: TrainConfig) -> str:
     """Give why a run cannot be in a script with such a process group."""
     dist.init_process_group(backend)
+    store = open_store(20)  # a rank that left at once would cut off the other while it connects
+    store.set(f"connected{dist.get_rank()}", "")
+    store.wait(["connected0", "connected1"])
     try:
         train(schedule, config, **PARTS)
     except InputError as error:
