@@ -35,7 +35,9 @@ MOST_STEPS = 1800
 SUBJECTS = {  # with the local steps that are tried
     "diloco": (300, 200, 100, 30),
     "diloco, int:4": (200, 100, 30),
+    "diloco, int:3,128": (100,),
     "isoloco, int:4": (200, 100, 30),
+    "isoloco, int:3,128": (100, 30),
     "gossip-isoloco, int:4": (200, 100, 30),
     "isotropic, bf16": (100, 30),
 }
