@@ -7,8 +7,6 @@ the hosts time as many steps, and the quickest run of each method is timed again
     python tests/benchmarks/bench_outer.py FOLDER --slow 2 --target 2.25
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence

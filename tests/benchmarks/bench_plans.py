@@ -10,8 +10,6 @@ steps. Asynchronous gossip has no common steps to time, and is left out::
     python tests/benchmarks/bench_plans.py --development                   # other networks and models
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

@@ -11,8 +11,6 @@ learned  `topokit.learned.learn`; no regular graph is below its bound
 ======== ==========================================================================================================
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import time

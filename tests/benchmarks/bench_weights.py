@@ -9,8 +9,6 @@ The peers are installed from PyPI into an environment of their own, .venv-peers,
 them. The program for CLARABEL and SCS is as one finds it in papers: -s I <= I - A diag(w) A^T - J <= s I.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -4,8 +4,6 @@ Two ranks are left in peace, to see whether they keep what they have: that they 
 averagings grow, and that their memory, their threads and their open files do not. Rank 0 is not among them.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import signal

@@ -9,8 +9,6 @@ save, and what a short run loses of that, is fitted to the runs of `tuned_steps`
 draws the tables of docs/reproductions.md.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections import defaultdict

@@ -4,8 +4,6 @@ The loss is the one that a single machine reaches in a task's steps. Curves are 
 grid of factor 2. The planner's constants are fitted to the tasks in FITTED; those in HELD_OUT are the benchmark's.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Runs of every synchronous algorithm, with its options; here, so that ranks can take them by name."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from shutil import rmtree
 from typing import Any

@@ -1,7 +1,5 @@
 """Asynchronous training on real ranks in tests, and what it leaves."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

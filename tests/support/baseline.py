@@ -1,7 +1,5 @@
 """Models on which the all-reduce baseline is tried, and what its ranks do; here, so that ranks can import them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

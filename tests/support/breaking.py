@@ -1,7 +1,5 @@
 """Runs that break off, as if all ranks were killed."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from topokit_trainer import Trainer

@@ -1,7 +1,5 @@
 """Compressors once more, in NumPy and from their equations; their names, and rows to try them on."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import cycle
 from math import ceil, log2, sqrt

@@ -3,8 +3,6 @@
 Rows are nodes, W is the matrix of the round, u(X, G) what the optimizers make of models X with gradients G.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import networkx as nx

@@ -1,7 +1,5 @@
 """Asynchronous gossip in plain NumPy: one event after the other, from the equations."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

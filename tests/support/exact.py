@@ -1,15 +1,11 @@
 """What training is held to: exact gradients, and the optimum that they lead to."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from problems import CLASSES, FEATURES, Softmax, blobs
 from torch.nn.functional import one_hot
 
 from topokit_trainer import Trainer
-
-__all__ = ["exact_gradients", "optimum"]
 
 
 def exact_gradients(trainer: Trainer, decay: float) -> Trainer:

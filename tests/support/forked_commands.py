@@ -1,7 +1,5 @@
 """Programs in ranks that run already: scripts, and what they say."""
 
-from __future__ import annotations
-
 import os
 import runpy
 import sys
@@ -9,8 +7,6 @@ from collections.abc import Callable
 from contextlib import redirect_stderr, redirect_stdout
 from io import StringIO
 from typing import Any
-
-__all__ = ["run_script", "said_by"]
 
 
 def said_by(function: Callable[..., Any], *arguments: Any) -> tuple[Any, str, str]:

@@ -1,7 +1,5 @@
 """What ranks do in the tests of gossip under the Trainer of transformers."""
 
-from __future__ import annotations
-
 import gc
 import os
 import sys

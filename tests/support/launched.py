@@ -1,7 +1,5 @@
 """`topokit train` as a user starts it, whose ranks tests kill, stop and let go on."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

@@ -9,8 +9,6 @@ which is linear in Z. Written with vec(Z) it is one matrix of Kronecker products
 differences between nodes alone, which keep to themselves) is minus the rate at which E||.||^2 decays in the end.
 """
 
-from __future__ import annotations
-
 import numpy as np
 from scipy.linalg import eig
 

@@ -1,7 +1,5 @@
 """What ranks do in the tests of gossip under the Trainer of Lightning."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

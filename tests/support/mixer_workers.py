@@ -1,7 +1,5 @@
 """What ranks do in the tests of gossip in one's own training loop."""
 
-from __future__ import annotations
-
 import gc
 import io
 import os

@@ -1,7 +1,5 @@
 """What ranks do on hosts behind firewalls, and in sites."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from tempfile import TemporaryDirectory
 from typing import Any

@@ -1,7 +1,5 @@
 """Searches that find what a table says; here, because processes can only be given classes of importable modules."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Models with parts that are not plain trained parameters, and what ranks do with them in the tests."""
 
-from __future__ import annotations
-
 import os
 
 import torch

@@ -1,7 +1,5 @@
 """What holders of packed rows, and ends of links, make of them: here, and in a process with other instructions."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """What ranks do in the tests of outer steps."""
 
-from __future__ import annotations
-
 import os
 import warnings
 from typing import Any

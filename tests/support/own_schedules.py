@@ -1,7 +1,5 @@
 """A schedule for each training algorithm, of the kind that it asks for."""
 
-from __future__ import annotations
-
 import networkx as nx
 import numpy as np
 

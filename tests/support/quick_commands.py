@@ -4,8 +4,6 @@ from functools import cache
 
 import typer.main
 
-__all__ = ["build_once", "leave_unpainted", "once"]
-
 
 @cache
 def once(function):

@@ -1,7 +1,5 @@
 """A regression that notes what it is given, for training libraries; and how gossip trains it, in plain NumPy."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What ranks do in the tests of recovery: train, and note what they mix and what comes of it."""
 
-from __future__ import annotations
-
 import os
 import time
 

@@ -1,7 +1,5 @@
 """What ranks do in the tests of `train` in a user's script."""
 
-from __future__ import annotations
-
 import os
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """What ranks do in the tests of `bench_step`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np
