@@ -6,7 +6,7 @@ import shlex
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from math import inf
+from math import ceil, inf
 from typing import TYPE_CHECKING
 
 from topokit_cli.options import refuse
@@ -37,7 +37,8 @@ def show_plans(options: DesignOptions) -> None:
         for line in _commands(plans, file):
             say(line)
         if best.command(file):
-            out.note("digits are trained unless --data and --model name your own; tune --lr for the plan")
+            rates = "--lr and --outer-step" if "diloco" in best.algorithm else "--lr"
+            out.note(f"digits are trained unless --data and --model name your own; tune {rates} for the plan")
     if options.out is not None:
         write_schedule(best.schedule, options.out)
     if not options.json:
@@ -47,12 +48,15 @@ def show_plans(options: DesignOptions) -> None:
 def _commands(plans: Plans, file: str | None) -> Iterator[str]:
     """Yield what to type, and where, for the best plan."""
     from topokit.page.command import design_command
+    from topokit.planner.planning import FEWEST_ROUNDS
 
     best, network = plans.best, plans.network
     hosts = Counter(network.hosts[network.host_of[node]].name for node in best.machines)
     command, mixer, first = best.command(file), best.in_a_loop(file), next(iter(hosts))
-    if command and best.method.extrapolated:  # the default number of steps can end before the first round
-        command += f" --steps {10 * best.method.local_steps}"
+    if command and best.seconds is not None:
+        command += f" --steps {ceil(best.seconds / best.step_seconds)}"
+    elif command and best.method.extrapolated:  # the default number of steps can end before the first round
+        command += f" --steps {FEWEST_ROUNDS * best.method.local_steps}"
     if file is None and (command or mixer):
         made = design_command(best.schedule)
         yield f"  {made}" if made else f"add -o {best.schedule.name}.json to write the schedule"

@@ -64,6 +64,7 @@ def test_every_plan_can_be_trained(optimizer, tmp_path, monkeypatch):
 def test_one_machine_is_a_plan_that_trains(run):
     lines = run("design", "-n", 2, "--step-time", "1ms", "-T", 1000, "-o", "a plan.json").stdout.splitlines()
     assert lines[-1].startswith("train on one machine, in 1s: 2 would take")
+    assert lines[-2].endswith("--steps 1000")
     assert run(*shlex.split(lines[-2])[1:], "--steps", 2).status == 0
 
 

@@ -89,7 +89,7 @@ CASES: dict[str, dict[str, Any]] = {
     "gossip-diloco, overlap": {"local_steps": 4, "outer_overlap": 3, "outer_step": "0.6,0.8"},
     "gossip-isoloco": OUTER | {"outer_compressor": "int:4", "outer_overlap": 3},
     "gossip-isoloco, top-k": OUTER | {"outer_compressor": "top-k:0.5", "fragments": 2, "outer_overlap": 1},
-    "gossip-isoloco, base-2": OUTER | {"schedule": design("base-2", 7)},
+    "gossip-isoloco, thirds": OUTER | {"schedule": design("hyper-cuboid", 6)},
     "isoloco": OUTER | {"outer_compressor": "int:4", "outer_overlap": 3},
     "isoloco, fragments": OUTER | {"fragments": 2},
     "isotropic": OUTER,

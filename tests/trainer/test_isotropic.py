@@ -57,7 +57,7 @@ def test_all_nodes_get_the_same_mean_and_nothing_is_lost(name, n, compressor):
     given, error, total = normal(5, n, 320, dtype=torch.float32), torch.zeros(n, 320), 0
     for number, x in enumerate(given.clone()):
         with means.start(number, [x, x[:, :0]], [error, error[:, :0]], layout):  # a stack may have no columns
-            torch.testing.assert_close(x, x[:1].expand_as(x), rtol=0, atol=1e-6 if n == 12 else 0)
+            assert torch.equal(x, x[:1].expand_as(x))
             total += x[0]
     assert error.mean(0).norm() < given.sum(0).mean(0).norm()
     torch.testing.assert_close(total + error.mean(0), given.sum(0).mean(0))
@@ -66,8 +66,8 @@ def test_all_nodes_get_the_same_mean_and_nothing_is_lost(name, n, compressor):
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"schedule": design("ring", 6), "outer_compressor": "none"}, "averages exactly, and ring-6 does not"),
-        ({"schedule": design("base-2", 7)}, "give all nodes the same numbers, .*; take hyper-cuboid"),
+        ({"schedule": design("ring", 6), "outer_compressor": "none"}, "bit-identical mean, and ring-6 has none"),
+        ({"schedule": design("base-2", 7)}, "none for 7 nodes; take hyper-cuboid"),
         ({"fragments": 4, "outer_overlap": 0}, "the model has 2; take at most 2 fragments, not 4"),
         ({"scale_beta2": True}, "belong to adam, adamw and muon"),
     ],

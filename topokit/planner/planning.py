@@ -320,7 +320,7 @@ class _Cluster:
         named: list[tuple[str, dict[str, Any]]] = [(name, {}) for name in families]
         if self.team == 1 and 1 < len(hosts) < nodes and len({len(host.nodes) for host in hosts}) == 1:
             named.append(("two-level", {"hosts": len(hosts)}))
-        for name, parameters in named:
+        for name, parameters in named[:1] if nodes == 2 else named:  # one pair has one way to mix
             entry, given = TOPOLOGIES.resolve(name)
             if entry.obstacle(nodes, **given, **parameters) is None:
                 seeded: dict[str, Any] = {"seed": self.limits.seed} if "seed" in entry.parameters else {}

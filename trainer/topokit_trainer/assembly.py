@@ -163,7 +163,9 @@ def _named_model(name: str, data: Data, inputs: Any) -> ModelFactory:
     if ":" in name:
         return import_object(name, "--model")  # type: ignore[no-any-return]
     if isinstance(inputs, NamedTensors) or inputs.is_floating_point() == (name == "gpt"):
-        wanted, other = ("tokens", "no tokens") if name == "gpt" else ("images", "tokens, which --model gpt takes")
+        wanted, other = (
+            ("tokens", "no tokens; try --data text") if name == "gpt" else ("images", "tokens, which --model gpt takes")
+        )
         found = "several inputs" if isinstance(inputs, NamedTensors) else other
         raise InputError(f"--model {name} takes {wanted}, and the data has {found}")
     shape, classes = data.sample_shape, data.classes

@@ -67,7 +67,7 @@ DECLARED = {
     "gossip-isoloco": {
         "like": "isotropic",
         "summary": "isoloco without an all-reduce: one period of an exact schedule gives the mean outer gradient",
-        "needs": "an exact schedule; with --outer-compressor hyper-cuboid, or one-peer graphs of 2^k nodes",
+        "needs": "hyper-cuboid, or one-peer graphs of 2^k nodes",
         "memory": "two models more, and a third for error feedback; three more during an exchange",
         "traffic": "one model a message, a whole period every --local-steps; 0.14 with --outer-compressor int:4",
         "source": "IsoLoCo, arXiv:2607.03011, with exact gossip in the place of its all-reduce",
@@ -109,7 +109,7 @@ class OuterGossip(Algorithm):
         if not self.outer_step.all_reduces:
             require_mean_preserving(schedule, self.name)
         if self.name == "gossip-isoloco":
-            order_of_rounds(schedule, self.compressor is not None)
+            order_of_rounds(schedule)
         if self.packed is not None:
             try:
                 self.packed.check(schedule, optimizer)

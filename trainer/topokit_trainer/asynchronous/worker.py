@@ -233,7 +233,7 @@ class Worker:
         found = self.recorder.rows()[-1]["averagings_per_gradient"]
         if found is not None and found < 0.8 * self.rate:
             self.report(
-                f"note: {found:.2g} averagings for each gradient, where {self.rate:.2g} were asked for: gradients "
+                f"note: {found:.2g} averagings for each gradient, against a target of {self.rate:.2g}: gradients "
                 "were faster than averagings can be; processes that share few cores, and small models, make it so"
             )
 

@@ -7,18 +7,21 @@ C is the compressor, e_i the error that node i keeps from one mean to the next:
 The sum of all x_i + e_i stays the same, so that what is left out arrives with a later mean. A node mixes its own value
 in compressed form too, and all nodes compress with the same random draws. Nodes that have averaged the same values
 therefore stay equal. Schedules that merge such groups (`merges_groups`) end with the same numbers on all nodes, however
-coarse C is.
+coarse C is. They have to: an isotropic step amplifies a difference in the last bit, and no weights are mixed.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from fractions import Fraction
+from math import lcm
 from typing import Self
 
+import numpy as np
 from torch import Tensor
 
-from topokit.convergence.averaging import prove_exact_averaging
 from topokit.errors import InputError
+from topokit.matrix import MixingMatrix
 from topokit.schedule import Schedule
 from topokit_trainer.gossip.compression import Codec, make_compressor
 from topokit_trainer.gossip.compression.codec import Piece
@@ -26,6 +29,7 @@ from topokit_trainer.gossip.consensus import blocks
 from topokit_trainer.gossip.engine import Changes, RoundEngine
 from topokit_trainer.gossip.exchange import with_received
 from topokit_trainer.gossip.layout import Layout
+from topokit_trainer.gossip.rounds import Plans
 
 
 def merges_groups(schedule: Schedule, order: Sequence[int]) -> bool:
@@ -41,23 +45,22 @@ def merges_groups(schedule: Schedule, order: Sequence[int]) -> bool:
     return not any(groups)
 
 
-def order_of_rounds(schedule: Schedule, compressed: bool) -> Sequence[int]:
+def order_of_rounds(schedule: Schedule) -> Sequence[int]:
     """Return the rounds that give all nodes the mean; one-peer exponential graphs merge groups when run backwards."""
     period = range(schedule.period or 0)
     for order in (period, period[::-1]):
         if merges_groups(schedule, order):
             return order
-    if compressed:
-        raise InputError(
-            f"gossip-isoloco with a compressor needs rounds that give all nodes the same numbers, and {schedule.name} "
-            f"has none for {schedule.nodes} nodes; take hyper-cuboid, or isotropic outer steps"
-        )
-    if not period or prove_exact_averaging([schedule.round(number) for number in period]).status == "false":
-        raise InputError(
-            f"gossip-isoloco needs a schedule that averages exactly, and {schedule.name} does not with "
-            f"{schedule.nodes} nodes; take base-2 or hyper-cuboid, or isotropic outer steps"
-        )
-    return period
+    raise InputError(
+        f"gossip-isoloco needs rounds that give all nodes a bit-identical mean, and {schedule.name} has none for "
+        f"{schedule.nodes} nodes; take hyper-cuboid, or the outer steps isoloco or isotropic"
+    )
+
+
+def _in_integers(W: MixingMatrix) -> tuple[MixingMatrix, int]:
+    """Return a round times the common denominator of its weights, and that denominator."""
+    scale = lcm(*(Fraction(w).limit_denominator(W.nodes).denominator for w in np.unique(W.weight).tolist()))
+    return MixingMatrix.from_entries(W.nodes, W.target, W.source, (scale * W.weight).round(9)), scale
 
 
 class ExactMeans:
@@ -66,7 +69,9 @@ class ExactMeans:
     def __init__(self, schedule: Schedule, engine: RoundEngine, compressor: str | None) -> None:
         self.engine, self.compressed = engine, compressor is not None
         self._make = make_compressor(compressor or "identity", "compressor")
-        self.order = order_of_rounds(schedule, self.compressed)
+        self.order = order_of_rounds(schedule)
+        matrices, self._scales = zip(*(_in_integers(schedule.round(t)) for t in range(len(self.order))), strict=True)
+        self._plans = Plans(matrices.__getitem__, len(matrices), engine.world)
 
     def start(self, number: int, values: list[Tensor], errors: list[Tensor], layout: Layout) -> Changes:
         """Begin to replace values by their mean; errors, of which there are none without a compressor, change too."""
@@ -80,7 +85,7 @@ class ExactMeans:
             x.add_(error)
             error.zero_()
         for turn in self.order:
-            plan, key = self.engine.plans(turn), (number, turn)
+            plan, key = self._plans(turn), (number, turn)
             packed = codec.encode(values, [key] * len(values[0]))
             under_way = self.engine.start((plan, [packed]))
             yield
@@ -91,9 +96,10 @@ class ExactMeans:
             for x, error, rows in zip(values, errors, decoded, strict=False):
                 error.add_(x.sub_(rows[: len(x)]))
             for x, rows in zip(values, decoded, strict=True):
-                for columns in blocks(x.shape[1]):  # in float64, where the order of a sum does not show in float32
+                for columns in blocks(x.shape[1]):  # integer multiples add up exactly in float64, in any order
                     own, others = rows[: len(x), columns].double(), rows[len(x) :, columns].double()
-                    x[:, columns] = own + plan.change(own, None if arrived is None else others)
+                    total = own + plan.change(own, None if arrived is None else others)
+                    x[:, columns] = total / self._scales[turn]
             del decoded, rows
 
 
