@@ -43,7 +43,7 @@ from topokit_trainer.ranks.process_group import open_world
 from topokit_trainer.ranks.world import World
 
 STEP, SIZE = 0.03, 500_000  # seconds that a computer of speed 1 waits in a step, and bytes of the stand-in
-TIMED = 12  # steps, at least
+TIMED = 24  # steps, at least
 RIVALS = 2
 
 
@@ -107,6 +107,7 @@ CASES = [
 ]
 DEVELOPMENT = [
     Case("digits-sgd", [7] * 2),
+    Case("digits-adamw", [120] * 4),
     Case("digits-sgd", [150] * 4, slow=[0.6] * 2),
     Case("digits-adamw", [250] * 4, (2, 2), (20, 35, 0.005)),
     Case("digits-sgd", [250] * 8, (4, 4), (35, 35, 0)),

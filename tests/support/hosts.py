@@ -28,9 +28,9 @@ PORT = 29500  # every host has ports of its own
 CLONE_NEWNET, CLONE_NEWUTS = 0x40000000, 0x04000000
 TUNSETIFF, TAP = 0x400454CA, 0x1002
 BURST_SECONDS = 0.003  # a virtual machine may wake some milliseconds late, and a full bucket loses what comes then
-# A segment that the kernel hands to an interface at once must fit the bucket: small ones keep bursts short at low
-# rates, large ones spare the processor at high ones.
-SEGMENTS = (16 * 1024, 64 * 1024)
+# What fits a full bucket passes in no time. Small segments, and buckets of two, make a slow link take its time for a
+# small message too; large ones spare the processor at high rates.
+SEGMENTS = (2 * 1024, 64 * 1024)
 CONGESTION = "reno"  # every kernel has it, and it keeps the links of a bridge without loss full in both directions
 # Bytes, more than TCP keeps under way: nothing is dropped, and no time is lost to retransmission.
 QUEUE = 8 * 1024 * 1024
@@ -132,7 +132,8 @@ def _shape(place: str, device: str, rate: float, burst: int) -> None:
         f"class add dev {device} parent 1:10 classid 1:1 htb rate {rate / 4:.0f}bit {bucket} prio 0",
         f"class add dev {device} parent 1:10 classid 1:2 htb rate {rate * 3 / 4:.0f}bit {bucket} prio 1",
         f"qdisc add dev {device} parent 1:1 handle 21: bfifo limit {QUEUE}",
-        f"qdisc add dev {device} parent 1:2 handle 22: bfifo limit {QUEUE}",
+        # This one cuts up the large segments of faster hosts.
+        f"qdisc add dev {device} parent 1:2 handle 22: tbf rate {rate:.0f}bit burst {burst} limit {QUEUE}",
         # Packets of less than 128 bytes, headers included.
         f"filter add dev {device} parent 1: protocol ip prio 2 u32 match u16 0x0000 0xff80 at 2 flowid 1:1",
     )

@@ -123,7 +123,7 @@ class Probes:
             if best[-1] >= 0.5 * seconds or size >= self.largest:
                 break  # else the search was held up, and ended early
         self._send(self._numbers([0]), peer)
-        return PairTime(rate(sizes, best, min(trips)), statistics.median(trips) / 2)
+        return PairTime(rate(sizes, best, min(trips)), min(trips) / 2)
 
     def _one_way(self, peer: int, size: int) -> float:
         self._reserve(size, 0)
