@@ -102,7 +102,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser = options(__doc__, turns=3)
     parser.add_argument("folder", type=Path, help="folder with text files")
     parser.add_argument("--rate", type=float, default=50.0, help="Mbit/s of the links")
-    parser.add_argument("--slow", type=float, nargs="*", default=[0.1, 0.4, 2], help="Mbit/s of the link of one host")
+    parser.add_argument("--slow", type=float, nargs="*", default=[0.4], help="Mbit/s of the link of one host")
     parser.add_argument("--target", type=float, default=2.25, help="validation loss of the averaged model")
     given = parser.parse_args(arguments)
     results = Results(Path(".cache") / f"bench-outer-{given.folder.resolve().name}.jsonl")
@@ -120,6 +120,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             for subject, run, sent in sorted(runs, key=lambda one: one[2]):
                 if sent * 8e-6 / slow < seconds[subject][0]:  # else its bytes alone take longer
                     took = up.run(seconds_of, run, given.folder, timeout=3600)[0]
+                    print(f"{subject}, {run.steps} steps: {took:.1f} s", file=sys.stderr)
                     if took < seconds[subject][0]:
                         best[subject], seconds[subject] = run, [took]
             for _, (subject, run) in product(range(given.turns - 1), best.items()):
