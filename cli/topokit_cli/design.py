@@ -55,11 +55,12 @@ def design(options: DesignOptions) -> None:
     if options.graph is not None:
         graph = read_own_graph(options.graph, options.nodes, options.directed, options.weights)
     nodes = options.nodes if graph is None else graph.number_of_nodes()
-    if nodes is None:
-        refuse("--nodes' / '-n", "give the number of nodes (or --graph FILE)")
     # Without a network, a search takes --nodes-per-host for a limit on the edges between hosts.
     alone = options.learn and options.network.given is None
     network = (replace(options.network, nodes_per_host=None) if alone else options.network).read(nodes)
+    nodes = nodes if network is None else network.nodes
+    if nodes is None:
+        refuse("--nodes' / '-n", "give the number of nodes (or --graph FILE)")
     pinned = pinned_nodes(options.pin, nodes, network)
     if graph is not None and network is not None:
         from topokit.network.names import graph_by_name

@@ -22,7 +22,9 @@ NO_NETWORK = "seconds depend on a network: give --links FILE or --bandwidth, and
 class DesignOptions:
     """The options, in the order of the help."""
 
-    nodes: int | None = option(None, "--nodes -n", "Number of nodes.", "N", "Topology", min=2)
+    nodes: int | None = option(
+        None, "--nodes -n", "Number of nodes; default: those of --links.", "N", "Topology", min=2
+    )
     topology: str | None = option(None, "--topology -t", "A named topology; see `topokit list topologies`.", "NAME")
     param: list[str] = option(
         [], "--param -p", "A parameter of the topology, for instance degree=4; may be repeated.", "NAME=VALUE"

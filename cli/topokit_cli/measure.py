@@ -102,7 +102,7 @@ def measure(
         if found.step is not None and not json:
             words = ["topokit", "design", "--links", path, *_show_step(found.step)]
             words += ["--optimizer", "adamw"] if adaptive else []
-            out.text(shlex.join([*words, "--nodes", str(found.network.nodes)]))
+            out.text(shlex.join(words))
 
 
 def _show_step(cost: StepCost) -> list[str]:

@@ -42,8 +42,8 @@ class NetworkOptions:
         """The option that says what the links are like; None where there is no network."""
         return "--links" if self.links else "--bandwidth" if self.bandwidth else None
 
-    def read(self, nodes: int) -> Network | None:
-        """Return the network, which must have so many nodes; None where the options describe none."""
+    def read(self, nodes: int | None) -> Network | None:
+        """Return the network, which must have so many nodes if given; None where the options describe none."""
         from topokit.network import Network, parse_size
 
         details = {"--latency": self.latency, "--duplex": self.duplex, "--nodes-per-host": self.nodes_per_host}
@@ -63,6 +63,8 @@ class NetworkOptions:
             raise InputError("the size of the model must be more than nothing, for instance 100MB")
         if self.links is not None:
             return self._from_file(self.links, nodes)
+        if nodes is None:
+            refuse("--nodes' / '-n", "give the number of nodes")
         network = Network.uniform(
             nodes,
             self.bandwidth or "",
@@ -87,7 +89,7 @@ class NetworkOptions:
         sites = tuple(Site(f"site{k}", own, send, receive, both, latency) for k, own in enumerate(nodes))
         return replace(network, sites=sites)
 
-    def _from_file(self, path: str, nodes: int) -> Network:
+    def _from_file(self, path: str, nodes: int | None) -> Network:
         from topokit.network import Network, without_hosts
 
         network = Network.load(path, nodes=None if self.avoid else nodes)
@@ -99,7 +101,7 @@ class NetworkOptions:
         names = {host.name for host in network.hosts}
         hosts = [f"host{host}" if host.isdecimal() and f"host{host}" in names else host for host in self.avoid]
         left = without_hosts(network, hosts)
-        if left.nodes != nodes:
+        if nodes not in (None, left.nodes):
             raise InputError(
                 f"{path} has {left.nodes} nodes without {', '.join(hosts)}, and {nodes} are wanted; give {left.nodes}"
             )

@@ -86,9 +86,7 @@ def _plans(options: DesignOptions) -> Plans:
     from topokit.planner.steps import NOISE_SCALE
     from topokit_trainer.specs import parse_speeds
 
-    nodes, asked = options.nodes, options.network
-    if nodes is None:
-        refuse("--nodes' / '-n", "give the number of nodes")
+    asked = options.network
     if asked.given is None:
         asked = replace(asked, bandwidth="1Gbit/s")
         out.note(f"assumed: --bandwidth {asked.bandwidth}")
@@ -99,8 +97,9 @@ def _plans(options: DesignOptions) -> Plans:
         out.note("assumed: i.i.d. data (--heterogeneity 0)")
     if options.iterations is None:
         out.note("assumed: a long run; with --iterations, the steps of one machine alone, seconds are predicted")
-    network = asked.read(nodes)
+    network = asked.read(options.nodes)
     assert network is not None
+    nodes = network.nodes
     if asked.avoid:
         out.note(f"nodes of the plans: {numbered(node_names(network))}")
     common, own = parse_speeds(options.speeds)

@@ -9,6 +9,7 @@ from page_workers import ROUNDS
 from ranks import in_turn, run_ranks
 from torch import nn
 
+from topokit import design
 from topokit.network import Network
 from topokit.planner import plan
 from topokit.planner.methods import METHODS
@@ -22,8 +23,8 @@ def test_plans_with_their_reason_and_commands(run, tmp_path):
     assert "assumed: --model-size 100MB" in outcome.stderr
     lines = outcome.stdout.splitlines()
     assert any(line.startswith("allreduce") for line in lines)
-    design, train = (shlex.split(line)[1:] for line in lines if line.startswith("  topokit "))
-    assert run(*design).status == run(*train, "--steps", 4, "--batch-size", 4).status == 0
+    designing, training = (shlex.split(line)[1:] for line in lines if line.startswith("  topokit "))
+    assert run(*designing).status == run(*training, "--steps", 4, "--batch-size", 4).status == 0
     outcome = run("design", "-n", 4, "--step-time", "100ms", "--explain", "-o", "plan.json")
     assert "topokit train plan.json --algorithm" in outcome.stdout
     assert "here c = 100ms, x = 1.2s for an all-reduce" in outcome.stdout
@@ -37,16 +38,15 @@ def test_nodes_have_the_names_of_the_hosts_that_are_left(run, tmp_path):
     links = [f"{a},{b},1Gbit/s,1ms" for a in "abcd" for b in "abcd" if a != b]
     (tmp_path / "links.csv").write_text("\n".join(["source,target,bandwidth,latency", *links]))
     network = ("--model-size", "1MB", "--links", "links.csv", "--avoid", "b")
-    outcome = run("design", "-n", 3, "--step-time", "1s", *network)
-    assert "nodes of the plans: 0 = a, 1 = c, 2 = d" in outcome.stderr
+    assert "nodes of the plans: 0 = a, 1 = c, 2 = d" in run("design", "--step-time", "1s", *network).stderr
+    assert json.loads(run("design", "-t", "ring", "--json", *network).stdout)["nodes"] == 3
 
 
 @pytest.mark.parametrize("optimizer", ["sgd", "adamw"])
 def test_every_plan_can_be_trained(optimizer, tmp_path, monkeypatch):
     monkeypatch.setattr(compressed, "ROUNDS", ROUNDS)  # in which CHOCO-SGD looks for its step
-    network = Network.uniform(16, "1Gbit/s")
-    asked = {"network": network, "message_bytes": "100MB", "step_seconds": "200ms", "optimizer": optimizer}
-    found = plan(16, most_steps=1000, **asked)
+    asked = {"message_bytes": "100MB", "step_seconds": "200ms", "schedules": [design("ring", 16)], "max_degree": 2}
+    found = plan(16, network=Network.uniform(16, "1Gbit/s"), optimizer=optimizer, most_steps=1000, **asked)
     assert {one.algorithm for one in found.plans} == {m.algorithm for m in METHODS if m.optimizer in (None, optimizer)}
     for one in (one for one in found.plans if len(one.machines) == 16 and one.method.local_steps <= 60):
         if optimizer == "adamw" and one.algorithm not in ("diloco", "gossip-diloco"):

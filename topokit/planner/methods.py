@@ -25,7 +25,7 @@ SECONDS: dict[str, tuple[str, Callable[[float, float, int], float]]] = {
 
 def formulas() -> list[str]:
     """Say how seconds are predicted."""
-    lines = ["seconds a step, with c for computing, x for an exchange, and H local steps between two:"]
+    lines = ["step time, with c for computing, x for an exchange, and H local steps between two:"]
     for exchange, (text, _) in SECONDS.items():
         order = {"hidden": " --order awc", "shards": " with int:8"}.get(exchange, "")
         names = dict.fromkeys(method.algorithm + order for method in METHODS if method.exchange == exchange)

@@ -322,7 +322,8 @@ class _Cluster:
             named.append(("two-level", {"hosts": len(hosts)}))
         for name, parameters in named[:1] if nodes == 2 else named:  # one pair has one way to mix
             entry, given = TOPOLOGIES.resolve(name)
-            if entry.obstacle(nodes, **given, **parameters) is None:
+            is_ring = (name, nodes) == ("torus", 4)
+            if not is_ring and entry.obstacle(nodes, **given, **parameters) is None:
                 seeded: dict[str, Any] = {"seed": self.limits.seed} if "seed" in entry.parameters else {}
                 found.append(_designed(name, nodes, **parameters, **seeded))
         if (

@@ -146,7 +146,7 @@ class Plans:
             "plans": [{**p.to_dict(), "speedup": self.speedup(p), "gain": self.gain(p)} for p in self.plans],
         }
 
-    columns = ("plan", "nodes", "s a step", "steps", "memory", "speed-up")
+    columns = ("plan", "nodes", "step time [s]", "steps", "memory", "speed-up")
 
     def rows(self, most: int = SHOWN) -> list[tuple[object, ...]]:
         """Return the first plans, the best without extrapolation, an all-reduce and one machine as rows.
