@@ -7,16 +7,17 @@ noise scale, and the steps of one machine. Timed are its plan, one machine, and 
 steps. Asynchronous gossip has no common steps to time, and is left out::
 
     python tests/benchmarks/bench_plans.py --mnist FOLDER --text FOLDER    # the folders serve steps not counted yet
-    python tests/benchmarks/bench_plans.py --development                   # other networks and models
+    python tests/benchmarks/bench_plans.py --seed 1 --mnist ...            # 30 other networks of the same shapes
 """
 
 import argparse
 import os
+import random
 import signal
 import sys
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import inf
 from pathlib import Path
 from statistics import median
@@ -31,7 +32,7 @@ sys.path.insert(0, str(Path(__file__).parents[1] / "reproductions"))
 
 from hosts import Hosts, Uplink, namespaces_allowed, network_hosts
 from network_workers import CPU, loop_of
-from tuned_steps import ALONE, TASKS, Counts
+from tuned_steps import ALONE, HELD_OUT, TASKS, Counts
 
 from topokit.errors import InputError
 from topokit.network import Host, Link, Network, Site
@@ -45,6 +46,7 @@ from topokit_trainer.ranks.world import World
 STEP, SIZE = 0.03, 500_000  # seconds that a computer of speed 1 waits in a step, and bytes of the stand-in
 TIMED = 24  # steps, at least
 RIVALS = 2
+FASTEST = 300  # Mbit/s that two cores can fill on eight hosts
 
 
 @dataclass(frozen=True)
@@ -73,6 +75,13 @@ class Case:
         words += [f"one at {min(self.rates)}"] * (len(set(self.rates)) > 1)
         words += ["uplink {}/{}, {} s".format(*self.uplink)] * bool(self.sites)
         return ", ".join(words + [f"{len(self.slow)} of speed {speed}" for speed in self.slow[:1]])
+
+    def varied(self, draw: random.Random) -> "Case":
+        """Return a case of this shape with either task, each rate halved to doubled, and other slow computers."""
+        rates = {rate: min(FASTEST, round(rate * 2 ** draw.uniform(-1, 1))) for rate in (*self.rates, *self.uplink[:2])}
+        uplink = rates[self.uplink[0]], rates[self.uplink[1]], self.uplink[2]
+        slow, task = [round(draw.uniform(0.3, 0.8), 1)] * len(self.slow), draw.choice([*HELD_OUT])
+        return replace(self, task=task, rates=[rates[rate] for rate in self.rates], uplink=uplink, slow=slow)
 
     def nominal(self) -> Network:
         """Return the network as it is configured."""
@@ -104,13 +113,6 @@ CASES = [
     Case("gpt", [20] * 3, slow=[0.5]),
     Case("gpt", [60] * 4, slow=[0.3]),
     Case("gpt", [40] * 8, slow=[0.7] * 4),
-]
-DEVELOPMENT = [
-    Case("digits-sgd", [7] * 2),
-    Case("digits-adamw", [120] * 4),
-    Case("digits-sgd", [150] * 4, slow=[0.6] * 2),
-    Case("digits-adamw", [250] * 4, (2, 2), (20, 35, 0.005)),
-    Case("digits-sgd", [250] * 8, (4, 4), (35, 35, 0)),
 ]
 
 
@@ -217,7 +219,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--mnist", default="", help="folder that holds the files in MNIST format")
     parser.add_argument("--text", default="", help="folder that holds Shakespeare's plays")
-    parser.add_argument("--development", action="store_true", help="take the development networks")
+    parser.add_argument("--seed", type=int, help="vary the networks at random")
     parser.add_argument("--only", type=int, nargs="+", metavar="K", help="numbers of networks, from 1")
     parser.add_argument("--count", action="store_true", help="count the steps that are missing, and time nothing")
     options = parser.parse_args(arguments)
@@ -226,12 +228,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("stopped"))  # takes the hosts down
     os.environ["TORCH_CPP_LOG_LEVEL"] = "ERROR"
     counts, errors, regrets, began = Counts(folders=vars(options)), [], [], time.monotonic()
-    for number, case in enumerate(DEVELOPMENT if options.development else CASES, 1):
+    draw = random.Random(options.seed)
+    for number, case in enumerate(CASES if options.seed is None else [case.varied(draw) for case in CASES], 1):
         if options.only and number not in options.only:
             continue
         print(f"{number}. {case}", flush=True)
-        if not options.development:
-            count(case, counts)
+        count(case, counts)
         if options.count:
             continue
         rows = compare(case, counts)

@@ -1,14 +1,17 @@
 """The benchmark of the planner: its cases are held out, and it runs."""
 
+import random
+
 import pytest
-from bench_plans import CASES, DEVELOPMENT, STEP, compare
+from bench_plans import CASES, STEP, Case, compare
 from hosts import namespaces_allowed
 from tuned_steps import FITTED, Counts
 
 
 def test_thirty_networks_are_held_out():
-    assert len(set(map(str, CASES)) - set(map(str, DEVELOPMENT))) == 30
-    assert not {case.task for case in CASES} & set(FITTED)
+    others = [case.varied(random.Random(0)) for case in CASES]
+    assert len(set(map(str, CASES))) == len(set(map(str, others)) - set(map(str, CASES))) == 30
+    assert not {case.task for case in CASES + others} & set(FITTED)
 
 
 @pytest.mark.slow
@@ -17,6 +20,6 @@ def test_thirty_networks_are_held_out():
 def test_the_plan_one_machine_and_others_are_timed(tmp_path):
     counts = Counts()
     counts.path = tmp_path / "more.jsonl"
-    rows = compare(DEVELOPMENT[0], counts)
+    rows = compare(Case("digits-sgd", [7] * 2), counts)
     assert {len(row["plan"].machines) for row in rows} == {1, 2}
     assert all(row["step"] >= STEP for row in rows)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-UNPACKED = 8  # steps: packed rounds leave nodes as far apart as whole ones every so many steps
+UNPACKED = 4  # fitted: compressed rounds leave nodes as far apart as uncompressed ones every so many steps
 TRAINED = 32  # local steps up to which the constants rest on training runs
 BUCKET = 25 * 2**20  # bytes that DistributedDataParallel reduces at once; the last bucket follows the backward pass
 STATE = {"sgd": 3, "adamw": 4}  # model sizes: parameters, gradients, and the optimizer's state

@@ -124,7 +124,7 @@ class Plan:
         >>> from topokit.planner import plan
         >>> found = plan(4, network=Network.uniform(4, "1Gbit/s"), message_bytes="100MB", step_seconds="200ms")
         >>> found.best.in_a_loop("plan.json")
-        'GossipMixer(model, "plan.json", every=30, outer=OuterStep("diloco", lr=0.7, momentum=0.5))'
+        'GossipMixer(model, "plan.json", every=60, outer="diloco", compressor="int:8")'
         """
         file, every = file or f"{self.schedule.name}.json", self.options.get("local_steps", 1)
         settings = {

@@ -38,10 +38,10 @@ class Scaling(NamedTuple):
 
 # Fitted by `make reproduce-plans`, whose test holds these numbers to its results. Data that differs was not tried with
 # AdamW, and is taken to cost the same.
-EFFECTS = {"sgd": Effect(0.023, 0.875, 2.29, 3.53, 0.364), "adamw": Effect(0.399, 0.222, 2.29, 3.53, 0.364)}
-EXACT = {"sgd": Effect(0.023, 0.875, 1.05, 2.45, 0.368), "adamw": Effect(0.399, 0.222, 1.05, 2.45, 0.368)}
-SCALING = Scaling(13.5, 0.819)
-CALIBRATION = 0.139  # the noise scale that predicts steps, over the ratio of noise to signal at averaged weights
+EFFECTS = {"sgd": Effect(0.03, 0.823, 2.23, 3.59, 0.384), "adamw": Effect(0.399, 0.222, 2.23, 3.59, 0.384)}
+EXACT = {"sgd": Effect(0.03, 0.823, 1.04, 2.47, 0.369), "adamw": Effect(0.399, 0.222, 1.04, 2.47, 0.369)}
+SCALING = Scaling(12.3, 0.744)
+CALIBRATION = 0.143  # the noise scale that predicts steps, over the ratio of noise to signal at averaged weights
 # OpenDiLoCo's four workers lose 1.0 % of loss with 125 local steps and 2.4 % with 500 (Jaghouar et al. 2024).
 # The loss is assumed to fall as steps^-0.05, which makes 1.22 and 1.61 times the steps.
 PUBLISHED = Effect(0.0135, 0.728)
