@@ -232,6 +232,7 @@ def archive(matrix):
         ("g.csv", "0,1,2,3\n", "line 1: 4 columns without a header"),
         ("g.csv", "0,1,1,000\n", "4 columns"),
         ("g.csv", "0;1;1,000\n", "line 1: the weight '1,000' is not a finite number"),
+        ("g.csv", f"0,1,{10**400}/3\n", "line 1: the weight '10+/3' is not a finite number"),
         ("g.csv", "0,1,nan\n", "line 1: the weight 'nan' is not a finite number"),
         ("g.csv", "0,1,1\n1,0,2\n", "line 2: the edge 1 - 0 was given with another weight before, in line 1$"),
         (
@@ -262,7 +263,7 @@ def archive(matrix):
         ("g.npz", archive(np.full((2, 2), 1j)), "real numbers, this one complex128"),
         ("g.mtx", b"no matrix", "neither a sparse matrix saved by SciPy nor in"),
     ],
-    ids=range(31),
+    ids=range(32),
 )
 def test_malformed_files_are_refused_with_the_place(read, tmp_path, name, content, message):
     with pytest.raises(GraphError, match=message) as caught:

@@ -1,6 +1,7 @@
 """Weights for a network: against every choice of edges, the prediction of seconds, and closed forms."""
 
 import math
+from functools import cache
 from itertools import combinations
 
 import networkx as nx
@@ -30,6 +31,12 @@ def seconds_of(W, network):
     return math.log(1000) / -math.log(max(slem, 1e-3)) * round_seconds(W, network, 100.0).seconds
 
 
+@cache
+def optima_of_subgraphs(edges, objective):
+    parts = [nx.Graph(part) for count in range(5, 8) for part in combinations(edges, count)]
+    return [optimal_weights(g, objective, width=1e-4).matrix for g in parts if len(g) == 6 and nx.is_connected(g)]
+
+
 @pytest.mark.parametrize(
     ("network", "objective"),
     [(EQUAL, "fmmc"), (UNEVEN, "fmmc"), pytest.param(UNEVEN, "fdla", marks=pytest.mark.slow), (TWO_HOSTS, "fmmc")],
@@ -37,13 +44,7 @@ def seconds_of(W, network):
 )
 def test_against_every_choice_of_edges(network, objective):
     graph = nx.gnm_random_graph(6, 7, seed=2)
-    seconds = []
-    for count in range(5, 8):
-        for edges in combinations(graph.edges, count):
-            part = nx.empty_graph(6)
-            part.add_edges_from(edges)
-            if nx.is_connected(part):
-                seconds.append(seconds_of(optimal_weights(part, objective, width=1e-4).matrix, network))
+    seconds = [seconds_of(W, network) for W in optima_of_subgraphs(tuple(graph.edges), objective)]
     found = network_weights(graph, network, 100.0, objective=objective)
     assert found.lower <= min(seconds) * (1 + 1e-9)
     assert found.seconds <= 1.05 * min(seconds)

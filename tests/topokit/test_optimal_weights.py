@@ -73,15 +73,13 @@ def check(found, optimum, width=1e-6):
     assert again.bound(found.slem) == pytest.approx(found.lower, abs=1e-12)
 
 
-SOME = ("paw", "K5", "star")  # for methods that others have solved all of them before
+SYMMETRIC = ("odd ring", "even ring", "star", "K2,5", "K5", "hypercube", "torus", "Petersen")
+SOLVED = {"interior-point": OPTIMA, "auto": ("paw", *SYMMETRIC)}  # on the others, both are the same
+SOLVED |= dict.fromkeys(("first-order", "sdp"), ("paw", "K5", "star"))
 
 
 @pytest.mark.parametrize("objective", ["fdla", "fmmc"])
-@pytest.mark.parametrize(
-    ("name", "method"),
-    [(name, method) for name in OPTIMA for method in ("auto", "interior-point")]
-    + [(name, method) for name in SOME for method in ("first-order", "sdp")],
-)
+@pytest.mark.parametrize(("name", "method"), [(name, method) for method, names in SOLVED.items() for name in names])
 def test_known_optima(name, method, objective):
     graph, *optima = OPTIMA[name]
     if method == "sdp":
@@ -110,12 +108,11 @@ def smallest_slem(problem):
 
 
 @pytest.mark.parametrize("objective", ["fdla", "fmmc"])
-@pytest.mark.parametrize("upper", [None, 1 / 2, 1 / 3])
-def test_all_small_graphs_without_self_loops(upper, objective):
+@pytest.mark.parametrize(("upper", "first"), [(None, 0), (1 / 2, 1), (1 / 3, 2)])
+@pytest.mark.parametrize("step", [5, pytest.param(1, marks=pytest.mark.slow)])
+def test_small_graphs_without_self_loops(step, upper, first, objective):
     """Some leave edges no choice: their weight is 0, or the bound."""
-    for graph, _ in small_graphs(5):
-        if nx.is_bipartite(graph):
-            continue
+    for graph in [graph for graph, _ in small_graphs(5) if not nx.is_bipartite(graph)][first % step :: step]:
         problem = weight_problem(graph, objective, upper=upper, self_loops=False)
         if (optimum := smallest_slem(problem)) is not None and optimum < 1 - 1e-6:
             check(optimal_weights(problem), optimum)
@@ -151,7 +148,7 @@ def test_circulants_against_a_general_solver(nodes, offsets, directed, objective
 
 
 @pytest.mark.parametrize("objective", ["fdla", "fmmc"])
-@pytest.mark.parametrize(("nodes", "upper"), [(5, None), (8, 0.2), (11, None)])
+@pytest.mark.parametrize(("nodes", "upper"), [(5, None), (8, 0.2), pytest.param(11, None, marks=pytest.mark.slow)])
 def test_directed_graphs_against_a_general_solver(nodes, upper, objective):
     graph = nx.gnm_random_graph(nodes, 2 * nodes, seed=nodes, directed=True)
     nx.add_cycle(graph, range(nodes))

@@ -38,7 +38,7 @@ def test_what_is_exact_is_left_as_it_is(rounds):
         ([nx.petersen_graph()] * 2, False),  # the Laplacian has the eigenvalues 2 and 5: (I - L/2)(I - L/5) = J
         ([nx.cycle_graph(6)] * 3, False),  # found from the start of Chebyshev, not from equal weights
         (decompose(nx.cycle_graph(8)) * 2, True),  # as many rounds as the diameter
-        (decompose(nx.random_regular_graph(4, 8, seed=1)), True),
+        pytest.param(decompose(nx.random_regular_graph(4, 8, seed=1)), True, marks=pytest.mark.slow),
         ([np.array([[0, 1]]), np.array([[1, 2]]), np.array([[0, 1]])], True),  # 1/2, 2/3, 1/2
     ],
 )
@@ -108,7 +108,7 @@ def test_no_other_weights_are_below_the_bounds(seed, nonnegative):
         ([MixingMatrix.from_matrix(np.array([[0.5, 0.5], [0.25, 0.75]]))], InputError, "no start"),
         ([MixingMatrix.from_matrix(np.array([[-0.5, 1.5], [1.5, -0.5]]))], InputError, "nonnegative=False"),
         ([nx.path_graph(3), nx.path_graph(4)], InputError, "round 1 has 4 nodes"),
-        ([np.array([[0, -1]])], InputError, "leaves the nodes"),
+        ([np.array([[0, -1]])], InputError, "round 0 is no array of edges"),
         (design("ceca-2p", 7), InputError, "doubly stochastic rounds that repeat"),
     ],
 )

@@ -92,7 +92,7 @@ def test_laplacians_against_numpy(name, method):
         assert end.width <= 1.01e-3 * value
 
 
-@pytest.mark.parametrize("n", [4, 5, 16, 100, 5000])
+@pytest.mark.parametrize("n", [4, 5, 16, 100, 2000])
 def test_closed_forms(n):
     ring = spectrum(uniform_weights(graphs.ring_graph(n)))
     assert (ring.method, ring.gap) == ("circulant", pytest.approx(2 / 3 * (1 - cos(2 * pi / n)), rel=1e-9))

@@ -143,8 +143,9 @@ def test_given_weights_are_taken_over():
     ("graph", "message"),
     [
         (nx.path_graph(2), "the edge 0 -> 1 has no 'weight'"),
-        (weighted((0, 1, "x")), "the edge 0 -> 1 is 'x', which is not a number"),
-        (weighted((0, 1, float("nan"))), "must be finite"),
+        (weighted((0, 1, "x")), "the edge 0 -> 1 is 'x', which is not a finite number"),
+        (weighted((0, 1, float("nan"))), "is nan, which is not a finite number"),
+        (weighted((0, 1, 10**400)), "not a finite number"),
         (weighted((0, 1, 0.5), (0, 0, 0.25)), r"the row of node 0 \(what it receives\) sums to 3/4"),
         (weighted((0, 1, 0.1), (0, 0, 0.25)), r"the row of node 0 \(what it receives\) sums to 0.35"),
         (weighted((0, 1, 0.5), (1, 0, 0.25), directed=True), r"the column of node 0 \(what it sends\) sums to 5/4"),

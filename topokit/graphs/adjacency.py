@@ -12,7 +12,6 @@ from scipy.sparse import csgraph
 from topokit.errors import GraphError
 from topokit.matrix import BoolArray, FloatArray, Graph, IntArray
 
-SparseGraph: TypeAlias = "sparse.sparray | sparse.spmatrix"
 GraphLike: TypeAlias = "Graph | sparse.sparray | sparse.spmatrix"
 
 
@@ -41,7 +40,7 @@ def adjacency_of_edges(nodes: int, edges: IntArray, *, directed: bool = False) -
     return matrix
 
 
-def pattern_of(graph: SparseGraph) -> sparse.csr_array:
+def pattern_of(graph: sparse.sparray | sparse.spmatrix) -> sparse.csr_array:
     """Return a graph's adjacency matrix with sorted entries, ones where it is not 0."""
     entries: Any = graph
     if len(entries.shape) != 2 or entries.shape[0] != entries.shape[1]:

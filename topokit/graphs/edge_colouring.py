@@ -25,11 +25,10 @@ def decompose(graph: Graph) -> list[IntArray]:
     swap is enough: D matchings are found for most irregular graphs that have them, though not for all.
     """
     messages = messages_of(graph, "MATCHA")
-    pairs = sorted({(u, v) for u, v in zip(messages.source.tolist(), messages.target.tolist(), strict=True) if u < v})
     largest = int(messages.in_degree.max(initial=0))
     bipartite = nx.is_bipartite(graph)
     colouring = _Colouring(messages.nodes, largest if bipartite else largest + 1)
-    for u, v in pairs:
+    for u, v in messages.edges.tolist():
         if bipartite:
             colouring.add_bipartite(u, v)
         else:

@@ -12,6 +12,7 @@ import re
 import zlib
 from collections import Counter
 from collections.abc import Callable, Hashable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from fractions import Fraction
 from math import isfinite
@@ -33,6 +34,7 @@ MEASURED = {"bandwidth", "capacity", "delay", "latency", "rtt"}  # what edges ca
 GENERATED = re.compile("n?[0-9]+")  # ids that programs give, beside names
 INTEGER = re.compile(r"(-?(?:0|[1-9][0-9]{0,17}))(?:\.0+)?")  # "1.0" is how a column of floats has it; "07" is a name
 WORD = re.compile(r"""\"([^"]*)"|'([^']*)'|(\S+)""")  # of Pajek
+DECIMAL_COMMA = re.compile(r"-?[0-9]*,(?![0-9]{3}$)[0-9]+")  # not "1,000"
 NUMBER = re.compile(r"[-+0-9.,/eE]+")
 
 
@@ -189,19 +191,13 @@ def _name_of(attributes: dict[str, Any]) -> str | None:
 
 def _weight(value: Any, place: str) -> Fraction | float:
     """Read a weight, which may be text."""
-    number: Fraction | float | None = None
-    try:
-        if isinstance(value, str) and "/" in value:
-            number = Fraction(value.strip())
-        elif isinstance(value, str) and re.fullmatch(r"-?[0-9]*,(?![0-9]{3}$)[0-9]+", value):  # not "1,000"
-            number = float(value.replace(",", "."))
-        elif not isinstance(value, bool):
-            number = float(value)
-    except (TypeError, ValueError, ZeroDivisionError, OverflowError):
-        pass
-    if number is None or not isfinite(number):
-        raise GraphError(f"{place}: the weight {value!r} is not a finite number")
-    return number
+    text = value if isinstance(value, str) else ""
+    with suppress(TypeError, ValueError, ZeroDivisionError, OverflowError):
+        decimal = text.replace(",", ".") if DECIMAL_COMMA.fullmatch(text) else value
+        number = Fraction(text) if "/" in text else float(decimal)
+        if isfinite(number) and not isinstance(value, bool):
+            return number
+    raise GraphError(f"{place}: the weight {value!r} is not a finite number")
 
 
 def _read_table(draft: _Draft, data: bytes) -> None:

@@ -6,16 +6,16 @@ if the pattern of A is symmetric.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import networkx as nx
 import numpy as np
 from scipy import sparse
-from scipy.sparse.csgraph import breadth_first_order, connected_components
+from scipy.sparse.csgraph import connected_components
 
 from topokit.errors import GraphError
-from topokit.graphs.adjacency import GraphLike, adjacency_of_edges, asymmetric_pair, pattern_of
+from topokit.graphs.adjacency import GraphLike, adjacency_of_edges, asymmetric_pair, pattern_of, reached_from
 from topokit.matrix import Graph, IntArray
 
 
@@ -37,9 +37,14 @@ class Messages(NamedTuple):
         """Number of peers each node sends to, shape (n,)."""
         return np.bincount(self.source, minlength=self.nodes).astype(np.int64)
 
+    @property
+    def edges(self) -> IntArray:
+        """The edges (source, target), sorted; an undirected one once, with the smaller node first. Shape (m, 2)."""
+        return np.stack((self.source, self.target), axis=1)[(self.source < self.target) | self.directed]
+
     def adjacency(self) -> sparse.csr_array:
         """Return the sparse matrix A with A[u, v] = 1 if u sends to v."""
-        return adjacency_of_edges(self.nodes, np.stack((self.source, self.target), axis=1), directed=True)
+        return adjacency_of_edges(self.nodes, self.edges, directed=self.directed)
 
 
 def require_connected(graph: GraphLike) -> None:
@@ -61,7 +66,7 @@ def require_connected(graph: GraphLike) -> None:
     count, component = connected_components(pattern, connection="strong")
     if count == 1:
         return
-    unreached = np.setdiff1d(np.arange(len(names)), breadth_first_order(pattern, 0, return_predecessors=False))
+    unreached = np.flatnonzero(~reached_from(pattern, 0))
     # If node 0 reaches all, those outside its component have no way back.
     start, end = (0, int(unreached[0])) if unreached.size else (int(np.argmax(component != component[0])), 0)
     how, kind = ("not strongly connected", "strong components") if directed else ("disconnected", "components")
@@ -69,19 +74,13 @@ def require_connected(graph: GraphLike) -> None:
 
 
 def messages_of(
-    graph: GraphLike,
-    rule: str,
-    *,
-    directed: bool = False,
-    loops: bool = False,
-    require: Callable[[GraphLike], None] = require_connected,
+    graph: GraphLike, rule: str, *, directed: bool = False, loops: bool = False, disconnected: bool = False
 ) -> Messages:
     """Check that a graph can be given weights and list its messages, self-loops left out.
 
     rule: name of the weighting, for messages
-    directed, loops: whether the weighting takes directed graphs, and self-loops. Loops with a ``weight`` are the self
-        weights of a round that was exported, and always left out.
-    require: refuses graphs that are not connected enough
+    directed, loops, disconnected: whether the weighting takes such graphs. Loops with a ``weight`` are the self weights
+        of a round that was exported, and always left out.
     """
     if isinstance(graph, nx.Graph):
         pattern, one_way = _pattern_of_networkx(graph), graph.is_directed()
@@ -106,7 +105,8 @@ def messages_of(
         raise GraphError(
             f"node {target[own][0]} has a self-loop, but {rule} weights set the self weights; remove the loop"
         )
-    require(graph)
+    if not disconnected:
+        require_connected(graph)
     return Messages(nodes, target[~own], source[~own], one_way)
 
 

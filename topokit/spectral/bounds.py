@@ -26,7 +26,7 @@ class Interval:
 
 
 @dataclass(frozen=True)
-class Bounds:
+class Bounds(Interval):
     """Bounds on ||W - J||_2.
 
     lower, upper: the norm is at least, and at most, this
@@ -34,8 +34,6 @@ class Bounds:
     how_lower, how_upper: how each side was obtained, in a phrase
     """
 
-    lower: float
-    upper: float
     failure: float
     how_lower: str
     how_upper: str
@@ -44,11 +42,6 @@ class Bounds:
     def how(self) -> tuple[str, str]:
         """Both phrases."""
         return self.how_lower, self.how_upper
-
-    @property
-    def width(self) -> float:
-        """Distance of the bounds."""
-        return self.upper - self.lower
 
     def words(self) -> str:
         """Say how the bounds were obtained."""

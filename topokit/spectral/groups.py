@@ -8,12 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import islice
+from math import prod
 from typing import Any
 
 import numpy as np
 from scipy import sparse
 
-from topokit.matrix import FloatArray
+from topokit.matrix import FloatArray, IntArray
 from topokit.matrix.factors import divisors
 
 MAX_RADIXES = 4000  # sizes of digits that are tried on a few rows
@@ -29,67 +30,39 @@ def group_shape(W: sparse.csr_array) -> tuple[int, ...] | None:
     n = W.shape[0]
     if n < 2 or W.nnz == 0 or not W.data.all() or (np.diff(W.indptr) != W.nnz // n).any():
         return None
-    return next((shape for shape in islice(_candidates(W), MAX_SHAPES) if _invariant(W, shape)), None)
-
-
-def _row(W: sparse.csr_array, i: int) -> tuple[Any, Any]:
-    own = slice(int(W.indptr[i]), int(W.indptr[i + 1]))
-    return W.indices[own].astype(np.int64), W.data[own]
+    first, block = _first_row(W), max(1, 1_000_000 // (W.nnz // n))
+    for shape in islice(_candidates(W, first), MAX_SHAPES):
+        if all(_invariant(W, first, shape, np.arange(k, min(k + block, n))) for k in range(0, n, block)):
+            return shape
+    return None
 
 
 def _first_row(W: sparse.csr_array) -> FloatArray:
-    return np.bincount(*_row(W, 0), minlength=W.shape[0]).astype(np.float64)
+    return np.bincount(W.indices[: W.indptr[1]], W.data[: W.indptr[1]], W.shape[0]).astype(np.float64)
 
 
-def _candidates(W: sparse.csr_array) -> Iterator[tuple[int, ...]]:
-    """Build shapes from the last digit on: a shift of it has to turn row 0 into row 1, and so forth."""
-    n = W.shape[0]
-    first = _row(W, 0)
-    left = MAX_RADIXES
-
-    def fits(stride: int, size: int) -> bool:
-        columns, values = first
-        for turn in {1, size - 1}:
-            digit = columns // stride % size
-            moved = columns + ((digit + turn) % size - digit) * stride
-            order = np.argsort(moved)
-            others, weights = _row(W, turn * stride)
-            if not (np.array_equal(moved[order], others) and np.array_equal(values[order], weights)):
-                return False
-        return True
-
-    def extend(stride: int, shape: tuple[int, ...]) -> Iterator[tuple[int, ...]]:
-        nonlocal left
-        if stride == n:
-            yield shape
+def _candidates(W: sparse.csr_array, first: FloatArray) -> Iterator[tuple[int, ...]]:
+    """Build shapes from the last digit on, depth first: a shift of it has to turn row 0 into row 1, and so forth."""
+    waiting: list[tuple[int, ...]] = [(size,) for size in divisors(first.size)]
+    for _ in range(MAX_RADIXES):
+        if not waiting:
             return
-        for size in reversed(divisors(n // stride)):
-            left -= 1
-            if left < 0:
-                return
-            if fits(stride, size):
-                yield from extend(stride * size, (size, *shape))
-
-    return extend(1, ())
+        shape = waiting.pop()
+        size, stride, rest = shape[0], prod(shape[1:]), first.size // prod(shape)
+        if _invariant(W, first, (rest, size, stride), stride * np.array([1, size - 1])):
+            if rest == 1:
+                yield shape
+            waiting += [(size, *shape) for size in divisors(rest)]
 
 
-def _invariant(W: sparse.csr_array, shape: tuple[int, ...]) -> bool:
-    """Compare every entry with that of row 0 at the same difference."""
-    n = W.shape[0]
-    width = W.nnz // n
-    expected = _first_row(W)
-    for start in range(0, n, block := max(1, 1_000_000 // width)):
-        own = slice(start * width, min(start + block, n) * width)
-        source = W.indices[own].astype(np.int64)
-        target = start + np.arange(source.size) // width
-        difference = np.zeros_like(source)
-        stride = 1
-        for size in reversed(shape):
-            difference += (source // stride - target // stride) % size * stride
-            stride *= size
-        if not np.array_equal(expected[difference], W.data[own]):
-            return False
-    return True
+def _invariant(W: sparse.csr_array, first: FloatArray, shape: tuple[int, ...], rows: IntArray) -> bool:
+    """Compare every entry of some rows with that of row 0 at the same difference."""
+    columns, values = (entries.reshape(first.size, -1)[rows] for entries in (W.indices, W.data))
+    difference, stride = np.zeros(columns.shape, dtype=np.int64), 1
+    for size in reversed(shape):
+        difference += (columns // stride - rows[:, None] // stride) % size * stride
+        stride *= size
+    return np.array_equal(first[difference], values)
 
 
 def group_symbol(W: sparse.csr_array, shape: tuple[int, ...]) -> Any:
@@ -110,6 +83,6 @@ def laplacian_modes(W: sparse.csr_array, shape: tuple[int, ...], modes: Any = No
     """Return the row sum less the eigenvalue of all or some modes of a symmetric matrix, accurate where it is tiny."""
     chosen = np.arange(W.shape[0]) if modes is None else np.atleast_1d(modes)
     gaps = np.zeros(chosen.size)
-    for column, weight in zip(*_row(W, 0), strict=True):
+    for column, weight in zip(W.indices[: W.indptr[1]], W.data, strict=False):
         gaps += 2 * weight * np.sin(np.pi * turns(chosen, [column], shape)[:, 0]) ** 2
     return gaps

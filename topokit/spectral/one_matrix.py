@@ -56,17 +56,13 @@ def is_normal(matrix: MatrixLike, tolerance: float = 1e-12) -> bool:
     (True, False)
     """
     W = as_csr(matrix)
-    return asymmetry(W)[0] <= tolerance or _commutes(W, tolerance)
-
-
-def _commutes(W: sparse.csr_array, tolerance: float) -> bool:
     T = W.T
     # Not signs, whose sums cancel by chance in small matrices.
     probes = np.random.default_rng(0).uniform(-1, 1, (W.shape[0], 3))
     difference = np.abs(W @ (T @ probes) - T @ (W @ probes)).max()
     # Row sums of an absolute value: what entries within the tolerance, and rounding, can add up to.
     size = float(absolute_sums(W).max() * absolute_sums(T).max())
-    return bool(difference <= tolerance * W.shape[0] + 100 * EPS * size)
+    return bool(difference <= tolerance * W.shape[0] + 100 * EPS * size) or asymmetry(W)[0] <= tolerance
 
 
 def spectrum(
@@ -116,7 +112,7 @@ def _spectrum(W: sparse.csr_array, goal: Goal) -> Spectrum:
     if symmetric and apart:
         # Off by rounding: the mean of both triangles is half of that away, which the bounds allow for.
         W = as_csr((W + W.T) / 2)
-    normal = symmetric or _commutes(W, SYMMETRIC)
+    normal = symmetric or is_normal(W, SYMMETRIC)
     cover: Any = [[None, W], [W.T, None]]
     if error <= SUMS and (W.data >= 0).all() and connected_components(sparse.block_array(cover), directed=False)[0] > 1:
         # Where receivers fall into groups that share no sender, what is 1 on one and 0 on others keeps its norm.

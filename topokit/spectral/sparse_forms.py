@@ -10,11 +10,9 @@ from scipy import sparse
 from topokit.errors import InputError
 from topokit.matrix import FloatArray, MatrixLike, MixingMatrix
 
-INDEX = np.int32  # half the memory traffic of 64-bit indices
-
 
 def as_csr(matrix: MatrixLike) -> sparse.csr_array:
-    """Return W with sorted rows, without zeros, as float64 with 32-bit indices."""
+    """Return W with sorted rows, without zeros, as float64 with 32-bit indices, which halve the memory traffic."""
     if isinstance(matrix, MixingMatrix):
         W = matrix.to_csr()
     else:
@@ -28,7 +26,7 @@ def as_csr(matrix: MatrixLike) -> sparse.csr_array:
             return MixingMatrix.from_matrix(matrix).to_csr()  # which says what is wrong, and where
         W.sum_duplicates()
     W.eliminate_zeros()
-    return sparse.csr_array((W.data, W.indices.astype(INDEX), W.indptr.astype(INDEX)), shape=W.shape)
+    return sparse.csr_array((W.data, W.indices.astype(np.int32), W.indptr.astype(np.int32)), shape=W.shape)
 
 
 def asymmetry(W: sparse.csr_array) -> tuple[float, float]:

@@ -1,19 +1,7 @@
 """Mixing weights for a graph: registered rules that turn a connected graph into a mixing matrix.
 
-Rules that go by degrees give exact fractions. Two families have two conventions in the literature, which differ by
-one in the denominator; they are named apart here:
-
-====================  =======================================  ==============================================
-name                  weight of an edge                        where it is called so
-====================  =======================================  ==============================================
-metropolis-hastings   1 / (1 + max(d_i, d_j))                  decentralized learning, gossip implementations
-metropolis-boyd       1 / max(d_i, d_j)                        Boyd, Diaconis, Xiao 2004 ("local-degree")
-max-degree            1 / max degree                           Xiao, Boyd 2004
-max-degree-plus-one   1 / (1 + max degree)                     decentralized learning, gossip implementations
-====================  =======================================  ==============================================
-
-Without the "+ 1" a node of the largest degree keeps nothing of its own value: on a bipartite regular graph (an even
-ring, a hypercube) the SLEM is then 1 and the values never agree.
+Rules that go by degrees give exact fractions. The Metropolis rule ("local-degree" in [1]_) and the max-degree rule have
+two conventions each, named apart here: [1]_ and [2]_ divide by a degree, [3]_ and decentralized learning by one more.
 
 ``fdla`` and ``fmmc`` are optimal: no symmetric weights, or no nonnegative ones, have a smaller SLEM, and the schedule
 carries the proof (`topokit.weights.optimal`).

@@ -7,6 +7,7 @@ the nodes 0 to n - 1 and no self-loops; only `uniform_weights` takes a directed 
 from __future__ import annotations
 
 import numpy as np
+from scipy import sparse
 
 from topokit.errors import GraphError
 from topokit.graphs.adjacency import GraphLike
@@ -14,6 +15,7 @@ from topokit.graphs.messages import Messages, messages_of
 from topokit.matrix import INT64_MAX, IntArray, MixingMatrix, quotients
 from topokit.registry import weighting
 from topokit.spectral import laplacian_extremes
+from topokit.spectral.laplacians import laplacian_of
 
 
 def _larger_degree(messages: Messages) -> IntArray:
@@ -198,10 +200,7 @@ def laplacian_weights(graph: GraphLike) -> MixingMatrix:
     messages = messages_of(graph, "laplacian")
     if messages.nodes == 1:
         return MixingMatrix.from_entries(1, [0], [0], [1.0])
-    alpha = 2 / sum(laplacian_extremes(messages.adjacency()))
-    own = np.arange(messages.nodes)
-    weight = np.concatenate((np.full(messages.target.size, alpha), 1 - alpha * messages.in_degree))
+    adjacency = messages.adjacency()
+    W = sparse.eye_array(messages.nodes) - 2 / sum(laplacian_extremes(adjacency)) * laplacian_of(adjacency)
     # A self weight of 0, as in the complete graph's relatives, comes out of the eigenvalues as a rounding error.
-    keep = np.abs(weight) > 1e-14
-    target, source = np.concatenate((messages.target, own)), np.concatenate((messages.source, own))
-    return MixingMatrix.from_entries(messages.nodes, target[keep], source[keep], weight[keep])
+    return MixingMatrix.from_matrix(W * (abs(W) > 1e-14))

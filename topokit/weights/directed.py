@@ -53,7 +53,7 @@ def balanced_weights(graph: GraphLike) -> MixingMatrix:
            [0.333, 0.667, 0.   ],
            [0.333, 0.333, 0.333]])
     """
-    messages = messages_of(graph, "balanced", directed=True, require=lambda _: None)
+    messages = messages_of(graph, "balanced", directed=True, disconnected=True)
     count, label = connected_components(messages.adjacency(), connection="strong")
     between = np.flatnonzero(label[messages.source] != label[messages.target])
     if between.size:

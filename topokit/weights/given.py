@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from fractions import Fraction
+from math import isfinite
 from typing import Any
 
 import networkx as nx
@@ -20,13 +22,12 @@ DYADIC = 1 << 20  # given floats that are multiples of 1 / DYADIC are taken as e
 
 def _number(value: Any, source: int, target: int) -> Fraction | float:
     """Read one given weight: exactly where it is a fraction, an integer, or a short dyadic float."""
-    try:
-        if isinstance(value, Fraction | int) or (isinstance(value, str) and "/" in value):
-            return Fraction(value)
-        number = float(value)
-        return Fraction(number) if (number * DYADIC).is_integer() else number
-    except (TypeError, ValueError, ZeroDivisionError, OverflowError):
-        raise GraphError(f"the weight of the edge {source} -> {target} is {value!r}, which is not a number") from None
+    with suppress(TypeError, ValueError, ZeroDivisionError, OverflowError):
+        exact = isinstance(value, Fraction | int) or (isinstance(value, str) and "/" in value)
+        number = Fraction(value) if exact else float(value)
+        if isfinite(number):
+            return Fraction(number) if number * DYADIC % 1 == 0 else number
+    raise GraphError(f"the weight of the edge {source} -> {target} is {value!r}, which is not a finite number")
 
 
 @weighting(
@@ -76,12 +77,9 @@ def given_weights(graph: GraphLike, attribute: str = "weight") -> MixingMatrix:
     for u, v, value in graph.edges(data=attribute):
         if value is None:
             raise GraphError(f"the edge {u} -> {v} has no {attribute!r}; given weights need one on every edge")
-        number = _number(value, u, v)
-        if not np.isfinite(float(number)):
-            raise GraphError(f"the weight of the edge {u} -> {v} is {value}; weights must be finite")
-        entries[v, u] = number
+        entries[v, u] = _number(value, u, v)
         if not graph.is_directed():
-            entries[u, v] = number
+            entries[u, v] = entries[v, u]
     exact = all(isinstance(w, Fraction) for w in entries.values())
     tolerance = 0 if exact else FLOAT_TOLERANCE
     if not exact:

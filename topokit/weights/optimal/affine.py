@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Sequence
-from dataclasses import replace
-from typing import NamedTuple
+from dataclasses import dataclass, replace
 
 import numpy as np
 from scipy import sparse
 
 from topokit.matrix import EPS, FloatArray, IntArray
-from topokit.weights.optimal.central_path import LinearLimits, central_path
+from topokit.weights.optimal.central_path import LinearLimits, Matrices, Point
 from topokit.weights.optimal.problem import WeightProblem
 
 BLOCK = 4_000_000  # entries of the linear system that are made at a time
@@ -23,31 +20,26 @@ class Laplacians:
     As the Laplacian of an edge is a_e a_e^T, entries of the linear system are sums of (a_e^T X a_f) (a_e^T Y a_f).
     """
 
+    basis: FloatArray | None = None
+
     def __init__(
-        self,
-        graph: WeightProblem,
-        limits: LinearLimits,
-        groups: IntArray | None = None,
-        *,
-        both: bool = False,
-        basis: FloatArray | None = None,
+        self, graph: WeightProblem, limits: LinearLimits, groups: IntArray | None = None, *, both: bool = False
     ) -> None:
         n, m = graph.nodes, len(graph.edges)
         groups = np.arange(m) if groups is None else groups
         order = np.argsort(groups, kind="stable")
         self.graph, self.groups = replace(graph, edges=graph.edges[order]), groups[order]
-        self.limits, self.basis = limits, basis
-        self._sums = sparse.csc_array((np.ones(m), (self.groups, np.arange(m))), shape=(limits.low.size, m))
+        self.limits, self._sums = limits, group_sums(self.groups)
         J = np.full((n, n), 1 / n)
-        self.fixed: Sequence[FloatArray] = (J, 2 * np.eye(n) - J) if both else (J,)
+        self.fixed: Matrices = (J, 2 * np.eye(n) - J) if both else (J,)
         self._signs = (1, -1)[: len(self.fixed)]
 
-    def change(self, s: float, x: FloatArray) -> list[FloatArray]:
+    def change(self, s: float, x: FloatArray) -> Matrices:
         """Return the changes of the matrices."""
         L, own = self.graph.laplacian(x[self.groups]), s * (np.eye(self.graph.nodes) - 1 / self.graph.nodes)
         return [own + sign * L for sign in self._signs]
 
-    def paired(self, matrices: Sequence[FloatArray]) -> FloatArray:
+    def paired(self, matrices: Matrices) -> FloatArray:
         """Return sum <I - J, M>, and sum <L_k, M> with the signs of the matrices."""
         u, v = self.graph.edges.T
         total = np.zeros(1 + self.limits.low.size)
@@ -57,7 +49,7 @@ class Laplacians:
             total[1:] += sign * (self._sums @ (own[u] + own[v] - M[u, v] - M[v, u]))
         return total
 
-    def gram(self, inverses: Sequence[FloatArray], duals: Sequence[FloatArray]) -> FloatArray:
+    def gram(self, inverses: Matrices, duals: Matrices) -> FloatArray:
         """Return the matrix of the linear system."""
         u, v = self.graph.edges.T
         K, m = self._sums.shape
@@ -81,81 +73,80 @@ def _differences(matrix: FloatArray, u: IntArray, v: IntArray, part: slice) -> F
     return np.asarray(columns[u] - columns[v], dtype=np.float64)
 
 
-class AffineMatrix(NamedTuple):
-    """M(w) = constant + sum of w[group[i]] left_i right_i^T."""
+@dataclass
+class AffineNorm:
+    """The matrix [[s I, M], [M^T, s I]] of M(x) = constant + sum of x[group[i]] left_i right_i^T.
+
+    It is positive semidefinite where ||M||_2 <= s.
+    """
 
     constant: FloatArray
     left: FloatArray
     right: FloatArray
     group: IntArray
-    groups: int
-
-    def change(self, w: FloatArray) -> FloatArray:
-        """Return M(w) - M(0)."""
-        return np.asarray((self.left * w[self.group, None]).T @ self.right, dtype=np.float64)
-
-    def norm(self, w: FloatArray) -> float:
-        """Return ||M(w)||_2."""
-        return float(np.linalg.norm(self.constant + self.change(w), 2))
-
-    def inner(self, G: FloatArray) -> FloatArray:
-        """Return <G, derivative by w_k> for each k."""
-        each = np.einsum("ri,ri->r", self.left @ G, self.right)
-        return np.asarray(np.bincount(self.group, each, minlength=self.groups), dtype=np.float64)
-
-
-def least_affine_norm(
-    affine: AffineMatrix, limits: LinearLimits, start: FloatArray, tolerance: float, deadline: float
-) -> tuple[FloatArray, float, float]:
-    """Minimise ||M(w)||_2 within limits by a primal-dual interior-point method.
-
-    Return weights, norm, and a bound that no weights within the limits go below. For any G whose singular values sum to
-    1 and any prices p >= 0 of the sums, the bound is <G, M(0)> - sum p + sum_k min of w_k (<G, D_k> + p's of k).
-    """
-    w = limits.inside(start)
-    best, bound = (affine.norm(w), w), -np.inf
-    for point in central_path(Embedded(affine, limits), w, best[0]):
-        bound = max(bound, _bound(affine, limits, point.duals[0], limits.prices(point.multipliers)))
-        best = min(best, (affine.norm(point.x), point.x), key=lambda pair: pair[0])
-        if best[0] - bound <= tolerance or time.monotonic() > deadline:
-            break
-    return best[1], best[0], bound
-
-
-class Embedded:
-    """The matrix [[s I, M], [M^T, s I]]: it is positive semidefinite where ||M||_2 <= s."""
-
+    limits: LinearLimits
     basis: FloatArray | None = None
 
-    def __init__(self, affine: AffineMatrix, limits: LinearLimits) -> None:
-        self.affine, self.limits = affine, limits
-        self.fixed: Sequence[FloatArray] = (_embedded(affine.constant, 0.0),)
+    def linear(self, x: FloatArray) -> FloatArray:
+        """Return M(x) - M(0)."""
+        return np.asarray((self.left * x[self.group, None]).T @ self.right, dtype=np.float64)
 
-    def change(self, s: float, x: FloatArray) -> list[FloatArray]:
+    def norm(self, x: FloatArray) -> float:
+        """Return ||M(x)||_2."""
+        return float(np.linalg.norm(self.constant + self.linear(x), 2))
+
+    def inner(self, G: FloatArray) -> FloatArray:
+        """Return <G, D_k> for each k, D_k being the derivative of M by x_k."""
+        return np.asarray(np.bincount(self.group, np.einsum("ri,ri->r", self.left @ G, self.right)), dtype=np.float64)
+
+    def bound(self, point: Point) -> float:
+        """Return the lower bound on the norm that a dual point proves, less an allowance for rounding errors.
+
+        For any G whose singular values sum to at most 1, and any prices p >= 0 of the sums, it is
+        <G, M(0)> - sum p + sum_k min of x_k (<G, D_k> + p's of k).
+        """
+        n, Y, limits = len(self.constant), point.duals[0], self.limits
+        # The singular values of an off-diagonal block of Y >= 0 sum to at most half the trace.
+        G, prices = -2 * Y[:n, n:] / np.trace(Y), limits.prices(point.multipliers) / np.trace(Y)
+        worth = self.inner(G) + limits.sums.T @ prices
+        least = np.where(worth > 0, limits.low, limits.high) * worth
+        constant, paid = float(np.vdot(G, self.constant)), float(limits.most @ prices)
+        return constant - paid + float(least.sum() - 8 * n * EPS * (abs(constant) + paid + np.abs(least).sum()))
+
+    @property
+    def fixed(self) -> Matrices:
+        """The matrix at s = 0 and x = 0."""
+        return [_embedded(self.constant, 0.0)]
+
+    def change(self, s: float, x: FloatArray) -> Matrices:
         """Return its change."""
-        return [_embedded(self.affine.change(x), s)]
+        return [_embedded(self.linear(x), s)]
 
-    def paired(self, matrices: Sequence[FloatArray]) -> FloatArray:
+    def paired(self, matrices: Matrices) -> FloatArray:
         """Return the inner products of its derivatives with a matrix."""
-        T, n = matrices[0], len(self.affine.constant)
-        return np.append(np.trace(T), self.affine.inner(T[:n, n:] + T[n:, :n].T))
+        T, n = matrices[0], len(self.constant)
+        return np.append(np.trace(T), self.inner(T[:n, n:] + T[n:, :n].T))
 
-    def gram(self, inverses: Sequence[FloatArray], duals: Sequence[FloatArray]) -> FloatArray:
+    def gram(self, inverses: Matrices, duals: Matrices) -> FloatArray:
         """Return the matrix of the linear system."""
-        n, left, right = len(self.affine.constant), self.affine.left, self.affine.right
+        n, K, left, right = len(self.constant), self.limits.low.size, self.left, self.right
         (Xll, Xlr, Xrr), (Yll, Ylr, Yrr) = (
             (left @ T[:n, :n] @ left.T, left @ T[:n, n:] @ right.T, right @ T[n:, n:] @ right.T)
             for T in (inverses[0], duals[0])
         )
         H = Xlr.T * Ylr + Xrr * Yll + Xll * Yrr + Xlr * Ylr.T
-        group, K = self.affine.group, self.affine.groups
-        if group.size > K:
-            places = sparse.csr_array((np.ones(group.size), (group, np.arange(group.size))), (K, group.size))
-            H = np.asarray(places @ (places @ H.T).T, dtype=np.float64)
+        if self.group.size > K:
+            H = group_sums(self.group) @ H @ group_sums(self.group).T
         system = np.empty((K + 1, K + 1))
         system[0] = system[:, 0] = self.paired([inverses[0] @ duals[0]])
         system[1:, 1:] = (H + H.T) / 2
         return system
+
+
+def group_sums(group: IntArray) -> sparse.csc_array:
+    """Return the matrix that sums m numbers by their groups, 0 to K - 1, shape (K, m)."""
+    m, K = group.size, int(group.max(initial=-1)) + 1
+    return sparse.csc_array((np.ones(m), group, np.arange(m + 1)), shape=(K, m))
 
 
 def _embedded(M: FloatArray, s: float) -> FloatArray:
@@ -163,14 +154,3 @@ def _embedded(M: FloatArray, s: float) -> FloatArray:
     S = s * np.eye(2 * n)
     S[:n, n:], S[n:, :n] = M, M.T
     return S
-
-
-def _bound(affine: AffineMatrix, limits: LinearLimits, Y: FloatArray, prices: FloatArray) -> float:
-    n, trace = len(affine.constant), np.trace(Y)
-    # The singular values of an off-diagonal block of Y >= 0 sum to at most half the trace.
-    D = -2 * Y[:n, n:] / trace
-    p = prices / trace
-    worth = affine.inner(D) + limits.sums.T @ p
-    least = np.where(worth > 0, limits.low, limits.high) * worth
-    constant, paid = float(np.vdot(D, affine.constant)), float(limits.most @ p)
-    return constant - paid + float(least.sum() - 8 * n * EPS * (abs(constant) + paid + np.abs(least).sum()))

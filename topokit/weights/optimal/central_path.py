@@ -21,6 +21,7 @@ to eight digits, whatever the size.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, NamedTuple, Protocol, TypeAlias
@@ -35,8 +36,7 @@ Matrices: TypeAlias = "Sequence[FloatArray]"
 MOST = 100  # steps
 PATIENCE, STUCK = 8, 0.5  # steps in which products have to shrink to this part, or only rounding errors are left
 BOUNDARY = 0.98  # part of the way to the boundary that a step goes
-RIDGES = (0.0, 1e-15, 1e-14, 1e-13, 1e-12)  # on the diagonal, where rounding errors make the system indefinite
-SHORTER, SHORTEST = 0.8, 1e-4  # steps that rounding errors make too long are shortened
+SHORTER = 0.8 ** np.arange(40)  # backtracking, as the distance to the boundary is estimated
 
 
 class Program(Protocol):
@@ -44,7 +44,10 @@ class Program(Protocol):
 
     limits: LinearLimits  # of the weights
     basis: FloatArray | None  # columns that span the directions that equations leave free; None without equations
-    fixed: Matrices  # C_k
+
+    @property
+    def fixed(self) -> Matrices:
+        """The matrices C_k."""
 
     def change(self, s: float, x: FloatArray) -> Matrices:
         """Return s A_k0 + sum_i x_i A_ki for each k."""
@@ -56,23 +59,18 @@ class Program(Protocol):
         """Return the symmetric matrix of sum_k tr(A_ki X_k A_kj Y_k)."""
 
 
-@dataclass(frozen=True)
 class Point:
-    """Primal and dual variables."""
+    """Primal and dual variables, with the Cholesky factors of their matrices; LinAlgError unless all are interior."""
 
-    s: float
-    x: FloatArray
-    matrices: Matrices
-    factors: Matrices
-    duals: Matrices
-    dual_factors: Matrices
-    slacks: FloatArray
-    multipliers: FloatArray
-
-    @property
-    def products(self) -> float:
-        """sum_k <S_k, Y_k> + z^T y: how far s is from its optimum, once the equations of the dual hold."""
-        return _products(self.matrices, self.duals) + float(self.slacks @ self.multipliers)
+    def __init__(self, program: Program, s: float, x: FloatArray, duals: Matrices, multipliers: FloatArray) -> None:
+        self.s, self.x, self.duals, self.multipliers = s, x, duals, multipliers
+        self.matrices, self.slacks = _matrices(program, s, x), program.limits.slacks(x)
+        if min(self.slacks.min(initial=1), multipliers.min(initial=1)) <= 0:
+            raise linalg.LinAlgError("rounding errors leave the limits")
+        self.factors = [_cholesky(S) for S in self.matrices]
+        self.dual_factors = [_cholesky(Y) for Y in duals]
+        # sum_k <S_k, Y_k> + z^T y: how far s is from its optimum, once the equations of the dual hold.
+        self.products = _products(self.matrices, duals) + float(self.slacks @ multipliers)
 
 
 def central_path(program: Program, x: FloatArray, optimum: float, accuracy: float = 0.0) -> Iterator[Point]:
@@ -82,12 +80,9 @@ def central_path(program: Program, x: FloatArray, optimum: float, accuracy: floa
     which to go no further, but to the centre.
     """
     s = optimum + max(abs(optimum) / 2, 1e-9)
-    matrices = _matrices(program, s, x)
-    factors = [_cholesky(S) for S in matrices]
-    inverses = [_inverse(factor) for factor in factors]
+    inverses = [_inverse(_cholesky(S)) for S in _matrices(program, s, x)]
     mu = 1 / float(program.paired(inverses)[0])
-    duals, slacks = [mu * inverse for inverse in inverses], program.limits.slacks(x)
-    point = Point(s, x, matrices, factors, duals, [_cholesky(Y) for Y in duals], slacks, mu / slacks)
+    point = Point(program, s, x, [mu * inverse for inverse in inverses], mu / program.limits.slacks(x))
     yield point
     reached = [point.products]
     while len(reached) <= MOST and (len(reached) <= PATIENCE or reached[-1] <= STUCK * reached[-PATIENCE]):
@@ -150,31 +145,15 @@ def _step(program: Program, point: Point, least: float) -> Point:
     second = [_symmetric(X @ (D @ dY)) for X, D, dY in zip(inverses, guess.matrices, guess.duals, strict=True)]
     found = direction(mu, second, guess.slacks * guess.multipliers / z)
     boundary = BOUNDARY - 0.08 * (1 - min(1.0, found.primal, found.dual))
-
-    a, matrices, factors = _factorised(
-        lambda a: _matrices(program, point.s + a * float(found.step[0]), point.x + a * found.step[1:]),
-        min(1.0, boundary * found.primal),
-    )
-    b, duals, dual_factors = _factorised(lambda b: _along(point.duals, found.duals, b), min(1.0, boundary * found.dual))
-    s, x = point.s + a * float(found.step[0]), point.x + a * found.step[1:]
-    z, y = program.limits.slacks(x), y + b * found.multipliers
-    if min(z.min(initial=1), y.min(initial=1)) <= 0:
-        raise linalg.LinAlgError("rounding errors leave the limits")
-    return Point(s, x, matrices, factors, duals, dual_factors, z, y)
+    for a, b in np.outer(SHORTER, np.minimum(1.0, [boundary * found.primal, boundary * found.dual])):
+        s, x = point.s + float(a * found.step[0]), point.x + a * found.step[1:]
+        with suppress(linalg.LinAlgError):
+            return Point(program, s, x, _along(point.duals, found.duals, b), y + b * found.multipliers)
+    raise linalg.LinAlgError("no step stays within the limits")
 
 
 def _along(matrices: Matrices, directions: Matrices, length: float) -> list[FloatArray]:
     return [M + length * D for M, D in zip(matrices, directions, strict=True)]
-
-
-def _factorised(matrices_at: Callable[[float], Matrices], length: float) -> tuple[float, Matrices, Matrices]:
-    """Return a length at which all matrices are positive definite, with them and their factors."""
-    while length > SHORTEST:
-        try:
-            return length, (matrices := matrices_at(length)), [_cholesky(M) for M in matrices]
-        except linalg.LinAlgError:
-            length *= SHORTER
-    raise linalg.LinAlgError("not positive definite at any length")
 
 
 def _solver(system: FloatArray, basis: FloatArray | None) -> Callable[[FloatArray], FloatArray]:
@@ -184,14 +163,7 @@ def _solver(system: FloatArray, basis: FloatArray | None) -> Callable[[FloatArra
         system = free.T @ system @ free
     scale = 1 / np.sqrt(np.maximum(np.diag(system), np.finfo(np.float64).tiny))
     system = system * scale * scale[:, None]
-    for ridge in RIDGES:
-        try:
-            factor = _cholesky(system + ridge * np.eye(len(system)) if ridge else system)
-            break
-        except linalg.LinAlgError:
-            pass
-    else:
-        raise linalg.LinAlgError("not positive definite")
+    factor = _cholesky(system + len(system) * EPS * np.eye(len(system)))  # rounding errors may make it indefinite
 
     def solve(right: FloatArray) -> FloatArray:
         scaled = scale * (right if free is None else free.T @ right)

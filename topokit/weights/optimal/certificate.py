@@ -106,8 +106,6 @@ class Certificate:
     def to_dict(self) -> dict[str, Any]:
         """Return JSON values, of which `from_dict` makes an equal certificate (large ones in single precision).
 
-        Notes
-        -----
         ``edges`` and the limits ``nonnegative``, ``self_weights``, ``upper`` and ``directed`` are those of the problem.
         ``left`` and ``right`` are the factors of Y; ``signs`` stand for ``right`` where its columns are those of
         ``left`` times 1 or -1. Arrays of n rows, ``prices`` among them, are ``{"type": "<f8" or "<f4", "columns": r,

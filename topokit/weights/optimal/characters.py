@@ -17,15 +17,17 @@ Boyd, Diaconis, Parrilo and Xiao, "Fastest mixing Markov chain on graphs with sy
 from __future__ import annotations
 
 import time
+from itertools import product
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
-from scipy import optimize, sparse
+from scipy import optimize
 
 from topokit.errors import ConvergenceError, GraphError
 from topokit.matrix import EPS, FloatArray, IntArray
 from topokit.spectral.groups import group_shape, turns
+from topokit.spectral.laplacians import off_diagonal
 from topokit.weights.optimal.certificate import Certificate, Iterate
 from topokit.weights.optimal.problem import NO_WEIGHTS, WeightProblem
 
@@ -35,22 +37,20 @@ PROGRAMS = 60  # that are solved at most
 
 def cayley_shape(problem: WeightProblem) -> tuple[int, ...] | None:
     """Find the product of cycles that edges and bounds are invariant under; node i has its digits in this shape."""
-    n, (u, v) = problem.nodes, problem.edges.T
-    kind = np.ones(u.size)
-    if problem.upper is not None:
-        kind += np.unique(problem.upper, return_inverse=True)[1]
-    rows, columns, values = (v, u, kind) if problem.directed else (np.r_[v, u], np.r_[u, v], np.r_[kind, kind])
-    pattern = sparse.csr_array((values, (rows, columns)), shape=(n, n))
-    pattern.sort_indices()
-    return group_shape(pattern)
+    bounds = np.zeros(len(problem.edges)) if problem.upper is None else problem.upper
+    colours = 1.0 + np.unique(bounds, return_inverse=True)[1]
+    return group_shape(off_diagonal(problem.sparse_laplacian(colours)))
 
 
 def character_weights(problem: WeightProblem, shape: tuple[int, ...], deadline: float) -> Iterate:
     """Solve a problem that is invariant under shifts of each digit, as `cayley_shape` finds it."""
     program = _Program(problem, shape)
-    mode, angle = program.first_cuts()
+    # The first cuts are at the slowest and the fastest characters of each difference, and of all.
+    sizes = np.column_stack((program.parts.real, program.parts.real.sum(axis=1)))
+    cuts = list(product(np.union1d(sizes.argmin(axis=0), sizes.argmax(axis=0)).tolist(), (0.0, np.pi)))
     best, reached = program.start, float(program.gaps(program.start).min())
     for _ in range(PROGRAMS):
+        mode, angle = map(np.array, zip(*cuts, strict=True))
         weights, most, worth, price = program.solve(mode, angle)
         gaps = program.gaps(weights)
         if gaps.min() > reached:
@@ -62,13 +62,14 @@ def character_weights(problem: WeightProblem, shape: tuple[int, ...], deadline: 
         lowest = np.r_[gaps[1:] >= gaps[:-1], True] & np.r_[True, gaps[:-1] >= gaps[1:]]
         new = np.flatnonzero(lowest & (gaps < most - allowed))
         new = new[np.argsort(gaps[new], kind="stable")[: max(40, 2 * weights.size)]]
-        known = set(zip(mode.tolist(), angle.tolist(), strict=True))
-        fresh = [pair for pair in zip(new.tolist(), program.angles(new, weights), strict=True) if pair not in known]
+        eigenvalues = 1 - program.parts[new] @ weights
+        angles = np.angle(eigenvalues if problem.directed else eigenvalues.real)
+        fresh = set(zip(new.tolist(), angles.tolist(), strict=True)).difference(cuts)
         if not fresh:
             break
-        mode, angle = np.r_[mode, [m for m, _ in fresh]], np.r_[angle, [t for _, t in fresh]]
+        cuts += sorted(fresh)
     used = worth > 0
-    certificate = program.certificate(mode[: worth.size][used], angle[: worth.size][used], worth[used], price)
+    certificate = program.certificate(mode[used], angle[used], worth[used], price)
     upper = min(1.0, 1 - reached + (8 + best.size) * EPS)
     return Iterate(best[program.group], upper, certificate.bound(upper), lambda: certificate)
 
@@ -121,18 +122,6 @@ class _Program:
         lost = self.parts @ weights
         square = 2 * lost.real - np.abs(lost) ** 2
         return np.asarray(square / (1 + np.sqrt(np.maximum(1 - square, 0))), dtype=np.float64)
-
-    def angles(self, mode: IntArray, weights: FloatArray) -> list[float]:
-        """Return the angles of the eigenvalues of some characters."""
-        eigenvalues = 1 - self.parts[mode] @ weights
-        angles: list[float] = np.angle(eigenvalues if self.problem.directed else eigenvalues.real).tolist()
-        return angles
-
-    def first_cuts(self) -> tuple[IntArray, FloatArray]:
-        """Take the slowest and the fastest characters of each difference, and of all."""
-        size = np.hstack((self.parts.real, self.parts.real.sum(axis=1, keepdims=True)))
-        ends = np.unique(np.r_[size.argmin(axis=0), size.argmax(axis=0)]).astype(np.int64)
-        return np.r_[ends, ends], np.repeat((0.0, np.pi), ends.size)
 
     def solve(self, mode: IntArray, angle: FloatArray) -> tuple[FloatArray, float, FloatArray, float]:
         """Maximise the gap under some inequalities; give weights, gap, and the multipliers of these and of the sum.

@@ -18,12 +18,12 @@ import numpy as np
 from scipy import sparse
 
 from topokit.errors import GraphError, InputError
-from topokit.graphs.adjacency import GraphLike, adjacency_of_edges, sorted_edges
+from topokit.graphs.adjacency import GraphLike, adjacency_of_edges
 from topokit.graphs.messages import messages_of, require_connected
 from topokit.matrix import EPS, FloatArray, IntArray
 from topokit.search import Search, deadline_of
 from topokit.threads import few_threads
-from topokit.weights.optimal.affine import Laplacians
+from topokit.weights.optimal.affine import Laplacians, group_sums
 from topokit.weights.optimal.central_path import LinearLimits, Point, central_path
 from topokit.weights.optimal.problem import WeightProblem, numbers_of
 
@@ -252,18 +252,11 @@ def optimal_rates(
     Parameters
     ----------
     limit : float or array of shape (n,), default 1.0
-        Most averagings of a node in one unit of time, the time of one gradient: the sum of the rates of its edges.
+        Positive; most averagings of a node in the time of one gradient: the sum of the rates of its edges.
     upper : float or array of shape (m,), optional
-        Largest rate of an edge (sorted, smaller node first).
+        Largest rate of an edge (sorted, smaller node first). Those bounded by 0 must not disconnect the graph.
     graph, groups, tolerance, time_limit
-        As in `fastest_mixing_process`.
-
-    Raises
-    ------
-    InputError
-        If a limit is not positive, an upper bound is negative, or there are fewer than 2 nodes or too many.
-    GraphError
-        If the graph cannot be given weights, or edges bounded by 0 disconnect it.
+        As in `fastest_mixing_process`, whose errors are raised too.
 
     References
     ----------
@@ -287,14 +280,12 @@ def optimal_rates(
     most = np.full(int(tied.max()) + 1, np.inf)
     np.minimum.at(most, tied, numbers_of(edges, np.inf if upper is None else upper, "the largest rate"))
     usable, kept = most > 0, most[tied] > 0
-    left = (np.cumsum(usable) - 1)[tied[kept]]  # numbers of the groups that are left
-    bounded = np.flatnonzero(np.isfinite(most[usable]))
-    ends = np.ones(2 * left.size), (edges[kept].ravel(), np.repeat(left, 2))
-    rows = sparse.csr_array(ends, shape=(nodes, usable.sum())), sparse.eye_array(usable.sum(), format="csr")[bounded]
+    left = np.unique(tied[kept], return_inverse=True)[1]  # numbers of the groups that are left
+    bounded = np.isfinite(most[usable])
+    at_nodes = WeightProblem(nodes, edges[kept]).sums @ group_sums(left).T
+    rows = sparse.csr_array(sparse.vstack((at_nodes, sparse.eye_array(bounded.size, format="csr")[bounded])))
     try:
-        problem = ConnectivityProblem(
-            nodes, edges[kept], sparse.csr_array(sparse.vstack(rows)), np.append(limits, most[usable][bounded]), left
-        )
+        problem = ConnectivityProblem(nodes, edges[kept], rows, np.append(limits, most[usable][bounded]), left)
     except GraphError as error:
         raise GraphError(f"without the edges whose rate is bounded by 0, {error}") from None
     found = maximal_connectivity(problem, tolerance=tolerance, time_limit=time_limit)
@@ -313,8 +304,7 @@ def _edges_of(graph: GraphLike, groups: Any) -> tuple[int, IntArray, IntArray]:
     messages = messages_of(graph, "optimal")
     if messages.nodes < 2:
         raise InputError(f"rates of edges need at least 2 nodes, got {messages.nodes}")
-    once = messages.source < messages.target
-    edges = sorted_edges(messages.nodes, messages.source[once], messages.target[once])
+    edges = messages.edges
     tied = np.arange(len(edges)) if groups is None else np.asarray(groups)
     if tied.shape != (len(edges),) or not np.issubdtype(tied.dtype, np.integer):
         raise InputError(f"groups are one whole number for each of the {len(edges)} edges")

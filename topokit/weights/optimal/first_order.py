@@ -41,12 +41,16 @@ STALLED = 150  # changes of the multipliers in which the bounds hardly come near
 
 def first_order(problem: WeightProblem) -> Iterator[Iterate]:
     """Approach optimal symmetric weights with self-loops; weights, `upper` and `lower` are the best so far."""
-    solver = _Solver(problem)
+    solver, steps = _Solver(problem), 0
     while True:
         yield Iterate(solver.weights, solver.upper, min(solver.lower, solver.upper), solver.proof)
         if solver.stalled >= STALLED or width(solver.upper, solver.lower) <= 1e-10:
             return
-        solver.step()
+        moved = solver.descend()
+        steps += 1
+        if steps == INNER or not moved:
+            solver.update()
+            steps = 0
 
 
 class _Solver:
@@ -57,7 +61,7 @@ class _Solver:
         self.lagrangian = _Lagrangian(problem)
         self.proof = partial(self.lagrangian.centre.certificate, problem)
         self.history: deque[tuple[FloatArray, FloatArray]] = deque(maxlen=20)  # steps, and changes of the gradient
-        self.stalled = self.inner = 0
+        self.stalled = 0
         self.measure(self.weights)
         self.rescale()
         self.point = self.evaluate(self.weights)
@@ -88,15 +92,9 @@ class _Solver:
             self.lagrangian.odds = odds
             self.history.clear()
 
-    def step(self) -> None:
-        before = self.point
-        self.point = self.descend(before)
-        self.inner += 1
-        if self.inner >= INNER or self.point is before:
-            self.update()
-
-    def descend(self, point: _Point) -> _Point:
-        """Take a quasi-Newton step by backtracking; failing that, one along the gradient."""
+    def descend(self) -> bool:
+        """Take a quasi-Newton step by backtracking; failing that, one along the gradient. Say whether one was taken."""
+        point = self.point
         for _ in range(2):
             direction = self.direction(point.gradient)
             slope, length = float(direction @ point.gradient), 1.0
@@ -106,10 +104,11 @@ class _Solver:
                     step, change = new.weights - point.weights, new.gradient - point.gradient
                     if step @ change > 1e-10 * np.linalg.norm(step) * np.linalg.norm(change):
                         self.history.append((step, change))
-                    return new
+                    self.point = new
+                    return True
                 length *= 0.4
             self.history.clear()
-        return point
+        return False
 
     def direction(self, gradient: FloatArray) -> FloatArray:
         """Return the direction of L-BFGS. SciPy starts from the identity, so the steps are scaled instead."""
@@ -137,7 +136,6 @@ class _Solver:
         lagrangian.centre = point
         lagrangian.accuracy = min(max(1e-2 * self.width, 1e-8), 1e-4)
         self.rescale()
-        self.inner = 0
         self.point = self.evaluate(point.weights)
         reached = width(self.upper, self.lower)
         self.stalled = self.stalled + 1 if reached >= 0.999 * self.width else 0
@@ -184,15 +182,15 @@ class _Lagrangian:
     def at(self, weights: FloatArray) -> _Point:
         """Evaluate value, gradient and maximiser."""
         problem, centre = self.problem, self.centre
-        pairs = self._top_pairs(self._operators(weights))
-        level = _common_level([values for values, _ in pairs], self.sizes)
+        self._solve_eigenproblems(weights)
+        level = self._level()
         value, traces, factors = 0.0, [], []
-        for (values, vectors), s in zip(pairs, self.sizes, strict=True):
-            count = int((values > s * level).sum())
-            share = values[:count] - s * level
-            value += float((share * (values[:count] - share / 2)).sum()) / s
+        for block, s in zip(self._blocks, self.sizes, strict=True):
+            values = block.values[block.values > s * level]
+            share = values - s * level
+            value += float((share * (values - share / 2)).sum()) / s
             traces.append(float(share.sum()))
-            factors.append(vectors[:, :count] * np.sqrt(share))
+            factors.append(block.basis[:, : share.size] * np.sqrt(share))
         u, v = problem.edges.T
         worth = ((factors[0][u] - factors[0][v]) ** 2).sum(axis=1) - ((factors[1][u] - factors[1][v]) ** 2).sum(axis=1)
         gradient, nodes, edges, t = -worth, centre.nodes, centre.edges, self.stiffness / problem.nodes
@@ -213,36 +211,32 @@ class _Lagrangian:
         W = self.problem.sparse_matrix(weights)
         return max(float(np.linalg.norm(block.basis.T @ (W @ block.basis), 2)) for block in self._blocks)
 
-    def _operators(self, weights: FloatArray) -> list[_Operator]:
-        """Return P' + s_P (W - J) and N' - s_N (W - J), but for J, as all vectors are orthogonal to it."""
+    def _solve_eigenproblems(self, weights: FloatArray) -> None:
+        """Update the top eigenpairs of P' + s_P (W - J) and N' - s_N (W - J); all vectors are orthogonal to J."""
         W, lower, (s_P, s_N) = self.problem.sparse_matrix(weights), self._blocks[1].basis, self.sizes
         # A Ritz value of I - W is too small, by 2 % at most, to bound the spectrum.
         least = min(-1.0, 1 - 1.02 * (1 - np.linalg.eigvalsh(lower.T @ (W @ lower))[0]))
-        return [_Operator(W * s_P, self.centre.positive, s_P * least), _Operator(W * -s_N, self.centre.negative, -s_N)]
-
-    def _top_pairs(self, operators: list[_Operator]) -> list[tuple[FloatArray, FloatArray]]:
+        centre = self.centre
+        operators = _Operator(W * s_P, centre.positive, s_P * least), _Operator(W * -s_N, centre.negative, -s_N)
         for block, A in zip(self._blocks, operators, strict=True):
             block.project(A)
         for k in range(12):  # filters in one evaluation
             # Ritz values are too small, hence this level too, and what exceeds it is all that counts, or more.
-            level = _common_level([block.values for block in self._blocks], self.sizes)
+            level = self._level()
             done = [
                 block.improve(A, s * level, self.accuracy, k == 0)
                 for block, A, s in zip(self._blocks, operators, self.sizes, strict=True)
             ]
             if not any(done):
                 break
-        return [(block.values, block.basis) for block in self._blocks]
 
-
-def _common_level(values: list[FloatArray], sizes: FloatArray) -> float:
-    """Find t >= 0 with the sum of (a - s t)_+ over the eigenvalues a of both ends equal to 1, or 0 if it is less."""
-    slope = np.repeat(sizes, [len(a) for a in values])
-    ratio = np.concatenate(values) / slope
-    order = np.argsort(-ratio)
-    ratio, slope = ratio[order], slope[order]
-    levels = (np.cumsum(ratio * slope) - 1) / np.cumsum(slope)
-    return max(float(levels[np.flatnonzero(ratio > levels)[-1]]), 0.0)
+    def _level(self) -> float:
+        """Find t >= 0 with the sum of (a - s t)_+ over the eigenvalues a of both ends equal to 1; 0 if it is less."""
+        slope = np.repeat(self.sizes, [block.values.size for block in self._blocks])
+        ratio = np.concatenate([block.values for block in self._blocks]) / slope
+        order = np.argsort(-ratio)
+        levels = (np.cumsum((ratio * slope)[order]) - 1) / np.cumsum(slope[order])
+        return float(levels.max(initial=0.0))
 
 
 @dataclass(frozen=True)

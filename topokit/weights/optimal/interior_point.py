@@ -17,13 +17,12 @@ from scipy import linalg, optimize, sparse
 from topokit.errors import GraphError
 from topokit.matrix import BoolArray, FloatArray
 from topokit.weights.directed import balanced_weights
-from topokit.weights.optimal.affine import AffineMatrix, Embedded, Laplacians
+from topokit.weights.optimal.affine import AffineNorm, Laplacians
 from topokit.weights.optimal.central_path import LinearLimits, Point, central_path
 from topokit.weights.optimal.certificate import Certificate, Iterate, compact, dual_bound
 from topokit.weights.optimal.problem import NO_WEIGHTS, WeightProblem
 
 ROOM = 0.1  # part of a bound that a start keeps away from it
-ENOUGH = 1e-10  # width
 TOLERANCE = 1e-10  # of linear programs, and of the room that they find
 MOST_NODES, MOST_EDGES = 1000, 5000  # of directed graphs, whose matrices are all dense
 
@@ -34,8 +33,6 @@ def interior_point(problem: WeightProblem) -> Iterator[Iterate]:
     for iterate in _directed(problem) if problem.directed else _undirected(problem):
         best = iterate.joined(best)
         yield best
-        if best.width < ENOUGH:
-            return
 
 
 def _limits(problem: WeightProblem, fixed: BoolArray) -> LinearLimits:
@@ -47,10 +44,9 @@ def _limits(problem: WeightProblem, fixed: BoolArray) -> LinearLimits:
 
 def _undirected(problem: WeightProblem) -> Iterator[Iterate]:
     start, fixed = _weights_inside(problem)
-    basis = None
+    program = Laplacians(problem, _limits(problem, fixed), both=True)
     if problem.self_weights == "zero":
-        basis = linalg.null_space(np.vstack((problem.sums.toarray(), np.eye(fixed.size)[fixed])))
-    program = Laplacians(problem, _limits(problem, fixed), both=True, basis=basis)
+        program.basis = linalg.null_space(np.vstack((problem.sums.toarray(), np.eye(fixed.size)[fixed])))
     # A start without self-weights may not mix at all: the path begins a good way above its SLEM then.
     above = 0.1 if problem.self_weights == "zero" else 0.0
     for point in central_path(program, start, problem.dense_slem(start) - 1 + above):
@@ -128,19 +124,18 @@ def _directed(problem: WeightProblem) -> Iterator[Iterate]:
     start *= min(1.0, 0.9 * (limits.high / start).min())
     eye = np.eye(n)
     incidence = eye[u] - eye[v]
-    affine = AffineMatrix(eye - 1 / n, eye[v], incidence, np.arange(m), m)
-    program, inverse = Embedded(affine, limits), linalg.pinv(incidence)
-    program.basis = linalg.null_space(incidence.T)
-    for point in central_path(program, start, affine.norm(start)):
+    program = AffineNorm(eye - 1 / n, eye[v], incidence, np.arange(m), limits, linalg.null_space(incidence.T))
+    inverse = linalg.pinv(incidence)
+    for point in central_path(program, start, program.norm(start)):
         Y = -2 * point.duals[0][:n, n:]
         Y -= Y.mean(axis=0)
         left, values, right = np.linalg.svd(Y - Y.mean(axis=1, keepdims=True))
         scale = values.sum() or 1.0  # of an exact average, Y is 0
         prices = limits.prices(point.multipliers) / scale if limits.most.size else np.zeros(n)
         # The multipliers of the column sums are what the equations of the dual leave over.
-        potentials = inverse @ (affine.inner(Y) - limits.slope.T @ point.multipliers) / scale
+        potentials = inverse @ (program.inner(Y) - limits.slope.T @ point.multipliers) / scale
         certificate = partial(Certificate, problem, left * values, right.T, prices, potentials)
-        upper = affine.norm(point.x)
+        upper = program.norm(point.x)
         yield Iterate(point.x, upper, certificate().bound(upper), certificate)
 
 

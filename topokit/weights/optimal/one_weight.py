@@ -29,8 +29,7 @@ def one_weight(problem: WeightProblem) -> Iterate:
     low, high = float(values[1]), float(values[-1])
     best = 2 / (low + high)
     cap = np.inf if problem.upper is None else float(problem.upper.min())
-    limit = {"free": np.inf, "nonnegative": 1 / most, "zero": 1 / most}[problem.self_weights]
-    weight = limit if problem.self_weights == "zero" else min(best, cap, limit)
+    weight = {"free": min(best, cap), "nonnegative": min(best, cap, 1 / most), "zero": 1 / most}[problem.self_weights]
     # The second eigenvalue decides where the weight is too small, the last one where it is too large.
     part = high / (low + high) if weight == best else 1.0 if weight < best else 0.0
     slow = vectors[:, 1:][:, values[1:] <= low * (1 + SAME)]
@@ -38,9 +37,7 @@ def one_weight(problem: WeightProblem) -> Iterate:
     positive, negative = _scaled(slow, part), _scaled(fast, 1 - part)
     worth = (part * low - (1 - part) * high) / count
     prices = np.zeros(problem.nodes)
-    if problem.self_weights == "zero" or (
-        problem.self_weights == "nonnegative" and weight == 1 / most < min(best, cap)
-    ):
+    if problem.self_weights == "zero" or weight < min(best, cap):
         # The limit binds at the nodes of the largest degree: at one end of every edge, or at both.
         prices[degree == most] = worth / (2 if (degree == most).all() else 1)
     certificate = Certificate.symmetric(problem, positive, negative, prices)

@@ -14,8 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from functools import reduce
-from typing import Any, Literal, NamedTuple, TypeAlias
+from typing import Any, Literal, TypeAlias
 
 import numpy as np
 from scipy import sparse
@@ -26,16 +25,17 @@ from topokit.errors import GraphError, InputError
 from topokit.graphs.adjacency import GraphLike, adjacency_of_edges
 from topokit.graphs.messages import messages_of, require_connected
 from topokit.kinds import Cyclic
-from topokit.matrix import EPS, FloatArray, IntArray, MixingMatrix
+from topokit.kinds.kind import rounds_of
+from topokit.matrix import EPS, BoolArray, FloatArray, IntArray, MixingMatrix
 from topokit.schedule import Schedule
 from topokit.search import ENDINGS, Search, TellValue, deadline_of
+from topokit.spectral import period_product
 from topokit.threads import few_threads
-from topokit.weights.optimal.affine import AffineMatrix, least_affine_norm
-from topokit.weights.optimal.central_path import LinearLimits
+from topokit.weights.optimal.affine import AffineNorm, group_sums
+from topokit.weights.optimal.central_path import LinearLimits, central_path
 from topokit.weights.optimal.problem import WeightProblem
 
 RoundLike: TypeAlias = "MixingMatrix | GraphLike | IntArray"
-Weights: TypeAlias = list[FloatArray]  # of each round
 
 LARGEST_PERIOD = 2000  # nodes; a step takes seconds from 300 on
 NOTHING = 1e-6  # weights below are left out where that costs nothing
@@ -96,8 +96,7 @@ class PeriodWeights:
 def period_norm(rounds: Sequence[MixingMatrix]) -> float:
     """Compute ||W_(p-1) ... W_0 - J||_2 with a dense decomposition."""
     n = rounds[0].nodes
-    product = reduce(lambda product, W: W.to_csr() @ product, rounds, np.eye(n))
-    return float(np.linalg.norm(product - 1 / n, 2))
+    return float(np.linalg.norm(period_product(rounds, limit=n) - 1 / n, 2))
 
 
 def period_weights(
@@ -142,114 +141,37 @@ def period_weights(
     InputError
         If a start is not doubly stochastic, sizes differ, or weights are negative and must not be.
 
-    Notes
-    -----
-    It helps on the matchings of most graphs, and where rounds repeat. On one-peer exponential rounds it does not: 1/2
-    was the optimum of every round for all numbers of nodes that were tried, up to 100.
-
     Examples
     --------
     >>> found = period_weights([np.array([[0, 1], [2, 3]]), np.array([[1, 2], [0, 3]])])
     >>> found.exact, found.rounds[0].to_dense()[0].tolist()
     (True, [0.5, 0.5, 0.0, 0.0])
     """
-    search: Search[Weights] = Search(deadline_of(time_limit), tell_cost=progress)
+    search: Search[FloatArray] = Search(deadline_of(time_limit), tell_cost=progress)
     if starts < 1 or not tolerance > 0:
         raise InputError(f"starts is at least 1 and the tolerance above 0, got {starts} and {tolerance}")
     matrices = _start_matrices(rounds, nodes)
     n = matrices[0].nodes
     if n > LARGEST_PERIOD:
         raise InputError(f"weights of a period are optimised for at most {LARGEST_PERIOD} nodes, got {n}")
-    patterns, first = zip(*(_pattern_of(W, t, nonnegative) for t, W in enumerate(matrices)), strict=True)
-    edges = np.concatenate([pattern.graph.edges for pattern in patterns])
-    try:
-        require_connected(adjacency_of_edges(n, np.unique(np.sort(edges, axis=1), axis=0)))
-    except GraphError as error:
-        raise GraphError(f"no weights of these rounds can mix: together {error}") from None
-    descent = _Descent(patterns, nonnegative, tolerance, search)
-    start = list(first)
+    descent = _Descent(matrices, nonnegative, tolerance, search)
     with search.running(n):
-        descent.measure(start)
-        for weights in descent.starts(start, starts, np.random.default_rng(seed)):
+        for weights in descent.starts(starts, np.random.default_rng(seed)):
             descent.improve(weights)
             if search.timed_out or search.cost <= TOLERANCE / n:
                 break
-    found = tuple(matrices)  # with exact fractions, where they are known
-    if search.best is not start:
-        found = tuple(pattern.graph.matrix(w[pattern.group]) for pattern, w in zip(patterns, search.best, strict=True))
+    found = matrices  # with exact fractions, where they are known
+    if search.best is not descent.first:
+        found = tuple(graph.matrix(search.best[group]) for graph, group in descent.rounds)
     with few_threads(n):
-        norm, before, lower = period_norm(found), period_norm(matrices), _reach_bound(patterns)
+        norm, before, lower = period_norm(found), period_norm(matrices), descent.reach_bound()
     exact = norm <= TOLERANCE / n
-    proved = descent.bounds if descent.bounds_of is search.best else [lower] * len(patterns)
-    bounds = tuple(min(norm, max(bound, lower)) for bound in proved)
+    bounds = tuple(min(norm, max(bound, lower)) for bound in descent.bounds)
     stopped: Any = "exact" if exact else "optimum of every round" if search.stopped == "end" else search.stopped
     return PeriodWeights(found, norm, before, lower, bounds, exact, stopped, descent.steps, search.seconds)
 
 
-class _Pattern(NamedTuple):
-    """What the weights of one round act on: W = I + sum of w[group[i]] left_i right_i^T.
-
-    Of an exchange of u and v, left_i = e_v - e_u and right_i = e_u - e_v; of a message from u to v, left_i = e_v.
-    """
-
-    graph: WeightProblem
-    group: IntArray  # of each edge
-
-    @property
-    def groups(self) -> int:
-        """Number of different weights."""
-        return int(self.group.max(initial=-1)) + 1
-
-    def csr(self, weights: FloatArray) -> sparse.csr_array:
-        """Return W."""
-        return self.graph.sparse_matrix(weights[self.group])
-
-    def factors(self, after: FloatArray, before: FloatArray) -> tuple[FloatArray, FloatArray]:
-        """Return `after` left_i and right_i^T `before` as rows, shape (terms, n) each."""
-        u, v = self.graph.edges.T
-        left = after[:, v].T if self.graph.directed else after[:, v].T - after[:, u].T
-        return left, before[u] - before[v]
-
-    def limits(self, nonnegative: bool) -> LinearLimits:
-        """Return the limits of the weights: nonnegative with self weights, or at most 100 in size."""
-        low, high = (0.0, 1.0) if nonnegative else (-LARGEST, LARGEST)
-        sums = sparse.csr_array((0, self.groups))
-        if nonnegative and not self.graph.directed:  # where a node has one edge, `high` limits its sum
-            sums = self.graph.sums[self.graph.degrees() > 1]
-        return LinearLimits(np.full(self.groups, low), np.full(self.groups, high), sums, np.ones(sums.shape[0]))
-
-
-def _pattern_of(W: MixingMatrix, t: int, nonnegative: bool) -> tuple[_Pattern, FloatArray]:
-    """Return what the weights of round t act on, and these weights, one for each group."""
-    n, given = W.nodes, W.to_csr()
-    apart = (W.target != W.source) & (W.weight != 0)
-    target, source = W.target[apart], W.source[apart]
-    edges = np.stack((source, target), axis=1)
-    if np.array_equal(np.sort(target * n + source), np.sort(source * n + target)):
-        pattern = _Pattern(WeightProblem(n, edges[target < source]), np.arange(len(edges) // 2))
-    else:
-        heard, sent = W.in_degree, W.out_degree
-        if (wrong := np.flatnonzero((heard > 1) | (heard != sent))).size:
-            i = wrong[0]
-            raise GraphError(
-                f"round {t} is directed, and node {i} has in-degree {heard[i]}, out-degree {sent[i]}; a directed round "
-                "must be a permutation, as in the one-peer exponential graph"
-            )
-        cycle = connected_components(adjacency_of_edges(n, edges), directed=False)[1]
-        pattern = _Pattern(WeightProblem(n, edges, directed=True), np.unique(cycle[target], return_inverse=True)[1])
-    weights = np.zeros(pattern.groups)
-    weights[pattern.group] = given.toarray().T[*pattern.graph.edges.T]
-    if abs(pattern.csr(weights) - given).max() > 1e-9:
-        raise InputError(
-            f"the weights of round {t} are no start: expected a symmetric matrix, or one weight along each cycle "
-            "of messages, and rows that sum to 1"
-        )
-    if nonnegative and W.weight.min() < 0:
-        raise InputError(f"round {t} has a weight of {W.weight.min():g}; nonnegative=False allows negative weights")
-    return pattern, weights
-
-
-def _start_matrices(rounds: Schedule | Sequence[RoundLike], nodes: int | None) -> list[MixingMatrix]:
+def _start_matrices(rounds: Schedule | Sequence[RoundLike], nodes: int | None) -> tuple[MixingMatrix, ...]:
     """Return each round as a matrix whose weights are the start."""
     if isinstance(rounds, Schedule):
         rule = rounds.rule
@@ -260,168 +182,208 @@ def _start_matrices(rounds: Schedule | Sequence[RoundLike], nodes: int | None) -
             )
         rounds = rule.rounds
     given = list(rounds)
-    if not given:
-        raise InputError("a period needs at least one round, got none")
     if nodes is None:
-        arrays = [r for r in given if isinstance(r, np.ndarray) and r.dtype.kind in "iu" and r.ndim == 2]
-        nodes = 1 + max((int(edges.max(initial=-1)) for edges in arrays), default=-1)
-    matrices = [W if isinstance(W, MixingMatrix) else _equal_weights(W, t, nodes) for t, W in enumerate(given)]
-    for t, W in enumerate(matrices):
-        if W.nodes != matrices[0].nodes:
-            raise InputError(f"round {t} has {W.nodes} nodes, but round 0 has {matrices[0].nodes}; expected the same")
-    return matrices
+        arrays = [r for r in given if isinstance(r, np.ndarray) and r.dtype.kind in "iu"]
+        nodes = 1 + max((int(edges.max(initial=0)) for edges in arrays), default=0)
+    return rounds_of(W if isinstance(W, MixingMatrix) else _equal_weights(W, t, nodes) for t, W in enumerate(given))
 
 
 def _equal_weights(graph: Any, t: int, nodes: int) -> MixingMatrix:
     if isinstance(graph, np.ndarray):
-        if graph.ndim != 2 or graph.shape[1] != 2 or graph.dtype.kind not in "iu":
-            raise InputError(
-                f"round {t} is an array of shape {graph.shape}; expected edges, whole numbers of shape (m, 2)"
-            )
-        if graph.size and (graph.min() < 0 or graph.max() >= nodes):
-            raise InputError(f"an edge of round {t} leaves the nodes 0 to {nodes - 1}")
+        if graph.shape[1:] != (2,) or graph.dtype.kind not in "iu" or not ((graph >= 0) & (graph < nodes)).all():
+            raise InputError(f"round {t} is no array of edges; expected shape (m, 2), with nodes 0 to {nodes - 1}")
         graph = adjacency_of_edges(nodes, graph)
-    messages = messages_of(graph, "period", directed=True, require=lambda _: None)
-    A = messages.adjacency().T / (1.0 + int(messages.in_degree.max(initial=0)))
-    return MixingMatrix.from_matrix(sparse.csr_array(A + sparse.diags_array(1 - A.sum(axis=1))))
+    messages = messages_of(graph, "period", directed=True, disconnected=True)
+    equal = np.full(len(messages.edges), 1 / (1 + messages.in_degree.max()))
+    return WeightProblem(messages.nodes, messages.edges, directed=messages.directed).matrix(equal)
 
 
-def _reach_bound(patterns: Sequence[_Pattern]) -> float:
-    """Bound the norm by how far values travel: k entries of sum 1 are at least sqrt(1/k - 1/n) off 1/n."""
-    n = patterns[0].graph.nodes
-    reached: Any = sparse.eye_array(n, format="csr")
-    for pattern in patterns:
-        reached = (abs(pattern.csr(np.full(pattern.groups, 0.1 / n))) @ reached > 0).astype(np.float64)
-    off = np.maximum(0.0, 1 / np.array([reached.sum(axis=0), reached.sum(axis=1)]) - 1 / n)
-    return float(np.sqrt(max(off.max(), off.sum(axis=1).max() / max(1, n - 1))) * (1 - 8 * EPS))
+def _read_round(W: MixingMatrix, t: int, nonnegative: bool) -> tuple[WeightProblem, IntArray, FloatArray]:
+    """Return the graph of round t, the group of each edge, and the weight of each group."""
+    n, given = W.nodes, W.to_csr()
+    messages = messages_of(given.T, "period", directed=True, loops=True, disconnected=True)
+    graph = WeightProblem(n, messages.edges, directed=messages.directed)
+    (u, v), group = graph.edges.T, np.arange(len(graph.edges))
+    if graph.directed:
+        heard, sent = W.in_degree, W.out_degree
+        if (wrong := np.flatnonzero((heard > 1) | (heard != sent))).size:
+            i = wrong[0]
+            raise GraphError(
+                f"round {t} is directed, and node {i} has in-degree {heard[i]}, out-degree {sent[i]}; a directed round "
+                "must be a permutation, as in the one-peer exponential graph"
+            )
+        cycle = connected_components(messages.adjacency())[1]
+        group = np.unique(cycle[v], return_inverse=True)[1]
+    weights = given.toarray()[v, u][np.unique(group, return_index=True)[1]]
+    if abs(graph.sparse_matrix(weights[group]) - given).max() > 1e-9:
+        raise InputError(
+            f"the weights of round {t} are no start: expected a symmetric matrix, or one weight along each cycle "
+            "of messages, and rows that sum to 1"
+        )
+    if nonnegative and W.weight.min() < 0:
+        raise InputError(f"round {t} has a weight of {W.weight.min():g}; nonnegative=False allows negative weights")
+    return graph, group, weights
 
 
 class _Descent:
-    """The search for the least norm. `bounds` of single rounds hold for the weights `bounds_of`."""
+    """The search for the least norm, over one vector of the weights of all rounds.
+
+    rounds: the graph of each, and for each of its edges the index of its weight
+    round_of: the round of each weight
+    sums: adds up the weights at each node in each round; no rows where self weights may be negative
+    bounds: on the norm, for each round while the others keep their best weights
+    """
 
     def __init__(
-        self, patterns: Sequence[_Pattern], nonnegative: bool, tolerance: float, search: Search[Weights]
+        self, matrices: Sequence[MixingMatrix], nonnegative: bool, tolerance: float, search: Search[FloatArray]
     ) -> None:
-        self.nodes, self.patterns, self.tolerance = patterns[0].graph.nodes, patterns, tolerance
-        self.search, self.steps = search, 0
-        self.limits = [pattern.limits(nonnegative) for pattern in patterns]
-        self.zero = 64 * EPS * len(patterns) * float(np.sqrt(self.nodes))
-        self.bounds: list[float] = []
-        self.bounds_of: Weights | None = None
+        self.nodes, self.nonnegative, self.tolerance, self.search = matrices[0].nodes, nonnegative, tolerance, search
+        graphs, groups, weights = zip(*(_read_round(W, t, nonnegative) for t, W in enumerate(matrices)), strict=True)
+        try:
+            require_connected(adjacency_of_edges(self.nodes, np.concatenate([graph.edges for graph in graphs])))
+        except GraphError as error:
+            raise GraphError(f"no weights of these rounds can mix: together {error}") from None
+        self.first = np.concatenate(weights)
+        self.round_of = np.repeat(np.arange(len(graphs)), [w.size for w in weights])
+        self.rounds = [(graph, groups[t] + (self.round_of < t).sum()) for t, graph in enumerate(graphs)]
+        self.low, self.high = (0.0, 1.0) if nonnegative else (-LARGEST, LARGEST)
+        sums = sparse.block_diag([graph.sums @ group_sums(groups[t]).T for t, graph in enumerate(graphs)])
+        self.sums = sparse.csr_array(sums)[: None if nonnegative else 0]
+        self.zero = 64 * EPS * len(graphs) * float(np.sqrt(self.nodes))
+        self.bounds, self.steps = [0.0] * len(graphs), 0
 
-    def measure(self, weights: Weights) -> float:
-        """Compute the norm, and keep the weights if they are the best."""
-        norm = self._norm(weights)
-        self.search.offer(weights, norm)
-        return norm
+    def reach_bound(self) -> float:
+        """Bound the norm by how far values travel: k entries of sum 1 are at least sqrt(1/k - 1/n) off 1/n."""
+        n = self.nodes
+        reached = np.eye(n, dtype=np.bool_)
+        for W in self._matrices(np.full(self.first.size, 0.1 / n)):
+            reached = W @ reached > 0
+        off = np.maximum(0.0, 1 / np.array([reached.sum(axis=0), reached.sum(axis=1)]) - 1 / n)
+        return float(np.sqrt(max(off.max(), off.sum(axis=1).max() / max(1, n - 1))) * (1 - 8 * EPS))
 
-    def _norm(self, weights: Weights) -> float:
-        return float(np.linalg.norm(self._before(weights)[-1] - 1 / self.nodes, 2))
+    def starts(self, count: int, rng: np.random.Generator) -> Iterator[FloatArray]:
+        """Yield the first start, that of Chebyshev where all rounds are on one graph, and random ones."""
+        yield self.first
+        graphs = [graph for graph, _ in self.rounds]
+        one, p = graphs[0], len(graphs)
+        degrees = np.array([graph.degrees().max() for graph in graphs])[self.round_of]
+        if p > 1 and all(np.array_equal(one.edges, graph.edges) and not graph.directed for graph in graphs):
+            # All edges of a round get 1/x, x a root of the Chebyshev polynomial on the Laplacian's spectrum. Of
+            # constant weights of any sign, these are the best known (Golub, Varga 1961).
+            low, high = np.linalg.eigvalsh(one.laplacian(np.ones(len(one.edges))))[[1, -1]]
+            roots = (high + low) / 2 + (high - low) / 2 * np.cos(np.pi * (2 * self.round_of + 1) / (2 * p))
+            yield np.minimum(1 / roots, 1 / degrees if self.nonnegative else LARGEST)
+        for _ in range(count - 1):
+            yield rng.uniform(0.1, 0.9, degrees.size) / (degrees if self.nonnegative else 1)
 
-    def _before(self, weights: Weights) -> list[FloatArray]:
-        """Return the products of the rounds before each, and of all."""
+    def improve(self, weights: FloatArray) -> None:
+        """Improve weights until no round can be changed alone to any gain."""
+        self._move(weights, self._norm(weights))
+        while self._unfinished:
+            self._jointly()
+            self._snap()
+            if not self._by_coordinates():
+                break
+
+    @property
+    def _unfinished(self) -> bool:
+        return self.norm > self.zero and not self.search.timed_out
+
+    def _move(self, weights: FloatArray, norm: float) -> None:
+        """Go on from these weights, and keep them if they are the best."""
+        self.weights, self.norm = weights, norm
+        if self.search.offer(weights, norm):
+            self.bounds = [0.0] * len(self.rounds)
+
+    def _matrices(self, weights: FloatArray) -> list[sparse.csr_array]:
+        return [graph.sparse_matrix(weights[group]) for graph, group in self.rounds]
+
+    def _products(self, matrices: Sequence[Any]) -> list[FloatArray]:
+        """Return the products of the matrices before each, and of all."""
         products = [np.eye(self.nodes)]
-        for pattern, w in zip(self.patterns, weights, strict=True):
-            products.append(pattern.csr(w) @ products[-1])
+        for W in matrices:
+            products.append(W @ products[-1])
         return products
 
-    def starts(self, first: Weights, count: int, rng: np.random.Generator) -> Iterator[Weights]:
-        """Yield the first start, that of Chebyshev where all rounds are on one graph, and random ones."""
-        yield first
-        one, others = self.patterns[0], self.patterns[1:]
-        same = all(np.array_equal(one.graph.edges, other.graph.edges) for other in others)
-        if others and same and not any(pattern.graph.directed for pattern in self.patterns):
-            yield self._chebyshev()
-        for _ in range(count - 1):
-            crowded = [max(1.0, float((L.sums @ np.ones(L.low.size)).max(initial=1.0))) for L in self.limits]
-            yield [rng.uniform(0.1, 0.9, P.groups) / k for P, k in zip(self.patterns, crowded, strict=True)]
+    def _norm(self, weights: FloatArray) -> float:
+        return float(np.linalg.norm(self._products(self._matrices(weights))[-1] - 1 / self.nodes, 2))
 
-    def _chebyshev(self) -> Weights:
-        """Return weights 1/x of all edges of a round, x a root of the Chebyshev polynomial on the Laplacian's spectrum.
-
-        Of constant weights of any sign, these are the best known (Golub, Varga 1961).
-        """
-        one, p = self.patterns[0], len(self.patterns)
-        L = one.graph.laplacian(np.ones(one.groups))
-        values = np.linalg.eigvalsh(L)
-        low, high = float(values[1]), float(values[-1])
-        roots = (high + low) / 2 + (high - low) / 2 * np.cos(np.pi * (2 * np.arange(p) + 1) / (2 * p))
-        most = 1 / float(np.diag(L).max()) if self.limits[0].low.min() >= 0 else LARGEST
-        return [np.full(one.groups, min(1 / root, most)) for root in roots]
-
-    def improve(self, weights: Weights) -> None:
-        """Improve weights until no round can be changed alone to any gain."""
-        norm, again = self.measure(weights), True
-        while again and norm > self.zero and not self.search.timed_out:
-            weights, norm = self._jointly(weights, norm)
-            weights, norm = self._snapped(weights, norm)
-            weights, norm, again = self._by_coordinates(weights, norm)
-
-    def _jointly(self, weights: Weights, norm: float) -> tuple[Weights, float]:
+    def _jointly(self) -> None:
         """Improve all rounds at once: minimise the norm of the product to first order, within a trust region."""
-        every, radius = range(len(weights)), 0.25
-        while norm > self.zero and radius > 1e-9 and not self.search.timed_out:
-            trial, model, _ = self._least(weights, every, radius, 0.05 * norm)
+        radius = 0.25
+        while self._unfinished and radius > 1e-9:
+            norm = self.norm
+            trial, model, _ = self._least(range(len(self.rounds)), radius, 0.05 * norm)
             after = self._norm(trial)
             kept = (norm - after) / max(norm - model, EPS * norm)
             radius = radius / 4 if kept < 0.25 else 2 * radius if kept > 0.75 else radius
             if after < norm * (1 - self.tolerance):
-                weights, norm = trial, self.measure(trial)
+                self._move(trial, after)
             elif after < norm or norm - model <= 0.1 * self.tolerance * norm:
                 break  # smaller gains are left: weights that are optimal already stay as they are
-        return weights, norm
 
-    def _by_coordinates(self, weights: Weights, norm: float) -> tuple[Weights, float, bool]:
+    def _snap(self) -> None:
+        """Round weights near 0 or a limit to it, where that costs nothing: edges of weight 0 send no messages."""
+        trial = self.weights
+        for value in (self.low, 0.0, self.high):
+            trial = np.where(np.abs(trial - value) < NOTHING, value, trial)
+        if (after := self._norm(trial)) <= self.norm:
+            if self.search.best is self.weights:
+                self.search.best = trial
+            self._move(trial, after)
+
+    def _by_coordinates(self) -> bool:
         """Make a sweep of block coordinate descent, a round at a time, and say whether any gained."""
-        again, bounds = False, []
-        for t, pattern in enumerate(self.patterns):
-            if norm <= self.zero or self.search.timed_out:
-                return weights, norm, again
-            if not pattern.groups:
-                bounds.append(norm)
-                continue
-            trial, _, bound = self._least(weights, [t], np.inf, 0.25 * norm)
-            bounds.append(bound)
-            # Here too, so that all bounds hold for the same weights.
-            if self._norm(trial) < norm * (1 - self.tolerance):
-                weights, norm, again = trial, self.measure(trial), True
-        if not again and self.search.best is weights:
-            self.bounds, self.bounds_of = bounds, weights
-        return weights, norm, again
+        before, bounds = self.weights, [self.norm] * len(self.rounds)
+        for t in np.unique(self.round_of).tolist():
+            if not self._unfinished:
+                return False
+            trial, after, bounds[t] = self._least([t], np.inf, 0.25 * self.norm)
+            # Smaller gains are left here too, so that all bounds hold for the same weights.
+            if after < self.norm * (1 - self.tolerance):
+                self._move(trial, self._norm(trial))
+        if self.weights is before is self.search.best:
+            self.bounds = bounds
+        return self.weights is not before
 
-    def _snapped(self, weights: Weights, norm: float) -> tuple[Weights, float]:
-        """Round weights near their limits to them, where it costs nothing: edges of weight 0 send no messages."""
-        trial = []
-        for w, limits in zip(weights, self.limits, strict=True):
-            near = np.where(w - limits.low < NOTHING, limits.low, np.where(limits.high - w < NOTHING, limits.high, w))
-            trial.append(np.where(np.abs(near) < NOTHING, 0.0, near))
-        if self._norm(trial) > norm:
-            return weights, norm
-        if self.search.best is weights:
-            self.search.best = trial
-        return trial, self.measure(trial)
-
-    def _least(
-        self, weights: Weights, chosen: Sequence[int], radius: float, scale: float
-    ) -> tuple[Weights, float, float]:
-        """Minimise the norm of the product, to first order in the weights of some rounds, and bound it from below."""
+    def _least(self, chosen: Sequence[int], radius: float, scale: float) -> tuple[FloatArray, float, float]:
+        """Minimise the norm, to first order in the weights of some rounds; return weights, norm and a lower bound."""
         self.steps += 1
-        before, after = self._before(weights), [np.eye(self.nodes)]
-        for pattern, w in zip(self.patterns[::-1], weights[::-1], strict=True):
-            after.append(after[-1] @ pattern.csr(w))
-        factors = [self.patterns[t].factors(after[len(weights) - 1 - t], before[t]) for t in chosen]
-        left, right = (np.concatenate(side) for side in zip(*factors, strict=True))
-        parts = np.cumsum([0, *(self.patterns[t].groups for t in chosen)])
-        group = np.concatenate([self.patterns[t].group + k for t, k in zip(chosen, parts[:-1], strict=True)])
-        affine = AffineMatrix(before[-1], left, right, group, int(parts[-1]))
-        w = np.concatenate([weights[t] for t in chosen])
-        affine = affine._replace(constant=before[-1] - 1 / self.nodes - affine.change(w))
-        limits = [self.limits[t] for t in chosen]
-        low, high, most = (np.concatenate([getattr(L, name) for L in limits]) for name in ("low", "high", "most"))
-        sums = sparse.csr_array(sparse.block_diag([L.sums for L in limits], format="csr"))
-        region = LinearLimits(np.maximum(low, w - radius), np.minimum(high, w + radius), sums, most)
-        found, model, bound = least_affine_norm(affine, region, w, scale * self.tolerance, self.search.deadline)
-        trial = list(weights)
-        for t, own in zip(chosen, np.split(found, parts[1:-1]), strict=True):
-            trial[t] = own
-        return trial, model, bound
+        free = np.isin(self.round_of, chosen)
+        program = self._linearised(chosen, self._region(free, radius), self.weights[free])
+        trial, start = self.weights.copy(), program.limits.inside(self.weights[free])
+        least, bound = np.inf, -np.inf
+        for point in central_path(program, start, program.norm(start)):
+            bound = max(bound, program.bound(point))
+            if (norm := program.norm(point.x)) < least:
+                trial[free], least = point.x, norm
+            if least - bound <= scale * self.tolerance or self.search.timed_out:
+                break
+        return trial, least, bound
+
+    def _region(self, free: BoolArray, radius: float) -> LinearLimits:
+        """Return the limits of some weights within a trust region."""
+        w, sums = self.weights[free], self.sums[:, free]
+        sums = sums[sums.sum(axis=1) > 1]  # where a node has one edge, `high` limits its sum
+        low, high = np.maximum(self.low, w - radius), np.minimum(self.high, w + radius)
+        return LinearLimits(low, high, sums, np.ones(sums.shape[0]))
+
+    def _linearised(self, chosen: Sequence[int], limits: LinearLimits, w: FloatArray) -> AffineNorm:
+        """Return the product less J, to first order around the weights w of some rounds.
+
+        D is (e_v - e_u) (e_u - e_v)^T for an exchange of u and v, and e_v (e_u - e_v)^T for a message from u to v.
+        """
+        matrices = self._matrices(self.weights)
+        before = self._products(matrices)
+        after = self._products([W.T for W in reversed(matrices)])[-2::-1]  # transposed
+        left, right, groups = [], [], []
+        for t in chosen:
+            graph, group = self.rounds[t]
+            u, v = graph.edges.T
+            left.append(after[t][v] if graph.directed else after[t][v] - after[t][u])
+            right.append(before[t][u] - before[t][v])
+            groups.append(group)
+        group = np.unique(np.concatenate(groups), return_inverse=True)[1]
+        program = AffineNorm(before[-1] - 1 / self.nodes, np.concatenate(left), np.concatenate(right), group, limits)
+        program.constant -= program.linear(w)
+        return program

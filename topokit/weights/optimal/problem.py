@@ -182,9 +182,7 @@ def weight_problem(
     if objective not in ("fdla", "fmmc"):
         raise InputError(f"the objective of optimal weights is fdla or fmmc, got {objective!r}")
     messages = messages_of(graph, objective, directed=True)
-    once = (messages.source < messages.target) | messages.directed
-    order = np.lexsort((messages.target[once], messages.source[once]))
-    edges = np.stack((messages.source[once][order], messages.target[once][order]), axis=1)
+    edges = messages.edges
     bounds = None if upper is None else _upper(edges, upper, messages.directed)
     nonnegative = objective == "fmmc"
     if nonnegative and bounds is not None:

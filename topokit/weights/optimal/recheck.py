@@ -7,14 +7,15 @@ from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
-from scipy import sparse
 
 from topokit.errors import ScheduleError
+from topokit.graphs.adjacency import adjacency_of_edges
 from topokit.kinds import Cyclic
 from topokit.matrix import FloatArray, MixingMatrix
 from topokit.schedule import Schedule
 from topokit.search import ENDINGS
-from topokit.spectral import beta
+from topokit.spectral import beta, is_symmetric
+from topokit.spectral.laplacians import off_diagonal
 from topokit.weights.optimal.certificate import Certificate, width
 from topokit.weights.optimal.problem import WeightProblem
 
@@ -119,17 +120,13 @@ def _claimed(stored: Mapping[str, Any], name: str) -> float:
 def _weights(W: MixingMatrix, problem: WeightProblem) -> FloatArray:
     """Read the weights of the certificate's edges off the matrix, and refuse others."""
     u, v = problem.edges.T
-    listed = sparse.csr_array((np.ones(u.size), (v, u)), shape=(problem.nodes, problem.nodes))
-    A = W.to_csr()
-    if not problem.directed:
-        listed = sparse.csr_array(listed + listed.T)
-        if abs(A - A.T).max() > TOLERANCE:
-            raise ScheduleError("the certificate is about symmetric weights, which the schedule's are not")
-    if listed.nnz and listed.max() > 1:
+    A, listed = W.to_csr(), adjacency_of_edges(problem.nodes, problem.edges, directed=problem.directed).T
+    if not (problem.directed or is_symmetric(W, TOLERANCE)):
+        raise ScheduleError("the certificate is about symmetric weights, which the schedule's are not")
+    if listed.max() > 1:
         raise ScheduleError("the certificate is malformed: it lists an edge twice")
-    others = sparse.coo_array(A - A.multiply(listed))
-    strange = np.flatnonzero((others.coords[0] != others.coords[1]) & (others.data != 0))
-    if strange.size:
-        target, source = (int(ends[strange[0]]) for ends in others.coords)
-        raise ScheduleError(f"the certificate is about a graph without the edge {source}-{target} of the schedule")
+    others = off_diagonal(A - A.multiply(listed)).tocoo()
+    if others.nnz:
+        edge = f"{others.col[0]}-{others.row[0]}"
+        raise ScheduleError(f"the certificate is about a graph without the edge {edge} of the schedule")
     return np.asarray(A[v, u], dtype=np.float64).ravel()
