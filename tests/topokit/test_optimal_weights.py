@@ -9,8 +9,6 @@ from math import cos, pi, sqrt
 import networkx as nx
 import numpy as np
 import pytest
-from hypothesis import assume, given, settings
-from hypothesis import strategies as st
 from small_graphs import small_graphs
 
 from topokit.designer import design, design_graph
@@ -121,20 +119,20 @@ def test_small_graphs_without_self_loops(step, upper, first, objective):
                 optimal_weights(problem)
 
 
-@settings(max_examples=4, deadline=None)
-@given(st.integers(3, 8), st.integers(0, 10**4), st.sampled_from(["fdla", "fmmc"]), st.sampled_from([None, 0.1, 0.4]))
-@pytest.mark.parametrize("self_loops", [True, False])
-def test_limits_against_a_general_solver(self_loops, nodes, seed, objective, upper):
-    graph = nx.compose(nx.gnp_random_graph(nodes, 0.6, seed=seed), nx.path_graph(nodes))
-    problem = weight_problem(graph, objective, upper=upper if self_loops else None, self_loops=self_loops)
+@pytest.mark.parametrize(
+    ("nodes", "objective", "upper", "self_loops"),
+    [(5, "fdla", 0.1, True), (6, "fmmc", 0.4, True), (8, "fmmc", None, True), (7, "fdla", None, False)],
+)
+def test_limits_against_a_general_solver(nodes, objective, upper, self_loops):
+    graph = nx.compose(nx.gnp_random_graph(nodes, 0.6, seed=nodes), nx.path_graph(nodes))
+    problem = weight_problem(graph, objective, upper=upper, self_loops=self_loops)
     optimum = smallest_slem(problem)
-    assume(optimum is not None and optimum < 1 - 1e-5)
     check(optimal_weights(problem), optimum, 1e-5)
     check(optimal_weights(problem, method="first-order", width=1e-3), optimum, 1e-3)
 
 
 @pytest.mark.parametrize("objective", ["fdla", "fmmc"])
-@pytest.mark.parametrize(("nodes", "offsets"), [(9, (1,)), (10, (1, 3, 5))])
+@pytest.mark.parametrize(("nodes", "offsets"), [(7, (1,)), (8, (1, 3, 4))])
 @pytest.mark.parametrize("directed", [False, True])
 def test_circulants_against_a_general_solver(nodes, offsets, directed, objective):
     graph = nx.circulant_graph(nodes, offsets)

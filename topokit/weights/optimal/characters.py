@@ -38,7 +38,7 @@ PROGRAMS = 60  # that are solved at most
 def cayley_shape(problem: WeightProblem) -> tuple[int, ...] | None:
     """Find the product of cycles that edges and bounds are invariant under; node i has its digits in this shape."""
     bounds = np.zeros(len(problem.edges)) if problem.upper is None else problem.upper
-    colours = 1.0 + np.unique(bounds, return_inverse=True)[1]
+    colours = np.unique(bounds, return_inverse=True)[1].astype(np.float64) + 1
     return group_shape(off_diagonal(problem.sparse_laplacian(colours)))
 
 
