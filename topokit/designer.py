@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import operator
 from collections.abc import Mapping
 from pathlib import Path
@@ -12,17 +11,18 @@ import networkx as nx
 import numpy as np
 from scipy import sparse
 
-# Importing these two fills the registries.
-import topokit.topologies
-import topokit.weights  # noqa: F401
+import topokit.topologies  # noqa: F401  # fills the registry, as importing weights does
 from topokit import __version__
 from topokit.errors import GraphError, InputError, by_name
 from topokit.graphs.adjacency import GraphLike, asymmetric_pair, pattern_of
 from topokit.kinds import Cyclic, Kind
-from topokit.matrix import Graph, MatrixLike, MixingMatrix
-from topokit.registry import TOPOLOGIES, WEIGHTS, Topology, Weighting
+from topokit.matrix import MatrixLike, MixingMatrix
+from topokit.registry import TOPOLOGIES, WEIGHTS, Weighting
 from topokit.schedule import Schedule
 from topokit.schedule.files import SUFFIXES
+from topokit.search import in_words
+from topokit.weights.optimal.period import period_weights
+from topokit.weights.smallest_slem import refuse_unknown_options
 
 __all__ = ["design", "design_graph", "design_matrix"]
 
@@ -67,7 +67,7 @@ def design(
         For topologies that are drawn at random; the others do not use it. Only an integer makes the file tell how to
         draw a random graph again; schedules that draw their rounds need one.
     **parameters
-        Further parameters of the topology.
+        Of the topology.
 
     Raises
     ------
@@ -94,13 +94,12 @@ def design(
             f"the name {topology} says {twice[0]} = {preset[twice[0]]} already: leave the parameter out, or take "
             f"the topology {entry.name}"
         )
-    arguments = _arguments(entry, seed, {**preset, **parameters})
+    arguments = entry.arguments({**preset, **parameters}, seed)  # the file says what was used, defaults too
     entry.require(size, **arguments)
     provenance: dict[str, Any] = {"topology": entry.label(arguments), "parameters": _recorded(arguments)}
     if "seed" in arguments:
         provenance["seed"] = None if isinstance(arguments["seed"], np.random.Generator) else arguments["seed"]
-    if isinstance(arguments.get("graph"), nx.Graph):
-        provenance |= _labels(arguments["graph"])
+    provenance |= _labels(arguments.get("graph"))
     built = entry.build(size, **arguments) if entry.edges is None else entry.adjacency(size, **arguments)
     if isinstance(built, (nx.Graph, sparse.sparray)):
         rule = WEIGHTS[weights or entry.weights or "metropolis-hastings"]
@@ -122,10 +121,6 @@ def _reweighted(
         raise InputError(refusal)
     if rule.optimise is None:
         raise InputError(f"{refusal}; the optimal ones, fmmc and fdla, keep the edges and optimise the whole period")
-    from topokit.search import in_words
-    from topokit.weights.optimal.period import period_weights
-    from topokit.weights.smallest_slem import refuse_unknown_options
-
     wanted = dict(options or {})
     refuse_unknown_options(wanted, {"time_limit", "progress"}, f"the weights of a period such as {topology}")
     found = period_weights(
@@ -172,11 +167,8 @@ def design_graph(
     True
     """
     rule = WEIGHTS[weights or ("balanced" if _is_directed(graph) else "metropolis-hastings")]
-    provenance: dict[str, Any] = {"topology": name or "graph"}
-    if isinstance(graph, nx.Graph):
-        provenance["topology"] = name or str(graph.name or "graph")
-        provenance |= _labels(graph)
-    return _weighted(graph, rule, weight_options, provenance)
+    title = graph.name if isinstance(graph, nx.Graph) else ""
+    return _weighted(graph, rule, weight_options, {"topology": name or str(title or "graph"), **_labels(graph)})
 
 
 def _weighted(
@@ -207,19 +199,10 @@ def _weighted(
 
 
 def design_matrix(matrix: MatrixLike, *, name: str = "matrix") -> Schedule:
-    """Make the schedule that repeats a mixing matrix of your own.
+    """Make the schedule that repeats a mixing matrix of your own, dense or sparse.
 
-    Parameters
-    ----------
-    matrix : MixingMatrix, ndarray or SciPy sparse array, shape (n, n)
-        Rows and columns sum to one; W[i, j] is the weight node i gives to what it receives from j.
-
-    Raises
-    ------
-    InputError
-        If the matrix is not square or not finite.
-    ScheduleError
-        If it is not doubly stochastic or not connected.
+    W[i, j] is the weight that node i gives to what it receives from j. A matrix that is not square or not finite raises
+    `InputError`; one that is not doubly stochastic or not connected raises `ScheduleError`.
 
     Examples
     --------
@@ -241,24 +224,12 @@ def _is_directed(graph: GraphLike) -> bool:
     return asymmetric_pair(pattern_of(graph)) is not None
 
 
-def _labels(graph: Graph) -> dict[str, Any]:
-    """Keep the names that nodes of a user's graph have: they must not be lost when nodes are numbered."""
-    labels = [graph.nodes[node].get("label") for node in sorted(graph)]
-    if all(label is None for label in labels):
+def _labels(graph: object) -> dict[str, Any]:
+    """Keep the names that the nodes of a user's graph have: they must not be lost when nodes are numbered."""
+    if not isinstance(graph, nx.Graph) or all(label is None for _, label in graph.nodes(data="label")):
         return {}
-    given = [node if label is None else label for node, label in zip(sorted(graph), labels, strict=True)]
+    given = [node if label is None else label for node, label in sorted(graph.nodes(data="label"))]
     return {"labels": [label if isinstance(label, int) else str(label) for label in given]}
-
-
-def _arguments(entry: Topology, seed: Seed | None, parameters: Mapping[str, Any]) -> dict[str, Any]:
-    """Complete the parameters of a builder by its defaults, so that the file says what was really used."""
-    arguments = {**entry.parameters, **parameters}
-    if seed is not None and "seed" in entry.parameters:
-        arguments["seed"] = seed
-    missing = [name for name, value in arguments.items() if value is inspect.Parameter.empty]
-    if missing:
-        raise InputError(f"{entry.name} needs a value for {missing[0]!r}")
-    return arguments
 
 
 def _recorded(arguments: Mapping[str, Any]) -> dict[str, Any]:

@@ -185,12 +185,10 @@ def recommend(
         Most messages that a node may send, and receive, in a round.
     undirected : bool, default False
         Whether every message must be an exchange: all matrices symmetric.
-    network : Network, optional
-        Predict seconds on this network, and rank by them unless `fewest` says otherwise.
-    message_bytes : str or float, optional
-        Size of a message there, the parameters of a model: "100MB", or bytes.
+    network, message_bytes : optional
+        Predict seconds on this network, for messages of the size of a model: "100MB", or bytes.
     seed : int, default 0
-        Seed of the random families, and of the search.
+        Of the random families, and of the search.
     fewest : {"rounds", "messages", "seconds"}, optional
         What to rank by: by default messages, and seconds on a network.
 

@@ -203,6 +203,15 @@ class Topology:
             return self.name
         return f"{self.name}-{parameters[self.numbered.parameter] + self.numbered.offset}"
 
+    def arguments(self, parameters: Mapping[str, Any], seed: Any = None) -> dict[str, Any]:
+        """Complete parameters by the builder's defaults, and by a seed if it takes one."""
+        arguments = {**self.parameters, **parameters}
+        if seed is not None and "seed" in self.parameters:
+            arguments["seed"] = seed
+        if missing := [name for name, value in arguments.items() if value is inspect.Parameter.empty]:
+            raise InputError(f"{self.name} needs a value for {missing[0]!r}")
+        return arguments
+
     def require(self, nodes: int, **parameters: Any) -> None:
         """Refuse sizes at which the family does not exist, naming the nearest that do."""
         if unknown := sorted(set(parameters) - set(self.parameters)):

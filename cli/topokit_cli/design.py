@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 import topokit
 from topokit.errors import InputError
 from topokit_cli.design_options import DesignOptions
-from topokit_cli.learn import learned
 from topokit_cli.options import refuse
 from topokit_cli.output import out
 from topokit_cli.places import on_machines, pinned_nodes, placed
@@ -68,6 +67,8 @@ def design(options: DesignOptions) -> None:
         graph = graph_by_name(graph, network)
     ranking, best = None, None
     if options.learn:
+        from topokit_cli.learn import learned
+
         schedule = learned(nodes, options, graph, network)
     elif options.topology is not None or graph is not None:
         schedule = _made(nodes, options, graph, network)

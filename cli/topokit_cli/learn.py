@@ -7,19 +7,21 @@ import re
 import time
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+import numpy as np
 
 from topokit.errors import GraphError, InputError
-from topokit_cli.design_options import NO_NETWORK, SEARCH_SHARE
+from topokit.learned import OBJECTIVES, LearnedSequence, Limits, learn, learn_on_network, learn_sequence
+from topokit.learned.schedules import graph_schedule, sequence_schedule
+from topokit.matrix import Graph
+from topokit.network import Network, allreduce_seconds, consensus_seconds
+from topokit.schedule import Schedule
+from topokit.search import deadline_of
+from topokit.threads import usable_cores
+from topokit_cli.design_options import NO_NETWORK, SEARCH_SHARE, DesignOptions
 from topokit_cli.options import refuse
 from topokit_cli.output import Ticker, out
-
-if TYPE_CHECKING:
-    from topokit.learned import LearnedSequence, Limits
-    from topokit.matrix import Graph
-    from topokit.network import Network
-    from topokit.schedule import Schedule
-    from topokit_cli.design_options import DesignOptions
 
 FEW = 24  # nodes up to which a search is over before processes have started
 BRIEF = 10.0  # seconds; within shorter limits, processes would spend much of their time on starting
@@ -29,12 +31,7 @@ NAMES = {"edges": "--edges", "allowed": "--graph"}
 
 
 def learned(nodes: int, options: DesignOptions, graph: Graph | None, network: Network | None) -> Schedule:
-    """Search, and make a schedule of what was found.
-
-    graph: has the edges that are allowed
-    """
-    from topokit.learned import sequence_schedule
-
+    """Search, and make a schedule of what was found; `graph` has the edges that are allowed."""
     options = replace(options, time_limit=options.shares[0])
     on_network = network is not None and options.objective in (None, "seconds")
     if on_network and options.max_degree == 1 and options.period is None:
@@ -62,8 +59,6 @@ def learned(nodes: int, options: DesignOptions, graph: Graph | None, network: Ne
 
 def _check(options: DesignOptions, network: Network | None, one_graph: bool) -> None:
     """Refuse options that do not go together, before anything is searched."""
-    from topokit.learned import OBJECTIVES
-
     objective, period, per_host = options.objective, options.period, options.network.nodes_per_host
     if objective is not None and objective not in (*OBJECTIVES, "seconds"):
         raise InputError(f"unknown objective {objective!r}; known: {', '.join(OBJECTIVES)}, seconds")
@@ -99,10 +94,6 @@ def _check(options: DesignOptions, network: Network | None, one_graph: bool) -> 
 
 
 def _limits(nodes: int, options: DesignOptions, graph: Graph | None, network: Network | None) -> Limits:
-    import numpy as np
-
-    from topokit.learned import Limits
-
     allowed = None
     if graph is not None:
         if graph.is_directed():
@@ -128,8 +119,6 @@ def _limits(nodes: int, options: DesignOptions, graph: Graph | None, network: Ne
 
 def _one_graph(limits: Limits, options: DesignOptions) -> Schedule:
     """Search for the graph that serves an objective best."""
-    from topokit.learned import OBJECTIVES, graph_schedule, learn
-
     # On regular graphs, uniform weights are those of Metropolis-Hastings.
     suits = {name: name for name in OBJECTIVES} | {"auto": "fmmc", "uniform": "metropolis-hastings"}
     limit, weighted = options.time_limit, dict(options.weight_options)
@@ -147,8 +136,6 @@ def _one_graph(limits: Limits, options: DesignOptions) -> Schedule:
 
 
 def _workers(nodes: int, options: DesignOptions) -> int:
-    from topokit.threads import usable_cores
-
     brief = options.time_limit is not None and options.time_limit < BRIEF
     return options.workers or (1 if nodes <= FEW or brief else usable_cores())
 
@@ -156,10 +143,6 @@ def _workers(nodes: int, options: DesignOptions) -> int:
 def _sequence(
     limits: Limits, options: DesignOptions, network: Network | None, time_limit: float | None
 ) -> LearnedSequence:
-    """Search for a sequence of rounds."""
-    from topokit.learned import learn_sequence
-    from topokit.search import deadline_of
-
     return learn_sequence(
         limits.nodes,
         degree=options.max_degree or (1 if network is None else limits.nodes - 1),
@@ -176,9 +159,6 @@ def _sequence(
 
 def _on_network(limits: Limits, options: DesignOptions, network: Network) -> Schedule:
     """Search for a sequence of rounds and for one graph, and take what agrees sooner."""
-    from topokit.learned import graph_schedule, learn_on_network, sequence_schedule
-    from topokit.network import allreduce_seconds, consensus_seconds
-
     size, limit = options.network.model_size or "", options.time_limit
     # What limits the edges of one graph means nothing to rounds that differ, nor do most weights.
     fixed = any(value is not None for value in (options.edges, options.min_edges, options.host_edges))

@@ -38,7 +38,8 @@ def test_closed_forms_of_larger_sizes(name, size):
 
 
 def test_without_time_some_sizes_are_left_out(monkeypatch):
-    times, missing = inner_mixing("star", 200, max_work=2e5)
+    monkeypatch.setattr("topokit.topologies.inner_mixing.MAX_WORK", 2e5)
+    times, missing = inner_mixing.__wrapped__("star", 200)  # past the cache
     known = np.flatnonzero(np.isfinite(times)) + 1
     assert sorted([*known, *missing]) == list(range(1, 201))
     assert {1, 2, 4, 8, 16, 3, 5} <= set(known.tolist())  # powers of two come first, then the small ones

@@ -13,10 +13,10 @@ from topokit.errors import InputError
 from topokit.learned.sequences.anneal import best_shifts, directed_rounds
 from topokit.learned.sequences.learned_sequence import least_rounds
 from topokit.learned.sequences.period_fit import error_norms, exact_weights, incidence, products, rounds_of
-from topokit.learned.sequences.sequence_search import side_by_side
 from topokit.learned.sequences.sequences import learn_sequence
 from topokit.network import Network
 from topokit.topologies import base_graph, one_peer_exponential
+from topokit.topologies.common import kronecker
 from topokit.topologies.euclid import euclid_sequence
 
 
@@ -109,10 +109,9 @@ class TestSequences:
             assert np.array_equal(W.to_dense(), W.to_dense().T)
         assert found.amplification <= 1 + 1e-12
 
-    def test_side_by_side_is_a_kronecker_product(self):
-        outer, inner = base_graph(3), one_peer_exponential(5)
-        expected = [np.kron(np.eye(3), W.to_dense()) for W in inner] + [np.kron(W.to_dense(), np.eye(5)) for W in outer]
-        assert np.array_equal([W.to_dense() for W in side_by_side(outer, inner)], expected)
+    def test_kronecker_products(self):
+        for W in one_peer_exponential(5):
+            assert np.array_equal(kronecker(3, W, 2).to_dense(), reduce(np.kron, (np.eye(3), W.to_dense(), np.eye(2))))
 
     def test_a_period_too_short_is_close_to_the_bound(self):
         found = learn_sequence(6, period=2, steps=50)

@@ -1,4 +1,8 @@
-"""From limits and an objective to a graph: graphs with symmetry, local searches from random ones, what bounds them."""
+"""From limits and an objective to a graph: graphs with symmetry, local searches from random ones, what bounds them.
+
+The problem is that of Jameel, Jawed and Schmidt-Thieme, "Optimal topology search for fast model averaging in
+decentralized parallel SGD", PAKDD 2020.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +10,6 @@ import math
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any
@@ -124,7 +127,7 @@ def learn(
     """Search for the graph within limits that serves an objective best.
 
     Where a limit on degrees is all there is, circulant graphs, Cayley graphs and lifts are searched first, and the best
-    of them is refined; then local searches start from random graphs.
+    of them is refined; then local searches start from random graphs. Ctrl-C and time limits keep the best so far.
 
     Parameters
     ----------
@@ -141,27 +144,13 @@ def learn(
         ``if __name__ == "__main__":`` before it calls this.
     structured : bool
         Whether to try circulant graphs, Cayley graphs and lifts.
-    progress : callable, optional
-        Called for every better graph, with its value and the bound in words.
-    on_better : callable, optional
-        Called with the seconds since the beginning and the value of every better graph.
-
-    Returns
-    -------
-    LearnedGraph
-        After Ctrl-C and time limits, the best so far.
+    progress, on_better : callable, optional
+        Called for every better graph: with progress in words; with the seconds since the start and its value.
 
     Raises
     ------
-    InputError
-        If the objective is unknown or a number out of range, or time was up before there was any graph.
     GraphError
         If no connected graph meets the limits, or none is found; the message names the limit.
-
-    References
-    ----------
-    .. [1] M. Jameel, S. Jawed, L. Schmidt-Thieme, "Optimal topology search for fast model averaging in decentralized
-       parallel SGD", PAKDD 2020.
 
     Examples
     --------
@@ -236,7 +225,6 @@ class _Searches:
     at_most: float  # a cost that need not be beaten
 
     def __call__(self, number: int, deadline: float, report: Report) -> None:
-        """Run one of them."""
         objective = objective_of(self.objective)
         rng = np.random.default_rng([self.seed, number])
         start, cycles, wide, how = None, 2, WIDE, "local search"
@@ -268,13 +256,6 @@ class _Searches:
         most, fewest = self.limits.most_edges, self.limits.fewest_edges
         if fewest == most or self.objective not in FEWER:
             return self.limits
-        degrees = self.limits.degrees
-        if degrees.min() < degrees.max() and rng.random() < 0.5:  # hubs can do harm, too
-            lower = max(2, int(degrees.min())) + int(rng.geometric(0.5)) - 1
-            capped = replace(self.limits, max_degree=np.minimum(degrees, lower))
-            with suppress(GraphError):
-                capped.require()
-                return capped
         edges = max(fewest, most - int(rng.geometric(0.5)))
         return replace(self.limits, edges=edges, min_edges=edges)
 

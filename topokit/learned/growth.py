@@ -104,15 +104,8 @@ def greedy_edges(
         Pairs that may be added, as a mask or one by one; all by default.
     max_degree : int or ndarray of int, shape (n,), optional
         Largest degree, of all nodes or of each.
-    deadline : float, optional
-        Value of time.monotonic() at which to stop.
-    tell : callable, optional
-        Called with progress.
-
-    Raises
-    ------
-    InputError
-        If an edge is invalid or given twice, a node has more edges than it may have, or there are too many nodes.
+    deadline, tell
+        The value of `time.monotonic` at which to stop, and a callback for progress.
 
     Notes
     -----
@@ -190,12 +183,11 @@ def fiedler_upper_bound(
 
     Parameters
     ----------
-    edges, nodes, k, allowed, max_degree, tell
-        As in `greedy_edges`, but at most 2,000 nodes: 50 take seconds, 100 a minute or more.
-    tolerance : float, default 1e-6
+    edges, nodes, k, allowed, max_degree, deadline, tell
+        As in `greedy_edges`, but at most 2,000 nodes: 50 take seconds, 100 a minute or more. A bound that the deadline
+        cuts short still holds, but is larger.
+    tolerance : float
         Relative duality gap at which to stop.
-    deadline : float, optional
-        Value of time.monotonic() at which to stop. The bound holds all the same, but is larger.
 
     Examples
     --------

@@ -79,12 +79,8 @@ def _single(removed: IntArray | int, added: IntArray | int) -> Moves:
 
 def _swaps(state: State, limits: Limits, rng: np.random.Generator, most: int) -> Moves:
     """Edges a-b and x-y become a-x and b-y."""
-    m = len(state.edges)
-    if m * (m - 1) // 2 <= most // 2:
-        i, j = np.triu_indices(m, 1)
-    else:
-        i, j = rng.integers(m, size=(2, most // 2))
-        i, j = i[i != j], j[i != j]
+    i, j = _some(rng, len(state.edges), len(state.edges), most)
+    i, j = i[i < j], j[i < j]
     a, b = np.tile(state.edges[i], (2, 1)).T
     x, y = np.concatenate((state.edges[j], state.edges[j, ::-1])).T
     taken = state.adjacency | ~limits.pairs  # the diagonal, too

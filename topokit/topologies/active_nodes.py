@@ -9,13 +9,16 @@ s^2 = sigma^2 + zeta^2: more active nodes average more gradients, (n - k)/(n - 1
 n nodes without replacement, but mix more slowly. For one matrix with squared contraction 1 - p, h_k = 1/p and h_k - 1 =
 (1 - p)/p, in which form the bound is known; it is exactly 0 on the complete graph, which leaves no disagreement. A
 period of tau rounds has tau/p in the place of 1/p. The best k balances the first two terms; it grows slowly with T.
+
+The bound is that of Takezawa and Stich, "Scalable Decentralized Learning with Teleportation", ICLR 2025; tau/p is from
+Koloskova et al., "A Unified Theory of Decentralized SGD with Changing Topology and Local Updates", ICML 2020.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from math import ceil, isfinite, pi
+from math import ceil, inf, pi
 
 import numpy as np
 
@@ -150,9 +153,7 @@ def conclusion(found: Sequence[ActiveNodes]) -> str:
 
 
 def candidate_plan(nodes: int) -> CandidatePlan:
-    """Return the numbers of active nodes of a search that costs two runs: 1, 2, 4, ... 2^m at once, then n.
-
-    See `topokit.topologies.search_plan`.
+    """Return the numbers of active nodes of a search that costs two runs: those of `search_plan` at once, then n.
 
     Examples
     --------
@@ -183,20 +184,12 @@ def optimal_active_nodes(
     ----------
     inner : str, default "ring"
         Topology among the active nodes, as in `topokit.topologies.teleportation`.
-    iterations : int
-        T, at least 1.
-    smoothness, initial_gap : float, default 1.0
-        L and r0 = f(x0) - f*.
+    iterations, smoothness, initial_gap
+        T, L and r0 = f(x0) - f*.
     noise, heterogeneity : float, default 1.0
         sigma and zeta, standard deviations of gradients within and between nodes; not both 0.
     seed : int, default 0
         Of inner graphs that are drawn at random.
-
-    References
-    ----------
-    .. [1] Y. Takezawa, S. U. Stich, "Scalable Decentralized Learning with Teleportation", ICLR 2025.
-    .. [2] A. Koloskova, N. Loizou, S. Boreiri, M. Jaggi, S. U. Stich, "A Unified Theory of Decentralized SGD with
-       Changing Topology and Local Updates", ICML 2020.
 
     Examples
     --------
@@ -204,18 +197,13 @@ def optimal_active_nodes(
     >>> found.active, found.closed_form, found.growth
     (18, 26, 'T^(1/7)')
     """
-    for name, value, positive in (
-        ("the number of nodes", nodes, True),
-        ("the number of iterations", iterations, True),
-        ("smoothness", smoothness, True),
-        ("initial_gap", initial_gap, True),
-        ("noise", noise, False),
-        ("heterogeneity", heterogeneity, False),
-    ):
-        if not (isfinite(value) and (value > 0 if positive else value >= 0)):
-            raise InputError(
-                f"{name} must be {'a positive number' if positive else 'a nonnegative number'}, got {value}"
-            )
+    counted = {"the number of nodes": nodes, "the number of iterations": iterations}
+    for name, value in {**counted, "smoothness": smoothness, "initial_gap": initial_gap}.items():
+        if not 0 < value < inf:
+            raise InputError(f"{name} must be a positive number, got {value}")
+    for name, value in (("noise", noise), ("heterogeneity", heterogeneity)):
+        if not 0 <= value < inf:
+            raise InputError(f"{name} must be a nonnegative number, got {value}")
     if noise == heterogeneity == 0:
         raise InputError("noise and heterogeneity are both 0: without either, one active node is as good as many")
     times, left_out = inner_mixing(inner, nodes, seed)

@@ -18,6 +18,7 @@ from topokit.kinds.kind import Part, means_within, round_of_parts
 from topokit.matrix import MixingMatrix
 from topokit.matrix.factors import fewest_factors, floor_log, smooth_part
 from topokit.registry import Numbered, Promise, topology
+from topokit.topologies.common import kronecker
 from topokit.topologies.hypercuboid import cliques, hyper_cuboid_rounds
 
 
@@ -91,43 +92,28 @@ def _simple_base(nodes: int, peers: int) -> list[MixingMatrix]:
     return [round_of_parts(nodes, parts) for parts in rounds]
 
 
-def _side_by_side(W: MixingMatrix, times: int) -> MixingMatrix:
-    """Let so many groups of consecutive nodes run the same round."""
-    first = W.nodes * np.arange(times).repeat(W.nonzeros)
-    each = np.tile(np.arange(W.nonzeros), times)
-    return W.between(W.nodes * times, first + W.target[each], first + W.source[each], each)
+def _length(nodes: int, peers: int, smooth: int) -> int:
+    """Count the rounds of Simple Base of n / smooth nodes, and of a hyper-hypercube of `smooth` nodes.
 
-
-def _simple_length(nodes: int, peers: int) -> int:
-    """Count the rounds of Simple Base: 2 p + 1 + [a >= 2], a (k+1)^p the leading digit, where n is not smooth."""
-    if smooth_part(nodes, peers + 1) == nodes:
-        return len(fewest_factors(nodes, peers + 1))
-    leading = _node_sets(nodes, peers + 1)[0]
-    return 2 * len(fewest_factors(leading.block, peers + 1)) + 1 + (leading.blocks >= 2)
+    Where its nodes are not smooth, Simple Base has 2 p + 1 + [a >= 2] rounds, a (k+1)^p their leading digit.
+    """
+    rest, base = nodes // smooth, peers + 1
+    if smooth_part(rest, base) == rest:
+        return len(fewest_factors(nodes, base))
+    leading = _node_sets(rest, base)[0]
+    return 2 * floor_log(rest, base) + 1 + (leading.blocks >= 2) + len(fewest_factors(smooth, base))
 
 
 def _smooth_part_used(nodes: int, peers: int) -> int:
     """Return the divisor of n that Base leaves to a hyper-hypercube: the smooth part, or 1 where that is longer."""
-    smooth = smooth_part(nodes, peers + 1)
-    length = _simple_length(nodes // smooth, peers) + len(fewest_factors(smooth, peers + 1))
-    return smooth if length <= _simple_length(nodes, peers) else 1
+    return min(smooth_part(nodes, peers + 1), 1, key=lambda smooth: _length(nodes, peers, smooth))
 
 
-def _degree(nodes: int, peers: int) -> int:
-    """Where n is not smooth, the largest blocks end by averaging in cliques of k + 1."""
-    if smooth_part(nodes, peers + 1) < nodes:
-        return peers
-    return fewest_factors(nodes, peers + 1)[-1] - 1
-
-
-def _simple_promise(nodes: int, peers: int = 1) -> Promise:
-    return Promise(degree=_degree(nodes, peers), period=_simple_length(nodes, peers), exact=True)
-
-
-def _promise(nodes: int, peers: int = 1) -> Promise:
-    smooth = _smooth_part_used(nodes, peers)
-    period = _simple_length(nodes // smooth, peers) + len(fewest_factors(smooth, peers + 1))
-    return Promise(degree=_degree(nodes, peers), period=period, exact=True)
+def _promise(nodes: int, peers: int, smooth: int) -> Promise:
+    """Describe Simple Base of n / smooth nodes, followed by a hyper-hypercube of `smooth` nodes."""
+    # Where n is not smooth, the largest blocks end by averaging in cliques of k + 1.
+    degree = peers if smooth_part(nodes, peers + 1) < nodes else fewest_factors(nodes, peers + 1)[-1] - 1
+    return Promise(degree=degree, period=_length(nodes, peers, smooth), exact=True)
 
 
 @topology(
@@ -138,7 +124,7 @@ def _promise(nodes: int, peers: int = 1) -> Promise:
     degree="<= peers",
     period="<= 2 log_(peers+1) n + 2",
     exact="always",
-    promise=_promise,
+    promise=lambda nodes, peers=1: _promise(nodes, peers, _smooth_part_used(nodes, peers)),
     numbered=Numbered("peers", 1),
     least={"peers": 1},
 )
@@ -166,7 +152,7 @@ def base_graph(nodes: int, peers: int = 1) -> tuple[MixingMatrix, ...]:
     """
     smooth = _smooth_part_used(nodes, peers)
     rest = nodes // smooth
-    within = [_side_by_side(W, smooth) for W in _simple_base(rest, peers)] if rest > 1 else []
+    within = [kronecker(smooth, W, 1) for W in _simple_base(rest, peers)] if rest > 1 else []
     return (*within, *hyper_cuboid_rounds(fewest_factors(smooth, peers + 1), stride=rest))
 
 
@@ -178,7 +164,7 @@ def base_graph(nodes: int, peers: int = 1) -> tuple[MixingMatrix, ...]:
     degree="<= peers",
     period="<= 2 log_(peers+1) n + 2",
     exact="always",
-    promise=_simple_promise,
+    promise=lambda nodes, peers=1: _promise(nodes, peers, 1),
     numbered=Numbered("peers", 1),
     least={"peers": 1},
     ranked=False,  # base is never longer

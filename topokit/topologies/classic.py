@@ -38,7 +38,6 @@ def circulant_edges(nodes: int, offsets: Sequence[int], directed: bool = False) 
 
 
 def _no_circulant(nodes: int, offsets: Sequence[int] | None = None, directed: bool = False) -> str | None:
-    del directed
     if offsets is None:
         return "needs offsets, the distances of neighbours such as 1,3, besides the number of nodes"
     try:

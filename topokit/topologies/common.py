@@ -1,7 +1,8 @@
-"""What several families need: edges in order, sides of rectangles, and circulant rounds with exact weights."""
+"""What several families need: edges in order, sides of rectangles, circulant rounds and Kronecker products."""
 
 from __future__ import annotations
 
+from dataclasses import replace
 from math import ceil, isqrt, log10, prod
 from typing import Any
 
@@ -42,6 +43,15 @@ def circulant(nodes: int, offsets: ArrayLike, numerator: ArrayLike = 1, denomina
     return MixingMatrix.from_quotients(
         nodes, own.repeat(distance.size), source, weight.ravel(), denominator or distance.size
     )
+
+
+def kronecker(outer: int, W: MixingMatrix, inner: int) -> MixingMatrix:
+    """Return I_outer (x) W (x) I_inner, as exactly as W is known: copies of a round side by side."""
+    number = np.arange(outer * W.nodes * inner).reshape(outer, W.nodes, inner)
+    if W.filter is not None and outer == 1:
+        return MixingMatrix.from_filter(number.size, replace(W.filter, shift=W.filter.shift * inner))
+    each = np.tile(np.arange(W.nonzeros).repeat(inner), outer)
+    return W.between(number.size, number[:, W.target].ravel(), number[:, W.source].ravel(), each)
 
 
 def six_decimals(values: FloatArray) -> FloatArray:

@@ -22,20 +22,9 @@ ROUNDING = 1e-9  # norms closer than this are taken as equal: noise of the trans
 def equistatic_shifts(nodes: int, epsilon: float, failure: float) -> int:
     """Return a number of shifts that makes ||W - J||_2 < epsilon likely: M = floor(8 ln(2n/P) / (3 epsilon^2)).
 
-    It is a bound for one draw, and far from tight: d-equistatic of 300 nodes has a norm of 0.44 on average with 28
-    shifts, where this rule asks for 92 to be below 0.5.
-
-    Parameters
-    ----------
-    epsilon : float
-        Norm wanted, more than 0 and less than 1.
-    failure : float
-        Probability P that a draw misses it, more than 0 and less than 1.
-
-    References
-    ----------
-    .. [1] Z. Song, W. Li, K. Jin, L. Shi, M. Yan, W. Yin, K. Yuan, "Communication-Efficient Topologies for
-       Decentralized Learning with O(1) Consensus Rate", NeurIPS 2022.
+    P is the probability of `failure`; it and epsilon are between 0 and 1. The rule is that of Song et al. 2022 (arXiv
+    2210.07881). It is a bound for one draw, and far from tight: d-equistatic of 300 nodes has a norm of 0.44 on average
+    with 28 shifts, where this rule asks for 92 to be below 0.5.
 
     Examples
     --------

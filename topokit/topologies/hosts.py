@@ -5,14 +5,13 @@ Node number = host * (GPUs per host) + local rank, as launchers number their ran
 
 from __future__ import annotations
 
-from dataclasses import replace
 from math import lcm
 
 import numpy as np
 
 from topokit.matrix import MixingMatrix
 from topokit.registry import TOPOLOGIES, Promise, topology
-from topokit.topologies.common import no_rectangle, rectangle
+from topokit.topologies.common import kronecker, no_rectangle, rectangle
 from topokit.topologies.hypercuboid import hyper_cuboid_rounds
 from topokit.topologies.underlying import rounds_obstacle, underlying_rounds
 
@@ -80,16 +79,8 @@ def two_level(
     """
     hosts, gpus = rectangle(nodes, hosts, gpus)
     inside = hyper_cuboid_rounds((gpus, hosts))[0]
-    return tuple(W for between in underlying_rounds(hosts, outer, seed=0) for W in (inside, _lifted(between, gpus)))
-
-
-def _lifted(W: MixingMatrix, gpus: int) -> MixingMatrix:
-    """Return W (x) I_G, as exactly as W is known."""
-    nodes = W.nodes * gpus
-    if W.filter is not None:
-        return MixingMatrix.from_filter(nodes, replace(W.filter, shift=W.filter.shift * gpus))
-    each, rank = np.arange(W.nonzeros).repeat(gpus), np.tile(np.arange(gpus), W.nonzeros)
-    return W.between(nodes, W.target[each] * gpus + rank, W.source[each] * gpus + rank, each)
+    between = (kronecker(1, W, gpus) for W in underlying_rounds(hosts, outer, seed=0))
+    return tuple(W for lifted in between for W in (inside, lifted))
 
 
 def _distances(hosts: int, gpus: int) -> tuple[int, int]:

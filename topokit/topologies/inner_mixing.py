@@ -23,9 +23,7 @@ ITERATIVE_FROM = 100  # nodes from which norms are found by iteration
 
 
 @lru_cache(maxsize=32)
-def inner_mixing(
-    name: str, nodes: int, seed: int = 0, max_work: float = MAX_WORK
-) -> tuple[FloatArray, tuple[int, ...]]:
+def inner_mixing(name: str, nodes: int, seed: int = 0) -> tuple[FloatArray, tuple[int, ...]]:
     """Return the effective mixing times h_1 ... h_n of a topology, and the sizes that would take too long.
 
     A time is infinite where there is no such topology, where it does not contract, and where it was left out. The work
@@ -38,17 +36,17 @@ def inner_mixing(
     sizes = [k for k in range(2, nodes + 1) if entry.obstacle(k, **parameters) is None]
     for k in sizes[:1]:
         underlying_rounds(k, name, seed)  # refuses two states a node
-    missing = []
+    missing, work_left = [], MAX_WORK
     for k in sorted(sizes, key=lambda k: (k & (k - 1) != 0 and k != nodes, k)):
         promise = None if entry.promise is None else entry.promise(k, **parameters)
         if promise is not None and promise.exact and promise.period is not None:
             times[k - 1] = promise.period
             continue
         work = FORMULA_WORK * k if name in CLOSED_FORMS else BUILD_WORK * k + float(k) ** 2 * min(k, ITERATIVE_FROM)
-        if work > max_work:
+        if work > work_left:
             missing.append(k)
             continue
-        max_work -= work
+        work_left -= work
         try:
             if name in CLOSED_FORMS:
                 times[k - 1] = CLOSED_FORMS[name](k)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import operator
 from collections.abc import Sequence
 from fractions import Fraction
+from typing import Any
 
 from topokit.errors import InputError
 from topokit.kinds import Teleport
@@ -17,11 +18,8 @@ def search_plan(nodes: int) -> tuple[int, ...]:
     """Return the numbers of active nodes that are tried at once in the search for the best: 1, 2, 4, ... 2^m.
 
     m = floor(log2(n + 1)) - 1, so that all of them together are at most n, and 2^m is at least (n + 1)/4. Some
-    candidate is within a factor of 2 of every number up to 2^(m + 1); n itself takes a run of its own.
-
-    References
-    ----------
-    .. [1] Y. Takezawa, S. U. Stich, "Scalable Decentralized Learning with Teleportation", ICLR 2025.
+    candidate is within a factor of 2 of every number up to 2^(m + 1); n itself takes a run of its own. The search
+    is that of Takezawa and Stich, "Scalable Decentralized Learning with Teleportation", ICLR 2025.
 
     Examples
     --------
@@ -43,9 +41,7 @@ def _teams(active: Sequence[int] | int) -> tuple[int, ...]:
     return teams
 
 
-def _no_teleportation(
-    nodes: int, active: Sequence[int] | None = None, inner: str = "base-2", seed: int = 0
-) -> str | None:
+def _no_teleportation(nodes: int, active: Sequence[int] | None = None, inner: str = "base-2", **_: Any) -> str | None:
     if active is None:
         return "needs active, the number of active nodes such as 4 or 1,2,4, besides the number of nodes"
     teams = _teams(active)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from inspect import Parameter
 from typing import Any
 
 import networkx as nx
@@ -21,7 +20,7 @@ def graph_obstacle(nodes: int, graph: str | Graph) -> str | None:
         size = graph.number_of_nodes()
         return None if nodes == size else f"on a graph of {size} nodes needs {size}"
     entry, parameters = _graph_family(graph)
-    reason = entry.obstacle(nodes, **parameters)
+    reason = entry.obstacle(nodes, **entry.arguments(parameters))
     return None if reason is None else f"on {graph} {reason}"
 
 
@@ -29,7 +28,7 @@ def underlying_graph(nodes: int, graph: str | Graph, seed: int, what: str) -> Gr
     """Check a graph, or build the topology of that name; `what` names its use in messages."""
     if isinstance(graph, str):
         entry, parameters = _graph_family(graph)
-        built = entry.build(nodes, **parameters, **_seeded(entry, seed))
+        built = entry.build(nodes, **entry.arguments(parameters, seed))
         assert isinstance(built, nx.Graph)
         return built
     if graph.is_directed():
@@ -44,16 +43,16 @@ def underlying_graph(nodes: int, graph: str | Graph, seed: int, what: str) -> Gr
 
 def rounds_obstacle(nodes: int, name: str) -> str | None:
     """Say why the topology of this name has no rounds for this many nodes, or give None."""
-    entry, parameters = _without_choice(name)
+    entry, parameters = TOPOLOGIES.resolve(name)
     if entry.kind == "random":
         raise InputError(f"a static topology or a sequence is needed, but the rounds of {name} are drawn at random")
-    return entry.obstacle(nodes, **parameters)
+    return entry.obstacle(nodes, **entry.arguments(parameters))
 
 
 def underlying_rounds(nodes: int, name: str, seed: int) -> tuple[MixingMatrix, ...]:
     """Build one period of the topology of this name, graphs with the weights that suit them."""
     entry, parameters = TOPOLOGIES.resolve(name)
-    built = entry.build(nodes, **parameters, **_seeded(entry, seed))
+    built = entry.build(nodes, **entry.arguments(parameters, seed))
     if isinstance(built, nx.Graph):
         return (WEIGHTS[entry.weights or "metropolis-hastings"].build(built),)
     if isinstance(built, Cyclic) and built.copies == 1 and built.mixing == "doubly-stochastic":
@@ -68,20 +67,7 @@ def underlying_rounds(nodes: int, name: str, seed: int) -> tuple[MixingMatrix, .
 def _graph_family(name: Any) -> tuple[Topology, dict[str, Any]]:
     if not isinstance(name, str):
         raise InputError(f"the graph must be a networkx graph or the name of a topology, got {type(name).__name__}")
-    entry, parameters = _without_choice(name)
+    entry, parameters = TOPOLOGIES.resolve(name)
     if not entry.leaves_weights or entry.directed:
         raise InputError(f"the graph must be an undirected static topology such as ring or erdos-renyi, {name} is none")
     return entry, parameters
-
-
-def _without_choice(name: str) -> tuple[Topology, dict[str, Any]]:
-    """Resolve the name of a topology that can be built from its name and a number of nodes alone."""
-    entry, parameters = TOPOLOGIES.resolve(name)
-    missing = [key for key, default in {**entry.parameters, **parameters}.items() if default is Parameter.empty]
-    if missing:
-        raise InputError(f"{name} needs a value for {missing[0]!r}: take a topology that needs none")
-    return entry, parameters
-
-
-def _seeded(entry: Topology, seed: int) -> dict[str, int]:
-    return {"seed": seed} if "seed" in entry.parameters else {}

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from dataclasses import dataclass
 from fractions import Fraction
 from functools import cache
 from itertools import combinations
@@ -53,6 +54,9 @@ def host_sequence(
 ) -> LearnedSequence:
     """Search for the sequence that shrinks errors 1000-fold in the fewest seconds on a network of hosts.
 
+    The period starts and ends with averages inside the hosts. The result has `seconds`, and the hosts' exchanges among
+    its `details`. Where weights may be negative, `amplification` tells how much a single round can enlarge errors.
+
     Parameters
     ----------
     message_bytes : str or float
@@ -68,20 +72,10 @@ def host_sequence(
     seed, deadline, tell, on_better
         As in `learn_sequence`.
 
-    Returns
-    -------
-    LearnedSequence
-        With `seconds`, and the hosts' exchanges among the `details`. After Ctrl-C, the best so far.
-
     Raises
     ------
     InputError
         If the allowed pairs with links both ways are not all of those inside hosts, or do not connect the hosts.
-
-    Notes
-    -----
-    The period starts and ends with averages inside the hosts. Where weights may be negative, `amplification` tells how
-    much a single round can enlarge errors; before an average has been made inside a host, it does.
 
     Examples
     --------
@@ -103,18 +97,21 @@ def host_sequence(
     return found.result()
 
 
+@dataclass
 class _HostSearch:
-    def __init__(
-        self,
-        network: Network,
-        size: float,
-        most: int,
-        allowed: BoolArray | None,
-        nonnegative: bool,
-        found: BestSequence,
-    ) -> None:
-        self.network, self.size, self.most, self.nonnegative, self.found = network, size, most, nonnegative, found
-        self.links = exchange_seconds(network, size, allowed)
+    """The search on one network; a node has at `most` so many peers in a round."""
+
+    network: Network
+    size: float
+    most: int
+    allowed: BoolArray | None
+    nonnegative: bool
+    found: BestSequence
+
+    def __post_init__(self) -> None:
+        network = self.network
+        self.seconds, self.fastest = cache(self._seconds), cache(self._fastest)
+        self.links = exchange_seconds(network, self.size, self.allowed)
         self.joined = np.isfinite(self.links)
         self.masses = [len(host.nodes) for host in network.hosts]
         hosts = len(self.masses)
@@ -143,15 +140,15 @@ class _HostSearch:
 
         def rounds(order: IntArray) -> Rounds:
             self.found.evaluations += 1
-            return tiers(fastest_first[order].tolist(), self.masses, kinds, self._seconds)
+            return tiers(fastest_first[order].tolist(), self.masses, kinds, self.seconds)
 
         def cost(order: IntArray) -> tuple[float, float]:
-            return sum(map(self._seconds, rounds(order))), 0.0
+            return sum(map(self.seconds, rounds(order))), 0.0
 
         order, swaps = np.arange(hosts), steps // hosts**2 * hosts  # orders of many hosts take long
         try:
-            for found in random_swaps(order, order, cost, np.random.default_rng(seed), swaps, self.found.deadline):
-                order = found.place
+            for better, _ in random_swaps(order, order, cost, np.random.default_rng(seed), swaps, self.found.deadline):
+                order = better
         finally:  # after Ctrl-C, too
             if math.isfinite(cost(order)[0]):
                 self._try(rounds(order))
@@ -162,7 +159,6 @@ class _HostSearch:
                 SequenceSearch(best, self.between, 1, self.nonnegative, seed, steps).shortest()
                 self._try(exchanges_of(best.best.rounds, range(hosts), self.masses))
 
-    @cache  # noqa: B019, the search is gone soon
     def _seconds(self, exchanges: tuple[Exchange, ...]) -> float:
         """Predict a round of exchanges between hosts, each by the fastest link there is, and the averages inside."""
         if not exchanges:
@@ -173,12 +169,11 @@ class _HostSearch:
         crowded = self.nonnegative and (moved > self.lanes + 1e-9).any()
         if crowded or not self.between[*hosts.T].all() or (busy > self.lanes * self.most).any():
             return math.inf
-        one, other = np.array([self._fastest(a, b) for a, b in hosts.tolist()]).T
+        one, other = np.array([self.fastest(a, b) for a, b in hosts.tolist()]).T
         sizes = [self.size * count for count in lanes]
         seconds = message_seconds(self.network, np.append(one, other), np.append(other, one), sizes * 2).seconds
         return seconds + self.inside_seconds
 
-    @cache  # noqa: B019
     def _fastest(self, a: int, b: int) -> tuple[int, int]:
         """Return the nodes of two hosts with the fastest link."""
         one, other = (np.array(self.network.hosts[k].nodes) for k in (a, b))

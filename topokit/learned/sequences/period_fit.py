@@ -135,7 +135,7 @@ def exact_weights(
             if good:
                 w = found
                 break
-    fractions = [[_fraction(float(x)) for x in row] for row in w]
+    fractions = [[Fraction(float(x)).limit_denominator(LARGEST_DENOMINATOR) for x in row] for row in w]
     off = np.array([[float(f) for f in row] for row in fractions]) - w
     return w, fractions if (np.abs(off) < ROUNDING).all() else None
 
@@ -149,15 +149,6 @@ def _most_movable(D: FloatArray, w: FloatArray, free: BoolArray) -> tuple[int, i
         return None
     t, e = divmod(int(which[(null * null).sum(axis=1).argmax()]), w.shape[1])
     return t, e
-
-
-def _fraction(value: float) -> Fraction:
-    """Return the simplest fraction within rounding."""
-    for largest in (12, 100, 1000, LARGEST_DENOMINATOR):
-        found = Fraction(value).limit_denominator(largest)
-        if abs(float(found) - value) < ROUNDING:
-            return found
-    return found
 
 
 def _simple_fractions(value: float, low: float, high: float) -> list[float]:

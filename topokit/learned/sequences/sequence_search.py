@@ -18,6 +18,7 @@ from topokit.learned.sequences.learned_sequence import BestSequence, LearnedSequ
 from topokit.learned.sequences.period_fit import exact_weights, rounds_of
 from topokit.matrix import BoolArray, FloatArray, IntArray, MixingMatrix
 from topokit.topologies import base_graph
+from topokit.topologies.common import kronecker
 from topokit.topologies.euclid import euclid_sequence
 from topokit.weights.optimal.period import period_weights
 
@@ -80,7 +81,9 @@ class SequenceSearch:
                 factor = replace(self, found=BestSequence(self.found.deadline), allowed=~np.eye(size, dtype=np.bool_))
                 parts.append(factor.shortest().rounds)
                 self.found.evaluations += factor.found.evaluations
-            self._offer(side_by_side(*parts), f"product of {a} x {b}")
+            # Groups of b consecutive nodes average, then the a nodes of equal number in their groups.
+            rounds = (*(kronecker(a, W, 1) for W in parts[1]), *(kronecker(1, W, b) for W in parts[0]))
+            self._offer(rounds, f"product of {a} x {b}")
 
     def of_period(self, period: int) -> LearnedSequence:
         """Search among sequences of so many rounds: for one that is exact, then for one that shrinks errors most."""
@@ -160,19 +163,3 @@ def colour_rounds(allowed: BoolArray, degree: int, period: int | None) -> tuple[
         return None
     rounds = [pair_averages(len(allowed), edges, Fraction(1, degree + 1)) for edges in groups]
     return tuple(rounds[k % len(rounds)] for k in range(period or len(rounds)))
-
-
-def side_by_side(outer: tuple[MixingMatrix, ...], inner: tuple[MixingMatrix, ...]) -> tuple[MixingMatrix, ...]:
-    """Let groups of consecutive nodes run the inner rounds, then nodes of equal number in their groups the outer ones.
-
-    Exact if both are.
-    """
-    a, b = np.arange(outer[0].nodes), np.arange(inner[0].nodes)
-    return (*(_copied(W, a * b.size, 1) for W in inner), *(_copied(W, b, b.size) for W in outer))
-
-
-def _copied(W: MixingMatrix, starts: IntArray, stride: int) -> MixingMatrix:
-    """Repeat a round: copy c acts on the nodes starts[c] + stride * i."""
-    each, first = np.tile(np.arange(W.nonzeros), starts.size), np.repeat(starts, W.nonzeros)
-    nodes = starts.size * W.nodes
-    return W.between(nodes, first + stride * W.target[each], first + stride * W.source[each], each)

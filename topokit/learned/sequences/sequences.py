@@ -45,18 +45,14 @@ def learn_sequence(
 
     Parameters
     ----------
-    nodes : int
-        Number of nodes n, at least 2.
     degree : int, default 1
         Most peers of a node in a round; with one, rounds are matchings.
     period : int, optional
         Number of rounds. By default, as few as average exactly; where none do, those that shrink errors most a round.
     allowed : ndarray of bool, shape (n, n), optional
         Symmetric: which pairs may exchange. By default all.
-    network : Network, optional
+    network, message_bytes : optional
         Search for the fewest seconds that shrink errors 1000-fold instead; see `host_sequence`.
-    message_bytes : str or float, optional
-        Size of one vector, with a network.
     weights : {"free", "equal"}
         Whether every edge has a weight of its own, or all 1/(degree + 1): pairs take their mean.
     nonnegative : bool, default True
@@ -66,12 +62,8 @@ def learn_sequence(
         too few to be exact, that shrinks errors more. Needs a period.
     steps : int, optional
         Steps of simulated annealing for each period that is tried: 1000 by default, and 400 among hosts.
-    deadline : float
-        A time of `time.monotonic`.
-    tell : callable, optional
-        Called with progress.
-    on_better : callable, optional
-        Called with every sequence that is better than those before.
+    deadline, tell, on_better
+        The value of `time.monotonic` at which to stop; callbacks for progress, and for every better sequence.
 
     Returns
     -------
@@ -82,8 +74,6 @@ def learn_sequence(
 
     Raises
     ------
-    InputError
-        If a number is out of range, or the mask is not symmetric.
     GraphError
         If the allowed pairs, or those of them that have links both ways, leave the nodes disconnected.
 
