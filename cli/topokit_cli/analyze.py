@@ -75,10 +75,13 @@ def analyze(
     networks = [network.read(schedule.nodes) for schedule in schedules]
     if network.model_size is not None and network.given is None:
         refuse("--model-size", "give --bandwidth too, or a links file (--links)")
-    reports = [topokit.analyze(schedule, label, seed=seed) for label, schedule in named.items()]
-    for schedule, hosts, report in zip(schedules, networks, reports, strict=True):
+    reports = []
+    for (label, schedule), hosts in zip(named.items(), networks, strict=True):
+        report = topokit.analyze(schedule, label, seed=seed)
         if hosts is not None:
-            report.more["prediction"] = predict(schedule, hosts, network.model_size or "", report=report)
+            report = report.having(prediction=predict(schedule, hosts, network.model_size or "", report=report))
+        reports.append(report)
+    for report in reports:
         if json:
             out.json(report.to_dict())
         else:

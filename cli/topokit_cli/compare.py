@@ -148,10 +148,9 @@ def compare(
     if json:
         out.json(table.rows if swept or columns else [row.to_dict() for row in table.compared], indent=2)
     elif csv:
-        from topokit.analysis.figures import columns_named
+        from topokit.analysis.comparison import EIGENVALUES
 
-        more = columns_named(["eigenvalues"]) if eigenvalues else ()
-        out.data(replace(table, columns=(*table.columns, *more)).to_csv())
+        out.data((replace(table, columns=(*table.columns, EIGENVALUES)) if eigenvalues else table).to_csv())
     elif latex:
         out.data(table.to_latex())
         if len(table.columns) > PAGE:

@@ -4,6 +4,7 @@ import json
 import re
 import shlex
 from base64 import b64decode
+from dataclasses import replace
 from html.parser import HTMLParser
 from itertools import pairwise
 
@@ -11,8 +12,7 @@ import networkx as nx
 import pytest
 
 from topokit import analyze
-from topokit.analysis.figures import verdict
-from topokit.analysis.report import Report
+from topokit.analysis.report import verdict
 from topokit.designer import design, design_graph
 from topokit.errors import InputError
 from topokit.page import PageEntry, render_page, save_page
@@ -119,7 +119,7 @@ def test_pictures_are_those_that_exist(pages):
     [
         ("base-2", 6, "Exact: after 4 rounds every node holds the average, proved."),
         ("ring", 16, "Not exact: disagreement shrinks by the factor 0.9493 a round, 1000 times in 133"),
-        ("random-matching", 6, "Rounds are drawn at random: the expected squared disagreement shrinks at least"),
+        ("random-matching", 6, "Rounds are random: the expected squared disagreement shrinks at least"),
         ("tree-push-pull", 7, "For push-pull methods: "),
     ],
 )
@@ -151,7 +151,7 @@ def test_names_and_notes_cannot_break_out():
         design("ring", 3).rounds,
         provenance={"topology": HOSTILE, "parameters": {HOSTILE: HOSTILE}, "labels": [HOSTILE]},
     )
-    report = Report(**{**vars(analyze(schedule, HOSTILE)), "notes": (HOSTILE,), "faults": {HOSTILE: HOSTILE}})
+    report = replace(analyze(schedule, HOSTILE), notes=(HOSTILE,), faults={HOSTILE: HOSTILE})
     page = Document(render_page([PageEntry(schedule, report)], title=HOSTILE))
     assert not page.all("script")
     assert len(page.all("img")) == 3

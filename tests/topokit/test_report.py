@@ -1,7 +1,10 @@
 """`topokit.analysis.report`: closed forms, and plain numpy as the second opinion."""
 
 import json
+import pickle
+from dataclasses import FrozenInstanceError, asdict, fields, replace
 from fractions import Fraction
+from functools import cached_property
 from math import cos, pi
 
 import networkx as nx
@@ -11,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from topokit import Report, compare
-from topokit.analysis import analyze, figures
+from topokit.analysis import analyze, analyzer, comparison, figures, rates
 from topokit.analysis import report as reporting
 from topokit.designer import design, design_graph
 from topokit.errors import ConvergenceError
@@ -148,7 +151,7 @@ def test_what_is_too_expensive_is_left_out_with_a_reason(monkeypatch):
     monkeypatch.setattr(reporting, "MAX_SIMULATED_WORK", 10)
     schedule = design("base-2", 6)
     with monkeypatch.context() as small:
-        small.setattr(reporting, "MAX_PROOF_WORK", 10)
+        small.setattr(rates, "MAX_PROOF_WORK", 10)
         report = analyze(schedule)
     assert (report.exact_averaging, report.simulated_rounds) == (None, None)
     assert report.contraction < 1e-12
@@ -162,7 +165,7 @@ def test_an_eigensolver_that_gives_up_leaves_a_note(monkeypatch):
     def give_up(_):
         raise ConvergenceError("the eigensolver gave up")
 
-    monkeypatch.setattr(reporting, "spectrum", give_up)
+    monkeypatch.setattr(rates, "spectrum", give_up)
     report = analyze(design("ring", 8))
     assert report.slem is None
     assert "the spectrum of a round is not known: the eigensolver gave up" in report.notes
@@ -190,7 +193,19 @@ def test_the_json_form_is_stable_and_finite():
         assert values["messages"].keys() == {"per_period", "per_round", "per_node_and_round", "to_shrink"}
         assert json.loads(json.dumps(values, allow_nan=False)) == values
         assert values["hash"] == schedule.content_hash
-        assert Report(**analyze(schedule).figures()) == analyze(schedule) != analyze(schedule, seed=1)
+
+
+@pytest.mark.parametrize("name", ["ring", "base-2", "random-matching"])
+def test_a_report_is_a_frozen_dataclass(name):
+    report = analyze(design(name, 6))
+    values = {field.name: getattr(report, field.name) for field in fields(Report)}
+    assert Report(**values) == pickle.loads(pickle.dumps(report)) == report != replace(report, seed=1)
+    assert (str(replace(report)), replace(report).to_dict()) == (str(report), report.to_dict())
+    assert asdict(report)["in_degree"]["max"] == report.in_degree.max
+    given = Report(**{key: value for key, value in values.items() if key not in ("rounds", "faults", "contraction")})
+    assert (given.rounds, given.faults, given.contraction) == ((), {}, None)
+    with pytest.raises(FrozenInstanceError):
+        report.slem = 0.0
 
 
 def test_a_random_schedule_reports_what_its_rules_say():
@@ -231,19 +246,17 @@ def test_push_sum_and_push_pull_are_told_apart():
     assert pulled.simulated_rounds is None
 
 
-def test_a_figure_is_added_by_one_entry(request):
-    def diameter(rule):
-        return nx.diameter(nx.from_numpy_array(rule.rounds[0].to_dense()))
+def test_a_figure_is_added_by_one_entry(request, monkeypatch):
+    @figures.lazy_dataclass()
+    class Longer(Report):
+        @cached_property
+        @figures.figure("diameter", figures.Column("diameter", "diameter", "$D$"), say="{} edges".format)
+        def diameter(self) -> int:
+            """Longest of the shortest paths."""
+            return nx.diameter(nx.from_numpy_array(self._cycle[0].to_dense()))
 
-    column = figures.Column("diameter", "diameter", "$D$", lambda r: r.more["diameter"])
-    entry = figures.Figure(
-        label="diameter",
-        meaning="Longest of the shortest ways between two nodes.",
-        say=lambda r: f"{r.more['diameter']} edges",
-        columns=[column],
-        measure=diameter,
-    )
-    figures.FIGURES.append(entry)
+    monkeypatch.setattr(analyzer, "Report", Longer)
+    monkeypatch.setattr(comparison, "Report", Longer)
     request.addfinalizer(figures.FIGURES.pop)
     schedule = design("ring", 9)
     report = analyze(schedule)
@@ -251,7 +264,7 @@ def test_a_figure_is_added_by_one_entry(request):
     assert report.to_dict()["diameter"] == 4
     page = render_page([PageEntry(schedule, report)])
     assert "4 edges" in page
-    assert entry.meaning in page
+    assert "Longest of the shortest paths." in page
     table = compare("ring", 9, columns=["diameter"])
     assert table.to_csv().splitlines() == ["name,diameter", "ring-9,4"]
     assert "$D$" in table.to_latex()

@@ -44,8 +44,9 @@ def test_only_what_is_asked_for_is_computed(monkeypatch):
     def refuse(*_, **__):
         pytest.fail("nobody asked for this")
 
-    for name in ("worst_case_rounds", "simulated_rounds", "fiedler_value", "eigenvalues"):
+    for name in ("worst_case_rounds", "simulated_rounds", "fiedler_value"):
         monkeypatch.setattr(report, name, refuse)
+    monkeypatch.setattr("topokit.analysis.rates.eigenvalues", refuse)
     assert len(topokit.compare("ring", [8, 16]).rows) == 2
     assert topokit.compare("ring", 8, columns=["gap", "symmetric"]).rows[0]["symmetric"] is True
 

@@ -56,20 +56,20 @@ def analyze(
     if isinstance(what, str | Path):
         what = as_schedule(what, nodes)
     if isinstance(what, Schedule):
-        report = Report.of(what.rule, name=name or what.name, seed=seed, hash=what.content_hash)
+        name, digest = name or what.name, what.content_hash
     else:
-        what = Schedule(Cyclic([MixingMatrix.from_matrix(what)]))
-        report = Report.of(what.rule, name=name or "matrix", seed=seed)
-    with located(report.name, ScheduleError):
-        report.optimality = check_optimality(what)
-    report.figures()
+        what, name, digest = Schedule(Cyclic([MixingMatrix.from_matrix(what)])), name or "matrix", None
+    with located(name, ScheduleError):
+        optimality = check_optimality(what)
+    report = Report.of(what.rule, name=name, seed=seed, hash=digest, optimality=optimality)
+    notes = list(report.figures()["notes"])
     if what.unchecked:
-        report.notes += (f"claims that would take too long to check: {', '.join(what.unchecked)}",)
+        notes.append(f"claims that would take too long to check: {', '.join(what.unchecked)}")
     for part, told in (("optimality", "weights"), ("search", "learned")):
         found = what.provenance.get(part)
-        if isinstance(found, Mapping) and "summary" in found and not (part == "optimality" and report.optimality):
-            report.notes += (f"{told}, as the file says: {found['summary']}",)
-    return report
+        if isinstance(found, Mapping) and "summary" in found and not (part == "optimality" and optimality):
+            notes.append(f"{told}, as the file says: {found['summary']}")
+    return report.having(notes=tuple(notes))
 
 
 def spectral_gap(matrix: MatrixLike | ScheduleLike, nodes: int | None = None) -> float:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache, cached_property
 from itertools import product
 from pathlib import Path
@@ -14,7 +14,7 @@ import networkx as nx
 from scipy import sparse
 
 from topokit.analysis.analyzer import analyze
-from topokit.analysis.figures import Cell, Column, columns_named
+from topokit.analysis.figures import Cell, Column
 from topokit.analysis.figures import columns as all_columns
 from topokit.analysis.report import Report
 from topokit.convergence.transient import transient_iterations
@@ -22,7 +22,7 @@ from topokit.designer import design, design_graph, was_interrupted
 from topokit.errors import GraphError, InputError, count
 from topokit.learned import LearnedGraph, Limits, graph_schedule, learn
 from topokit.matrix import Graph
-from topokit.network import Network, Prediction, bytes_per_node, parse_size, predict
+from topokit.network import Network, bytes_per_node, parse_size, predict
 from topokit.network.allreduce import Algorithm, linked_allreduce_seconds
 from topokit.registry import TOPOLOGIES, WEIGHTS
 from topokit.schedule import Schedule
@@ -35,31 +35,48 @@ UNLIKE = (
     "transient iterations of {} have a looser bound, over several rounds at once: compare only their growth with n "
     "to the other rows"
 )
+NAME = Column("name", "schedule", "topology", of_row=True)
+VARIED = (  # what may differ between schedules of one topology
+    Column("nodes", "nodes", "$n$"),
+    Column("weights", "weights", "weights", of_row=True),
+    Column("seed", "seed", "seed", of_row=True),
+)
+EIGENVALUES = Column("eigenvalues", "eigenvalues", "eigenvalues", "_eigenvalues_text")
 
 Comparable: TypeAlias = "str | Path | Schedule | Graph | sparse.sparray"
 
 
 @dataclass(frozen=True)
 class Compared:
-    """One row: a schedule's report, and what it costs on a network; or the all-reduce that it is held against.
-
-    prediction: None where no network was described
-    bytes_per_node: sent in a round; None where the size of a message is not known
-    cells: cells by key, for rows without a report
-    """
+    """One row: the cells that no report has, and a schedule with its report, unless it is an all-reduce."""
 
     name: str
+    cells: dict[str, Cell]
     report: Report | None = None
-    prediction: Prediction | None = None
-    bytes_per_node: float | None = None
-    cells: dict[str, Cell] | None = None
     schedule: Schedule | None = None
 
+    def cell(self, column: Column) -> Cell:
+        """Return a cell, None where there is nothing to say."""
+        return self.cells.get(column.key) if column.of_row or self.report is None else column.read(self.report)
+
     def to_dict(self) -> dict[str, Any]:
-        """Return the whole report as JSON values, with the prediction; the cells of an all-reduce."""
-        if self.report is None:
-            return dict(self.cells or {})
-        return self.report.to_dict() | ({} if self.prediction is None else {"prediction": self.prediction.to_dict()})
+        """Return the whole report as JSON values; the cells of an all-reduce."""
+        return dict(self.cells) if self.report is None else self.report.to_dict()
+
+
+def columns_named(keys: Sequence[str]) -> tuple[Column, ...]:
+    """Find columns by their keys or headings: by the whole, else by the beginning, else by a part."""
+    known = (NAME, *all_columns(), *VARIED, EIGENVALUES)
+    found = []
+    for key in keys:
+        for fits in (str.__eq__, str.startswith, str.__contains__):
+            if matches := [column for column in known if key and (fits(column.key, key) or fits(column.heading, key))]:
+                break
+        if len(matches) != 1:
+            problem = "several columns match" if matches else "there is no column"
+            raise InputError(f"{problem} {key!r}; the columns are {', '.join(each.key for each in matches or known)}")
+        found.append(matches[0])
+    return tuple(found)
 
 
 @dataclass(frozen=True)
@@ -82,7 +99,7 @@ class Comparison:
     @cached_property
     def rows(self) -> list[dict[str, Cell]]:
         """One row for each schedule: cells by the key of their column."""
-        return [{column.key: column.cell(row) for column in self.columns} for row in self.compared]
+        return [{column.key: row.cell(column) for column in self.columns} for row in self.compared]
 
     def to_csv(self) -> str:
         """Return the rows as CSV, numbers with all their digits."""
@@ -244,22 +261,20 @@ def compare(
     size, rows = None if message_bytes is None else parse_size(message_bytes, "the size of the model"), []
     for name, (_, _, schedule) in zip(names, made, strict=True):
         report = Report.of(schedule.rule, name=name, seed=seed) if chosen else analyze(schedule, name, seed=seed)
-        prediction = None
         if network is not None and size is not None:
             if schedule.nodes != network.nodes:
                 raise InputError(f"the network has {network.nodes} nodes, but {name} has {schedule.nodes}")
             prediction = predict(schedule, network, size, report=report)
-        sent = None if size is None else bytes_per_node(schedule, size).mean
-        rows.append(Compared(name, report, prediction, sent, schedule=schedule))
+            report = report.having(prediction=prediction)
+        cells = {key: schedule.provenance.get(key) for key in ("weights", "seed")}
+        cells |= {"name": name, "bytes_per_node": None if size is None else bytes_per_node(schedule, size).mean}
+        rows.append(Compared(name, cells, report, schedule))
         for column in chosen or ():
-            column.cell(rows[-1])  # computed now, so that the progress report is true
+            rows[-1].cell(column)  # computed now, so that the progress report is true
         tell("analysed", len(rows))
     if asked or not chosen:
         unlike = incomparable((row.name, row.report) for row in rows)
-        for report in (row.report for row in rows if row.report):
-            if (unit := report.transient) is not None:
-                scaled = transient_iterations(unit.nodes, unit.h, noise=sigma, heterogeneity=zeta)
-                report.transient = scaled if asked or report.name not in unlike else None
+        rows = [_with_transient(row, sigma, zeta, shown=asked or row.name not in unlike) for row in rows]
         if unlike:
             hidden = "" if asked else "; left out unless --columns names them"
             left_out.append(UNLIKE.format(", ".join(unlike)) + hidden)
@@ -267,13 +282,20 @@ def compare(
         if cells["seconds_per_round"] is None:
             left_out.append(f"{cells['name']} left out: the network has no link that it needs")
         else:
-            rows.append(Compared(str(cells["name"]), cells=cells))
-    chosen = chosen or tuple(column for column in all_columns() if any(column.cell(row) is not None for row in rows))
-    shown = ["name", "nodes", "weights", "seed"] if swept else ["name"]
-    shown += [column.key for column in chosen]
+            rows.append(Compared(str(cells["name"]), cells))
+    chosen = chosen or tuple(column for column in all_columns() if any(row.cell(column) is not None for row in rows))
+    shown = [NAME, *(VARIED if swept else ()), *chosen]
     if len({schedule.provenance.get("weights") for _, _, schedule in made} - {None}) > 1:
-        shown.append("weights")
-    return Comparison(tuple(rows), columns_named(list(dict.fromkeys(shown))), tuple(left_out))
+        shown += columns_named(["weights"])
+    return Comparison(tuple(rows), tuple(dict.fromkeys(shown)), tuple(left_out))
+
+
+def _with_transient(row: Compared, sigma: float, zeta: float, *, shown: bool) -> Compared:
+    """Return a row with the transient iterations for these constants, or without any."""
+    if row.report is None or (unit := row.report.transient) is None:
+        return row
+    scaled = transient_iterations(unit.nodes, unit.h, noise=sigma, heterogeneity=zeta) if shown else None
+    return replace(row, report=row.report.having(transient=scaled))
 
 
 def incomparable(reports: Iterable[tuple[str, Report | None]]) -> list[str]:

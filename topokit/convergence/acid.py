@@ -41,16 +41,19 @@ TRAINING_GAIN = 2  # speed-up in training, as measured on rings (docs/reproducti
 
 @dataclass(frozen=True)
 class Resistances:
-    """Largest effective resistance of an edge, and how it was found.
+    """Effective resistances of a graph.
 
-    largest: its bounds; twice the same number where it is exact up to rounding
-    method: "Fourier" and "dense" are exact, "bounds" need no equation to be solved
+    largest: bounds of the largest one of an edge; twice the same number where it is exact up to rounding
+    mean: of the edges, weighted by their conductances
     kirchhoff: Kirchhoff index, the sum of the resistances between all pairs of nodes, where they are exact
+    method: "Fourier" and "dense" are exact, "bounds" need no equation to be solved
     """
 
     largest: tuple[float, float]
+    mean: float
+    kirchhoff: float | None
     method: str
-    kirchhoff: float | None = None
+    sentence: str
 
 
 def effective_resistances(graph: sparse.csr_array) -> Resistances:
@@ -58,14 +61,19 @@ def effective_resistances(graph: sparse.csr_array) -> Resistances:
     graph = as_csr(graph)
     n, half = graph.shape[0], sparse.triu(graph, 1, format="coo")
     (u, v), alone = half.coords, 1 / half.data  # no way round an edge makes its resistance larger than that
+    mean = (n - 1) / float(half.data.sum())  # Foster's theorem: conductance times resistance adds up to n - 1
+
+    def exact(largest: float, kirchhoff: float, method: str) -> Resistances:
+        text = f"largest effective resistance of an edge {largest:.6g}, exact ({method})"
+        return Resistances((largest, largest), mean, float(kirchhoff), method, text)
+
     if (shape := group_shape(graph)) is not None:
         inverse = np.append(0.0, 1 / laplacian_modes(graph, shape)[1:])
         green = np.fft.ifftn(inverse.reshape(shape)).real.ravel()
-        largest = 2 * float((green[0] - green[graph[[0]].indices]).max())
-        return Resistances((largest, largest), "Fourier", n * float(inverse.sum()))
+        return exact(2 * float((green[0] - green[graph[[0]].indices]).max()), n * inverse.sum(), "Fourier")
     if n > MAX_DENSE:
-        foster = (n - 1) / half.data.sum()  # conductance times resistance adds up to n - 1
-        return Resistances((float(foster), float(alone.max())), "bounds")
+        text = f"largest effective resistance of an edge from {mean:.6g} to {alone.max():.6g}, as the graph is large"
+        return Resistances((mean, float(alone.max())), mean, None, "bounds", text)
     # The inverse without node 0, of which LAPACK gives the lower half.
     factor, failed = lapack.dpotrf(laplacian_of(graph)[1:, 1:].toarray(), lower=True)
     if failed:
@@ -73,7 +81,7 @@ def effective_resistances(graph: sparse.csr_array) -> Resistances:
     inverse = np.pad(lapack.dpotri(factor, lower=True)[0], ((1, 0), (1, 0)))
     diagonal = inverse.diagonal()
     largest = float(np.minimum(diagonal[u] + diagonal[v] - 2 * inverse[v, u], alone).max())
-    return Resistances((largest, largest), "dense", float((n + 1) * diagonal.sum() - 2 * inverse.sum()))
+    return exact(largest, (n + 1) * diagonal.sum() - 2 * inverse.sum(), "dense")
 
 
 @dataclass(frozen=True)

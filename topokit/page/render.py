@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING
 
 from topokit import __version__
 from topokit.analysis.comparison import incomparable
-from topokit.analysis.figures import FIGURES, TERMS, key_figures, verdict
-from topokit.analysis.report import Report
+from topokit.analysis.figures import FIGURES
+from topokit.analysis.report import Report, key_figures, verdict
 from topokit.errors import InputError, count
 from topokit.files import write_text
 from topokit.page.command import design_command
@@ -35,6 +35,11 @@ MAX_ROUNDS_LISTED = 500
 WIDTH = 4.3  # inches: letters of 10 points are 10 pixels high on a phone
 VECTORS = 400_000  # characters of a picture, above which pixels are shorter
 COLUMNS = {"slem": "SLEM", "beta": "beta", "max_in_degree": "most peers in", "max_out_degree": "most peers out"}
+TERMS = {  # words of pictures and tables, for the glossary
+    "SLEM": "Second largest eigenvalue modulus of the W of a round; none where W is not normal, because its "
+    "eigenvalues cannot be computed reliably.",
+    "consensus distance": "Root mean square distance of the nodes' values from their average.",
+}
 
 
 @dataclass(frozen=True)
@@ -93,7 +98,7 @@ def save_page(path: str | Path, entries: Sequence[PageEntry], *, title: str | No
 def _overview(entries: Mapping[str, PageEntry]) -> str:
     figures = {name: key_figures(entry.report) for name, entry in entries.items()}
     for name in incomparable((name, entry.report) for name, entry in entries.items()):
-        figures[name] = key_figures(Report(**vars(entries[name].report) | {"transient": None}))
+        figures[name] = key_figures(entries[name].report.having(transient=None))
     columns = list(dict.fromkeys(column for each in figures.values() for column in each))
     rows = [
         [f'<a href="#schedule-{k}">{text(name)}</a>', *(text(each.get(column, "–")) for column in columns)]

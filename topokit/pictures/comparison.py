@@ -5,8 +5,7 @@ from __future__ import annotations
 from math import ceil
 from typing import TYPE_CHECKING, Any
 
-from topokit.analysis.comparison import Comparison
-from topokit.analysis.figures import VARIED
+from topokit.analysis.comparison import VARIED, Comparison
 from topokit.errors import InputError
 from topokit.pictures.bands import Band, band_title, draw_mean
 from topokit.pictures.consensus import draw_consensus

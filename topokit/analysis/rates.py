@@ -1,0 +1,406 @@
+"""The first half of a report: what the rounds are, and how fast they average."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property, partial
+from math import sqrt
+from typing import Any, ParamSpec, Self, TypeVar
+
+import numpy as np
+
+from topokit.analysis.figures import Column, figure, lazy_dataclass
+from topokit.convergence.averaging import AveragingProof, prove_exact_averaging
+from topokit.convergence.expectation import Expectation, expectation_or_reason
+from topokit.convergence.messages import DRAWN
+from topokit.convergence.perron import perron_vector
+from topokit.convergence.proofs.numerical import run_contraction
+from topokit.convergence.proofs.push_pull import PushPullProof, prove_push_pull
+from topokit.convergence.proofs.windows import Windows, exact_after, worst_window
+from topokit.errors import ConvergenceError, ScheduleError, count, factor
+from topokit.kinds import Cyclic, Kind
+from topokit.kinds.faults import EXPECTED, check_connected, first_fault
+from topokit.matrix import IntArray, MixingMatrix
+from topokit.matrix.traffic import Traffic, traffic
+from topokit.schedule.claims import averages, compute_claims
+from topokit.spectral import DENSE_LIMIT, Spectrum, eigenvalues, spectrum
+from topokit.weights.optimal.recheck import Optimality
+
+MAX_PROOF_WORK = 2e10  # multiplications: more would take minutes
+IMAGINARY = 1e-12  # imaginary parts that are no more than this are 0
+ROUNDING = 1e-13  # a norm of 1 is computed to about this
+CLOSE = 1e-5  # relative to the gap: bounds this close need no words
+LISTED = 8  # rounds whose values are written out
+
+P = ParamSpec("P")
+ValueT = TypeVar("ValueT")
+
+
+@dataclass(frozen=True)
+class Degree:
+    """Number of peers, the node itself not counted: the largest over nodes and rounds, and the mean over both."""
+
+    max: int
+    mean: float
+
+
+@dataclass(frozen=True)
+class RoundReport:
+    """One round of a period: its spectrum as in `Report`, its messages, and the most peers of a node."""
+
+    slem: float | None
+    spectral_gap: float | None
+    beta: float | None
+    messages: int
+    max_in_degree: int
+    max_out_degree: int
+
+
+@lazy_dataclass(faults=field(default_factory=dict), rounds=())
+class Rates:
+    """The figures of a `Report` on the structure of the rounds and on averaging."""
+
+    name: str = "matrix"
+    nodes: int
+    kind: str
+    copies: int
+    mixing: str
+    period: int | None = None
+    hash: str | None = None
+    symmetric: bool | None
+    doubly_stochastic: bool | None
+    nonnegative: bool | None
+    connected: bool = True
+    optimality: Optimality | None = None
+    seed: int = 0
+    notes: tuple[str, ...] = ()
+
+    _rule: Kind
+    _cycle: Sequence[MixingMatrix] = ()  # the rounds of a period
+    _random = False  # whether rounds are random
+    _plain = False  # whether rounds are x <- W x with doubly stochastic W, which all rates are about
+    _averages = False  # whether a period is plain, or averages the first of two copies
+
+    @classmethod
+    def of(cls, rule: Kind, **known: Any) -> Self:
+        """Return a report on rounds that computes each figure when it is first read; `known` are given attributes."""
+        r = object.__new__(cls)
+        vars(r).update(known, _rule=rule, nodes=rule.nodes, kind=rule.name, copies=rule.copies, mixing=rule.mixing)
+        if not isinstance(rule, Cyclic):
+            claims = compute_claims(rule)
+            plain = r.mixing == "doubly-stochastic" and r.kind != "teleport"
+            vars(r).update({what: getattr(claims, what) for what in EXPECTED}, _random=True, _plain=plain)
+            return r
+        vars(r).update(_cycle=rule.rounds, period=rule.period)
+        vars(r).update({what: what not in r.faults for what in (*EXPECTED, "connected")})
+        plain = r.copies == 1 and r.doubly_stochastic is True
+        vars(r).update(_plain=plain, _averages=plain or (r.copies == 2 and averages(rule)))
+        if not r._averages and r.mixing != "push-pull":
+            r._note("some row or column does not sum to 1: rates of plain averaging do not apply")
+        return r
+
+    def _note(self, text: str) -> None:
+        if text not in self.notes:
+            vars(self)["notes"] = (*self.notes, text)
+
+    def _attempt(self, what: str, find: Callable[P, ValueT], *values: P.args, **named: P.kwargs) -> ValueT | None:
+        """Call a function, or note that `what` is not known."""
+        try:
+            return find(*values, **named)
+        except ConvergenceError as error:
+            self._note(f"{what} is not known: {error}")
+            return None
+
+    @property
+    @figure("nodes")
+    def _nodes_text(self) -> str:
+        """Number n of workers that mix their parameters."""
+        return str(self.nodes)
+
+    @cached_property
+    def faults(self) -> Mapping[str, str]:
+        """The first place at which ``symmetric``, ``doubly_stochastic``, ``nonnegative`` or ``connected`` fails."""
+        found = {what: fault for what in EXPECTED if (fault := first_fault(self._cycle, what)) is not None}
+        try:
+            if self._cycle:
+                check_connected(self._cycle, self.copies)
+        except ScheduleError as error:
+            found["connected"] = str(error)
+        return found
+
+    @property
+    @figure("weights", Column("symmetric", "symmetric", "symmetric", last=True))
+    def _weights_text(self) -> str:
+        """W[i, j] is the weight of what node i receives from node j. Symmetric: W[i, j] = W[j, i].
+
+        Doubly stochastic: all rows and columns of W sum to one, so that the average of the nodes never changes.
+        """
+        sums = self.doubly_stochastic if self.mixing == "doubly-stochastic" else True
+        facts = {self.mixing.replace("-stochastic", " stochastic"): sums, "nonnegative": self.nonnegative}
+        facts |= {"symmetric": self.symmetric, "connected": None if self.connected else False}
+        return ", ".join(what if holds else f"not {what}" for what, holds in facts.items() if holds is not None)
+
+    @property
+    @figure("copies")
+    def _copies_text(self) -> str | None:
+        """Number of states that every node keeps and mixes; the first is the result."""
+        return f"{self.copies} states a node" if self.copies > 1 else None
+
+    @cached_property
+    def _flows(self) -> list[Traffic]:
+        if self._random:
+            self._note(f"peers and messages are those of rounds 0 to {DRAWN - 1}")
+        return [traffic(W, self.copies) for W in (map(self._rule.round, range(DRAWN)) if self._random else self._cycle)]
+
+    @cached_property
+    def in_degree(self) -> Degree:
+        """Peers that a node receives from; of random schedules, in the first 100 rounds."""
+        return _degrees([flow.in_degree for flow in self._flows])
+
+    @cached_property
+    def out_degree(self) -> Degree:
+        """Peers that a node sends to."""
+        return _degrees([flow.out_degree for flow in self._flows])
+
+    @property
+    @figure("peers of a node", Column("max_degree", "degree", "degree", "out_degree.max"))
+    def _peers_text(self) -> str:
+        """Largest in-degree and out-degree in a round, without self-loops."""
+        return f"at most {_most(self.in_degree)} in, {_most(self.out_degree)} out"
+
+    @property
+    @figure("period", Column("period", "period", r"$\tau$"))
+    def _period_text(self) -> str | None:
+        """Number τ of rounds after which the schedule repeats."""
+        return None if self.period is None else count(self.period, "round")
+
+    @property
+    @figure("rounds")
+    def _kind_text(self) -> str | None:
+        """Rounds are sampled from a seed that all nodes share."""
+        return f"random ({self.kind})" if self.period is None else None
+
+    @cached_property
+    def _spectra(self) -> list[Spectrum | None]:
+        return [self._attempt("the spectrum of a round", spectrum, W) if self._plain else None for W in self._cycle]
+
+    @cached_property
+    def slem(self) -> float | None:
+        """Spectral radius of W - J, for a period of one round; else see `rounds`."""
+        return None if self.spectrum is None else self.spectrum.slem
+
+    @cached_property
+    def spectral_gap(self) -> float | None:
+        """1 - SLEM."""
+        return None if self.spectrum is None else self.spectrum.gap
+
+    @cached_property
+    def beta(self) -> float | None:
+        """||W - J||_2, for a period of one round."""
+        return None if self.spectrum is None else self.spectrum.beta
+
+    @cached_property
+    def spectrum(self) -> Spectrum | None:
+        """SLEM and beta with their bounds."""
+        found = self._spectra[0] if len(self._cycle) == 1 else None
+        if found is not None and found.slem is None:
+            self._note("the matrix is not normal: its eigenvalues cannot be computed reliably, so no SLEM")
+        return found
+
+    @cached_property
+    def eigenvalues(self) -> tuple[float | complex, ...] | None:
+        """Of the product of a period, if that is normal and has up to 1,000 nodes: the 1 first, then by modulus."""
+        values = eigenvalues(self._cycle) if self._cycle and self._plain and self.nodes <= DENSE_LIMIT else None
+        if values is None:
+            return None
+        return tuple(value if abs(value.imag) > IMAGINARY else value.real for value in values.tolist())
+
+    @property
+    def _eigenvalues_text(self) -> str | None:
+        return None if self.eigenvalues is None else " ".join(str(value).strip("()") for value in self.eigenvalues)
+
+    @property
+    @figure("spectral gap", Column("gap_per_round", "gap/round", "gap"))
+    def _gap_text(self) -> str | None:
+        """1 - SLEM. The SLEM is the second largest eigenvalue modulus of W, the factor per round after many rounds.
+
+        beta = ||W - J|| is the factor on the worst disagreement in one round. They are equal for normal W.
+        """
+        if self.slem is None or self.beta is None:
+            return None
+        return f"{self.spectral_gap:.4g} (SLEM {factor(self.slem)}, beta {factor(self.beta)})"
+
+    @property
+    @figure("beta")
+    def _beta_text(self) -> str | None:
+        """||W - J||, the factor on the worst disagreement in one round."""
+        if self.beta is None or self.slem is not None:
+            return None
+        return f"{factor(self.beta)} (not normal: no reliable SLEM)"
+
+    @cached_property
+    def rounds(self) -> tuple[RoundReport, ...]:
+        """The rounds of the period; empty where rounds are random."""
+        return tuple(map(_round_report, self._flows, self._spectra))
+
+    @property
+    @figure("beta of the rounds")
+    def _betas_text(self) -> str | None:
+        """||W - J|| of each round of a period."""
+        values = [factor(each.beta) for each in self.rounds if each.beta is not None]
+        if self.period == 1 or not values:
+            return None
+        if len(set(values)) == 1:
+            return f"{values[0]} in every round"
+        shown = ", ".join(values[:LISTED])
+        return shown if len(values) <= LISTED else f"{shown}, ... ({len(values)} rounds)"
+
+    @property
+    @figure("optimal weights")
+    def _certificate(self) -> Optimality | None:
+        """What the certificate in the file proves about its weights, checked anew."""
+        return self.optimality
+
+    @property
+    @figure("bounds")
+    def _inexact_spectrum(self) -> Spectrum | None:
+        """Lower and upper bound from an iterative eigensolver."""
+        found = self.spectrum
+        return found if found and found.bounds.width > CLOSE * max(1 - found.beta, CLOSE) else None
+
+    @cached_property
+    def contraction(self) -> float | None:
+        """||W^(tau-1) ... W^(0) - J||_2; of random rounds, the root of `expected_contraction`."""
+        if self.expectation is not None:
+            return sqrt(self.expectation.value)
+        found = None if self.exact_averaging is None else self.exact_averaging.contraction
+        if found is None and self._cycle and self._plain:
+            found = run_contraction(self._cycle)
+            if found is None:
+                self._note("the contraction of the period is not known: its norm takes too long")
+        return found
+
+    @cached_property
+    def contraction_per_round(self) -> float | None:
+        """The tau-th root of the contraction."""
+        if self.contraction is None or self.period is None:
+            return self.contraction
+        status = self.exact_averaging and self.exact_averaging.status
+        if status == "proved":
+            return 0.0
+        if status == "numerical" and self.period > 1:
+            return None  # the root of rounding noise means nothing
+        return float(self.contraction ** (1 / self.period))
+
+    @cached_property
+    def gap_per_round(self) -> float | None:
+        """1 - contraction per round: the spectral gap of one normal matrix."""
+        if self.contraction_per_round is None:
+            return None
+        gap = 1 - self.contraction_per_round
+        return 0.0 if abs(gap) < ROUNDING else gap
+
+    @property
+    @figure("contraction", Column("contraction", "contraction", "contraction"))
+    def _contraction_text(self) -> str | None:
+        """Factor by which the worst disagreement shrinks: 0 is the exact average, 1 no progress.
+
+        It is the norm ||W(τ-1) ... W(0) - J|| of a period, and its τ-th root per round.
+        """
+        if self.period is None or self.contraction is None or self.contraction_per_round is None:
+            return None
+        per_period = "" if self.period == 1 else f"{factor(self.contraction)} per period, "
+        return f"{per_period}{factor(self.contraction_per_round)} per round"
+
+    @cached_property
+    @figure("expected contraction")
+    def expectation(self) -> Expectation | None:
+        """Largest eigenvalue of E[WᵀW] - J: a random round shrinks the expected squared disagreement at least so."""
+        found = expectation_or_reason(self._rule) if self._random else None
+        if isinstance(found, str):
+            self._note(f"the expected contraction {found}")
+            return None
+        return found
+
+    @property
+    def expected_contraction(self) -> float | None:
+        """Factor of a random round on the expected squared distance from the mean."""
+        return None if self.expectation is None else self.expectation.value
+
+    @cached_property
+    def exact_averaging(self) -> AveragingProof | None:
+        """Whether the product of a period is J."""
+        prove = partial(prove_exact_averaging, self._cycle, copies=self.copies, max_work=MAX_PROOF_WORK)
+        return self._attempt("exact averaging", prove) if self._averages else None
+
+    @cached_property
+    def exact_after(self) -> int | None:
+        """Smallest number of rounds, from round 0 on, after which every node holds the average, proved."""
+        if not self._averages or self.exact_averaging is None or self.exact_averaging.status == "numerical":
+            return None
+        search = partial(exact_after, self._cycle, copies=self.copies, max_work=MAX_PROOF_WORK)
+        return self._attempt("exactness before or after a period", search)
+
+    @property
+    @figure("exact averaging", Column("exact_averaging", "exact", "exact", "_exactness"))
+    def _exact_text(self) -> str | None:
+        """Whether the product of the rounds of one period is J, the matrix of all 1/n.
+
+        Then every node holds the exact average after each period. Proved means in exact arithmetic; a refutation names
+        an entry.
+        """
+        if (proof := self.exact_averaging) is None:
+            return None
+        if proof.status == "false" and self.exact_after is not None:
+            return f"exact after {count(self.exact_after, 'round')}, proved (not after a period: {proof.sentence()})"
+        return proof.sentence()
+
+    @property
+    def _exactness(self) -> str | None:
+        if self.exact_averaging is not None and self.exact_averaging.status == "false":
+            return "no" if self.exact_after is None else f"after {self.exact_after}"
+        proof = self.push_pull or self.exact_averaging
+        return None if proof is None else proof.status
+
+    @cached_property
+    @figure("started elsewhere")
+    def windows(self) -> Windows | None:
+        """What as many rounds as a period do if they begin at another round than the first."""
+        if len(self._cycle) < 2 or self.exact_averaging is None:
+            return None
+        return self._attempt("the worst start", worst_window, self._cycle, copies=self.copies)
+
+    @cached_property
+    @figure("push-pull")
+    def push_pull(self) -> PushPullProof | None:
+        """After how many rounds parameters are exact on their way down a tree (pull), and gradients up (push)."""
+        return prove_push_pull(self._cycle) if self._cycle and self.mixing == "push-pull" else None
+
+    @cached_property
+    @figure(
+        "push-sum weights", say=lambda ends: "{:.4g} to {:.4g} in the end (n times the Perron vector)".format(*ends)
+    )
+    def perron(self) -> tuple[float, float] | None:
+        """Range of the weights that push-sum divides by in the end; they differ where rows of W do not sum to one."""
+        if self.mixing != "column-stochastic" or len(self._cycle) != 1 or not self.nonnegative:
+            return None
+        (W,) = self._cycle
+        if not (W.weight[W.target == W.source] > 0).any():
+            self._note("no node has a self-loop, so the weights of push-sum may not converge")
+            return None
+        weights = self._attempt("the Perron vector", perron_vector, W)
+        return None if weights is None else (float(self.nodes * weights.min()), float(self.nodes * weights.max()))
+
+
+def _degrees(degrees: Sequence[IntArray]) -> Degree:
+    return Degree(max(int(d.max()) for d in degrees), float(np.mean([d.mean() for d in degrees])))
+
+
+def _most(degree: Degree) -> str:
+    return str(degree.max) if degree.mean == degree.max else f"{degree.max} (mean {degree.mean:.4g})"
+
+
+def _round_report(flow: Traffic, found: Spectrum | None) -> RoundReport:
+    slem, gap, beta = (None, None, None) if found is None else (found.slem, found.gap, found.beta)
+    return RoundReport(slem, gap, beta, flow.messages, int(flow.in_degree.max()), int(flow.out_degree.max()))
