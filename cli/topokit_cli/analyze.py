@@ -56,7 +56,7 @@ def analyze(
       topokit design --nodes 24 -o - | topokit analyze - --plot spectrum.png
 
     --min-gap limits 1 - contraction per round: the spectral gap of one symmetric (or other normal) matrix, and for
-    rounds drawn at random 1 - the root of the expected square. If a check does not hold, the exit status is 3; the
+    random rounds 1 - the root of the expected square. If a check does not hold, the exit status is 3; the
     analysis is printed all the same.
     """
     from topokit.network import predict
@@ -136,6 +136,6 @@ def _missing(report: topokit.Report, what: Property) -> str | None:
     if report.push_pull is not None:
         return None if report.push_pull.status == "proved" else report.push_pull.sentence()
     if report.exact_averaging is None:
-        why = "rounds drawn at random have no period" if report.period is None else "; ".join(report.notes)
+        why = "random rounds have no period" if report.period is None else "; ".join(report.notes)
         return f"exact averaging is not known: {why}"
     return report.exact_averaging.sentence() if report.exact_averaging.status == "false" else None

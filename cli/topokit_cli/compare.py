@@ -90,9 +90,9 @@ def compare(
     \b
     Columns, without those that are empty:
       degree            maximum out-degree in a round
-      period            rounds of a period; none where rounds are drawn
+      period            rounds of a period; none for random rounds
       gap/round         1 - contraction per round: the spectral gap, for one normal matrix
-      contraction       factor on the worst consensus error over a period; of drawn rounds, root of the expected
+      contraction       factor on the worst consensus error over a period; of random rounds, root of the expected
                         square in a round
       exact             whether a period averages exactly, and whether that is proved
       eff. neighbours   nodes whose noise averages out at a node while it is remembered for 100 rounds

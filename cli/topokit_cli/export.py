@@ -17,7 +17,7 @@ def export(
     to: Literal["graphml", "node-link", "npz", "sendrecv", "schedule"] = option(..., "--to", "Format to write."),
     output: str = option(..., "--out -o", "File to write; - is standard output.", "FILE"),
     rounds: str | None = option(
-        None, "--rounds", "Rounds a to b-1, from 0 on; default: one period; needed where rounds are drawn.", "A:B"
+        None, "--rounds", "Rounds a to b-1, from 0 on; default: one period; needed for random rounds.", "A:B"
     ),
 ) -> None:
     """Write a schedule for other programs.
@@ -28,7 +28,7 @@ def export(
                           undirected where the matrix is symmetric; node-link is networkx JSON
       npz                 mixing matrix of a round, for SciPy
       sendrecv            for every round and node, what it keeps, receives and sends
-      schedule            cyclic schedule file of the rounds, also of rounds that are drawn
+      schedule            cyclic schedule file of the rounds, also of random ones
 
     The first three write a file for each of several rounds: out.0.graphml, out.1.graphml, ...
 

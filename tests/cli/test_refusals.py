@@ -90,7 +90,7 @@ REFUSED = """
 2 | analyze ring.json --require exakt | not one of 'exact', 'symmetric'
 2 | analyze ring.json --min-gap 1.5 | expected at most 1
 2 | analyze ring.json --jsn | No such option: --jsn
-3 | analyze drawn.json --require exact | exact averaging is not known: rounds drawn at random have no period
+3 | analyze drawn.json --require exact | exact averaging is not known: random rounds have no period
 1 | compare ring.json -n 9 | ring.json has 10 nodes, but --nodes asks for 9
 1 | compare rings -n 9 | did you mean 'ring'?
 1 | compare ring.json:degree=3 | ring.json is a file, which takes no parameters
@@ -109,7 +109,7 @@ REFUSED = """
 2 | plot ring.json -o x.png --layout star | 'star' is not one of
 2 | plot ring.json -o x.png --figure-width 3.3in | expected a number without a unit
 2 | plot ring.json | Missing option '--out' / '-o'
-1 | export drawn.json --to npz -o x | draws its rounds at random (sampled) and has no period; name the rounds wanted
+1 | export drawn.json --to npz -o x | has random rounds (sampled) and no period; name the rounds wanted
 1 | export ring.json --to sendrecv -o x --rounds :1000000 | at most 100000
 1 | export ring.json --to npz -o - --rounds 0:2 | --rounds 0:1
 1 | active-nodes -n 8 -T 9 --inner rings | did you mean 'ring'?

@@ -206,7 +206,7 @@ def test_kinds_without_a_formula():
 def test_nothing_is_said_where_nothing_is_known():
     rounds = one_peer_hypercube(4)
     for kind, reason in (
-        (Cyclic(rounds), "nothing is drawn"),
+        (Cyclic(rounds), "nothing is random"),
         (Teleport(6, [rounds], seed=0), "values travel with the tokens"),
         (Drawn(6, "epidemic-local", {}, 0), "row-stochastic, and the mean moves"),
         (Sampled([MOVING], [1], seed=0, mixing="row-stochastic"), "row-stochastic, and the mean moves"),

@@ -259,7 +259,7 @@ REFUSED = [
     ("two-level", 12, {"hosts": 3, "outer": "hypercube"}, "of 3 hosts does not exist with hypercube among them, which"),
     ("inner-outer-exponential", 11, {}, "needs hosts x gpus nodes, at least 2 x 3, got 11: 10 or 12 would"),
     ("random-groups", 4, {"peers": 4}, "random-groups with 4 peers a round needs at least 5 nodes, got 4: 5 would do"),
-    ("random-matching", 4, {"seed": -1}, "seed of a schedule that draws rounds must be a whole number"),
+    ("random-matching", 4, {"seed": -1}, "seed of a random schedule must be a whole number"),
     ("od-equidyn", 8, {"eta": "9/8"}, "eta is 9/8; expected a number above 0 and at most 1"),
     ("od-equidyn", 8, {"shifts": []}, r"shifts must be one or more whole numbers from 1 on, got \[\]"),
     ("ou-equidyn", 8, {"shifts": [1, 9]}, "with the shift 9 needs more than 9 nodes, got 8: 10 would do"),

@@ -107,7 +107,7 @@ def test_pictures_are_those_that_exist(pages):
     # The rounds, a consensus curve and a spectrum; no spectrum where rounds are drawn or there are two copies.
     assert counts == {"one-peer-exponential": 3, "ceca-2p": 2, "tree-push-pull": 1, "two": 1 + 2 + 1}
     for name, words in {
-        "two": "No picture: random-matching-6 draws its rounds at random",
+        "two": "No picture: random-matching-6 has random rounds",
         "ceca-2p": "No picture: ceca-2p-6 keeps two copies",
         "tree-push-pull": "No picture: tree-push-pull-7 is a pair of push and pull parts",
     }.items():

@@ -76,7 +76,7 @@ def test_predictions_are_dashed_and_exact_averages_end_in_a_ring_on_the_axis(nam
     rings = [(line.get_xdata()[0], line.get_ydata()[0]) for line in axes.lines if line.get_fillstyle() == "none"]
     assert rings == ([] if exact_after is None else [(exact_after, axes.get_ylim()[0])])
     assert ("exact" in words) == (exact_after is not None)
-    assert ("expected where drawn" in caption(figure)) == (name == "random-matching")
+    assert ("for random rounds" in caption(figure)) == (name == "random-matching")
 
 
 def rows(figure):
@@ -146,7 +146,8 @@ def test_a_comparison_has_curves_and_spectra_and_says_where_there_is_none():
     assert {line.get_label() for line in curves.lines} >= set(named)
     assert [label.get_text() for label in spectra.get_yticklabels()] == list(named)
     texts = {text.get_text() for text in spectra.texts}
-    assert {"no spectrum: it draws its rounds at random", "no spectrum: it keeps two copies"} <= texts
+    assert {"no spectrum: it has random rounds", "no spectrum: it keeps two copies"} <= texts
+    assert [text.get_text() for text in spectra.get_legend().get_texts()] == ["largest modulus", "others"]
 
 
 def test_a_dozen_curves_stay_apart_and_clear_of_the_legend():
@@ -173,7 +174,7 @@ def test_rings_of_the_same_round_lie_around_each_other():
 @pytest.mark.parametrize(
     ("draw", "schedule", "why"),
     [
-        (plot_spectra, design("random-matching", 8), "draws its rounds at random: it has no one spectrum"),
+        (plot_spectra, design("random-matching", 8), "has random rounds: it has no one spectrum"),
         (plot_spectra, design("ceca-2p", 6), "keeps two copies"),
         (plot_spectra, PUSH_SUM, "is column-stochastic"),
         (plot_consensus, design("tree-push-pull", 7), "push and pull parts: mixing alone does not average"),

@@ -50,7 +50,7 @@ def test_rounds_repeat():
 def test_random_schedules_have_no_period(name):
     schedule = Schedule.of(RULES[name])
     assert schedule.period is schedule.claims.period is None
-    with pytest.raises(ScheduleError, match=r"draws its rounds at random \(\w+\) and has no period"):
+    with pytest.raises(ScheduleError, match=r"has random rounds \(\w+\) and no period"):
         _ = schedule.rounds
 
 

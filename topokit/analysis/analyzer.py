@@ -85,7 +85,7 @@ def spectral_gap(matrix: MatrixLike | ScheduleLike, nodes: int | None = None) ->
     Raises
     ------
     InputError
-        If the rows do not sum to 1, the matrix is not normal, or the schedule draws its rounds or does not average.
+        If the rows do not sum to 1, the matrix is not normal, or the schedule is random or does not average.
     ConvergenceError
         If nothing useful is known; see `topokit.spectral.spectrum`, which also tells the bounds.
 
@@ -98,7 +98,7 @@ def spectral_gap(matrix: MatrixLike | ScheduleLike, nodes: int | None = None) ->
         return gap_of_matrix(matrix)
     schedule = as_schedule(matrix, nodes)
     if not isinstance(schedule.rule, Cyclic):
-        raise InputError(f"{schedule.name} draws its rounds: it has no spectral gap, but an expected contraction")
+        raise InputError(f"{schedule.name} has random rounds: it has no spectral gap, but an expected contraction")
     if schedule.period == schedule.copies == 1:
         return gap_of_matrix(schedule.rounds[0])
     measured = Report.of(schedule.rule)

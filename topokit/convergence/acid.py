@@ -259,7 +259,7 @@ def _edge_use(kind: Kind) -> tuple[IntArray, FloatArray]:
     if isinstance(kind, Matchings):
         return kind.edges[kind.chances > 0], kind.chances[kind.chances > 0]
     if not isinstance(kind, Cyclic | Sampled):
-        raise InputError(f"a {kind.name} schedule draws its rounds from too many to list; take its graph instead")
+        raise InputError(f"a {kind.name} schedule has too many possible rounds to list; take its graph instead")
     shares = kind.probabilities if isinstance(kind, Sampled) else [1] * kind.period
     matrix: Any = sum(float(share) * W.to_csr() for share, W in zip(shares, kind.rounds, strict=True))
     both = sparse.coo_array(sparse.triu(matrix + matrix.T, 1))

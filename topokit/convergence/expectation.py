@@ -58,7 +58,7 @@ def expected_contraction(kind: Kind) -> Expectation | None:
 def expectation_or_reason(kind: Kind) -> Expectation | str:
     """Compute the expected contraction, or say why there is none, as the rest of a sentence."""
     if isinstance(kind, Cyclic):
-        return "is not defined: nothing is drawn, and the norm of the period says what rounds do"
+        return "is not defined: nothing is random, and the norm of the period says what rounds do"
     if isinstance(kind, Teleport):
         return "is not defined: values travel with the tokens, which mix by the fixed rounds of their team"
     if kind.mixing != "doubly-stochastic" or kind.copies != 1:

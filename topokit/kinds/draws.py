@@ -40,9 +40,7 @@ def check_seed(seed: Any) -> int:
     except TypeError:
         value = -1
     if isinstance(seed, bool) or not 0 <= value <= MAX_SEED:
-        raise InputError(
-            f"the seed of a schedule that draws rounds must be a whole number from 0 to 2^64 - 1: {seed!r}"
-        )
+        raise InputError(f"the seed of a random schedule must be a whole number from 0 to 2^64 - 1: {seed!r}")
     return value
 
 

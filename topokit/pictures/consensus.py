@@ -108,8 +108,8 @@ def draw_consensus(
     CAPTIONS[axes] = "Simulated consensus distance, relative to its start."
     if dashed:
         lines.setdefault("worst case", Line2D([], [], color=MUTED, **PREDICTED))
-        drawn = any(schedule.period is None for schedule in named.values())
-        CAPTIONS[axes] += f" Dashed: the predicted worst case{', expected where drawn at random' if drawn else ''}."
+        random = any(schedule.period is None for schedule in named.values())
+        CAPTIONS[axes] += f" Dashed: the predicted worst case{', in expectation for random rounds' if random else ''}."
     if rings:
         lines.setdefault("exact", Line2D([], [], color=MUTED, markersize=8, **RING))
         CAPTIONS[axes] += " A ring on the axis marks exact averaging."

@@ -70,7 +70,7 @@ def plot_spectra(schedules: Schedules, *, width: float = 7.2, nodes: int | None 
 def no_spectrum(schedule: Schedule) -> str | None:
     """Say why a schedule has no spectrum that could be drawn; None where it has one."""
     if schedule.period is None:
-        return "draws its rounds at random: it has no one spectrum; its consensus can be plotted"
+        return "has random rounds: it has no one spectrum; its consensus can be plotted"
     if schedule.copies > 1:
         return "keeps two copies: it has no one spectrum; its rounds can be plotted"
     if schedule.mixing != "doubly-stochastic":
@@ -94,6 +94,8 @@ def spectra_height(schedules: Mapping[str, Schedule], width: float) -> float:
 
 def draw_spectra(axes: Axes, schedules: Mapping[str, Schedule]) -> None:
     """Draw spectra; the row of a schedule without one says why."""
+    from matplotlib.patches import Patch
+
     size, width = font_size(axes), axes.bbox.width / axes.figure.dpi
     shown: list[SpectrumOfPeriod] = []
     end: dict[str, Any] = {"transform": axes.get_yaxis_transform(), "va": "center"}
@@ -124,6 +126,10 @@ def draw_spectra(axes: Axes, schedules: Mapping[str, Schedule]) -> None:
     axes.spines["left"].set_visible(False)
     axes.set_xlabel("eigenvalue" if all(each.normal for each in shown) else "eigenvalue or singular value")
     CAPTIONS[axes] = _caption(shown)
+    if shown:
+        marks = [Patch(color=COLOURS[1], label="largest modulus"), Patch(color=COLOURS[0], label="others")]
+        above: dict[str, Any] = {"loc": "lower right", "bbox_to_anchor": (1, 1), "borderaxespad": 0, "frameon": False}
+        axes.legend(handles=marks, ncols=2, fontsize=7, handlelength=0.7, columnspacing=1, **above)
 
 
 def _draw_row(axes: Axes, y: int, spectrum: SpectrumOfPeriod) -> None:

@@ -61,7 +61,13 @@ class Claims:
     alpha_tilde: float | None = None
 
     def to_dict(self) -> dict[str, bool | int | float]:
-        """Return the claims that are made."""
+        """Return the claims that are made.
+
+        Examples
+        --------
+        >>> Claims(symmetric=False, period=3).to_dict()
+        {'symmetric': False, 'period': 3}
+        """
         return {name: value for name, value in asdict(self).items() if value is not None}
 
 

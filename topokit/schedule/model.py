@@ -243,7 +243,7 @@ class Schedule:
         """The rounds of one period; `ScheduleError` where rounds are drawn at random."""
         if not isinstance(self.rule, Cyclic):
             raise ScheduleError(
-                f"{self.name} draws its rounds at random ({self.kind}) and has no period; "
+                f"{self.name} has random rounds ({self.kind}) and no period; "
                 "name the rounds wanted, for instance rounds 0 to 99"
             )
         return self.rule.rounds
@@ -274,7 +274,7 @@ class Schedule:
         'one-peer-exponential-8: 3 rounds, a node sends at most 1 message in each; exact after 3 rounds'
         """
         claims = self.claims
-        rounds = f"{self.kind} rounds drawn at random" if self.period is None else count(self.period, "round")
+        rounds = f"random rounds ({self.kind})" if self.period is None else count(self.period, "round")
         said = f"{self.name}: {rounds}, a node sends at most {count(most_messages(self.rule), 'message')} in each"
         if claims.exact_averaging and self.period is not None:
             said += f"; exact after {count(self.period, 'round')}"
@@ -323,6 +323,12 @@ class Schedule:
         """Say whether a stored hash is that of this schedule, also one that topokit 0.1.0 stored.
 
         That version took its hashes of all of `content`, with its own version in the provenance.
+
+        Examples
+        --------
+        >>> schedule = Schedule.cyclic([np.full((2, 2), 0.5)])
+        >>> schedule.has_hash(schedule.content_hash), schedule.has_hash(None)
+        (True, False)
         """
         if stored in (None, self.content_hash):
             return stored is not None

@@ -180,7 +180,7 @@ def survivors(schedule: Schedule, lost: Iterable[int]) -> Schedule:
         kept = Pairwise(left.nodes, left._edges(rule), rates, rule.seed)
     else:
         raise InputError(
-            f"{schedule.name} draws its rounds ({schedule.kind}); without some nodes they follow no rule that a "
+            f"{schedule.name} has random rounds ({schedule.kind}); without some nodes they follow no rule that a "
             "schedule has, and can only be had one by one"
         )
     return Schedule.of(kept, provenance=provenance)
