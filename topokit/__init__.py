@@ -21,8 +21,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from topokit.analysis import analyze
-    from topokit.analysis.analyzer import spectral_gap
+    from topokit.analysis.analyzer import analyze, spectral_gap
     from topokit.analysis.comparison import Comparison, compare
     from topokit.analysis.report import Report
     from topokit.convergence.averaging import (
@@ -89,9 +88,8 @@ __all__ = [
 ]
 
 _HOMES = {
-    "analysis": ("analyze",),
     "analysis.comparison": ("Comparison", "compare"),
-    "analysis.analyzer": ("spectral_gap",),
+    "analysis.analyzer": ("analyze", "spectral_gap"),
     "analysis.report": ("Report",),
     "convergence.averaging": ("AveragingProof", "prove_exact_averaging", "simulate_consensus", "worst_case_rounds"),
     "designer": ("design", "design_graph", "design_matrix"),

@@ -1,6 +1,7 @@
 """Proofs of exact averaging, and the products behind them, against products of fractions."""
 
 from fractions import Fraction
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -37,6 +38,8 @@ def check(rounds, copies=1):
     assert products.wrong_column(run) == (wrong[0][1] if wrong else None)
     rows = P[: len(P) // copies]
     assert products.equal_rows(run) == (rows == rows[0]).all()
+    with patch.object(exact, "SMALL", 0):  # the way of large products
+        assert products.equal_rows(run) == (rows == rows[0]).all()
     if not wrong:
         assert (proof.witness, proof.contraction) == (None, 0.0)
         return True
@@ -123,6 +126,7 @@ def test_rows_of_the_same_fingerprint_are_not_taken_for_equal(monkeypatch):
         integers = staticmethod(lambda high, size: np.ones(size, dtype=np.int64))
 
     monkeypatch.setattr(exact.np.random, "default_rng", lambda seed: Constant)
+    monkeypatch.setattr(exact, "SMALL", 0)
     rounds = [from_rows(rows) for rows in ([[1, 0], [0, 1]], [[HALF, HALF], [HALF, HALF]])]
     assert ExactProducts(rounds).equal_rows([0, 1])
     assert not ExactProducts(rounds).equal_rows([0])

@@ -12,9 +12,7 @@ from scipy.optimize import brentq
 from topokit.convergence.transient import effective_mixing_time, transient_iterations
 from topokit.designer import design
 from topokit.errors import InputError
-from topokit.kinds import Cyclic
 from topokit.matrix import MixingMatrix
-from topokit.topologies import one_peer_exponential
 
 
 def dense_time(rounds):
@@ -123,13 +121,3 @@ def test_orders_of_growth(name, iid, non_iid):
 def test_what_makes_no_sense_is_refused(arguments, options, message):
     with pytest.raises(InputError, match=message):
         transient_iterations(*arguments, **options)
-
-
-def test_claims_are_taken_if_they_were_checked():
-    rounds = one_peer_exponential(12)
-    schedule = design("one-peer-exponential", 12)
-    object.__setattr__(schedule, "rule", Cyclic(rounds[:1]))  # as if the claims were about something else
-    claimed = effective_mixing_time(schedule)
-    assert claimed.p == pytest.approx(1 - schedule.claims.period_contraction**2)
-    object.__setattr__(schedule, "unchecked", ("period_contraction", "exact_averaging"))
-    assert effective_mixing_time(schedule).value == pytest.approx(dense_time(rounds[:1]))

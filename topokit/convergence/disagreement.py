@@ -15,8 +15,6 @@ import numpy as np
 from topokit.errors import InputError
 from topokit.kinds import Cyclic, Kind
 
-__all__ = ["Disagreement", "disagreement"]
-
 DIRECTIONS = 16
 ENTRIES = 2**16  # of thousands of nodes, fewer directions say as much
 ROUNDS = 200  # what is still far from its limit by then is out of the question anyway

@@ -31,7 +31,6 @@ __all__ = ["MixingTime", "Transient", "effective_mixing_time", "transient_iterat
 MAX_WORK = 2e9  # multiplications of a proof: seconds
 MAX_PERIODS = 64
 ROUNDING = 1e-12  # of a norm of 1
-CLAIMED = ("exact_averaging", "period_contraction", "expected_contraction")
 
 
 @dataclass(frozen=True)
@@ -103,7 +102,7 @@ class Transient:
 def effective_mixing_time(source: HasRule | Kind | MixingMatrix, *, contraction: float | None = None) -> MixingTime:
     """Compute h = tau / p, with p = 1 - ||W^(tau-1) ... W^(0) - J||_2^2, or of random rounds 1 / (1 - E-contraction).
 
-    source: doubly stochastic rounds, one state a node. What a schedule claims and was checked is not computed again.
+    source: doubly stochastic rounds, one state a node
     contraction: where it is known already: ||W^(tau-1) ... W^(0) - J||_2 of a period, 0 where exact averaging is
         proved, or the root of the expected squared contraction of random rounds.
     returned: for `Pairwise` a round is one event, an averaging of two nodes
@@ -130,12 +129,11 @@ def effective_mixing_time(source: HasRule | Kind | MixingMatrix, *, contraction:
         raise InputError(f"an effective mixing time needs doubly stochastic rounds and one state a node, not {what}")
     if contraction is not None and not 0 <= contraction < inf:
         raise InputError(f"a contraction must be a nonnegative number, got {contraction}")
-    claims, unchecked = getattr(source, "claims", None), getattr(source, "unchecked", ())
-    known = {name: getattr(claims, name, None) for name in CLAIMED if name not in unchecked}
     if not isinstance(kind, Cyclic):
-        return _of_draws(kind, known.get("expected_contraction") if contraction is None else contraction**2)
-    if contraction is None:
-        contraction = 0.0 if known.get("exact_averaging") else known.get("period_contraction")
+        p = 1 - (_expected_square(kind) if contraction is None else contraction**2)
+        if p <= ROUNDING:
+            return MixingTime(inf, 1, 0.0, "no expected contraction")
+        return MixingTime(1 / p, 1, p, "expected contraction")
     if contraction is None:
         contraction = prove_exact_averaging(kind.rounds, max_work=MAX_WORK).contraction
     if contraction is None:
@@ -145,16 +143,11 @@ def effective_mixing_time(source: HasRule | Kind | MixingMatrix, *, contraction:
     return _of_norm(kind, contraction)
 
 
-def _of_draws(kind: Kind, square: float | None) -> MixingTime:
-    if square is None:
-        found = expectation_or_reason(kind)
-        if isinstance(found, str):
-            raise ConvergenceError(f"the expected contraction {found}")
-        square = found.value
-    p = 1 - square
-    if p <= ROUNDING:
-        return MixingTime(inf, 1, 0.0, "no expected contraction")
-    return MixingTime(1 / p, 1, p, "expected contraction")
+def _expected_square(kind: Kind) -> float:
+    found = expectation_or_reason(kind)
+    if isinstance(found, str):
+        raise ConvergenceError(f"the expected contraction {found}")
+    return found.value
 
 
 def _of_norm(kind: Cyclic, contraction: float) -> MixingTime:

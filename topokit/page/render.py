@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import json
 import shlex
 from base64 import b64encode
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from html import escape
 from importlib.resources import files
 from pathlib import Path
 from string import Template
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from topokit import __version__
 from topokit.analysis.comparison import incomparable
@@ -19,11 +21,10 @@ from topokit.analysis.report import Report, key_figures, verdict
 from topokit.errors import InputError, count
 from topokit.files import write_text
 from topokit.page.command import design_command
-from topokit.page.tables import fact_table, identifier, mapping_table, table, text, value_text
 from topokit.pictures import caption, plot_consensus, plot_graph, plot_spectra
 from topokit.pictures.style import figure_bytes
 from topokit.schedule import Schedule
-from topokit.tables import distinct
+from topokit.tables import distinct, show
 from topokit.weights.optimal.recheck import summary
 
 if TYPE_CHECKING:
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
 MAX_ENTRIES = 12
 OPEN_ROUNDS = 16  # up to which the table of rounds is unfolded
 MAX_ROUNDS_LISTED = 500
+MAX_TEXT = 600  # characters of one value
 WIDTH = 4.3  # inches: letters of 10 points are 10 pixels high on a phone
 VECTORS = 400_000  # characters of a picture, above which pixels are shorter
 COLUMNS = {"slem": "SLEM", "beta": "beta", "max_in_degree": "most peers in", "max_out_degree": "most peers out"}
@@ -201,3 +203,49 @@ def _glossary(labels: Collection[str]) -> str:
         f'<dt id="{identifier(term)}">{text(term)}</dt><dd>{text(meanings[term])}</dd>\n'
         for term in sorted(meanings, key=str.lower)
     )
+
+
+def text(value: object) -> str:
+    """Escape anything for use as text or in a quoted attribute."""
+    # Control characters (and halves of pairs) are not allowed in HTML.
+    shown = "".join(c if c.isprintable() or c in "\n\t" else "\ufffd" for c in str(value))
+    return escape(shown, quote=True)
+
+
+def value_text(value: Any) -> str:
+    """Write a value of a report for people: four digits, yes and no, a dash for nothing."""
+    if isinstance(value, Mapping):
+        shown = ", ".join(f"{key} = {value_text(each)}" for key, each in value.items()) or "none"
+    else:
+        shown = json.dumps(value, ensure_ascii=False, default=str) if isinstance(value, list | tuple) else show(value)
+    return shown if len(shown) <= MAX_TEXT else shown[:MAX_TEXT] + " ..."
+
+
+def identifier(term: str) -> str:
+    """Return the anchor of a term."""
+    return "term-" + "".join(c if c.isalnum() else "-" for c in term.lower())
+
+
+def table(columns: Sequence[str], rows: Iterable[Sequence[str]], caption: str) -> str:
+    """Return a table whose first column names the rows; cells are HTML already. It scrolls in a box of its own."""
+    head = "".join(f'<th scope="col">{column}</th>' for column in columns)
+    body = "".join(
+        f'<tr><th scope="row">{row[0]}</th>{"".join(f"<td>{cell}</td>" for cell in row[1:])}</tr>\n' for row in rows
+    )
+    return (
+        f'<div class="scroll" role="region" tabindex="0" aria-label="{text(caption)}">'
+        f"<table><caption>{text(caption)}</caption>\n<thead><tr>{head}</tr></thead>\n"
+        f"<tbody>{body}</tbody></table></div>"
+    )
+
+
+def fact_table(facts: Iterable[tuple[str, str]], caption: str) -> str:
+    """Return a table of labels and texts, which wraps; both are HTML already."""
+    body = "".join(f'<tr><th scope="row">{label}</th><td>{value}</td></tr>\n' for label, value in facts)
+    return f'<table class="facts"><caption>{text(caption)}</caption>\n<tbody>{body}</tbody></table>'
+
+
+def mapping_table(values: Mapping[str, Any], caption: str) -> str:
+    """Return a table of names and values that come from a file."""
+    facts = ((text(str(key).replace("_", " ")), text(value_text(value))) for key, value in values.items())
+    return fact_table(facts, caption)

@@ -35,6 +35,7 @@ from topokit.matrix.null_filter import NullFilter
 DYADIC = 1 << 20  # floating-point weights that are multiples of 1 / DYADIC (0.5, 0.25, ...) are exact as they stand
 LARGEST_PRIME = 1 << 20  # 2^23 products of two residues fit into 64 bits
 PROBES = 4  # random vectors: together they overlook a difference with a probability of about 2^-80
+SMALL = 50_000  # products of Python's integers that take no longer than merging duplicate rows
 
 IntMatrix: TypeAlias = Any  # sparse.csr_array of int64: the stubs know float matrices best
 
@@ -130,28 +131,27 @@ class ExactProducts:
 
     def column(self, run: Sequence[int], j: int) -> list[Fraction]:
         """Compute column j of a product."""
-        return self._line([(t, self.rounds[t].target, self.rounds[t].source) for t in run], j)
+        return _fractions(*self._times(run, np.eye(self.rows, 1, -j, dtype=object)))
 
     def row(self, run: Sequence[int], i: int) -> list[Fraction]:
         """Compute row i of a product."""
-        return self._line([(t, self.rounds[t].source, self.rounds[t].target) for t in reversed(run)], i)
+        return _fractions(*self._times(run[::-1], np.eye(self.rows, 1, -i, dtype=object), transposed=True))
 
-    def _line(self, factors: Sequence[tuple[int, IntArray, IntArray]], k: int) -> list[Fraction]:
-        """Multiply integers of any size, and divide by all common denominators in the end."""
-        state, whole = np.zeros(self.rows, dtype=object), 1
-        state[k] = 1
-        for t, to, source in factors:
-            numerator, denominators, which = self._weights[t]
+    def _times(self, run: Sequence[int], state: Any, *, transposed: bool = False) -> tuple[Any, int]:
+        """Apply rounds to columns of integers of any size; return the numerators, and their common denominator."""
+        whole = 1
+        for t in run:
+            W, (numerator, denominators, which) = self.rounds[t], self._weights[t]
+            to, source = (W.source, W.target) if transposed else (W.target, W.source)
             common = lcm(*denominators)
-            used = np.flatnonzero(state[source])
-            self.budget.spend(used.size * common.bit_length())
+            used = np.flatnonzero((state != 0).any(axis=1)[source])
+            self.budget.spend(used.size * state.shape[1] * common.bit_length())
             scale = np.array([common // q for q in denominators], dtype=object)
-            products = numerator[used].astype(object) * scale[which[used]] * state[source[used]]
-            state = np.zeros(self.rows, dtype=object)
+            products = (numerator[used].astype(object) * scale[which[used]])[:, None] * state[source[used]]
+            state = np.zeros(state.shape, dtype=object)
             np.add.at(state, to[used], products)
             whole *= common
-        known = {value: Fraction(value, whole) for value in set(state.tolist())}
-        return [known[value] for value in state.tolist()]
+        return state, whole
 
     @cached_property
     def mean(self) -> list[Fraction]:
@@ -190,11 +190,11 @@ class ExactProducts:
 
     def equal_rows(self, run: Sequence[int]) -> bool:
         """Prove or refute that the rows of a product, those of copy 0, are all equal."""
-        whole = (
-            None
-            if any(self._integers[t] is None for t in run)
-            else self._deduplicated([self._integers[t] for t in run])
-        )
+        if self.rows * sum(self.rounds[t].nonzeros for t in run) <= SMALL:
+            product, _ = self._times(run, np.eye(self.rows, dtype=object))
+            return bool((product[: self.nodes] == product[0]).all())
+        integers = [self._integers[t] for t in run]
+        whole = None if any(N is None for N in integers) else self._deduplicated(integers)
         if whole is not None and whole[-1].shape[0] == 1:
             return True
         bits = 1 + sum(self._bits[t] for t in run)
@@ -234,6 +234,12 @@ class ExactProducts:
             factors = _transposed(_unique_rows(_transposed(_unique_rows(factors, prime)), prime))
             size, before = sum(N.nnz for N in factors), size
         return list(factors)
+
+
+def _fractions(column: Any, denominator: int) -> list[Fraction]:
+    values = column.ravel().tolist()
+    known = {value: Fraction(value, denominator) for value in set(values)}  # few of them differ
+    return [known[value] for value in values]
 
 
 def _transposed(factors: Sequence[IntMatrix]) -> list[IntMatrix]:
