@@ -36,16 +36,13 @@ def test_a_full_disk_is_explained(start):
         assert (process.communicate(timeout=60)[1], process.returncode) == ("error: No space left on device\n", 1)
 
 
-@pytest.mark.parametrize(
-    ("code", "light"),
-    [
-        ("from topokit_cli.main import main; main(['--help'])", HEAVY),
-        ("from topokit_cli.main import main; main(['list', 'algorithms'])", HEAVY - {"networkx", "numpy", "scipy"}),
-        ("import topokit", HEAVY | {"typer", "rich", "pydantic"}),
-    ],
-)
-def test_modules_stay_unloaded(start, code, light):
-    process = start(code=f"import sys; {code}; print(*sys.modules, file=sys.stderr)")
-    loaded = set(process.communicate(timeout=60)[1].split())
-    assert "topokit" in loaded
-    assert loaded.isdisjoint(light)
+def test_modules_stay_unloaded(start):
+    steps = {
+        "import topokit": HEAVY | {"typer", "rich", "pydantic"},
+        "from topokit_cli.main import main; main(['--help'])": HEAVY,
+        "main(['-q', 'list', 'algorithms'])": HEAVY - {"networkx", "numpy", "scipy"},
+    }
+    process = start(code="import sys\n" + "".join(f"{step}; print(*sys.modules, file=sys.stderr)\n" for step in steps))
+    for line, heavy in zip(process.communicate(timeout=60)[1].splitlines(), steps.values(), strict=True):
+        assert "topokit" in line.split()
+        assert heavy.isdisjoint(line.split())

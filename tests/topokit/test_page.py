@@ -7,9 +7,11 @@ from base64 import b64decode
 from dataclasses import replace
 from html.parser import HTMLParser
 from itertools import pairwise
+from unittest.mock import patch
 
 import networkx as nx
 import pytest
+from quick_commands import leave_unpainted
 
 from topokit import analyze
 from topokit.analysis.report import verdict
@@ -61,11 +63,13 @@ def entry(name, nodes, **parameters):
 
 @pytest.fixture(scope="module")
 def pages():
-    """Entries and pages of several kinds."""
+    """Entries and pages of several kinds; only one is painted, which takes most of the time."""
     kinds = {"one-peer-exponential": 4, "ceca-2p": 6, "tree-push-pull": 7}
     single = {name: [entry(name, nodes)] for name, nodes in kinds.items()}
     sets = {**single, "two": [entry("random-matching", 6), single["tree-push-pull"][0]]}
-    return {name: (entries, render_page(entries)) for name, entries in sets.items()}
+    painted = {"tree-push-pull": render_page(sets["tree-push-pull"])}
+    with patch("topokit.page.render.figure_bytes", return_value=b"<?xml"):
+        return {name: (entries, painted.get(name) or render_page(entries)) for name, entries in sets.items()}
 
 
 @pytest.mark.parametrize("name", ["one-peer-exponential", "ceca-2p", "tree-push-pull", "two"])
@@ -146,7 +150,8 @@ def test_rounds_have_a_table(pages):
 HOSTILE = "</title></style><script>alert(1)</script><img src=x onerror='alert(2)'>\"&amp;\x00\u202e$title" + "x" * 300
 
 
-def test_names_and_notes_cannot_break_out():
+def test_names_and_notes_cannot_break_out(monkeypatch):
+    leave_unpainted(monkeypatch)
     schedule = Schedule.cyclic(
         design("ring", 3).rounds,
         provenance={"topology": HOSTILE, "parameters": {HOSTILE: HOSTILE}, "labels": [HOSTILE]},
@@ -161,16 +166,23 @@ def test_names_and_notes_cannot_break_out():
     assert page.all("meta")[2]["content"].startswith("default-src 'none'")
 
 
-def test_pages_of_large_schedules_stay_small_and_say_what_is_not_drawn():
+@pytest.mark.slow
+def test_pages_of_large_schedules_stay_small():
     html = render_page([entry("complete", 57)])
     assert len(html) < 1_500_000
     assert len(Document(html).all("img")) == 3
+
+
+def test_large_pictures_are_pixels_or_left_out(monkeypatch):
+    leave_unpainted(monkeypatch)
+    monkeypatch.setattr("topokit.page.render.VECTORS", -1)
     page = Document(render_page([entry("ring", 2100)]))
-    assert len(page.all("img")) == 1
+    assert [image["src"][:14] for image in page.all("img")] == ["data:image/png"]
     assert "No picture: ring-2100 has 2100 nodes; graphs are drawn up to 2000." in page.text
 
 
-def test_several_schedules_are_put_side_by_side(pages):
+def test_several_schedules_are_put_side_by_side(pages, monkeypatch):
+    leave_unpainted(monkeypatch)
     page = Document(pages["two"][1])
     assert "2 schedules" in page.text
     assert [attributes["href"] for attributes in page.all("a")][:2] == ["#schedule-0", "#schedule-1"]

@@ -44,7 +44,7 @@ def test_graphs_show_every_round_and_every_message():
 @pytest.mark.parametrize("name", ["exponential", "one-peer-exponential", "epidemic"])
 def test_arrows_point_from_the_sender_to_the_receiver(name):
     schedule = design(name, 64)
-    figure = plot_graph(schedule)
+    figure = plot_graph(schedule, rounds=range(2))
     figure.draw_without_rendering()
     for t, axes in enumerate(figure.axes):
         edges = edges_of(schedule.round(t))

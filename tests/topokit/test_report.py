@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from quick_commands import leave_unpainted
 
 from topokit import Report, compare
 from topokit.analysis import analyze, analyzer, comparison, figures, rates
@@ -255,6 +256,7 @@ def test_a_figure_is_added_by_one_entry(request, monkeypatch):
             """Longest of the shortest paths."""
             return nx.diameter(nx.from_numpy_array(self._cycle[0].to_dense()))
 
+    leave_unpainted(monkeypatch)
     monkeypatch.setattr(analyzer, "Report", Longer)
     monkeypatch.setattr(comparison, "Report", Longer)
     request.addfinalizer(figures.FIGURES.pop)

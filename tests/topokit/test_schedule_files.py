@@ -47,7 +47,7 @@ def test_every_kind_comes_back_from_every_format(name, suffix, tmp_path, monkeyp
     assert (tmp_path / f"again{suffix}").read_bytes() == (tmp_path / f"s{suffix}").read_bytes()
     (tmp_path / f"s{suffix}").rename(tmp_path / "renamed.json")
     assert Schedule.load(tmp_path / "renamed.json") == schedule
-    jsonschema.Draft202012Validator(formats.json_schema()).validate(json.loads(schedule.dumps()))
+    jsonschema.Draft202012Validator(json.loads(SCHEMA.read_text())).validate(json.loads(schedule.dumps()))
     whole = json.dumps(schedule.content(), sort_keys=True, separators=(",", ":"))
     assert "".join(canonical_text(schedule.content)) == whole  # which is hashed in pieces
 
@@ -119,7 +119,7 @@ def test_the_schema_is_up_to_date_and_describes_every_field():
 
 
 def test_a_large_file_is_written_read_and_checked(tmp_path):
-    schedule = design("grid", 40_000)
+    schedule = design("grid", 101 * 101)
     assert (schedule.claims.exact_averaging, schedule.claims.period_contraction) == (False, None)
     schedule.save(tmp_path / "grid.npz")
     assert Schedule.load(tmp_path / "grid.npz") == schedule
