@@ -52,16 +52,18 @@ def test_every_kind_comes_back_from_every_format(name, suffix, tmp_path, monkeyp
     assert "".join(canonical_text(schedule.content)) == whole  # which is hashed in pieces
 
 
+# `st.text` first builds a table of all of Unicode, which takes seconds.
+texts = st.lists(st.sampled_from('a "\\/\0\n\x7fé\u2028\U0001f600'), max_size=8).map("".join)
 json_values = st.recursive(
-    st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False, allow_infinity=False) | st.text(max_size=8),
-    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.text(max_size=8), inner, max_size=3),
+    st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False, allow_infinity=False) | texts,
+    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(texts, inner, max_size=3),
     max_leaves=6,
 )
 
 
 @given(
     st.lists(st.fractions("1/1000", "999/1000", max_denominator=10**6) | st.floats(0.01, 0.99), min_size=1, max_size=3),
-    st.dictionaries(st.text(max_size=8), json_values, max_size=3),
+    st.dictionaries(texts, json_values, max_size=3),
 )
 @settings(max_examples=10, deadline=None)
 def test_text_round_trip_is_the_identity(shares, provenance):

@@ -100,8 +100,8 @@ def test_one_graph_with_several_weights():
 
 
 def test_a_learned_graph_is_compared_too():
-    [row] = topokit.compare("learned:degree=3", 6, columns=["gap", "weights"]).rows
-    assert (row["gap_per_round"], row["weights"]) == (pytest.approx(2 / 3), "laplacian")  # K(3, 3): 2 * 3 / (3 + 6)
+    [row] = topokit.compare("learned:degree=3", 10, columns=["gap", "weights"]).rows
+    assert (row["gap_per_round"], row["weights"]) == (pytest.approx(4 / 7), "laplacian")  # the Petersen graph
 
 
 def test_tables_for_people_show_the_mean_and_the_spread():
