@@ -17,7 +17,7 @@ demo-text: .venv/ready
 	OMP_NUM_THREADS=1 $(BIN)/python docs/examples/compare_language_model.py "$(or $(TEXT),demo-text/plays)" demo-text
 
 # Everything that has to hold: lint, types, tests with doctests and the snippets of README and docs. They run side by
-# side, as types take one core alone.
+# side. Types have a low priority, and so take the time in which tests wait.
 test: .venv/ready
 	$(MAKE) -j 3 lint types unit
 
@@ -26,15 +26,16 @@ lint: .venv/ready
 	$(BIN)/ruff format --check .
 
 types: .venv/ready
-	$(BIN)/mypy
+	nice $(BIN)/mypy
 
-# Three workers even on two cores: many tests wait, for ranks and for time to pass. Threads on top of that only cost.
+# One worker a core: each takes twenty seconds to load the tests and its server of ranks. Threads on top of that only cost.
 # Assertions that pytest has rewritten are kept, also where Python is told to write no bytecode: they take each worker
 # five seconds.
+WORKERS ?= 2
 unit: export OMP_NUM_THREADS = 1
 unit: export PYTHONDONTWRITEBYTECODE =
 unit: .venv/ready
-	$(BIN)/pytest -n 3 --dist loadfile --no-loadscope-reorder -m "not slow"
+	$(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder -m "not slow"
 
 # Slow evidence: benchmarks, whose figures docs/benchmarks.md keeps.
 bench: .venv/ready

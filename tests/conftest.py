@@ -5,6 +5,7 @@ import gc
 import os
 import signal
 from contextlib import suppress
+from importlib import import_module
 
 import pytest
 from _pytest.doctest import DoctestModule
@@ -42,9 +43,14 @@ def pytest_collect_file(file_path):
 
 @pytest.hookimpl(wrapper=True)
 def pytest_make_collect_report(collector):
-    """Let one worker compile the mixing kernel, as importing `preloaded` does; the others wait for numba's cache."""
-    if collector.path.name != "preloaded.py":
+    """Let one worker at a time import a module: the others find its bytecode, and the kernels in numba's cache."""
+    if not isinstance(collector, pytest.Module):
         return (yield)
     with collector.path.open() as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         return (yield)
+
+
+def pytest_runtest_setup(item):
+    if item.get_closest_marker("namespaces") and not import_module("hosts").namespaces_allowed():
+        pytest.skip("this machine or user may not make network namespaces")

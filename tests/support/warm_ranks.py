@@ -1,18 +1,25 @@
 """What many ranks of tests need, beyond what `topokit_trainer.launch.preloaded` loads before ranks are forked."""
+# ruff: noqa: F401
 
-import encodings.idna  # noqa: F401
+import encodings.idna
 import gc
+import multiprocessing.queues
+import multiprocessing.synchronize
 
-import pytest  # noqa: F401
-import sklearn.datasets  # noqa: F401
+import pytest
+import ranks
+import sklearn.datasets
 import torch.distributed.checkpoint.state_dict
-import torch.distributed.fsdp  # noqa: F401
+import torch.distributed.fsdp
+import torch.utils.serialization
+import workers
 
 import topokit_trainer.gossip
 import topokit_trainer.ranks.measure
-import topokit_trainer.search  # noqa: F401
+import topokit_trainer.search
 from topokit import design
 
 assert design("ring", 4).content_hash  # with tables of its own
+torch.optim.SGD([torch.zeros(1)]).step()  # which loads the profiler
 
 gc.freeze()  # ranks look for garbage, and for wrappers of models, among what is their own
