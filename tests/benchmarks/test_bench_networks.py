@@ -8,19 +8,12 @@ import bench_network_training
 import pytest
 from bench_hosts import ANY_SIGN, NAMED, NONNEGATIVE
 from bench_network_training import PLANNED, SUBJECTS, on_hosts, steps_to_loss
-from hosts import namespaces_allowed
 from ranks import run_ranks
 from torch import nn
 
 from topokit.network import consensus_seconds
 
-
-@pytest.fixture
-def three_tries():
-    """Other programs may get in the way."""
-    if not namespaces_allowed():
-        pytest.skip("this machine or user may not make network namespaces")
-    return range(3)
+TRIES = range(3)  # other programs may get in the way
 
 
 def test_learned_schedules_are_predicted_to_be_the_fastest():
@@ -31,10 +24,10 @@ def test_learned_schedules_are_predicted_to_be_the_fastest():
 
 
 @pytest.mark.slow
-@pytest.mark.dist
+@pytest.mark.namespaces
 @pytest.mark.timeout(1800)
-def test_they_are_as_fast_as_predicted(three_tries):
-    for _ in three_tries:
+def test_they_are_as_fast_as_predicted():
+    for _ in TRIES:
         found = bench_hosts.compare()
         predicted, measured = found[ANY_SIGN]["predicted s"], found[ANY_SIGN]["measured s"]
         if min(found[name]["measured s"] for name in NAMED) > 3 * measured and abs(1 - measured / predicted) < 0.4:
@@ -43,12 +36,12 @@ def test_they_are_as_fast_as_predicted(three_tries):
 
 
 @pytest.mark.slow
-@pytest.mark.dist
+@pytest.mark.namespaces
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("rate", [100.0, 200.0, 1000.0])
-def test_links_are_found_and_rounds_take_as_long_as_predicted(rate, three_tries):
+def test_links_are_found_and_rounds_take_as_long_as_predicted(rate):
     case = bench_network.Case((rate,) * 8)
-    for _ in three_tries:
+    for _ in TRIES:
         found = bench_network.compare(case)
         links = bench_network.link_errors(case, found["network"])
         if all(abs(link - 1) < 0.1 for link in links) and all(abs(ratio - 1) < 0.2 for *_, ratio in found["rows"]):

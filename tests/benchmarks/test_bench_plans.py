@@ -4,7 +4,6 @@ import random
 
 import pytest
 from bench_plans import CASES, STEP, Case, compare
-from hosts import namespaces_allowed
 from tuned_steps import FITTED, Counts
 
 
@@ -15,8 +14,7 @@ def test_thirty_networks_are_held_out():
 
 
 @pytest.mark.slow
-@pytest.mark.dist
-@pytest.mark.skipif(not namespaces_allowed(), reason="this machine or user may not make network namespaces")
+@pytest.mark.namespaces
 def test_the_plan_one_machine_and_others_are_timed(tmp_path):
     counts = Counts()
     counts.path = tmp_path / "more.jsonl"

@@ -29,7 +29,7 @@ def test_named_and_random_graphs_keep_the_degree():
 def test_the_table(capsys):
     start = value_of(nx.random_regular_graph(3, 10, seed=0))
     assert 3 / 7 - 1e-9 <= anneal(10, 3, 0.05) <= start + 1e-9
-    main(["--sizes", "10,3", "--count", "2", "--annealing", "0.01", "--search", "60"])  # ends at the bound
+    main(["--sizes", "6,4", "--count", "2", "--annealing", "0.01", "--search", "60"])  # ends at the bound
     *_, line = capsys.readouterr().out.splitlines()
-    assert line.startswith("| 10 | 3 | ")
-    assert line.endswith(" | 0.4286 | 0.4286 |")
+    assert line.startswith("| 6 | 4 | ")
+    assert line.endswith(" | 0.2000 | 0.2000 |")  # the octahedron

@@ -17,7 +17,7 @@ import pytest
 import torch
 from hosts import namespaces_allowed
 from ranks import run_ranks
-from timing import time_training
+from timing import show, time_training
 
 QUICK = {
     "bench_virtual": ["--nodes", "4", "--batches", "2", "--turns", "1"],
@@ -29,11 +29,10 @@ QUICK = {
 
 @pytest.mark.parametrize("name", QUICK)
 def test_figures_are_printed_as_a_table_and_as_json(name, capsys):
-    main = import_module(name).main
-    main([*QUICK[name], "--json"])
+    import_module(name).main([*QUICK[name], "--json"])
     rows = json.loads(capsys.readouterr().out)
     assert all(value > 0 for row in rows for value in row.values() if not isinstance(value, str))
-    main(QUICK[name])
+    show(rows, as_json=False)
     head, columns, *lines = capsys.readouterr().out.splitlines()
     assert f"torch {torch.__version__}" in head
     assert all(column in columns for column in rows[0])

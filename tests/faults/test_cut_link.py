@@ -6,13 +6,13 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from async_workers import OPTIONS, TARGET, entries, eventually, last_step, snapshots, summary_of
-from hosts import namespaces_allowed, network_hosts
+from hosts import network_hosts
 
 from topokit.designer import design
 from topokit_trainer.launch.command import main
 from topokit_trainer.record.telemetry import read_metrics
 
-pytestmark = [pytest.mark.dist, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.namespaces, pytest.mark.slow, pytest.mark.timeout(300)]
 
 SIZE = 4
 
@@ -36,8 +36,6 @@ def cut_and_heal(hosts, folder, victim):
 
 @pytest.mark.parametrize("victim", [0, 2])
 def test_a_host_that_is_cut_off_is_dropped_and_comes_back(tmp_path, victim):
-    if not namespaces_allowed():
-        pytest.skip("needs root on Linux, with ip and tc")
     folder = tmp_path / "run"
     design("pairwise", SIZE, graph="ring").save(tmp_path / "pairs.json")
     words = [str(word) for word in (*OPTIONS, "--steps", 1600, "--out", folder, "--quiet")]

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from hosts import namespaces_allowed, network_hosts
+from hosts import network_hosts
 
 EXAMPLE = Path(__file__).parents[2] / "docs" / "examples" / "elastic.py"
 TORCHRUN = ["-m", "torch.distributed.run", "--master-addr=127.0.0.1", "--nproc-per-node=2"]
@@ -16,10 +16,9 @@ TOPOKIT = ["-m", "topokit_cli"]
 
 
 @pytest.mark.slow
+@pytest.mark.namespaces
 @pytest.mark.timeout(900)
 def test_a_site_with_a_bug_is_named_and_the_others_go_on(tmp_path):
-    if not namespaces_allowed():
-        pytest.skip("needs root on Linux")
     text = EXAMPLE.read_text().replace("every=500, seconds=1", "every=20, min_sites=3")
     (tmp_path / "good.py").write_text(text)
     (tmp_path / "bad.py").write_text(

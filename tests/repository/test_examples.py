@@ -14,6 +14,15 @@ ROOT = Path(__file__).parents[2]
 PLAIN, GOSSIP, GPT = (ROOT / "docs" / "examples" / name for name in ("plain.py", "gossip.py", "language_model.py"))
 
 
+def shorten(script, folder, sizes):
+    """Copy a script with smaller sizes."""
+    text = script.read_text()
+    for large, small in sizes.items():
+        assert large in text
+        text = text.replace(large, small)
+    (folder / script.name).write_text(text)
+
+
 def accuracies(said):
     return [float(number) for number in re.findall(r"accuracy (\d\.\d+)", said)]
 
@@ -23,9 +32,7 @@ def test_ranks_that_gossip_learn_as_one_process_does(tmp_path, monkeypatch, caps
     monkeypatch.chdir(tmp_path)
     saved = []
     for script in (PLAIN, GOSSIP):
-        text = script.read_text()
-        assert "range(20)" in text
-        Path(script.name).write_text(text.replace("range(20)", "range(3)"))  # epochs
+        shorten(script, tmp_path, {"range(20)": "range(3)"})  # epochs
         runpy.run_path(script.name, run_name="__main__")
         (alone,) = accuracies(capsys.readouterr().out)
         assert alone > 0.85
@@ -45,11 +52,7 @@ def test_ranks_that_gossip_learn_as_one_process_does(tmp_path, monkeypatch, caps
 def test_a_gpt_learns_a_sentence_by_outer_steps_and_by_ddp(tmp_path, size, options):
     sentence = "all nodes send one message to one peer. "
     (tmp_path / "text.txt").write_text(sentence * 60)
-    text = GPT.read_text()
-    for often, once in (("text, 128, ", "text, 8, "), ("[:CONTEXT], 300)", "[:CONTEXT], 30)")):
-        assert often in text
-        text = text.replace(often, once)  # to evaluate, and to write
-    (tmp_path / GPT.name).write_text(text)
+    shorten(GPT, tmp_path, {"text, 128, ": "text, 4, ", "[:CONTEXT], 300)": "[:CONTEXT], 10)", "2, 16, ": "2, 4, "})
     words = (str(tmp_path), "--steps", "20", "--every", "10", *options)
     said, *others = (said for _, said, _ in run_ranks(said_by, size, run_script, GPT.name, str(tmp_path), *words))
     (loss,) = re.findall(r"loss (\d\.\d+)", said)

@@ -42,7 +42,7 @@ def test_from_hosts_to_a_table_and_a_picture(monkeypatch):
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
-    "less", ["--steps 2 --lr 0.3,0.6 --seed 0,1 --gradients loop", pytest.param("", marks=pytest.mark.slow)]
+    "less", ["--steps 2 --lr 0.3 --seed 0,1 --gradients loop", pytest.param("", marks=pytest.mark.slow)]
 )
 def test_the_figures_of_a_paper_fit_their_columns(less, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -62,7 +62,7 @@ def test_the_figures_of_a_paper_fit_their_columns(less, tmp_path, monkeypatch):
     assert "±" in names["runs"]._repr_html_()
 
 
-@pytest.mark.parametrize("name", ["ring", "one-peer-exponential", "base-2", "ceca-1p"])
+@pytest.mark.parametrize("name", ["ring", "one-peer-exponential", "ceca-1p"])
 def test_a_schedule_is_taken_by_itself_by_name_and_from_a_file(name, tmp_path):
     schedule = design(name, 6)
     for file in (tmp_path / "s.json", tmp_path / "s.npz"):

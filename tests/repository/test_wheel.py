@@ -1,6 +1,7 @@
 """The wheel, unpacked and used from another folder, has all that a user gets."""
 
 import os
+import shutil
 import subprocess
 import sys
 import zipfile
@@ -9,7 +10,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-PACKAGED = ("pyproject.toml", "README.md", "LICENSE", "topokit", "trainer", "cli")
+FILES, FOLDERS = ("pyproject.toml", "README.md", "LICENSE"), ("topokit", "trainer", "cli")
 
 # In one process, as each would load the same.
 JOURNEY = """
@@ -26,20 +27,14 @@ runpy.run_module("topokit_trainer", run_name="__main__")
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory):
     folder = tmp_path_factory.mktemp("wheel")
-    build = "import sys; from setuptools.build_meta import build_wheel; build_wheel(sys.argv[1])"  # as pip does
+    build = "from setuptools.build_meta import build_wheel; build_wheel('dist')"  # as pip does
     # Built from a copy, so that no build folder is left behind, nor an old one found.
-    listing = ["git", "ls-files", "-co", "--exclude-standard", *PACKAGED]
-    listed = subprocess.run(listing, cwd=ROOT, capture_output=True, text=True)
-    if listed.returncode:
-        pytest.skip("needs a git checkout")
-    for name in listed.stdout.splitlines():
-        if (ROOT / name).is_file():
-            target = folder / "source" / name
-            target.parent.mkdir(parents=True, exist_ok=True)
-            target.write_bytes((ROOT / name).read_bytes())
-    command = [sys.executable, "-c", build, folder]
-    subprocess.run(command, cwd=folder / "source", stdout=subprocess.DEVNULL, check=True)
-    (built,) = folder.glob("*.whl")
+    for name in FILES:
+        shutil.copy(ROOT / name, folder)
+    for name in FOLDERS:
+        shutil.copytree(ROOT / name, folder / name, ignore=shutil.ignore_patterns("__pycache__", "*.egg-info"))
+    subprocess.run([sys.executable, "-c", build], cwd=folder, stdout=subprocess.DEVNULL, check=True)
+    (built,) = folder.glob("dist/*.whl")
     return zipfile.ZipFile(built)
 
 

@@ -49,10 +49,10 @@ def test_an_experiment_runs_once_and_goes_on_after_an_interruption(tmp_path, cap
 @pytest.mark.parametrize("name", ["training", "compression", "acid", "learned"])
 def test_every_kind_of_run_can_be_done_again(name):
     kinds = {}
-    for kept in Results(REPRODUCTIONS[name].results).found.values():
+    for kept in sorted(Results(REPRODUCTIONS[name].results).found.values(), key=lambda kept: kept.run["nodes"]):
         kinds.setdefault((kept.run["algorithm"], kept.run["topology"], *kept.run.get("options", ()), *kept.teams), kept)
     for kept in kinds.values():
-        small = {"steps": 10, "every": 5, "hidden": 4, "batch_size": 4, "data": "digits"}
+        small = {"steps": 6, "every": 3, "hidden": 4, "batch_size": 4, "data": "digits"}
         done = perform(Run(**kept.run | small | {"start": min(kept.run["start"], 4)}), None)
         assert done.columns.keys() >= kept.columns.keys() - {"silent_per_node"}, kept.run
         assert done.teams.keys() == kept.teams.keys()

@@ -3,16 +3,11 @@
 from __future__ import annotations
 
 import os
-from functools import partialmethod
 from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from torch import nn
-
 from topokit_trainer.gossip import compressed
-
-__all__ = ["ROUNDS", "run_after", "run_blocks"]
 
 # Rounds of a trial that looks for a consensus step: a page shows that one is found, test_consensus_step how good it is.
 ROUNDS = (6, 6)
@@ -21,8 +16,6 @@ ROUNDS = (6, 6)
 def run_blocks(blocks: list[tuple[str, str]], folder: str) -> int:
     """Run named blocks of code one after the other, with the same names, in a folder; give how many there were."""
     os.chdir(folder)
-    # Four C++ compilers at once would take most of a minute; the graph is traced all the same.
-    nn.Module.compile = partialmethod(nn.Module.compile, backend="eager")  # type: ignore[method-assign]
     compressed.ROUNDS = ROUNDS
     names: dict[str, Any] = {}
     for name, block in blocks:

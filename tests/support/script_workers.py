@@ -4,6 +4,7 @@ import os
 import time
 from typing import Any
 
+import pytest
 import torch
 import torch.distributed as dist
 from breaking import without_time
@@ -50,19 +51,16 @@ def train_in_own_group(group: dict[str, Any], runs: list[tuple[Schedule, TrainCo
     return results, float(total)
 
 
-def refusal_in_own_group(backend: str, schedule: Schedule, config: TrainConfig) -> str:
-    """Give why a run cannot be in a script with such a process group."""
+def check_refusals(backend: str, schedule: Schedule, configs: dict[str, TrainConfig]) -> None:
+    """Check that a script with such a process group is refused each run, in the words that it stands under."""
     dist.init_process_group(backend)
     store = open_store(20)  # a rank that left at once would cut off the other while it connects
     store.set(f"connected{dist.get_rank()}", "")
     store.wait(["connected0", "connected1"])
-    try:
-        train(schedule, config, **PARTS)
-    except InputError as error:
-        return str(error)
-    finally:
-        dist.destroy_process_group()
-    return ""
+    for words, config in configs.items():
+        with pytest.raises(InputError, match=f"^{words}"):
+            train(schedule, config, **PARTS)
+    dist.destroy_process_group()
 
 
 def meet_again() -> list[int]:

@@ -7,13 +7,7 @@ import pytest
 import torch
 from problems import blobs, linear, settings
 from ranks import KILL, mortal_ranks, run_ranks
-from script_workers import (
-    break_off_and_go_on,
-    meet_again,
-    refusal_in_own_group,
-    train_in_order,
-    train_in_own_group,
-)
+from script_workers import break_off_and_go_on, check_refusals, meet_again, train_in_order, train_in_own_group
 
 from topokit import design
 from topokit_trainer import train
@@ -110,15 +104,15 @@ def test_a_process_group_of_the_script_is_used_and_left_open(tmp_path, alone, gr
 
 @pytest.mark.dist
 def test_what_the_process_group_of_the_script_cannot_do_is_refused():
-    cases = [
-        ("gloo", {"backend": "nccl"}, "--backend nccl cannot be set in a program whose process group has gloo"),
-        ("gloo", {"timeout": 7}, "--timeout 7 cannot be set in a program whose process group has a time-out of its"),
-        ("gloo", {"on_failure": "reweight"}, "--on-failure reweight makes new process groups"),
-        ("cuda:gloo", {}, "the process group of this program carries no tensors of --device cpu; take --device cuda"),
-    ]
-    for backend, asked, message in cases:  # on new ranks: a second group can find the first's addresses in the store
-        for refusal in run_ranks(refusal_in_own_group, 2, backend, RING, settings(**asked)):
-            assert refusal.startswith(message)
+    of_gloo = {
+        "--backend nccl cannot be set in a program whose process group has gloo": {"backend": "nccl"},
+        "--timeout 7 cannot be set in a program whose process group has a time-out of its": {"timeout": 7},
+        "--on-failure reweight makes new process groups": {"on_failure": "reweight"},
+    }
+    of_cuda = {"the process group of this program carries no tensors of --device cpu; take --device cuda": {}}
+    # On new ranks: a second group can find the first's addresses in the store.
+    for backend, cases in (("gloo", of_gloo), ("cuda:gloo", of_cuda)):
+        run_ranks(check_refusals, 2, backend, RING, {words: settings(**asked) for words, asked in cases.items()})
 
 
 def test_the_threads_of_the_script_stay():
