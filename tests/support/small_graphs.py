@@ -8,10 +8,13 @@ import numpy as np
 # Found elsewhere with a general SDP solver, by nodes and edges: the smallest SLEM with FMMC and with FDLA weights.
 OPTIMAL = {(5, 6): (3 / 7, 3 / 7), (5, 7): (0.408248, 0.408248), (6, 8): (0.449195, 0.449195), (7, 8): (0.6, 0.586207)}
 
+atlas = cache(nx.graph_atlas_g)
+
 
 def figures(graph):
     """What a graph costs, from dense matrices."""
-    L = nx.laplacian_matrix(graph, nodelist=sorted(graph)).toarray().astype(float)
+    A = nx.to_numpy_array(graph, nodelist=sorted(graph))
+    L = np.diag(A.sum(axis=1)) - A
     values, degree = np.linalg.eigvalsh(L), np.diag(L)
     low, high = values[1], values[-1]
     slem = (high - low) / (high + low)
@@ -29,12 +32,12 @@ def figures(graph):
 @cache
 def small_graphs(nodes):
     """All connected graphs of so many nodes, with their figures."""
-    graphs = [graph for graph in nx.graph_atlas_g() if len(graph) == nodes and nx.is_connected(graph)]
-    return [(graph, figures(graph)) for graph in graphs]
+    return [(graph, figures(graph)) for graph in atlas() if len(graph) == nodes and nx.is_connected(graph)]
 
 
 def least_cost(objective, limits):
     """The least that a graph within limits costs, and how many edges it has."""
-    kept = [(costs[objective], graph.size()) for graph, costs in small_graphs(limits.nodes)
-            if limits.broken(np.array(graph.edges)) is None]  # fmt: skip
-    return min(kept)
+    few = [(graph, costs) for graph, costs in small_graphs(limits.nodes) if graph.size() <= limits.most_edges]
+    ranked = sorted(few, key=lambda each: (each[1][objective], each[0].size()))
+    graph, costs = next(each for each in ranked if limits.broken(np.array(each[0].edges)) is None)
+    return costs[objective], graph.size()

@@ -6,11 +6,11 @@ import numpy as np
 import pytest
 from brute import dense_norm
 
-from topokit.designer import design
 from topokit.errors import InputError
 from topokit.registry import TOPOLOGIES
 from topokit.topologies.active_nodes import CandidatePlan, candidate_plan, optimal_active_nodes
 from topokit.topologies.inner_mixing import CLOSED_FORMS, inner_mixing
+from topokit.topologies.underlying import underlying_rounds
 
 INNER = ["ring", "torus", "complete", "exponential", "hypercube", "one-peer-exponential", "base-2", "star"]
 
@@ -20,7 +20,7 @@ def dense_time(name, k):
     """tau / p of a topology of k nodes by a dense product, infinite where there is none."""
     if k == 1 or not TOPOLOGIES.exists(name, k):
         return 1.0 if k == 1 else np.inf
-    rounds = design(name, k).rounds
+    rounds = underlying_rounds(k, name, seed=0)
     return len(rounds) / (1 - dense_norm(rounds) ** 2)
 
 

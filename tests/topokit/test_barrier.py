@@ -126,7 +126,8 @@ def learn_until(optimum, limits, objective, **options):
     [
         Limits(5, edges=6),
         Limits(6, edges=7, min_edges=7),
-        Limits(6, max_degree=3),
+        Limits(6, max_degree=3, edges=8),
+        pytest.param(Limits(6, max_degree=3), marks=pytest.mark.slow),
         *(pytest.param(Limits(7, edges=edges), marks=pytest.mark.slow) for edges in (8, 10, 13)),
     ],
     ids=str,

@@ -70,14 +70,14 @@ def test_a_slow_host_exchanges_once():
 @pytest.mark.parametrize(("rates", "nonnegative", "seconds"), [([100] * 4, True, 0.2416), ([100] * 8, False, 0.2432)])
 def test_equal_hosts(rates, nonnegative, seconds):
     """With nonnegative weights four hosts exchange all at once, three messages each."""
-    found = host_sequence(uneven_hosts(rates, [4] * len(rates)), 1e6, nonnegative=nonnegative)
+    found = host_sequence(uneven_hosts(rates, [4] * len(rates)), 1e6, nonnegative=nonnegative, steps=20)
     assert found.exact
     assert found.seconds == pytest.approx(seconds)
 
 
 def test_a_smaller_host_does_not_keep_the_others_from_being_exact():
     """Groups of different sizes agree by one round, in which some hosts have two peers."""
-    equal, other = (host_sequence(uneven_hosts([100] * 12, [2] * 11 + [last]), 1e6) for last in (2, 1))
+    equal, other = (host_sequence(uneven_hosts([100] * 12, [2] * 11 + [last]), 1e6, steps=1) for last in (2, 1))
     assert not wrong_entries(other.rounds)
     assert other.seconds < 1.6 * equal.seconds
 
@@ -125,7 +125,7 @@ def test_degrees_where_only_first_nodes_are_linked(degree, nonnegative):
     assert found.contraction < 0.6
 
 
-@pytest.mark.parametrize("nodes", [3, 5])
+@pytest.mark.parametrize("nodes", [3, pytest.param(5, marks=pytest.mark.slow)])
 def test_stars_of_links(nodes):
     hosts = tuple(Host(f"h{k}", (k,), 100.0, 100.0) for k in range(nodes))
     links = [Link(i, j, 100.0) for k in range(1, nodes) for i, j in ((0, k), (k, 0))]

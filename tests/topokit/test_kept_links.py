@@ -39,9 +39,9 @@ def test_no_numbering_of_five_nodes_keeps_more(name, old_nodes):
     new = design(name, 5)
     old = renumbered(design("ring" if name == "path" else "path", old_nodes), rng.permutation(old_nodes))
     pinned = {int(rng.integers(5))} if old_nodes % 2 else set()
-    before = links_of(old)
+    before, own = links_of(old), links_of(new)
     most = max(
-        len({frozenset(place[node] for node in pair) for pair in links_of(new)} & before)
+        len({frozenset(place[node] for node in pair) for pair in own} & before)
         for place in itertools.permutations(range(5))
         if all(place[node] == node for node in pinned)
     )

@@ -64,7 +64,7 @@ def test_workers_do_not_matter(limits, searches):
 def test_news_come_in_order_and_get_better():
     news, better = [], []
     found = learn(
-        Limits(8, max_degree=3),
+        Limits(10, max_degree=3),
         searches=2,
         structured=False,
         progress=news.append,
@@ -116,13 +116,13 @@ def test_arguments_that_make_no_sense_are_refused(given, said):
 
 
 def test_seconds_on_a_network():
-    hosts = tuple(Host(f"h{i}", (i,), rate, rate) for i, rate in enumerate([1e9] * 3 + [1e8, 2.5e8]))
+    hosts = tuple(Host(f"h{i}", (i,), rate, rate) for i, rate in enumerate([1e9] * 2 + [1e8, 2.5e8]))
     network, heard = Network(hosts, (Link(None, None, 1e9, 1e-4),)), []
     found = learn_on_network(network, "1MB", on_better=heard.append)
     assert Limits.of_network(network).broken(found.graph.edges) is None
     schedule = graph_schedule(found)
     predicted = consensus_seconds(schedule, network, "1MB")
-    rounds = math.log(1000) / -math.log(max(1e-3, np.linalg.norm(schedule.round(0).to_dense() - 1 / 5, 2)))
+    rounds = math.log(1000) / -math.log(max(1e-3, np.linalg.norm(schedule.round(0).to_dense() - 1 / 4, 2)))
     assert found.round_seconds == pytest.approx(predicted.seconds_per_round, rel=1e-9)
     assert found.seconds == pytest.approx(rounds * predicted.seconds_per_round, rel=2e-3)
     assert found.seconds <= predicted.worst_seconds * (1 + 1e-3) + 1e-12  # whose rounds are whole

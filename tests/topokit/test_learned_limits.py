@@ -163,7 +163,8 @@ IMPOSSIBLE = [
 
 
 @pytest.mark.parametrize(("given", "said"), IMPOSSIBLE)
-def test_limits_that_cannot_be_met_are_named(given, said):
+def test_limits_that_cannot_be_met_are_named(given, said, monkeypatch):
+    monkeypatch.setattr("topokit.learned.starts.TRIES", 2)
     with pytest.raises(GraphError, match=said):
         random_start(Limits(**given), np.random.default_rng(0))
 

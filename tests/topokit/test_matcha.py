@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from small_graphs import atlas
 
 from topokit.designer import design
 from topokit.errors import ConvergenceError, GraphError, InputError
@@ -50,7 +51,7 @@ def assert_decomposition(graph, matchings):
 
 
 def test_every_small_graph_is_split_into_matchings():
-    graphs = [graph for graph in nx.graph_atlas_g() if 1 < len(graph) < 7 and nx.is_connected(graph)]
+    graphs = [graph for graph in atlas() if 1 < len(graph) < 7 and nx.is_connected(graph)]
     assert len(graphs) == 142
     for graph in graphs:
         assert_decomposition(graph, decompose(graph))

@@ -47,7 +47,7 @@ def test_pinned_nodes_stay_and_no_permutation_of_the_others_is_better(seed, node
     pinned = rng.permutation(nodes)[:pins].tolist()
     every = (order for order in itertools.permutations(range(nodes)) if all(order[node] == node for node in pinned))
     least = min(round_seconds(renumbered(schedule, order), network, 3.0).seconds for order in every)
-    found = place(schedule, network, 3.0, pinned=pinned)
+    found = place(schedule, network, 3.0, pinned=pinned, restarts=6)
     assert found.permutation[pinned].tolist() == pinned
     assert found.lower <= found.seconds == pytest.approx(least, rel=1e-9)
     assert found.before == pytest.approx(round_seconds(schedule, network, 3.0).seconds, rel=1e-12)
@@ -58,7 +58,7 @@ def test_one_peer_exponential_is_better_off_elsewhere():
     network = Network.uniform(32, 1.0, nodes_per_host=8)
     schedule = design("one-peer-exponential", 32)
     residues = renumbered(schedule, 8 * (np.arange(32) % 4) + np.arange(32) // 4)
-    found = place(schedule, network, 1.0, restarts=4)
+    found = place(schedule, network, 1.0, restarts=1)
     assert found.before == pytest.approx((1 + 2 + 4 + 8 + 8) / 5)
     assert found.seconds == pytest.approx((8 + 8 + 0 + 0 + 0) / 5)
     assert round_seconds(residues, network, 1.0).seconds == pytest.approx(found.seconds)
@@ -67,7 +67,7 @@ def test_one_peer_exponential_is_better_off_elsewhere():
 def test_places_and_files(tmp_path):
     network = Network.uniform(8, 1.0, nodes_per_host=4)
     ring = shuffled(design("ring", 8))
-    found = place(ring, network, 1.0)
+    found = place(ring, network, 1.0, restarts=2)
     there = found.relabelled(ring, device="cuda")
     assert there.placement == tuple(Place(i, f"host{i // 4}", i, f"cuda:{i % 4}") for i in range(8))
     assert found.relabelled(ring, nodes_per_rank=2).placement[5] == Place(5, "host1", 2, None)

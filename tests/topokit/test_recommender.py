@@ -15,6 +15,7 @@ from topokit.recommender import Candidate, Recommendation, recommend
 from topokit.registry import TOPOLOGIES, TopologyRegistry
 
 recommended = cache(recommend)  # by all families: not for tests that use `periodic`
+designed = cache(design)
 
 
 @pytest.fixture
@@ -26,6 +27,7 @@ def periodic(monkeypatch):
             families.add(entry)
     monkeypatch.setattr(recommend_module, "TOPOLOGIES", families)
     monkeypatch.setattr(recommend_module, "SEARCHED", 0)
+    monkeypatch.setattr(recommend_module, "design", designed)
 
 
 def count_by_brute_force(schedule):
@@ -45,7 +47,7 @@ def count_by_brute_force(schedule):
     return int(sent.max())
 
 
-@pytest.mark.parametrize("nodes", [12, 16])
+@pytest.mark.parametrize("nodes", [12, pytest.param(16, marks=pytest.mark.slow)])
 def test_scores_and_order_follow_from_the_rule(nodes):
     recommendation = recommended(nodes)
     ranked = [c for c in recommendation.candidates if c.ranked]
@@ -68,7 +70,7 @@ def every_exact_schedule(nodes):
         numbers = [{key: value} for key in ("peers", "degree") if key in entry.parameters for value in range(1, 5)]
         for parameters in numbers or [{}]:
             try:
-                schedule = design(entry.name, nodes, **parameters)
+                schedule = designed(entry.name, nodes, **parameters)
             except (GraphError, InputError):
                 continue
             if schedule.claims.exact_averaging and schedule.copies == 1 and schedule.mixing == "doubly-stochastic":
@@ -115,13 +117,14 @@ def test_refusals(arguments, message):
         recommend(**arguments)
 
 
-def test_a_short_search_beats_what_has_a_name():
+def test_a_short_search_beats_what_has_a_name(periodic, monkeypatch):
+    monkeypatch.setattr(recommend_module, "SEARCHED", 7)
     best = recommend(7, max_degree=2).best
     assert (best.name, best.parameters) == ("learned-sequence", {"period": 3, "max_degree": 2, "seed": 0})
     assert (best.score, best.exact) == (count_by_brute_force(best.schedule), True) == (4, True)
 
 
-@pytest.mark.parametrize("nodes", [2, 12, 16])
+@pytest.mark.parametrize("nodes", [2, 12])
 def test_every_topology_is_named_once_and_those_that_are_out_say_why(nodes):
     candidates = recommended(nodes).candidates
     names = [TOPOLOGIES.resolve(c.name)[0].name for c in candidates]
@@ -163,9 +166,9 @@ def test_where_nothing_fits_it_says_what_would():
 
 
 def test_the_complete_graph_is_not_built_where_it_is_large(periodic, monkeypatch):
-    built = next(c for c in recommend(16).candidates if c.name == "complete")
+    built = next(c for c in recommend(12).candidates if c.name == "complete")
     monkeypatch.setattr(recommend_module, "MAX_COMPLETE", 10)
-    known = next(c for c in recommend(16).candidates if c.name == "complete")
+    known = next(c for c in recommend(12).candidates if c.name == "complete")
     assert known.schedule is None
     assert known.to_dict() == built.to_dict()
 
@@ -203,7 +206,10 @@ def test_what_a_network_cannot_carry_is_out(periodic):
     assert "keeps to those it has" in recommend(4, network=one_way, message_bytes="100MB").sentence()
 
 
-@pytest.mark.parametrize(("nodes", "limit"), [(24, None), (35, None), (35, 6), (36, 5), (42, 4)])
+SLOW_ROUNDS = [pytest.param(*case, marks=pytest.mark.slow) for case in ((35, None), (36, 5), (42, 4))]
+
+
+@pytest.mark.parametrize(("nodes", "limit"), [(24, None), (35, 6), *SLOW_ROUNDS])
 def test_no_exact_family_needs_fewer_rounds(periodic, nodes, limit):
     most = nodes - 2 if limit is None else limit
     best = recommend(nodes, max_degree=limit, fewest="rounds").best

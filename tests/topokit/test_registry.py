@@ -115,9 +115,9 @@ def test_topology_keeps_its_promises(case):
         assert (kind.period == 1) >= (case.entry.kind == "static")
         assert_promise(case, nodes, kind)
         schedule = Schedule.of(kind)
-        again = Schedule.loads(schedule.dumps())
-        assert again == schedule
-        assert all((again.round(t).to_csr() != schedule.round(t).to_csr()).nnz == 0 for t in range(3))
+    again = Schedule.loads(schedule.dumps())
+    assert again == schedule
+    assert all((again.round(t).to_csr() != schedule.round(t).to_csr()).nnz == 0 for t in range(3))
 
 
 @given(st.data())

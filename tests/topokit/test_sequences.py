@@ -1,16 +1,15 @@
 """Sequences that average exactly: published lengths, recurrences and modes, products in whole numbers."""
 
 from fractions import Fraction
-from functools import cache
 from math import lcm
 
 import numpy as np
 import pytest
 
-from topokit.designer import design
 from topokit.kinds.draws import Words
 from topokit.registry import TOPOLOGIES
 from topokit.topologies import base_graph, ceca_1p, ceca_2p, d_equistatic, null_cascade, simple_base_graph, u_equistatic
+from topokit.topologies.underlying import underlying_rounds
 
 # Lengths of Simple Base and Base, for k = 1 ... 4: those of the authors' code.
 LENGTHS = {
@@ -22,10 +21,9 @@ LENGTHS = {
 }
 
 
-@cache
 def product(name, nodes, **parameters):
     """The product of a period as whole numbers, and the common denominator."""
-    rounds = design(name, nodes, **parameters).rounds
+    rounds = TOPOLOGIES[name].build(nodes, **parameters)
     values, over = np.eye(rounds[0].nodes, dtype=object), 1
     for W in rounds:
         common = lcm(*map(int, W.denominator))
@@ -191,7 +189,7 @@ def test_the_best_of_the_tries_is_kept(build, nodes, shifts):
 def test_promises_of_what_is_drawn_hold_for_every_seed(name, nodes):
     promise, exact = TOPOLOGIES[name].promise(nodes), set()
     for seed in range(8):
-        W = design(name, nodes, seed=seed).round(0)
+        [W] = underlying_rounds(nodes, name, seed)
         assert max(W.in_degree) <= promise.degree
         exact.add(np.allclose(W.to_dense(), 1 / nodes))
     assert promise.exact is None or exact == {promise.exact}
