@@ -132,7 +132,7 @@ def test_limits_against_a_general_solver(nodes, objective, upper, self_loops):
 
 
 @pytest.mark.parametrize("objective", ["fdla", "fmmc"])
-@pytest.mark.parametrize(("nodes", "offsets"), [(7, (1,)), (8, (1, 3, 4))])
+@pytest.mark.parametrize(("nodes", "offsets"), [pytest.param(9, (1,), marks=pytest.mark.slow), (10, (1, 3, 5))])
 @pytest.mark.parametrize("directed", [False, True])
 def test_circulants_against_a_general_solver(nodes, offsets, directed, objective):
     graph = nx.circulant_graph(nodes, offsets)

@@ -70,7 +70,7 @@ def test_directed_rounds():
     assert again.norm_before > again.norm == pytest.approx(found.norm, abs=1e-6)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2))])
 @pytest.mark.parametrize("nonnegative", [True, False])
 def test_no_other_weights_are_below_the_bounds(seed, nonnegative):
     rng = np.random.default_rng(seed)

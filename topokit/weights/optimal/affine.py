@@ -136,7 +136,8 @@ class AffineNorm:
         )
         H = Xlr.T * Ylr + Xrr * Yll + Xll * Yrr + Xlr * Ylr.T
         if self.group.size > K:
-            H = group_sums(self.group) @ H @ group_sums(self.group).T
+            sums = group_sums(self.group)
+            H = sums @ (sums @ H).T
         system = np.empty((K + 1, K + 1))
         system[0] = system[:, 0] = self.paired([inverses[0] @ duals[0]])
         system[1:, 1:] = (H + H.T) / 2

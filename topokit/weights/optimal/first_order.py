@@ -296,16 +296,6 @@ class _Block:
             self.basis = _orthonormal(A.filter(self.basis, min(max(degree, 6), 120), cut))
         self.project(A)
 
-    def resize(self, A: _Operator, size: int) -> None:
-        """Give the block this many vectors; new ones are random."""
-        nodes, old = self.basis.shape
-        size = min(size, nodes - 1)
-        if size < old:
-            self.basis, self.values, self.residuals = self.basis[:, :size], self.values[:size], self.residuals[:size]
-        elif size > old:
-            self.basis = _orthonormal(np.hstack((self.basis, self._rng.standard_normal((nodes, size - old)))))
-            self.project(A)
-
     def improve(self, A: _Operator, threshold: float, accuracy: float, first: bool) -> bool:
         """Come nearer to all eigenvectors whose eigenvalues exceed a threshold; say whether anything was done.
 
@@ -314,14 +304,17 @@ class _Block:
         nodes, size = self.basis.shape
         wanted = max(int((self.values > threshold).sum()), 1)
         if size < nodes - 1 and wanted > size - 2:
-            self.resize(A, 2 * wanted + SPARE)
+            new = self._rng.standard_normal((nodes, min(2 * wanted + SPARE, nodes - 1) - size))
+            self.basis = _orthonormal(np.hstack((self.basis, new)))
+            self.project(A)
             self.refine(A, wanted)
             return True
         if first or bool((self.residuals[:wanted] > accuracy).any()):
             self.refine(A, max(1, min(wanted, size - SPARE // 2)))
             return bool(size < nodes - 1)
         if size > 2 * wanted + 2 * SPARE:
-            self.resize(A, wanted + SPARE)
+            kept = slice(wanted + SPARE)
+            self.basis, self.values, self.residuals = self.basis[:, kept], self.values[kept], self.residuals[kept]
         return False
 
 

@@ -91,19 +91,19 @@ class WeightProblem:
         W = np.eye(self.nodes) - 1 / self.nodes - self.laplacian(weights)
         return float(np.abs(np.linalg.eigvalsh(W)).max())
 
+    def _sparse(self, of_edges: FloatArray, diagonal: FloatArray) -> sparse.csr_array:
+        (u, v), own = self.edges.T, np.arange(self.nodes)
+        parts = [(of_edges, v, u), (diagonal, own, own)] + ([] if self.directed else [(of_edges, u, v)])
+        values, rows, columns = map(np.concatenate, zip(*parts, strict=True))
+        return sparse.csr_array((values, (rows, columns)), shape=(self.nodes, self.nodes))
+
     def sparse_laplacian(self, weights: FloatArray) -> sparse.csr_array:
         """Return the sparse matrix I - W, explicit zeros included."""
-        u, v = self.edges.T
-        own = np.arange(self.nodes)
-        rows, columns, values = [v, own], [u, own], [-weights, self.node_sums(weights)]
-        if not self.directed:
-            rows, columns, values = [u, *rows], [v, *columns], [-weights, *values]
-        entries = np.concatenate(values), (np.concatenate(rows), np.concatenate(columns))
-        return sparse.csr_array(entries, shape=(self.nodes, self.nodes))
+        return self._sparse(-weights, self.node_sums(weights))
 
     def sparse_matrix(self, weights: FloatArray) -> sparse.csr_array:
-        """Return the sparse matrix W."""
-        return sparse.csr_array(sparse.eye_array(self.nodes) - self.sparse_laplacian(weights))
+        """Return the sparse matrix W, explicit zeros included."""
+        return self._sparse(weights, 1 - self.node_sums(weights))
 
     def matrix(self, weights: FloatArray) -> MixingMatrix:
         """Return W without its zeros; edges of weight 0 send no messages."""

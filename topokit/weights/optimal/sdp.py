@@ -10,7 +10,6 @@ import numpy as np
 from scipy import sparse
 
 from topokit.errors import ConvergenceError, InputError
-from topokit.matrix import FloatArray
 from topokit.weights.optimal.certificate import Certificate, Iterate, compact
 from topokit.weights.optimal.problem import WeightProblem
 
@@ -49,13 +48,8 @@ def sdp_weights(problem: WeightProblem, time_limit: float | None) -> Iterate:
     weights = problem.repaired(w.value)
     upper = problem.dense_slem(weights)
     prices = np.zeros(n) if problem.self_weights == "free" else node_sums.dual_value
-    factors = [_root(limit.dual_value) for limit in (above, below)]
+    spectra = (np.linalg.eigh(limit.dual_value) for limit in (above, below))
+    positive, negative = (vectors * np.sqrt(np.maximum(values, 0)) for values, vectors in spectra)
     scale = 1 / np.trace(above.dual_value + below.dual_value)
-    certificate = compact(Certificate.symmetric(problem, factors[0], factors[1], scale * prices), upper)
+    certificate = compact(Certificate.symmetric(problem, positive, negative, scale * prices), upper)
     return Iterate(weights, upper, min(upper, certificate.bound(upper)), lambda: certificate)
-
-
-def _root(Y: FloatArray) -> FloatArray:
-    """Return F with F F^T = Y but for its negative eigenvalues."""
-    values, vectors = np.linalg.eigh(Y)
-    return np.asarray(vectors * np.sqrt(np.maximum(values, 0)))
