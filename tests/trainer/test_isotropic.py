@@ -63,6 +63,13 @@ def test_all_nodes_get_the_same_mean_and_nothing_is_lost(name, n, compressor):
     torch.testing.assert_close(total + error.mean(0), given.sum(0).mean(0))
 
 
+def test_an_all_reduce_with_rand_k_gives_the_mean_at_the_places_drawn():
+    schedule, x = design("complete", 4), normal(4, 400)
+    means, mean = OuterStep("diloco").means(schedule, RoundEngine(schedule, Exchange(World())), "rand-k:0.1"), x.mean(0)
+    with means.start(0, [x], [torch.zeros_like(x)], None):
+        assert int(torch.isclose(x[0], mean).sum()) == int(x[0].count_nonzero()) == 40
+
+
 @pytest.mark.parametrize(
     ("changes", "message"),
     [

@@ -6,7 +6,8 @@ Node j owns shard j of the model. C is the compressor, e_i the error that node i
 
 The owner of a shard does not compress its own part of it, and keeps n (m - C(m)) as its error there. What is left out
 therefore arrives with a later mean. A node sends 2 (n - 1)/n compressed models, and needs a link to every other node.
-DeepSpeed's 1-bit Adam reduces in this way.
+DeepSpeed's 1-bit Adam reduces in this way. rand-k gathers the places that it has reduced: others would take twice as
+many means to arrive.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from topokit_trainer.gossip.engine import Changes, RoundEngine
 from topokit_trainer.gossip.exact_mean import RoundsUnderWay
 from topokit_trainer.gossip.layout import Layout
 from topokit_trainer.gossip.rounds import Route
+from topokit_trainer.specs import parse_compressor
 
 
 class CompressedAllReduce:
@@ -32,6 +34,7 @@ class CompressedAllReduce:
 
     def __init__(self, engine: RoundEngine, compressor: str) -> None:
         self.engine, self._make = engine, make_compressor(compressor, "compressor")
+        self._gather_draw = 0 if parse_compressor(compressor)[0].name == "rand-k" else 1
 
     def start(self, number: int, values: list[Tensor], errors: list[Tensor], layout: Layout) -> Changes:
         """Begin to replace values by their mean; the errors change too."""
@@ -57,9 +60,9 @@ class CompressedAllReduce:
         sums = [x.unflatten(0, (n, rows)).sum(0) for x in decoded(arrived.view(n * rows, -1), (number, 0))]
         means = [(total + e[own]) / n for total, e in zip(sums, left, strict=True)]
 
-        packed = codec.encode(means, [(number, 1)] * rows)
+        packed = codec.encode(means, [(number, self._gather_draw)] * rows)
         arrived = yield from self._all_to_all(packed.view(1, -1).expand(world.size, -1))
-        results = decoded(arrived.view(n, -1), (number, 1))
+        results = decoded(arrived.view(n, -1), (number, self._gather_draw))
         for x, error, e, mean, result in zip(values, errors, left, means, results, strict=True):
             e[own] = n * (mean - result[own % n])
             error.copy_(e.unflatten(0, (rows, n)).flatten(1)[:, : x.shape[1]])
