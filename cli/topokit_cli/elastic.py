@@ -50,8 +50,7 @@ def sites(log: Path = LOG, watch: bool = option(False, "--watch", "Refresh every
     Examples:
       topokit sites run --watch
     """
-    from topokit_trainer.elastic.log import read_log
-    from topokit_trainer.elastic.quorum import FINISHED, Quorum
+    from topokit_trainer.elastic.quorum import FINISHED, Quorum, read_log
 
     while True:
         entries, rows = read_log(log), {}
@@ -84,7 +83,7 @@ def replay(
 
     The script runs once for each site. The exit status is 3 if any parameters differ from the log.
     """
-    from topokit_trainer.elastic.log import read_log
+    from topokit_trainer.elastic.quorum import read_log
     from topokit_trainer.elastic.replay import replay as run
 
     entries = read_log(log)

@@ -24,8 +24,7 @@ from hosts import _enter, _ip, network_hosts
 
 from topokit_cli.main import main as topokit
 from topokit_trainer.elastic import ElasticMixer
-from topokit_trainer.elastic.log import read_log
-from topokit_trainer.elastic.quorum import Quorum
+from topokit_trainer.elastic.quorum import Quorum, read_log
 from topokit_trainer.elastic.replay import REPLAY
 from topokit_trainer.local.gpt import GPT
 from topokit_trainer.local.text import read_texts

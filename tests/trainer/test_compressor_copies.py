@@ -5,7 +5,7 @@ import pytest
 import torch
 from compressors import DTYPES, EACH, SHAPE, UNIT, normal, round_trip, stable
 
-from topokit_trainer.gossip.compression import bits, make_compressor, quantize, sign, sparse
+from topokit_trainer.gossip.compression import bits, make_compressor, quantize, sparse
 
 LONG = ["identity", "fp16", "sign", "qsgd:4,32", "top-k:0.07+sign", "rand-k:0.1", "low-rank:3"]
 
@@ -35,7 +35,7 @@ def test_operations_of_other_devices_give_the_same(text, dtype, monkeypatch):
     x = normal(3, 408, dtype=dtype)
     packed = compressor.encode(x, draws)
     decoded = compressor.decode(packed, draws)
-    for module in (bits, quantize, sign, sparse):
+    for module in (bits, quantize, sparse):
         monkeypatch.setattr(module, "on_cpu", lambda x: False)
     assert torch.equal(compressor.decode(packed, draws), decoded)
     there = compressor.encode(x, draws)

@@ -18,7 +18,7 @@ from topokit.errors import CheckError, InputError, TopokitError
 from topokit_cli.main import main
 from topokit_trainer.elastic import ElasticMixer
 from topokit_trainer.elastic.lighthouse import coordination, host_and_port
-from topokit_trainer.elastic.log import read_log
+from topokit_trainer.elastic.quorum import read_log
 from topokit_trainer.elastic.replay import REPLAY
 from topokit_trainer.gossip import OuterStep
 

@@ -121,7 +121,7 @@ def test_a_mixer_says_what_does_not_go_together(options, message):
 
 def test_a_loaded_state_drops_the_exchange_under_way():
     x = [torch.zeros(1, 2)]
-    outer = OuterSteps(OuterStep(overlap=1), 2, x, lambda _, sent: Changes(sent))
+    outer = OuterSteps(OuterStep(overlap=1), 2, x, lambda _, sent: Changes(sent), layout=None)
     state = outer.state_dict()
     outer.after(2, x)
     outer.load_state_dict(state)

@@ -13,8 +13,8 @@ from topokit.schedule import Schedule
 from topokit_trainer.algorithms.algorithm import Algorithm, require_mean_preserving
 from topokit_trainer.algorithms.compressed import CompressedGossip
 from topokit_trainer.config import TrainConfig
-from topokit_trainer.gossip.exact_mean import order_of_rounds
 from topokit_trainer.gossip.layout import Layout
+from topokit_trainer.gossip.means import order_of_rounds
 from topokit_trainer.gossip.outer import OuterStep, OuterSteps
 from topokit_trainer.local.optimizers import NodeOptimizer
 from topokit_trainer.nodes import Nodes

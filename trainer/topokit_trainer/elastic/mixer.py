@@ -31,9 +31,8 @@ from topokit.errors import InputError, TopokitError, count
 from topokit.files import write_text
 from topokit.network import Network
 from topokit_trainer.elastic.lighthouse import HEARTBEAT, PATIENCE, Lighthouse, host_and_port
-from topokit_trainer.elastic.log import Entry
 from topokit_trainer.elastic.plans import Plans
-from topokit_trainer.elastic.quorum import FINISHED, NAME, Quorum, Report
+from topokit_trainer.elastic.quorum import FINISHED, NAME, Entry, Quorum, Report
 from topokit_trainer.elastic.replay import REPLAY, Replay
 from topokit_trainer.elastic.shares import Shares, samples_of
 from topokit_trainer.elastic.site import Site

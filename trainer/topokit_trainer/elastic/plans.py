@@ -19,13 +19,7 @@ PREPARED = 16  # sites up to which schedules are designed in advance
 
 @cache
 def schedule_of(topology: str, sites: int) -> Schedule:
-    """Return a topology; Euclid's sequence where it does not exist, or lacks the exactness that it has for 16 sites.
-
-    Examples
-    --------
-    >>> [schedule_of("one-peer-exponential", sites).name for sites in (7, 8)]
-    ['euclid-7', 'one-peer-exponential-8']
-    """
+    """Return a topology; Euclid's sequence where it does not exist, or lacks the exactness that it has at 16 sites."""
     with suppress(GraphError):
         schedule = as_schedule(topology, sites)
         schedule_for(schedule, sites)

@@ -20,8 +20,7 @@ from tempfile import TemporaryDirectory
 import torch.distributed as dist
 
 from topokit.errors import CheckError, TopokitError
-from topokit_trainer.elastic.log import Entry, read_log
-from topokit_trainer.elastic.quorum import FINISHED, Quorum, Report
+from topokit_trainer.elastic.quorum import FINISHED, Entry, Quorum, Report, read_log
 
 REPLAY = "TOPOKIT_REPLAY"  # names a folder with the log, where the sites meet
 

@@ -43,13 +43,7 @@ class Shares:
 
 
 def samples_of(batch: int, size: int, samples: int) -> list[int]:
-    """Return the samples of a batch; one at the end of an epoch is filled from the next.
-
-    Examples
-    --------
-    >>> sorted(samples_of(0, 3, 5) + samples_of(1, 3, 5)[:2])
-    [0, 1, 2, 3, 4]
-    """
+    """Return the samples of a batch; one at the end of an epoch is filled from the next."""
     return [int(_order(k // samples, samples)[k % samples]) for k in range(batch * size, (batch + 1) * size)]
 
 

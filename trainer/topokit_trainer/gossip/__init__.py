@@ -10,8 +10,8 @@
 `rounds`, `mixing`                    the plan of a round; its arithmetic (`mixing_kernel`, on GPUs `mixing_triton`)
 `exchange`, `shared_memory`, `sites`  the transport: messages, memory inside a host, DistributedDataParallel in a site
 `compression`, `compressed`           compressors; compressed rounds and their step size, on `replicas` and `channels`
-`outer`                               DiLoCo and its relatives: local steps, then an outer step with momentum
-`exact_mean`, `compressed_allreduce`  their mean outer gradient, with error feedback; `isotropy` equalizes its spectrum
+`outer`, `isotropy`                   DiLoCo and its relatives: local steps, then an outer step with momentum
+`means`                               their mean outer gradient, compressed with error feedback
 ====================================  ==================================================================================
 """
 

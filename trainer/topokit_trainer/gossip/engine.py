@@ -28,7 +28,6 @@ class Changes:
         self._known = known
 
     def __enter__(self) -> Self:
-        """Wait for the round."""
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -62,12 +61,10 @@ class RoundUnderWay(Changes):
         return self._received
 
     def __enter__(self) -> Self:
-        """Wait for the messages."""
         self.wait()
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Let others change what was received."""
         self._messages.done()
 
     def of(self, number: int, columns: slice = slice(None)) -> Tensor:
@@ -93,7 +90,6 @@ class Mean(Changes):
         self._finish = exchange.start_sum(totals)
 
     def __enter__(self) -> Self:
-        """Wait for the sums."""
         self._known = self._finish()
         return self
 

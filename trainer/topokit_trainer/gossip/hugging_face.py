@@ -18,19 +18,12 @@ class GossipCallback(TrainerCallback):
     """Has `Trainer` train by gossip, not by all-reduce: ``trainer.add_callback(GossipCallback(trainer, "ring"))``.
 
     Each rank steps with the gradient of its own batches, and then averages its parameters with those of its peers.
-
-    The averaged model is what is evaluated, what checkpoints hold, and what every rank has after training, so that
-    ``trainer.save_model()`` writes it. A resumed run begins with it on all ranks, at the round where the run stopped.
+    The averaged model is evaluated, saved, and on every rank after training. docs/callbacks.md has the logged metrics.
 
     trainer: the one that this is added to, after all other callbacks: only so it sees whether they ask for a checkpoint
     schedule: as for `GossipMixer`
     **options: those of `GossipMixer`, as ``every=4``; with a mesh, gradients are averaged along its other axes
     mixer: from the beginning of training on
-
-    Notes
-    -----
-    Whenever `Trainer` logs, ``gossip_waited`` (seconds), ``gossip_bytes_sent`` (both since the last time) and
-    ``consensus_distance`` are logged, too.
 
     While it trains, DistributedDataParallel synchronizes nothing, and losses are means over the tokens of their own
     rank (``average_tokens_across_devices``): to count those of all, ranks would have to wait for each other.

@@ -1,16 +1,12 @@
-"""Before the first round: check that ranks agree on schedule, settings and model, and broadcast rank 0's values.
-
-All ranks call these functions together.
-"""
+"""Collectives before the first round: check that ranks agree on schedule, settings and model; broadcast the model."""
 
 from __future__ import annotations
 
-import hashlib
 import warnings
 from collections.abc import Iterable, Sequence
 from inspect import getgeneratorlocals, isgenerator
 from itertools import zip_longest
-from typing import Any, NamedTuple
+from typing import Any, TypeAlias
 
 import torch
 import torch.distributed as dist
@@ -24,16 +20,7 @@ from topokit_trainer.gossip.parameters import ParameterRows, writable
 from topokit_trainer.ranks.raw_bytes import as_bytes, fingerprint
 from topokit_trainer.ranks.world import World
 
-
-class TensorSpec(NamedTuple):
-    """What a parameter has to have in common on all ranks."""
-
-    dtype: str
-    shape: tuple[int, ...]
-    strides: tuple[int, ...]
-
-    def __str__(self) -> str:
-        return f"{self.dtype} of shape {self.shape}"
+Forms: TypeAlias = dict[str, tuple[str, tuple[int, ...]]]  # of each parameter by name: type and shape, and strides
 
 
 def verify_across_ranks(
@@ -42,15 +29,12 @@ def verify_across_ranks(
     """Refuse ranks whose schedules, settings or parameter shapes differ."""
     names = {} if model is None else {parameter: name for name, parameter in model.named_parameters()}
     forms = {
-        names.get(slot.parameter, f"number {number}"): TensorSpec(
-            str(slot.place.dtype).removeprefix("torch."), tuple(slot.place.shape), slot.place.stride()
-        )
+        names.get(slot.parameter, f"number {number}"): (_form(slot.place), slot.place.stride())
         for number, slot in enumerate(rows.slots)
     }
-    digest = hashlib.sha256(repr(list(forms.values())).encode()).hexdigest()
-    everyone = world.gather((schedule.content_hash, schedule.name, topokit.__version__, settings, digest))
-    first_hash, first_name, first_version, first_settings, first_digest = everyone[0]
-    for rank, (own_hash, name, version, own_settings, _) in enumerate(everyone):
+    everyone = world.gather((schedule.content_hash, schedule.name, topokit.__version__, settings, forms))
+    first_hash, first_name, first_version, first_settings, first_forms = everyone[0]
+    for rank, (own_hash, name, version, own_settings, own_forms) in enumerate(everyone):
         if own_hash != first_hash and version != first_version:
             raise InputError(
                 f"rank {rank} has topokit {version}, rank 0 has {first_version}, and their schedules {first_name} "
@@ -67,24 +51,25 @@ def verify_across_ranks(
                     f"{what} is {value!r} on rank {rank}, and {first_settings[what]!r} on rank 0; give all ranks the "
                     "same"
                 )
-    if any(each[-1] != first_digest for each in everyone):
-        models = world.gather(list(forms.items()))
-        rank = next(rank for rank, each in enumerate(everyone) if each[-1] != first_digest)
-        raise InputError(f"{_difference(models[rank], models[0], rank)}; all ranks need a model of the same form")
+        if list(own_forms.values()) != list(first_forms.values()):
+            raise InputError(f"{_difference(own_forms, first_forms, rank)}; all ranks need a model of the same form")
 
 
-def _difference(own: Sequence[tuple[str, TensorSpec]], first: Sequence[tuple[str, TensorSpec]], rank: int) -> str:
+def _form(tensor: Tensor) -> str:
+    return f"{str(tensor.dtype).removeprefix('torch.')} of shape {tuple(tensor.shape)}"
+
+
+def _difference(here: Forms, there: Forms, rank: int) -> str:
     """Name the first parameter that differs between a rank and rank 0."""
-    here, there = dict(own), dict(first)
     for name in [*there, *here]:
         if name not in here or name not in there:
             has, lacks = (f"rank {rank}", "rank 0") if name in here else ("rank 0", f"rank {rank}")
-            return f"{has} averages the parameter {name}, {here.get(name) or there[name]}, and {lacks} does not"
-        if here[name][:2] != there[name][:2]:
-            return f"the parameter {name} is {here[name]} on rank {rank}, and {there[name]} on rank 0"
-        if here[name] != there[name]:
-            strides = f"strides {here[name].strides} on rank {rank}, and {there[name].strides} on rank 0"
-            return f"the parameter {name} has {strides}"
+            return f"{has} averages the parameter {name}, {(here | there)[name][0]}, and {lacks} does not"
+        (form, strides), (first_form, first_strides) = here[name], there[name]
+        if form != first_form:
+            return f"the parameter {name} is {form} on rank {rank}, and {first_form} on rank 0"
+        if strides != first_strides:
+            return f"the parameter {name} has strides {strides} on rank {rank}, and {first_strides} on rank 0"
     return f"rank {rank} has its parameters in another order than rank 0"
 
 
@@ -92,7 +77,7 @@ def _difference(own: Sequence[tuple[str, TensorSpec]], first: Sequence[tuple[str
 def broadcast_model(world: World, rows: ParameterRows, others: Iterable[Tensor]) -> list[bytes]:
     """Give all tensors the values of rank 0; return the new rows' fingerprints if this rank's have changed."""
     before, written = [fingerprint(stack) for stack in rows.gather()], _storages(others)
-    forms = world.gather([f"{tensor.dtype} of shape {tuple(tensor.shape)}" for tensor in written])
+    forms = world.gather([_form(tensor) for tensor in written])
     for rank, own in enumerate(forms):
         for here, there in zip_longest(own, forms[0]):
             if here != there:

@@ -3,8 +3,6 @@
 Singular values below `FLOOR` times the Frobenius norm are not raised all the way, and zeros stay zeros. Their singular
 vectors are rounding noise, which replicas would not agree on.
 
-References
-----------
 IsoLoCo: arXiv:2607.03011.
 """
 
@@ -29,13 +27,7 @@ def make_isotropic_(gradients: list[Tensor], layout: Layout) -> None:
 
 
 def isotropic(G: Tensor) -> Tensor:
-    """Return mean(S) U Vᵀ of each matrix of a batch.
-
-    Examples
-    --------
-    >>> isotropic(torch.tensor([[[3.0, 0.0], [0.0, 1.0]]])).round(decimals=4).tolist()
-    [[[2.0, 0.0], [0.0, 2.0]]]
-    """
+    """Return mean(S) U Vᵀ of each matrix of a batch."""
     if G.shape[1] > G.shape[2]:
         return isotropic(G.mT).mT
     polar = polar_by_eigenvalues if G.device.type == "cpu" else polar_by_newton_schulz

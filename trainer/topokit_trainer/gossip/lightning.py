@@ -17,20 +17,14 @@ class GossipCallback(Callback):
     """Has `Trainer` train by gossip, not by all-reduce: ``Trainer(callbacks=GossipCallback("ring"), strategy="ddp")``.
 
     Each rank steps with the gradient of its own batches, and then averages its parameters with those of its peers.
-
-    The averaged model is what is validated, what checkpoints hold, and what every rank has after training. A resumed
-    run begins with it on all ranks, at the round where the run stopped.
+    The averaged model is validated, saved, and on every rank after training. docs/callbacks.md has the metrics, which
+    are logged every ``log_every_n_steps`` steps.
 
     schedule: as for `GossipMixer`
     **options: those of `GossipMixer`, as ``every=4``: a step is a batch after which an optimizer has stepped. With a
         mesh, DistributedDataParallel goes on along its other axes.
     mixer: from the beginning of training on
     steps: steps that are done
-
-    Notes
-    -----
-    Every ``log_every_n_steps`` steps, ``gossip_waited`` (seconds), ``gossip_bytes_sent`` (both since the last time) and
-    ``consensus_distance`` are logged.
 
     While it trains, the strategy has the bare module instead of DistributedDataParallel.
     """

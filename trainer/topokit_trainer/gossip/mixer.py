@@ -71,6 +71,7 @@ class GossipMixer:
 
     Call `mix` after ``optimizer.step()``: x+ = W (x - eta u(x)). Or hide the messages behind the gradient: `start`
     before the forward pass, `finish` after the backward pass and before ``optimizer.step()``: x+ = W x - eta u(x).
+    Under a launcher such as torchrun, the process group is made if there is none. Without one, nothing is done.
 
     Parameters
     ----------
@@ -109,14 +110,6 @@ class GossipMixer:
     ------
     InputError
         On all ranks, if the schedule does not fit the ranks, or they do not agree on what to do.
-
-    Notes
-    -----
-    In a world of one, as in a script that no launcher started, nothing is done at all. Under a launcher such as
-    torchrun the process group is made if there is none.
-
-    On CPUs, ranks of one host read each other's models from shared memory, which takes three model sizes a rank. Where
-    that is more than half of the free memory, and between hosts and containers, models travel in messages.
 
     Examples
     --------

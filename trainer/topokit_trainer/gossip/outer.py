@@ -14,8 +14,7 @@ isotropic      as gossip-diloco, with iso(g_i) in the place of g_i      z_i
 =============  =======================================================  ============================================
 
 isoloco sends g_i, and takes the step of diloco with iso(the mean of all g_i). gossip-isoloco gets that mean from one
-period of an exact schedule (`topokit_trainer.gossip.exact_mean`). `topokit_trainer.gossip.isotropy` defines iso.
-With a compressor, diloco sends g_i too (`topokit_trainer.gossip.compressed_allreduce`).
+period of an exact schedule. With a compressor, diloco sends g_i too. `means` has both ways, and `isotropy` defines iso.
 
 With W = J, gossip-diloco is diloco, whose mean step is that of ``torch.optim.SGD(nesterov=True)`` on the mean of the
 g_i. Doubly stochastic rounds keep the mean of the nodes where it would be then. With eta = 1 and mu = 0 it is D-SGD.
@@ -44,13 +43,12 @@ from torch import Tensor
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit_trainer.gossip.compressed_allreduce import CompressedAllReduce
 from topokit_trainer.gossip.consensus import blocks, sum_type
 from topokit_trainer.gossip.engine import Changes, RoundEngine
-from topokit_trainer.gossip.exact_mean import ExactMeans
 from topokit_trainer.gossip.finite import finite_rows
 from topokit_trainer.gossip.isotropy import make_isotropic_
 from topokit_trainer.gossip.layout import Fragment, Layout, equal_fragments
+from topokit_trainer.gossip.means import CompressedAllReduce, ExactMeans
 from topokit_trainer.local.timing import seconds_when_done
 from topokit_trainer.specs import parse_compressor
 
@@ -87,10 +85,6 @@ class OuterStep:
         Whether slow weights and momentum, two models, are kept on the CPU.
     mix_momentum : bool
         For gossip-diloco: mix v_i+ as well, in the same messages, which are twice as long.
-
-    Raises
-    ------
-    InputError
 
     Examples
     --------
@@ -219,7 +213,6 @@ class OuterSteps:
     """The outer steps of some rows of parameters.
 
     every: local steps from one exchange of a fragment to its next
-    layout: of the stacks; isotropic methods need it
     means: as `OuterStep.means` gives them, in the place of `start`
     errors: what its compressor has left out
     slow, kept: the slow weights, and what else the method keeps: in float32 or wider
@@ -232,12 +225,11 @@ class OuterSteps:
         every: int,
         stacks: Sequence[Tensor],
         start: StartRound,
-        layout: Layout | None = None,
+        layout: Layout,
         means: Means | None = None,
     ) -> None:
         step.check(every)
         self._means, self._sends_gradients = means, step.averages_gradients or means is not None
-        layout = layout or Layout(())
         if step.is_isotropic and step.fragments > 1:
             self._fragments = layout.fragments(step.fragments)
         else:
@@ -293,9 +285,8 @@ class OuterSteps:
         fast = fragment.of(stacks)
         sent = [torch.empty_like(x, dtype=sum_type(x.dtype)) for x in fast]
         before = [x.to(sum_type(x.dtype), copy=True) for x in fast if self.step.overlap]
-        gradients = self._sends_gradients or self.step.is_isotropic
         for k, columns, x, slow, kept in self._blocks(fragment, sent):
-            if gradients:
+            if self._sends_gradients or self.step.is_isotropic:
                 torch.sub(_moved(slow, x), fast[k][:, columns], out=x)
             else:
                 x[:], momentum = self.step.message(_moved(slow, x), fast[k][:, columns].to(x.dtype), _moved(kept, x))

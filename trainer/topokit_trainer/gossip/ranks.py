@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Literal
 
 import torch
 import torch.distributed as dist
@@ -18,7 +16,7 @@ from topokit.registry import TOPOLOGIES
 from topokit.schedule import Schedule
 from topokit_trainer.gossip.parameters import local_part
 from topokit_trainer.ranks.error_file import record_errors
-from topokit_trainer.ranks.process_group import make_group
+from topokit_trainer.ranks.process_group import backends_of, count_ranks, make_group
 from topokit_trainer.ranks.world import World
 
 TIMEOUTS = {"cpu": 1800.0, "cuda": 600.0}  # seconds, as PyTorch has them for gloo and NCCL
@@ -28,7 +26,7 @@ def ranks_of(mesh: DeviceMesh | None, parameters: Sequence[nn.Parameter]) -> Wor
     """Return the ranks along an axis of a mesh, or all; one alone where no launcher announces others."""
     device = local_part(parameters[0]).device if parameters else torch.device("cpu")
     if mesh is None and not dist.is_initialized():
-        if int(os.environ.get("WORLD_SIZE", "1")) == 1:
+        if count_ranks() == 1:
             return World(device=device)
         record_errors()
         make_group(device, timeout=TIMEOUTS[device.type])  # on GPUs NCCL, unless ranks share one
@@ -50,14 +48,8 @@ def world_of(group: dist.ProcessGroup, device: torch.device) -> World:
             f"the model is on {device}, and this process works on cuda:{current}; call "
             f"torch.cuda.set_device({device.index}) before the model is moved there"
         )
-    return World(dist.get_rank(group), size, device, _backend(group, device), group=group)
-
-
-def _backend(group: dist.ProcessGroup, device: torch.device) -> Literal["gloo", "nccl"]:
-    """Return what carries messages between tensors on a device: a group can have a backend for each."""
-    names = dist.get_backend_config(group).split(",")
-    by_device = dict(name.split(":") for name in names if ":" in name)
-    return "nccl" if by_device.get(device.type, names[0]) == "nccl" else "gloo"
+    backend = "nccl" if backends_of(group).get(device.type) == "nccl" else "gloo"
+    return World(dist.get_rank(group), size, device, backend, group=group)
 
 
 def require_whole(world: World, parameters: Sequence[nn.Parameter]) -> None:

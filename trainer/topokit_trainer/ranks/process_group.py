@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 import socket
 import uuid
-from collections.abc import Collection, Iterable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
@@ -68,7 +68,12 @@ def open_world(config: TrainConfig, grouped: bool = True) -> Iterator[World]:
     record_errors()
     device, guest, size = _device_of_rank(config), dist.is_initialized(), count_ranks()
     announced = guest or ("RANK" in os.environ and "MASTER_ADDR" in os.environ)
-    with _settings(config, device):
+    with ExitStack() as restore:
+        if device.type == "cuda":
+            restore.enter_context(torch.cuda.device(device))
+        restore.callback(torch.set_num_threads, torch.get_num_threads())
+        if config.threads is not None:
+            torch.set_num_threads(config.threads)
         if size == 1 and not (announced and config.backend != "auto"):
             yield World(device=device)
         elif not grouped:
@@ -82,19 +87,6 @@ def open_world(config: TrainConfig, grouped: bool = True) -> Iterator[World]:
                 # NCCL wants every rank in its first collective before any goes point to point.
                 world.sum(torch.zeros(1, device=device))
                 yield world
-
-
-@contextmanager
-def _settings(config: TrainConfig, device: torch.device) -> Iterator[None]:
-    """Set this process's device and threads, and set them back at the end."""
-    threads = torch.get_num_threads()
-    with torch.cuda.device(device) if device.type == "cuda" else nullcontext():
-        if config.threads is not None:
-            torch.set_num_threads(config.threads)
-        try:
-            yield
-        finally:
-            torch.set_num_threads(threads)
 
 
 @contextmanager
@@ -196,10 +188,15 @@ def choose_backend(asked: str, devices: Sequence[str]) -> tuple[str, str]:
     return "gloo", "" if set(devices) == {"cpu"} else f"through host memory, as {obstacle}"
 
 
+def backends_of(group: dist.ProcessGroup | None) -> dict[str, str]:
+    """Return the backend of a process group for each type of device."""
+    return dict(carrier.split(":") for carrier in dist.get_backend_config(group).split(","))
+
+
 @contextmanager
 def _group_of_program(config: TrainConfig, device: torch.device) -> Iterator[World]:
     """Take the process group that the program has made as it is."""
-    carriers = dict(carrier.split(":") for carrier in dist.get_backend_config().split(","))
+    carriers = backends_of(None)
     backend = carriers.get(device.type)
     if backend is None:
         raise InputError(
@@ -256,10 +253,3 @@ def tcp_connections(besides: Collection[int] = ()) -> frozenset[int]:
                 if tcp and one.getpeername()[1] not in besides and one.getsockname()[1] not in besides:
                     found.add(descriptor)
     return frozenset(found)
-
-
-def cut(descriptors: Iterable[int]) -> None:
-    """Shut connections down. That ends gloo's wait for a rank that hangs, which PyTorch has no call to abort."""
-    for descriptor in descriptors:
-        with suppress(OSError), socket.socket(fileno=os.dup(descriptor)) as one:
-            one.shutdown(socket.SHUT_RDWR)

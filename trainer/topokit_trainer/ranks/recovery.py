@@ -11,8 +11,11 @@ last committed operation. Who had begun the next one rolls it back, and repeats 
 
 from __future__ import annotations
 
+import os
+import socket
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from threading import Lock, Thread
@@ -29,7 +32,7 @@ from topokit.schedule.survivors import Survivors
 from topokit_trainer.config import TrainConfig
 from topokit_trainer.ranks.agreement import Agreement, Outcome
 from topokit_trainer.ranks.liveness import Peers
-from topokit_trainer.ranks.process_group import cut, tcp_connections
+from topokit_trainer.ranks.process_group import tcp_connections
 from topokit_trainer.ranks.world import PeerLostError, World, collective, is_lost_contact
 
 Result = TypeVar("Result")
@@ -76,8 +79,11 @@ class Recovery:
     def round(self, act: Callable[[], None], values: Sequence[Tensor]) -> None:
         """Run an operation that changes values in place; it may be rolled back and called again until `settle`."""
         self.settle()
-        self._keep(values)
-        self._act = act
+        self._act, self._values = act, values
+        if values and [(x.shape, x.dtype) for x in values] != [(x.shape, x.dtype) for x in self._copies]:
+            self._copies = [torch.empty_like(value) for value in values]
+        for copy, value in zip(self._copies, values, strict=False):
+            copy.copy_(value)
         self._begun += 1
         self._attempt()
 
@@ -104,13 +110,6 @@ class Recovery:
                     again = True
                     self._attempt()
         return again
-
-    def _keep(self, values: Sequence[Tensor]) -> None:
-        self._values = values
-        if values and [(x.shape, x.dtype) for x in values] != [(x.shape, x.dtype) for x in self._copies]:
-            self._copies = [torch.empty_like(value) for value in values]
-        for copy, value in zip(self._copies, values, strict=False):
-            copy.copy_(value)
 
     def _attempt(self) -> None:
         while not self._tried():
@@ -154,7 +153,10 @@ class Recovery:
         return done
 
     def _cut(self) -> None:
-        cut(self._connections)
+        """Shut the group's connections down. That ends gloo's wait for a hung rank, which PyTorch cannot abort."""
+        for descriptor in self._connections:
+            with suppress(OSError), socket.socket(fileno=os.dup(descriptor)) as one:
+                one.shutdown(socket.SHUT_RDWR)
         self._connections = frozenset()
 
     def _regroup(self, outcome: Outcome) -> World | None:

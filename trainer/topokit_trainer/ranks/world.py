@@ -164,11 +164,7 @@ class World:
         return values
 
     def gather_tensors(self, tensor: Tensor) -> list[Tensor]:
-        """All-gather a tensor of one shape and type."""
-        if self.backend is None:
-            return [tensor]
-        if self.firewalled is not None:
-            return [one.to(tensor.device) for one in self.gather(tensor.detach().cpu().clone())]
+        """All-gather a tensor of one shape and type, among several ranks that can all connect."""
         host = (tensor.cpu() if self.staged else tensor).contiguous()
         found = [torch.empty_like(host) for _ in range(self.size)]
         with collective("an all-gather"):  # as bytes: gloo does not know all types

@@ -10,9 +10,8 @@ import torch
 from topokit_trainer.gossip.compression.codec import Codec
 from topokit_trainer.gossip.compression.compressor import Compressor, CompressorFactory
 from topokit_trainer.gossip.compression.low_rank import LowRank
-from topokit_trainer.gossip.compression.plain import Halved, Identity
-from topokit_trainer.gossip.compression.quantize import Integers, Quantize
-from topokit_trainer.gossip.compression.sign import Sign
+from topokit_trainer.gossip.compression.plain import Cast, ScaledHalf
+from topokit_trainer.gossip.compression.quantize import Integers, Quantize, Sign
 from topokit_trainer.gossip.compression.sparse import RandK, TopK
 from topokit_trainer.specs import Stage, parse_compressor
 
@@ -38,4 +37,6 @@ def _made(stages: Sequence[Stage], shape: Sequence[int], dtype: torch.dtype) -> 
         return Integers(shape, dtype, *map(int, first.numbers))
     if first.name == "sign":
         return Sign(shape, dtype)
-    return Identity(shape, dtype) if first.name == "identity" else Halved(shape, dtype, first.name)
+    if first.name == "fp16":
+        return ScaledHalf(shape, dtype)
+    return Cast(shape, dtype, torch.bfloat16 if first.name == "bf16" else dtype)

@@ -1,4 +1,4 @@
-"""Numbers rounded to a few levels of a norm of their bucket: at random (QSGD), or to the nearest."""
+"""Numbers rounded to a few levels of a norm: at random (QSGD), to the nearest, or to their signs."""
 
 from __future__ import annotations
 
@@ -43,8 +43,6 @@ class Quantize(Compressor):
     levels: s, besides zero
     bucket: b; the last bucket may have fewer
 
-    References
-    ----------
     D. Alistarh, D. Grubic, J. Li, R. Tomioka, M. Vojnovic, QSGD: Communication-efficient SGD via gradient quantization
     and encoding, NeurIPS 2017.
     """
@@ -146,3 +144,30 @@ class Integers(Quantize):
 
     def _norms(self, x: Tensor) -> Tensor:
         return x.abs().amax(dim=2, keepdim=True)
+
+
+class Sign(Compressor):
+    """C(x) = (||x||_1 / d) sign(x), where sign(0) = 1.
+
+    Then ||x - C(x)||^2 = ||x||^2 - ||x||_1^2 / d for every x, and ||x||_1^2 is at least ||x||^2.
+
+    S. P. Karimireddy, Q. Rebjock, S. U. Stich, M. Jaggi, Error feedback fixes SignSGD and other gradient compression
+    schemes, ICML 2019.
+    """
+
+    def __init__(self, shape: Sequence[int], dtype: torch.dtype) -> None:
+        super().__init__(shape, dtype)
+        self._head = self._wide.itemsize
+        self.size, self.contraction = self._head + -(-self.columns // 8), 1 / self.columns
+
+    def encode(self, x: Tensor, draws: Sequence[int]) -> Tensor:
+        """Return the mean absolute value, and a bit for each sign."""
+        # However many rows and threads there are, a row is added up in the same parts, each by one thread.
+        parts = x.abs().split((1 << 14) if on_cpu(x) else self.columns, dim=1)
+        total = torch.stack([part.sum(dim=1, dtype=self._wide) for part in parts], dim=1).sum(dim=1, keepdim=True)
+        return torch.cat([bytes_of(total / self.columns), pack_signs(x)], dim=1)
+
+    def decode(self, packed: Tensor, draws: Sequence[int]) -> Tensor:
+        """Return the mean, with its signs."""
+        mean = numbers_of(packed[:, : self._head], self._wide).to(self.dtype)
+        return unpack_signs(packed[:, self._head :], self.columns).to(self.dtype).mul_(mean)

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from topokit_trainer.gossip.compression.bits import pack_places, places_bits, unpack_places
 from topokit_trainer.gossip.compression.compressor import Compressor, CompressorFactory, on_cpu
-from topokit_trainer.gossip.compression.sign import Sign
+from topokit_trainer.gossip.compression.quantize import Sign
 from topokit_trainer.local.seeding import keyed_generator
 
 INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
