@@ -70,12 +70,11 @@ def gossip(
 
     with ExitStack() as hooks:
         if overlap:
-            hooks.callback(model.register_forward_pre_hook(before_forward).remove)
-            handle = optimizer.register_step_pre_hook(around_step)
+            hooks.enter_context(model.register_forward_pre_hook(before_forward))
+            hooks.enter_context(optimizer.register_step_pre_hook(around_step))
         else:
-            handle = optimizer.register_step_post_hook(around_step)
-        hooks.callback(handle.remove)
-        hooks.enter_context(_on_skipped_steps(optimizer, around_step))
+            hooks.enter_context(optimizer.register_step_post_hook(around_step))
+        _on_skipped_steps(optimizer, around_step, hooks)
         yield mixer
 
 
@@ -102,11 +101,10 @@ def _is_step(optimizer: Optimizer) -> bool:
     return any(bool(gradient.any()) for gradient in gradients)
 
 
-@contextmanager
-def _on_skipped_steps(optimizer: Optimizer, act: Callable[[], None]) -> Iterator[None]:
-    """Act also where a `GradScaler` skips a step: it calls no hooks then."""
+def _on_skipped_steps(optimizer: Optimizer, act: Callable[[], None], hooks: ExitStack) -> None:
+    """Act also where a `GradScaler` skips a step, which calls no hooks, until the stack is closed."""
     taken: list[bool] = []
-    noted = optimizer.register_step_pre_hook(lambda *_: taken.append(True))
+    hooks.enter_context(optimizer.register_step_pre_hook(lambda *_: taken.append(True)))
     original = GradScaler.step
 
     def step(self: GradScaler, stepping: Optimizer, *arguments: Any, **more: Any) -> float | None:
@@ -117,8 +115,4 @@ def _on_skipped_steps(optimizer: Optimizer, act: Callable[[], None]) -> Iterator
         return result
 
     GradScaler.step = step  # type: ignore[assignment, method-assign]
-    try:
-        yield
-    finally:
-        GradScaler.step = original  # type: ignore[method-assign]
-        noted.remove()
+    hooks.callback(setattr, GradScaler, "step", original)

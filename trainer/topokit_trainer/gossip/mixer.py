@@ -32,12 +32,11 @@ from topokit_trainer.gossip.finite import FiniteOnly
 from topokit_trainer.gossip.layout import Layout
 from topokit_trainer.gossip.outer import OuterStep, OuterSteps
 from topokit_trainer.gossip.parameters import ParameterRows, given_parameters, local_part, require_same, writable
-from topokit_trainer.gossip.ranks import ranks_of, require_whole, schedule_for
+from topokit_trainer.gossip.ranks import TIMEOUTS, ranks_of, require_whole, schedule_for
 from topokit_trainer.gossip.sites import SiteExchange
 from topokit_trainer.ranks.raw_bytes import fingerprint
 
 LOCAL_STEPS = 30  # between two outer steps
-TIMEOUT = 1800.0  # seconds, as PyTorch's process groups have it by default
 
 
 @dataclass(frozen=True)
@@ -161,7 +160,7 @@ class GossipMixer:
         initial_sync.verify_across_ranks(self._world, self.schedule, self._rows, settings, self.model)
         self._coordinator = Coordinator(self._world)
         weakref.finalize(self, self._coordinator.close)
-        self._exchange, self._reported_bytes = SiteExchange(self._world, TIMEOUT, parameters), 0
+        self._exchange, self._reported_bytes = SiteExchange(self._world, TIMEOUTS["cpu"], parameters), 0
         self._engine = RoundEngine(self.schedule, self._exchange)
         self._finite = FiniteOnly(self.rank)
         if broadcast:

@@ -69,7 +69,16 @@ class SiteExchange(Exchange):
         """Return the ranks of this site if in each site all are about to send the same."""
         if not self._searched:  # now, as the model may have been wrapped after the mixer was made
             self._searched, self._site = True, self._find_site()
-        return self._site if self._site is not None and self._is_same(self._site, values) else None
+        site = self._site
+        if site is None:
+            return None
+        mine = [fingerprint(tensor) for tensor in values]
+        same = all(theirs == mine for theirs in site.gather(mine))
+        if not same and site.rank == 0 and not self._warned:
+            self._warned = True
+            warnings.warn(OUT_OF_SYNC, RuntimeWarning, stacklevel=5)
+        sites = self.world.sum(torch.tensor(float(same), device=self.world.device))
+        return site if int(sites) == self.world.size else None
 
     def _find_site(self) -> World | None:
         """Return the ranks between which DistributedDataParallel keeps the model equal, if all sites have such."""
@@ -85,16 +94,6 @@ class SiteExchange(Exchange):
         places = world.gather(None if site is None else (site.size, site.rank))
         fits = site is not None and all(place == places[0] for place in places)
         return site if site is not None and all(site.gather(fits)) else None
-
-    def _is_same(self, site: World, values: Sequence[Tensor]) -> bool:
-        """Whether in each site all ranks are about to send the same."""
-        mine = [fingerprint(tensor) for tensor in values]
-        same = all(theirs == mine for theirs in site.gather(mine))
-        if not same and site.rank == 0 and not self._warned:
-            self._warned = True
-            warnings.warn(OUT_OF_SYNC, RuntimeWarning, stacklevel=5)
-        sites = self.world.sum(torch.tensor(float(same), device=self.world.device))
-        return int(sites) == self.world.size
 
 
 class SiteMessages(Messages):

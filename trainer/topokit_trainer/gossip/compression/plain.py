@@ -12,9 +12,9 @@ from topokit_trainer.gossip.compression.compressor import Compressor
 
 
 class Cast(Compressor):
-    """Numbers in their own type, C(x) = x, or rounded to bfloat16, whose relative error is below 2^-8.
+    """Numbers in their own type, C(x) = x, or rounded to bfloat16.
 
-    That bound holds from 2^-126 to 3.3e38. 1 - omega is its square, the unit roundoff's.
+    From 2^-126 to 3.3e38 the relative error of bfloat16 is below 2^-8, its unit roundoff. 1 - omega is the square.
     """
 
     def __init__(self, shape: Sequence[int], dtype: torch.dtype, kind: torch.dtype) -> None:
@@ -35,7 +35,7 @@ class ScaledHalf(Compressor):
     """Half precision, which has 11 significant bits down to 2^-14, times a power of two of each row.
 
     The power puts the largest number of a row between 2^14 and 2^15, so that what is below 2^-28 of it errs by at most
-    2^-39 of it. The bound on other numbers is below the unit roundoff by more than that: 1 - omega is its square.
+    2^-39 of it. 1 - omega is the square of the unit roundoff: other numbers stay below that by more than these can add.
     """
 
     def __init__(self, shape: Sequence[int], dtype: torch.dtype) -> None:
