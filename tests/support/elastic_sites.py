@@ -13,12 +13,13 @@ from ranks import start_server
 from torch import nn
 
 from topokit import design
-from topokit_trainer.elastic import ElasticMixer
+from topokit_trainer.elastic import ElasticMixer, plans
 from topokit_trainer.elastic.lighthouse import coordination
 
 X, Y = np.random.default_rng(0).normal(size=(400, 4)), np.random.default_rng(1).normal(size=(400, 3))
 FOREVER = {"join_timeout_ms": 10**6, "heartbeat_timeout_ms": 10**6}  # only the number of sites makes a quorum
 CONTEXT = multiprocessing.get_context("forkserver")
+FEW = 4  # sites up to which a new process designs schedules
 
 
 def train(site, steps=12, hook=None, wrap=None, saved=None, batch_size=2, dropout=0.0, **options):
@@ -83,6 +84,7 @@ def in_two_sites(folder, address):
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.fsdp import fully_shard
 
+    plans.PREPARED = FEW
     site, rank = divmod(int(os.environ["RANK"]), 2)
     dist.init_process_group("gloo", init_method=f"file://{folder}/{site}", rank=rank, world_size=2)
     wraps = (nn.parallel.DistributedDataParallel, lambda model: fully_shard(model, mesh=init_device_mesh("cpu", (2,))))
@@ -98,6 +100,7 @@ def led_site(site, pipe, stops, options):
             if pipe.recv() == "bug":
                 raise KeyError("label")
 
+    plans.PREPARED = FEW
     torch.set_num_threads(1)
     torch.manual_seed(0)
     os.environ.update(options.pop("environment", {}))

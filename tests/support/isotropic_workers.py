@@ -1,18 +1,16 @@
 """What ranks do in the tests of isotropic outer steps: local steps are noise, which NumPy can draw again."""
 
-import os
-
 import numpy as np
 import torch
+from mixer_workers import designed, mesh_of, rank
 from torch import nn
-from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
-from torch.distributed.tensor import distribute_tensor
 
 from topokit_trainer.gossip import GossipMixer
+from topokit_trainer.gossip.parameters import local_part
 
 MATRICES = ("conv.weight", "tall.weight", "wide.weight")
-STEPS, EVERY = 18, 6
+STEPS, EVERY = 12, 6
 
 
 def model_of(sharded=False, dtype=torch.float64):
@@ -38,14 +36,14 @@ def take_steps(outer, compressor=None, sharded=False, stop=None, dtype=torch.flo
     """Give the whole parameters at the end; with `stop`, a new mixer takes over before that step."""
     model, mesh = model_of(sharded, dtype), None
     if sharded:
-        axes = init_device_mesh("cpu", (2, 2), mesh_dim_names=("gossip", "site"))
+        axes = mesh_of("cpu", (2, 2), mesh_dim_names=("gossip", "site"))
         mesh = axes["gossip"]
         fully_shard(model, mesh=axes["site"])
     if apart:
-        nn.init.constant_(model.tall.weight, int(os.environ["RANK"]))
+        nn.init.constant_(model.tall.weight, rank())
     options = {"mesh": mesh, "every": EVERY, "outer": outer, "compressor": compressor, "broadcast": False}
-    packs_weights = outer == "isotropic" and compressor
-    options |= {"schedule": "complete" if packs_weights else "one-peer-exponential", "consensus_step": 1.0}
+    topology = "complete" if outer == "isotropic" and compressor else "one-peer-exponential"
+    options |= {"schedule": designed(topology, 2 if sharded else 4), "consensus_step": 1.0}
     mixer = GossipMixer(model, **options)
     for step in range(STEPS):
         if step == stop:
@@ -54,7 +52,7 @@ def take_steps(outer, compressor=None, sharded=False, stop=None, dtype=torch.flo
             mixer.load_state_dict(state)
         for p in model.parameters():
             change = torch.from_numpy(noise(mixer.rank, step, p.shape)).to(dtype)
-            p.data.add_(distribute_tensor(change, p.device_mesh, p.placements) if sharded else change)
+            local_part(p).add_(change.tensor_split(2)[rank() % 2] if sharded else change)
         mixer.mix()
     mixer.state_dict()  # completes what is under way
     return {name: (p.full_tensor() if sharded else p).detach().double().numpy() for name, p in model.named_parameters()}

@@ -7,6 +7,7 @@ import time
 import warnings
 from collections.abc import Callable
 from contextlib import nullcontext
+from functools import cache
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
@@ -35,10 +36,13 @@ from topokit_trainer.ranks.world import World
 COLUMNS = 40
 ROUNDS = 3
 
+designed = cache(designer.design)  # its proof takes longer than most of what ranks do here
+mesh_of = cache(init_device_mesh)  # each has process groups of its own, whose threads poll
 
-def run_all(size: int, calls: dict[Any, tuple[Any, ...]], timeout: float = 110.0) -> dict[Any, tuple[Any, ...]]:
+
+def run_all(size: int, calls: dict[Any, tuple[Any, ...]], **options: Any) -> dict[Any, tuple[Any, ...]]:
     """Have ranks, started once, do several things; give what each rank has come to, by the name of the thing."""
-    ranks = run_ranks(in_turn, size, list(calls.values()), timeout=timeout)
+    ranks = run_ranks(in_turn, size, list(calls.values()), **options)
     return dict(zip(calls, zip(*ranks, strict=True), strict=True))
 
 
@@ -122,7 +126,7 @@ def train(case: Case, kind: str = "cpu") -> dict[str, Any]:
     if case.model.startswith(("DDP", "FSDP2")):  # inside sites, between which ranks gossip
         sites = max(2, dist.get_world_size() // 2)
         shape = sites, dist.get_world_size() // sites
-        axes = init_device_mesh(device.type, shape, mesh_dim_names=("gossip", "site"))
+        axes = mesh_of(device.type, shape, mesh_dim_names=("gossip", "site"))
         mesh = axes["gossip"]
     if case.model == "FSDP2":
         fully_shard(model, mesh=axes["site"])
@@ -136,13 +140,15 @@ def train(case: Case, kind: str = "cpu") -> dict[str, Any]:
     elif case.model.startswith("unfrozen"):
         model.embedded.requires_grad_(False)
     given = model.parameters() if case.model == "unfrozen parameters" else forward
-    mixer = GossipMixer(given, case.topology, mesh=mesh, **(case.options or {}))
+    size = dist.get_world_size() if mesh is None else mesh.size()
+    schedule = designed(case.topology, size) if isinstance(case.topology, str) else case.topology
+    mixer = GossipMixer(given, schedule, mesh=mesh, **(case.options or {}))
     mixer._exchange._searched = not case.shares
     if case.model == "messages":
         mixer._exchange.timeout = None
     if case.model == "DDP, not called":
         forward = model
-    optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     found: dict[str, Any] = {"rounds": [], "sent": []}
 
     def run() -> None:
@@ -174,13 +180,13 @@ def train(case: Case, kind: str = "cpu") -> dict[str, Any]:
 
 def by_hooks(overlap: bool) -> list[list[np.ndarray]]:
     """Train by calls, and by hooks with what must not count in between; give the weights after each step."""
-    found: list[list[np.ndarray]] = []
+    found, schedule = [], designed("one-peer-exponential", 4)
     for hooks in (False, True):
         model = Model().double()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9, weight_decay=0.1)
         found.append([])
-        hooked = gossip(model, optimizer, "one-peer-exponential", overlap=overlap) if hooks else None
-        with hooked or nullcontext(GossipMixer(model, "one-peer-exponential")) as mixer:
+        hooked = gossip(model, optimizer, schedule, overlap=overlap) if hooks else None
+        with hooked or nullcontext(GossipMixer(model, schedule)) as mixer:
             if hooks:
                 get_optimizer_state_dict(model, optimizer)  # takes a step of its own, which leaves momentum behind
                 optimizer.state.clear()
@@ -235,7 +241,7 @@ def interrupted(stop: int) -> dict[str, np.ndarray]:
     for first, last in ((0, stop), (stop, 7)):
         model = Model().double()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-        mixer = GossipMixer(model, "one-peer-hypercube", compressor="qsgd:4", consensus_step=0.3)
+        mixer = GossipMixer(model, designed("one-peer-hypercube", 4), compressor="qsgd:4", consensus_step=0.3)
         parts = {"model": model, "optimizer": optimizer, "mixer": mixer}
         if saved is not None:
             saved.seek(0)
@@ -272,7 +278,7 @@ def loop(steps: list[int], how: str, joined: bool, options: dict[str, Any], bad:
     coordinator.STALL = 0.1  # ranks look sooner whether others have left their loops
     model = nn.BatchNorm1d(COLUMNS).double()
     model.weight.data.fill_(rank())
-    mixer = GossipMixer(model, "one-peer-hypercube", broadcast=False, **options)
+    mixer = GossipMixer(model, designed("one-peer-hypercube", 4), broadcast=False, **options)
     found: dict[str, Any] = {"weights": [], "replaced": 0}
 
     def is_finite() -> bool:

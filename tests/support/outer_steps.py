@@ -17,14 +17,13 @@ def pull(x: torch.Tensor, step: int) -> None:
     x.mul_(0.9).add_(torch.linspace(-1, 1, x.numel(), dtype=x.dtype) * (int(os.environ["RANK"]) + 1) / (step + 1))
 
 
-def mix_outer(schedule: Schedule, steps: int, every: int, outer: Any, compressor: str | None = None) -> np.ndarray:
+def mix_outer(schedule: Schedule, steps: int, every: int, outer: Any) -> np.ndarray:
     """Take local steps and outer steps in a loop of one's own; return the parameters after each."""
     x = nn.Parameter(torch.ones(12, dtype=torch.float64))
-    mixer = GossipMixer([x], schedule, every=every, outer=outer, compressor=compressor)
+    mixer = GossipMixer([x], schedule, every=every, outer=outer)
     found = []
     for step in range(steps):
-        with torch.no_grad():
-            pull(x, step)
+        pull(x.data, step)
         mixer.mix()
         found.append(x.detach().numpy().copy())
     return np.array(found)
@@ -35,8 +34,7 @@ def average_before_a_round(schedule: Schedule) -> str:
     mixer = GossipMixer(nn.Linear(2, 2), schedule, every=10)
     mixer.mix()
     with warnings.catch_warnings(record=True) as said, mixer.averaged():
-        pass
-    assert said[0].filename == __file__
+        assert said[0].filename == __file__
     return str(said[0].message)
 
 
@@ -50,8 +48,7 @@ def mix_and_go_on(schedule: Schedule, steps: int, stop: int, every: int) -> tupl
         if state is not None:
             mixer.load_state_dict(state)
         for step in steps_of_part:
-            with torch.no_grad():
-                pull(x, step)
+            pull(x.data, step)
             mixer.mix()
         state = mixer.state_dict()
     return whole, x.detach().numpy().copy()

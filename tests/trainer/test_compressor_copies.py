@@ -29,12 +29,15 @@ def test_a_long_row_is_added_up_as_if_it_were_alone(threads):
 
 
 @pytest.mark.parametrize(("text", "dtype"), EACH)
-def test_operations_of_other_devices_give_the_same(text, dtype, monkeypatch):
+def test_rows_stay_as_they_are_and_operations_of_other_devices_give_the_same(text, dtype, monkeypatch):
     dtype, draws = DTYPES[dtype], [1, 2, 3]
     compressor = make_compressor(text)(SHAPE, dtype)
     x = normal(3, 408, dtype=dtype)
     packed = compressor.encode(x, draws)
-    decoded = compressor.decode(packed, draws)
+    decoded = compressor.decode(packed, draws).clone()
+    compressor.decode(packed, draws).add_(1)  # neither shares memory with what it was made of
+    compressor.encode(x, draws).zero_()
+    assert torch.equal(x, normal(3, 408, dtype=dtype))
     for module in (bits, quantize, sparse):
         monkeypatch.setattr(module, "on_cpu", lambda x: False)
     assert torch.equal(compressor.decode(packed, draws), decoded)
@@ -98,25 +101,17 @@ def test_what_is_no_number_neither_stops_nor_spreads(text, dtype):
         assert not found[3].isfinite().all(), "the run has to see that it has diverged"
 
 
-@pytest.mark.parametrize(("text", "dtype"), EACH)
-def test_the_rows_are_left_as_they_are(text, dtype):
-    compressor = make_compressor(text)(SHAPE, DTYPES[dtype])
-    x = normal(2, 408, dtype=DTYPES[dtype])
-    before = x.clone()
-    packed = compressor.encode(x, [0, 1])
-    sent = packed.clone()
-    y = compressor.decode(packed, [0, 1])
-    y.add_(1)
-    assert torch.equal(packed, sent)
-    packed.zero_()
-    assert torch.equal(x, before)
-
-
 # Fast paths
 
 
-@pytest.mark.parametrize("columns", [quantize.LONG + 1, 2 * quantize.LONG - 5, 2 * quantize.LONG + 8 * 1024])
-@pytest.mark.parametrize(("levels", "bucket"), [(1, 1024), (15, 1024), (4, 100), (127, 7), (3, 1 << 17)])
+@pytest.mark.parametrize(
+    ("columns", "levels", "bucket"),
+    [
+        pytest.param(columns, *rest, marks=[] if k % 3 == j else pytest.mark.slow)
+        for j, columns in enumerate([quantize.LONG + 1, 2 * quantize.LONG - 5, 2 * quantize.LONG + 8 * 1024])
+        for k, rest in enumerate([(1, 1024), (15, 1024), (4, 100), (127, 7), (3, 1 << 17)])
+    ],
+)
 def test_compiled_kernels_of_qsgd_give_the_same_bits(columns, levels, bucket, monkeypatch):
     compressor, draws = quantize.Quantize((columns,), torch.float32, levels, bucket), [5, 6, 7]
     x = torch.randn((3, columns), generator=torch.Generator().manual_seed(1))

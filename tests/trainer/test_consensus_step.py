@@ -6,7 +6,7 @@ import torch
 from algorithm_cases import case_of
 from breaking import break_off
 from problems import CLASSES, blobs, settings
-from ranks import run_ranks
+from ranks import in_turn, run_ranks
 from torch import nn
 
 from topokit.designer import design, design_matrix
@@ -115,5 +115,5 @@ def find_apart(folder, stop):
 
 @pytest.mark.dist
 def test_all_ranks_take_what_rank_0_has_found_and_keep_it(tmp_path):
-    assert run_ranks(find_apart, 2, tmp_path, 6) == [(0.1, 6)] * 2
-    assert run_ranks(find_apart, 2, tmp_path, None) == [(0.1, 14)] * 2
+    calls = [(find_apart, tmp_path, stop) for stop in (6, None)]
+    assert run_ranks(in_turn, 2, calls) == [[(0.1, 6), (0.1, 14)]] * 2

@@ -2,9 +2,8 @@
 
 import io
 import shutil
-from concurrent.futures import Future
 from importlib.util import find_spec
-from threading import Thread
+from multiprocessing.pool import ThreadPool
 
 import elastic_sites as sites
 import numpy as np
@@ -41,17 +40,10 @@ def lighthouse():
 
 def together(own, **common):
     """Train sites in threads."""
-
-    def run(site):
-        try:
-            futures[site].set_result(train(site, **common | own[site]))
-        except Exception as error:
-            futures[site].set_exception(error)
-
-    futures = {site: Future() for site in own}
-    for site in own:
-        Thread(target=run, args=(site,), daemon=True).start()
-    return {site: future.result(100) for site, future in futures.items()}
+    pool = ThreadPool(len(own))  # of daemon threads: a site that hangs does not hold up the suite
+    results = {site: pool.apply_async(train, [site], common | own[site]) for site in own}
+    pool.close()
+    return {site: result.get(100) for site, result in results.items()}
 
 
 def assert_equations(found, rounds, missed=()):
@@ -120,7 +112,7 @@ def test_all_sites_go_on_from_the_checkpoint_of_one(lighthouse):
 @pytest.mark.dist
 def test_sites_of_two_ranks_with_ddp_and_fsdp(lighthouse, tmp_path):
     alone = together({"a": {}, "b": {}}, hook=fall_behind, lighthouse=lighthouse(2))
-    ranks = run_ranks(sites.in_two_sites, 4, tmp_path, [lighthouse(2), lighthouse(2)])
+    ranks = run_ranks(sites.in_two_sites, 4, tmp_path, [lighthouse(2), lighthouse(2)], loaded=["torchft"])
     for site, results in zip("aabb", ranks, strict=True):
         for result in results:
             assert_allclose(result["weights"], alone[site]["weights"], atol=1e-12)

@@ -1,7 +1,6 @@
 """Isotropic outer steps against NumPy's SVD, exact means in compressed messages, and Muon against PyTorch's."""
 
 import copy
-from itertools import product
 
 import numpy as np
 import pytest
@@ -98,10 +97,10 @@ def by_hand(method, nodes, name, shape):
 
 @pytest.mark.dist
 def test_mixers_with_shards_tied_embeddings_and_convolutions():
-    hidden = [OuterStep(method, fragments=2, overlap=2) for method in ("gossip-isoloco", "isoloco")]
+    hidden = [(OuterStep(m, fragments=2, overlap=2), s) for m in ("gossip-isoloco", "isoloco") for s in (False, True)]
     calls = {(method, sharded): (take_steps, method, None, sharded) for method in METHODS for sharded in (False, True)}
     cases = list(calls)
-    calls |= {(o, s, t): (take_steps, o, "int:4", s, t) for o, s, t in product(hidden, (False, True), (None, 9))}
+    calls |= {(o, s, t): (take_steps, o, "int:4", s, t) for o, s in hidden for t in (None, EVERY)}
     calls["apart"] = take_steps, "gossip-isoloco", "int:4", False, None, torch.bfloat16, True
     calls |= {(s, "all-reduce"): (take_steps, "isoloco", "int:16", s) for s in (False, True)}
     calls["packed"] = take_steps, "isotropic", "int:16"
@@ -112,8 +111,8 @@ def test_mixers_with_shards_tied_embeddings_and_convolutions():
         for method, sharded in cases:
             expected = by_hand(method, 2 if sharded else 4, name, parameter.shape).repeat(1 + sharded, axis=0)
             np.testing.assert_allclose([rank[name] for rank in found[method, sharded]], expected, atol=1e-9)
-        for outer, sharded in product(hidden, (False, True)):
-            for whole, resumed in zip(found[outer, sharded, None], found[outer, sharded, 9], strict=True):
+        for outer, sharded in hidden:
+            for whole, resumed in zip(found[outer, sharded, None], found[outer, sharded, EVERY], strict=True):
                 assert np.array_equal(whole[name], resumed[name])  # saved in the first round of an exchange
             for whole, packed in zip(found["isoloco", sharded], found[sharded, "all-reduce"], strict=True):
                 np.testing.assert_allclose(packed[name], whole[name], atol=0.02)

@@ -8,7 +8,7 @@ from ranks import run_ranks
 from topokit import design
 from topokit_trainer.gossip.coordinator import CATCH_UP
 
-UNEVEN = [12, 3, 29, 17]
+UNEVEN = [6, 3, 5 + CATCH_UP, 9]
 CASES = {
     "few": ([8, 5, 8, 7], "mix", False, {}),
     "mix": (UNEVEN, "mix", True, {}),

@@ -59,7 +59,8 @@ BUFFERS = {name for name, _ in Model().named_buffers()}
 def trained(request):
     """What each rank has before and after each round, by case."""
     size = 4 if request.param == "cpu" else 1 << (GPUS.bit_length() - 1)
-    return run_all(size, {name: (train, case, request.param) for name, case in CASES.items()})
+    given = {name: c._replace(topology=design(c.topology, size)) for name, c in CASES.items() if not c.model}
+    return run_all(size, {name: (train, case, request.param) for name, case in (CASES | given).items()})
 
 
 def stacked(states):

@@ -9,8 +9,8 @@ import warnings
 import numpy as np
 import pytest
 import torch
+from compressors import normal
 from numpy.typing import NDArray
-from torch import Tensor
 
 from topokit_trainer import gossip
 from topokit_trainer.gossip import mixing, mixing_kernel
@@ -56,10 +56,6 @@ def operator(W: Matrix, local: slice = slice(None), needed: NDArray[np.int64] | 
     return MixingOperator(len(rows), indptr, np.array(index, dtype=int), np.array(weight))
 
 
-def normal(rows: int, columns: int, dtype: torch.dtype = torch.float64) -> Tensor:
-    return torch.randn(rows, columns, dtype=torch.float64, generator=torch.Generator().manual_seed(0)).to(dtype)
-
-
 @pytest.fixture(params=["kernel", "torch"])
 def path(request, monkeypatch):
     if request.param == "torch":
@@ -71,7 +67,7 @@ def path(request, monkeypatch):
 @pytest.mark.parametrize("name", MATRICES)
 def test_mixing_is_a_product_with_the_same_bits_in_all_ways(name, dtype, monkeypatch):
     W = MATRICES[name]
-    x = normal(len(W), 777, dtype)
+    x = normal(len(W), 777, dtype=dtype)
     mixed = operator(W).mix_(x.clone())
     expected, smallest = W @ x.double().numpy(), 1e-14 if dtype == torch.float64 else 1e-6
     allowed = ROUNDING[dtype] * np.abs(expected) + smallest * x.double().abs().max().item()
@@ -93,7 +89,7 @@ def test_mixing_is_a_product_with_the_same_bits_in_all_ways(name, dtype, monkeyp
 def test_blocks_and_pieces_of_several_threads_fit_together(path):
     W, before, results = MATRICES["exponential"], torch.get_num_threads(), []
     for columns in (0, 1, 1025, 13 * mixing_kernel.block_columns(64, 4) + 5):
-        x = normal(64, columns, torch.float32)
+        x = normal(64, columns, dtype=torch.float32)
         try:
             for threads in (1, 2, 3):
                 torch.set_num_threads(threads)
@@ -133,7 +129,7 @@ def test_parameters_are_mixed_outside_the_graph(path):
     ("dtype", "most", "better"), [(torch.float32, 5e-8, 20), (torch.bfloat16, 0.005, 5), (torch.float16, 0.0005, 5)]
 )
 def test_rounding_moves_the_mean_less_than_the_plain_product_does(dtype, most, better):
-    x, op, W = normal(16, 250, dtype), operator(RING), torch.from_numpy(RING).to(dtype)
+    x, op, W = normal(16, 250, dtype=dtype), operator(RING), torch.from_numpy(RING).to(dtype)
     mean, plain = x.double().mean(dim=0), x.clone()
     for _ in range(1000):
         op.mix_(x)
@@ -198,6 +194,6 @@ def _use_pool() -> None:
 def test_cuda_equals_cpu():
     for name, W in MATRICES.items():
         for dtype in (torch.float64, torch.float32, torch.bfloat16):
-            x = normal(len(W), 1000, dtype)
+            x = normal(len(W), 1000, dtype=dtype)
             on_cpu, on_gpu = operator(W).mix_(x.clone()), operator(W).mix_(x.cuda()).cpu()
             assert torch.equal(on_gpu, on_cpu), name

@@ -23,7 +23,7 @@ def found():
         "alone": (unfrozen_apart, True),
         **{compressor: (mixed, compressor) for compressor in COMPRESSORS},
     }
-    return run_all(2, calls)
+    return run_all(2, calls, loaded=["accelerate"])
 
 
 @pytest.mark.dist
