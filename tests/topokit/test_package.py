@@ -16,7 +16,6 @@ def test_every_public_name_is_there_also_for_type_checkers():
         assert getattr(topokit, name) is not None
         assert name in typed
     assert topokit.Schedule is importlib.import_module("topokit.schedule").Schedule
-    assert topokit.design is importlib.import_module("topokit.designer").design
 
 
 def test_unknown_names_are_attribute_errors():

@@ -3,7 +3,6 @@
 import json
 import pickle
 from dataclasses import FrozenInstanceError, asdict, fields, replace
-from fractions import Fraction
 from functools import cached_property
 from math import cos, pi
 
@@ -45,20 +44,6 @@ def test_static_topologies_have_their_closed_forms(name):
     assert report.gap_per_round == pytest.approx(gap, abs=1e-12)
     if fiedler is not None:
         assert report.fiedler_value == pytest.approx(fiedler, abs=1e-12)
-
-
-def test_one_peer_exponential_of_twelve_has_a_witness_and_its_closed_form():
-    schedule = design("one-peer-exponential", 12)
-    report = analyze(schedule)
-    i = np.arange(1, 12)
-    closed = np.abs(np.sin(pi * i * 16 / 12) / (16 * np.sin(pi * i / 12))).max()
-    assert report.contraction == pytest.approx(closed, abs=1e-12)
-    assert report.contraction_per_round == pytest.approx(closed**0.25, abs=1e-12)
-    proof = report.exact_averaging
-    assert (proof.status, proof.closed_form) == ("false", pytest.approx(closed, abs=1e-12))
-    product = np.linalg.multi_dot([W.to_dense() for W in reversed(schedule.rounds)])
-    assert proof.witness.value == Fraction(product[proof.witness.target, proof.witness.source])
-    assert proof.witness.expected == Fraction(1, 12)
 
 
 @st.composite

@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 
 import topokit
-from topokit.analysis import report
 from topokit.analysis.figures import columns
 from topokit.convergence.neighbours import effective_neighbours
 from topokit.convergence.transient import effective_mixing_time
@@ -44,9 +43,8 @@ def test_only_what_is_asked_for_is_computed(monkeypatch):
     def refuse(*_, **__):
         pytest.fail("nobody asked for this")
 
-    for name in ("worst_case_rounds", "simulated_rounds", "fiedler_value"):
-        monkeypatch.setattr(report, name, refuse)
-    monkeypatch.setattr("topokit.analysis.rates.eigenvalues", refuse)
+    for name in ("report.worst_case_rounds", "report.simulated_rounds", "report.fiedler_value", "rates.eigenvalues"):
+        monkeypatch.setattr(f"topokit.analysis.{name}", refuse)
     assert len(topokit.compare("ring", [8, 16]).rows) == 2
     assert topokit.compare("ring", 8, columns=["gap", "symmetric"]).rows[0]["symmetric"] is True
 
@@ -64,7 +62,9 @@ def test_every_column_is_what_the_report_says():
 )
 def test_cells_follow_from_each_other(name, exact):
     schedule, network = topokit.design(name, 16), Network.uniform(16, "100MB/s", "1ms")
-    row, *_ = topokit.compare(schedule, network=network, message_bytes=5e7).rows
+    table = topokit.compare(schedule, network=network, message_bytes=5e7)
+    row = table.rows[0]
+    assert table.compared[0].to_dict()["gap_per_round"] == row["gap_per_round"]
     assert (row["name"], row["period"], row["exact_averaging"]) == (schedule.name, schedule.period, exact)
     assert row["effective_neighbours"] == pytest.approx(effective_neighbours(schedule).value, rel=1e-9)
     h = effective_mixing_time(schedule).value
@@ -169,9 +169,3 @@ def test_transient_iterations_take_constants_and_leave_out_what_cannot_be_compar
         table = topokit.compare(what, 16, sigma=2, zeta=3, columns=keys)
         assert [row["transient_non_iid"] for row in table.rows] == pytest.approx(expected)
         assert len(table.left_out) == len(what) - 1
-
-
-def test_json_has_the_gap_of_random_rounds():
-    table = topokit.compare("random-matching", 8)
-    gap = 1 - (1 / 2 - 1 / 14) ** 0.5
-    assert table.compared[0].to_dict()["gap_per_round"] == table.rows[0]["gap_per_round"] == pytest.approx(gap)

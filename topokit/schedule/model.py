@@ -143,12 +143,8 @@ class Schedule:
 
         Parameters
         ----------
-        rounds : iterable of MixingMatrix, ndarray or SciPy sparse array
-            The rounds, round 0 first, all with copies * n rows.
-        copies : {1, 2}
-            Number of states that each node keeps.
-        mixing : {"doubly-stochastic", "column-stochastic", "row-stochastic", "push-pull"}
-            Which sums must be one; see `topokit.kinds.Kind`.
+        rounds, copies, mixing
+            As in `topokit.kinds.Cyclic`: matrices of copies * n rows, round 0 first.
         provenance, claims, placement
             As in `of`.
 
