@@ -49,23 +49,25 @@ def left_by(gamma):
     return rows[-1]["consensus_distance"] / rows[0]["consensus_distance"]
 
 
+def tuned(**changes):
+    usual = {"schedule": RING, "consensus_step": "tuned", "compressor": "top-k:0.3"}
+    return case_of("choco-sgd", **usual | changes).algorithm.gamma
+
+
 def test_no_other_step_is_much_better_than_the_tuned_one():
-    found = []
-    for changes in ({}, {"perturb": 2.0, "lr": 1.0}):  # it depends on nothing but schedule, model and compressor
-        torch.manual_seed(len(found))
-        trainer = case_of("choco-sgd", schedule=RING, consensus_step="tuned", compressor="top-k:0.3", **changes)
-        found.append(trainer.algorithm.gamma)
-    assert found[0] == found[1] < 1
-    assert found[0] in STEPS
-    left = {step: left_by(step) for step in (STEPS[0], *STEPS[10::4], found[0])}
-    assert left[found[0]] < 3 * min(left.values())
-    assert left[found[0]] < 0.2 * min(left[STEPS[0]], left[1.0])  # the choice matters
+    found = tuned()
+    assert found in STEPS[:-1]
+    left = {step: left_by(step) for step in (STEPS[0], *STEPS[10::4], found)}
+    assert left[found] < 3 * min(left.values())
+    assert left[found] < 0.2 * min(left[STEPS[0]], left[1.0])  # the choice matters
 
 
-def test_with_everything_said_on_the_complete_graph_it_is_one(monkeypatch):
+def test_it_depends_on_nothing_but_schedule_model_and_compressor(monkeypatch):
     monkeypatch.setattr("topokit_trainer.gossip.compressed.ROUNDS", (12, 12))
-    schedule = design("complete", 4, weights="uniform")
-    assert case_of("choco-sgd", schedule=schedule, consensus_step="tuned", compressor="identity").algorithm.gamma == 1
+    assert tuned(schedule=design("complete", 4, weights="uniform"), compressor="identity") == 1
+    first = tuned()
+    torch.manual_seed(1)
+    assert tuned(perturb=2.0, lr=1.0) == first < 1
 
 
 class Matrix(nn.Module):

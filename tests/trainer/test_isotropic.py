@@ -96,8 +96,9 @@ def by_hand(method, nodes, name, shape):
 
 
 @pytest.mark.dist
-def test_mixers_with_shards_tied_embeddings_and_convolutions():
-    hidden = [(OuterStep(m, fragments=2, overlap=2), s) for m in ("gossip-isoloco", "isoloco") for s in (False, True)]
+@pytest.mark.parametrize("on_shards", ["gossip-isoloco", pytest.param("isoloco", marks=pytest.mark.slow)])
+def test_mixers_with_shards_tied_embeddings_and_convolutions(on_shards):
+    hidden = [(OuterStep(m, fragments=2, overlap=2), m == on_shards) for m in ("gossip-isoloco", "isoloco")]
     calls = {(method, sharded): (take_steps, method, None, sharded) for method in METHODS for sharded in (False, True)}
     cases = list(calls)
     calls |= {(o, s, t): (take_steps, o, "int:4", s, t) for o, s in hidden for t in (None, EVERY)}

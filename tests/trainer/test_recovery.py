@@ -35,7 +35,6 @@ def lose(topology, nodes, ranks, end, **settings):
 @pytest.mark.parametrize(
     ("topology", "nodes", "end", "settings"),
     [
-        ("one-peer-exponential", 8, [(0, 7, "sent", KILL)], {"momentum": 0.9, "momentum_mixing": "mixed"}),
         ("ring", 4, [(1, 3, "before", KILL), (3, 3, "sent", KILL)], {"local_steps": 2, "order": "awc"}),
         pytest.param("one-peer-exponential", 4, [(1, 7, "sent", KILL)], {"order": "cta"}, marks=pytest.mark.slow),
         pytest.param("random-matching", 4, [(1, 7, "before", KILL)], {}, marks=pytest.mark.slow),
@@ -64,17 +63,18 @@ def test_a_rank_that_hangs_is_waited_for_and_then_left_behind():
 
 
 def test_the_lowest_rank_left_writes_and_the_run_can_go_on_with_all(tmp_path):
-    settings = {"out": str(tmp_path / "run"), "checkpoint_every": 6}
-    results = lose("ring", 4, 4, [(0, 7, "sent", KILL)], **settings)
-    assert check_rounds(design("ring", 4), results) == 3
+    settings = {"out": str(tmp_path / "run"), "checkpoint_every": 6, "momentum": 0.9, "momentum_mixing": "mixed"}
+    results = lose("one-peer-exponential", 8, 4, [(0, 7, "sent", KILL)], **settings)
+    assert check_rounds(design("one-peer-exponential", 8), results) == 3
+    assert [node for result in results for node in result["keys"]] == list(range(2, 8))
     rows = read_metrics(tmp_path / "run")
-    assert [(row["step"], row["living"]) for row in rows] == [(0, 4), (6, 4), (12, 3)]
-    # Alone, with all four nodes: the lost one starts again from the mean of the others, which stays.
-    trainer = Trainer(design("ring", 4), TrainConfig(**(SETTINGS | settings)))
+    assert [(row["step"], row["living"]) for row in rows] == [(0, 8), (6, 8), (12, 6)]
+    # Alone, with all nodes: the lost ones start again from the mean of the others, which stays.
+    trainer = Trainer(design("one-peer-exponential", 8), TrainConfig(**(SETTINGS | settings)))
     X = np.concatenate([stack.detach().numpy() for stack in trainer.nodes.stacks.stacks], axis=1)
     final = np.concatenate([r["final"] for r in sorted(results, key=lambda r: r["rank"])])
-    np.testing.assert_array_equal(X[1:], final)
-    np.testing.assert_allclose(X[0], final.mean(0), atol=1e-15)
+    np.testing.assert_array_equal(X[2:], final)
+    np.testing.assert_allclose(X[:2], [final.mean(0)] * 2, atol=1e-15)
 
 
 def test_by_default_the_run_ends_and_names_the_rank_that_was_lost():
