@@ -226,9 +226,10 @@ def _is_directed(graph: GraphLike) -> bool:
 
 def _labels(graph: object) -> dict[str, Any]:
     """Keep the names that the nodes of a user's graph have: they must not be lost when nodes are numbered."""
-    if not isinstance(graph, nx.Graph) or all(label is None for _, label in graph.nodes(data="label")):
+    labels: dict[Any, Any] = dict(graph.nodes(data="label")) if isinstance(graph, nx.Graph) else {}
+    if all(label is None for label in labels.values()):
         return {}
-    given = [node if label is None else label for node, label in sorted(graph.nodes(data="label"))]
+    given = [node if label is None else label for node, label in sorted(labels.items())]
     return {"labels": [label if isinstance(label, int) else str(label) for label in given]}
 
 
