@@ -32,6 +32,10 @@ def pytest_collection():
         gc.enable()
 
 
+def pytest_unconfigure():
+    gc.unfreeze()  # or Triton's bindings report what is frozen as leaked, in pages
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_collect_file(file_path):
     """Look for no doctests in files of tests, which takes as long as to find the tests."""
