@@ -38,12 +38,13 @@ def lines(folder, rank):
 
 
 class Run:
-    """A launcher of dummy ranks in a thread, which have all started."""
+    """A launcher of dummy ranks in a thread, which have all started; with a time-out, one without --survive."""
 
-    def __init__(self, folder, size, **survival):
+    def __init__(self, folder, size, timeout=None, **survival):
         self.folder, self.size, self.said, self.outcome = folder, size, [], None
         words = [dummy_rank.__file__, str(folder)]
-        self.launcher = Launcher(words, size, TrainConfig(out=folder), Survival(**survival), self.said.append)
+        config = TrainConfig(out=folder, timeout=timeout or 60)
+        self.launcher = Launcher(words, size, config, None if timeout else Survival(**survival), self.said.append)
         self.thread = threading.Thread(target=self.run)
 
     def run(self):
@@ -131,6 +132,13 @@ def test_a_stopped_rank_may_come_back_but_does_not_hold_up_the_end(tmp_path):
         assert run.of(1) == ["started"]
     assert run.outcome == 0
     assert run.said == ["rank 1 was killed by SIGKILL when the run was over"]
+
+
+@LINUX
+def test_without_survival_a_stopped_rank_ends_the_run_after_the_time_out(tmp_path):
+    with Run(tmp_path, 2, timeout=0.3) as run:
+        run.send(1, signal.SIGSTOP)
+    assert str(run.outcome).startswith("rank 1 was stopped by a signal, which ended the run; ")
 
 
 @LINUX

@@ -122,8 +122,12 @@ class Launcher:
                             return self._fail(one)
                         else:
                             self._go_on_without(one, self.survival.restarts)
+                    now = time.monotonic()
+                    self._stopped = {rank: self._stopped.get(rank, now) for rank in self.ranks.stopped()}
                     if self.survival is not None:
-                        self._kill_hung(self.survival.kill_stopped_after)
+                        self._kill_hung(now, self.survival.kill_stopped_after)
+                    elif any(now > since + self.config.timeout for since in self._stopped.values()):
+                        return self._fail(Exit(min(self._stopped), FAILED, ""))  # no asynchronous rank times out
                     if not self.ranks.running and not self._due:
                         return self._finish()
                     time.sleep(POLL)
@@ -167,9 +171,7 @@ class Launcher:
             used = f" and has used all its restarts ({restarts})" if restarts else ""
             self.report(f"{who}{used}; the others go on without it")
 
-    def _kill_hung(self, after: float | None) -> None:
-        now = time.monotonic()
-        self._stopped = {rank: self._stopped.get(rank, now) for rank in self.ranks.stopped()}
+    def _kill_hung(self, now: float, after: float | None) -> None:
         if self._finished is not None:
             self.ranks.kill(self._stopped)  # they would miss the end for ever; the others have something to finish
             if now > self._finished + self.config.timeout:
