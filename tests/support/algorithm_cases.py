@@ -125,7 +125,7 @@ def schedule_of(name: str) -> Schedule:
 
 def case_of(name: str, world: World | None = None, **changes: Any) -> Trainer:
     """Make the trainer of a case, with another schedule or other settings where they are given."""
-    usual = {"momentum": 0.9, "weight_decay": 0.01, "lr": 0.05, "lr_schedule": "step", "eval_every": 5}
+    usual = {"momentum": 0.9, "weight_decay": 0.01, "lr": 0.05, "lr_schedule": "step", "eval_every": 7}
     usual |= {"steps": STEPS, "perturb": 0.1, "partition": "sorted", "algorithm": name.split(",")[0]}
     chosen = usual | CASES[name] | changes
     schedule = chosen.pop("schedule", None) or schedule_of(name)
@@ -149,7 +149,7 @@ def replicas_of(trainer: Trainer) -> tuple[dict[Any, bytes], dict[Any, bytes]]:
 def train_cases(folder: Path) -> dict[str, Any]:
     """Train a case of each algorithm on the ranks of this world; give rows by their keys, evaluations and replicas.
 
-    Runs go on from the first of their checkpoints, where there is one.
+    Runs go on from the first of their checkpoints, where there is one; rank 0 gives the bytes counted there, too.
     """
     results = {}
     with open_world(settings()) as world:
@@ -159,7 +159,9 @@ def train_cases(folder: Path) -> dict[str, Any]:
                     rmtree(newest)
             world.gather(None)
             trainer = case_of(name, world, out=folder / name, checkpoint_every=8)
+            nodes = trainer.nodes
+            counted = nodes.exchange.bytes_sent, nodes.bytes_per_node + nodes.counts.bytes / nodes.living
             metrics = trainer.run().metrics
-            rows = dict(zip(trainer.nodes.keys, final_parameters(trainer), strict=True))
-            results[name] = rows, metrics, replicas_of(trainer)
+            rows = dict(zip(nodes.keys, final_parameters(trainer), strict=True))
+            results[name] = rows, metrics, replicas_of(trainer), counted
     return results

@@ -350,7 +350,7 @@ def compressed(run: ByHand) -> np.ndarray:
         pairs = [(i, j) for i, j in np.argwhere(W).tolist() if i != j]
         for i, j in pairs:
             moved = X[j] - hats[j, i]
-            speaks = not trigger.needed or moved @ moved > trigger.threshold(step) * run.lr(step) ** 2
+            speaks = trigger.name == "none" or moved @ moved > trigger.threshold(step) * run.lr(step) ** 2
             if speaks:
                 said[j, i] += compress(moved, j, step // run.local_steps)
             run.messages, run.silent = run.messages + speaks, run.silent + (not speaks)

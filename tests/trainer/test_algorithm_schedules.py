@@ -15,7 +15,7 @@ from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
 from topokit_trainer import Trainer
 from topokit_trainer.algorithms.ceca import sent_copy
-from topokit_trainer.algorithms.exact_diffusion import damped, least_eigenvalue
+from topokit_trainer.algorithms.exact_diffusion import least_eigenvalue
 from topokit_trainer.algorithms.push_pull import PushPull
 from topokit_trainer.algorithms.relay import rooted_tree
 
@@ -64,7 +64,6 @@ def test_the_least_eigenvalue_is_bounded_from_below_and_closely(name):
 def test_even_rings_stand_at_the_limit_and_are_damped(nodes):
     ring = design("ring", nodes).round(0)
     assert least_eigenvalue(ring) <= -1 / 3 < least_eigenvalue(design("ring", nodes + 1).round(0))
-    assert least_eigenvalue(damped(ring)) > 0
     if nodes == 4:
         (note,) = trainer_for(design("ring", 4), algorithm="exact-diffusion").algorithm.notes()
         assert note == (

@@ -8,8 +8,8 @@ from functools import cache
 import numpy as np
 import pytest
 import torch
-from algorithm_cases import CASES, HYPERCUBE, case_of, push_pull, train_cases
-from breaking import break_off
+from algorithm_cases import CASES, HYPERCUBE, case_of, push_pull, schedule_of, train_cases
+from breaking import break_off, without_time
 from equations import EQUATIONS, ByHand, dsgd
 from exact import exact_gradients, optimum
 from own_schedules import ASYNCHRONOUS, PACKED
@@ -37,8 +37,9 @@ def finished(name):
     return trainer, trainer.run().metrics
 
 
-def without_time(rows):
-    return [row | {"seconds": 0} for row in rows]
+def thinned(names, *also):
+    """The first case of each algorithm and some more; the others are slow."""
+    return [name if name in (*EQUATIONS, *also) else pytest.param(name, marks=pytest.mark.slow) for name in names]
 
 
 def test_no_algorithm_is_left_out():
@@ -89,31 +90,33 @@ def test_optimizers_with_a_closure_take_outer_steps_too():
 
 @pytest.fixture(scope="module")
 def on_ranks(tmp_path_factory):
-    """What four ranks make of each algorithm, and two, which go on with the runs of the four after step 8."""
+    """Gives what two ranks make of each algorithm, or four, which go on with the runs of the two after step 8."""
     folder = tmp_path_factory.mktemp("runs")
-    return {"four": run_ranks(train_cases, 4, folder), "two after four": run_ranks(train_cases, 2, folder)}
+    two = run_ranks(train_cases, 2, folder)
+    return cache(lambda ranks: two if ranks == 2 else run_ranks(train_cases, 4, folder))
 
 
 @pytest.mark.dist
-@pytest.mark.parametrize("ranks", ["four", "two after four"])
+@pytest.mark.parametrize("ranks", [2, 4])
 def test_ranks_are_the_same_run(on_ranks, ranks):
     for name in EQUATIONS:
         trainer, metrics = finished(name)
-        rows = {key: row for rank in on_ranks[ranks] for key, row in rank[name][0].items()}
-        found, there = np.stack([rows[key] for key in sorted(rows)]), on_ranks[ranks][0][name][1]
+        rows = {key: row for rank in on_ranks(ranks) for key, row in rank[name][0].items()}
+        found, there = np.stack([rows[key] for key in sorted(rows)]), on_ranks(ranks)[0][name][1]
         assert np.abs(found - final_parameters(trainer)).max() < 1e-10, name
         for one, other in zip(metrics, there, strict=True):
             for key in ("loss", "train_loss", "consensus_distance", "contraction", "bytes_sent_per_node"):
                 assert other[key] == (None if one[key] is None else pytest.approx(one[key], rel=1e-8, abs=1e-12)), name
-        if ranks == "four":  # every message of a node crosses the network
-            assert there[-1]["bytes_on_the_wire"] == pytest.approx(4 * there[-1]["bytes_sent_per_node"], abs=20), name
+        if ranks == 4:  # every message of a node has crossed the network since
+            (wire, sent), last = on_ranks(4)[0][name][3], there[-1]
+            assert abs(last["bytes_on_the_wire"] - wire - 4 * (last["bytes_sent_per_node"] - sent)) <= 20, name
 
 
 @pytest.mark.dist
-@pytest.mark.parametrize("ranks", ["four", "two after four"])
+@pytest.mark.parametrize("ranks", [2, 4])
 @pytest.mark.parametrize("name", REPLICAS)
 def test_all_holders_of_a_replica_have_the_same_bits(on_ranks, name, ranks):
-    held = [rank[name][2] for rank in on_ranks[ranks]]
+    held = [rank[name][2] for rank in on_ranks(ranks)]
     own = {key: value for mine, _ in held for key, value in mine.items()}
     heard = [item for _, others in held for item in others.items()]
     assert len(set(own.values())) >= 4
@@ -121,11 +124,11 @@ def test_all_holders_of_a_replica_have_the_same_bits(on_ranks, name, ranks):
     assert all(own[key] == value for key, value in heard)
 
 
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize("name", thinned(CASES, "dsgd, cta with mixed momentum", "teleportation, reset"))
 def test_a_run_that_breaks_off_goes_on_to_the_same_bits(name, tmp_path):
     whole, metrics = finished(name)
-    break_off(case_of(name, out=tmp_path, checkpoint_every=4), 11)
-    again = case_of(name, out=tmp_path, checkpoint_every=4)
+    break_off(case_of(name, out=tmp_path, checkpoint_every=8), 11)
+    again = case_of(name, out=tmp_path, checkpoint_every=8)
     assert 8 <= again.progress.step <= 11  # later than 8 where messages were under way
     assert without_time(again.run().metrics) == without_time(metrics)
     assert final_parameters(again).tobytes() == final_parameters(whole).tobytes()
@@ -136,9 +139,10 @@ def test_a_run_that_breaks_off_goes_on_to_the_same_bits(name, tmp_path):
 # What is conserved
 
 
-@pytest.mark.parametrize("name", [name for name in CASES if not name.startswith("relay")])
+@pytest.mark.parametrize("name", thinned((n for n in CASES if "relay" not in n), "push-pull, several rounds"))
 def test_without_gradients_the_averaged_model_stays_and_nodes_approach_it(name):
-    trainer = case_of(name, lr=0.0, perturb=1.0, steps=40, outer_compressor="none")  # it holds a part of the mean back
+    # An outer compressor would hold a part of the mean back.
+    trainer = case_of(name, lr=0.0, perturb=1.0, steps=40, eval_every=40, outer_compressor="none")
 
     def means():
         X = final_parameters(trainer)
@@ -171,7 +175,7 @@ def test_exact_gradients_of_sorted_data_lead_to_the_optimum_unless_data_biases_i
 
 @pytest.mark.parametrize(("algorithm", "kept"), [("gradient-tracking", "correction"), ("push-pull", "tracker")])
 def test_trackers_keep_their_sum_in_half_precision(algorithm, kept):
-    trainer = case_of(algorithm, dtype="bfloat16", steps=100, clip=None)
+    trainer = case_of(algorithm, dtype="bfloat16", steps=100, eval_every=100, clip=None)
     trainer.run()
     states = {name: torch.cat(state.tensors, dim=1) for name, state in trainer.nodes.states.items()}
     total = states["gradient before"].sum(0) if algorithm == "push-pull" else 0.0
@@ -181,27 +185,17 @@ def test_trackers_keep_their_sum_in_half_precision(algorithm, kept):
 
 @pytest.mark.parametrize("name", EQUATIONS)
 def test_half_precision_trains(name):
-    metrics = (
-        case_of(name, dtype="bfloat16", steps=40, batch_size=16, partition="iid", lr_schedule="constant").run().metrics
-    )
+    changes = {"steps": 20, "eval_every": 20, "batch_size": 16, "partition": "iid", "lr_schedule": "constant"}
+    metrics = case_of(name, dtype="bfloat16", **changes).run().metrics
     assert metrics[-1]["loss"] < metrics[0]["loss"]
 
 
 @pytest.mark.slow  # gradients of a softmax lack a rank, where isotropic steps amplify rounding
 @pytest.mark.parametrize("name", [name for name in EQUATIONS if name not in PACKED and "iso" not in name])
 def test_1000_steps_in_float32_stay_with_those_in_float64(name):
-    found = []
+    found, long = [], {"steps": 1000, "eval_every": 1000, "lr_schedule": "constant"}
     for dtype in ("float64", "float32"):
-        trainer = case_of(
-            name,
-            dtype=dtype,
-            steps=1000,
-            weight_decay=0.1,
-            momentum=0.5,
-            lr_schedule="constant",
-            eval_every=1000,
-            gradients="vmap",
-        )
+        trainer = case_of(name, dtype=dtype, weight_decay=0.1, momentum=0.5, gradients="vmap", **long)
         trainer.run()
         found.append(final_parameters(trainer))
     assert np.abs(found[1] - found[0]).max() < 3e-5
@@ -297,22 +291,16 @@ def test_schedules_that_do_not_fit_are_refused(algorithm, schedule, words):
 @pytest.mark.parametrize(
     ("algorithm", "changes", "words"),
     [
-        ("allreduce", {}, "all-reduce changes gradients between evaluation and step"),
-        ("push-pull", {}, "push-pull changes gradients between evaluation and step"),
+        ("allreduce", {}, "all-reduce needs gradients before the optimizer's step"),
+        ("push-pull", {}, "push-pull needs gradients before the optimizer's step"),
         ("teleportation", {}, "cannot be done with LBFGS for each node; use SGD"),
         ("dsgd", {"momentum_mixing": "quasi-global"}, "needs an elementwise optimizer with momentum, .* has LBFGS for"),
     ],
 )
 def test_optimizers_that_do_not_fit_are_refused(algorithm, changes, words):
-    schedule = case_of(algorithm).schedule
+    config, parts = settings(algorithm=algorithm, **changes), {"model": linear, "data": blobs()}
     with pytest.raises(InputError, match=words):
-        Trainer(
-            schedule,
-            settings(algorithm=algorithm, **changes),
-            model=linear,
-            data=blobs(),
-            optimizer=lambda model: optim.LBFGS(model.parameters()),
-        )
+        Trainer(schedule_of(algorithm), config, optimizer=lambda model: optim.LBFGS(model.parameters()), **parts)
 
 
 @pytest.mark.parametrize(

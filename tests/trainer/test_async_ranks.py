@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 import torch
-from breaking import break_off
+from breaking import break_off, without_time
 from event_by_event import two_groups
-from problems import blobs, linear, settings
+from problems import batch_norm, blobs, linear, settings
 from ranks import in_turn, run_ranks
 from workers import final_parameters, train_all
 
@@ -30,9 +30,8 @@ def made(config, graph="ring", **parts):
     return Trainer(design("pairwise", NODES, graph=graph, rate=2, seed=4), config, model=linear, data=blobs(), **parts)
 
 
-def figures(metrics, wire=False):
-    own = {"seconds"} if wire else {"seconds", "bytes_on_the_wire"}
-    return [{name: value for name, value in row.items() if name not in own} for row in metrics]
+def figures(metrics):
+    return without_time(metrics, "bytes_on_the_wire")
 
 
 RING, COMPLETE = (design("pairwise", NODES, graph=graph, rate=2, seed=4) for graph in ("ring", "complete"))
@@ -91,7 +90,7 @@ OPTIMIZERS = {
 @pytest.mark.parametrize(("variant", "options"), [("gossip", "cosine"), ("acid", "adam"), ("ad-psgd", "sgd")])
 def test_a_run_that_breaks_off_goes_on_to_the_same_bits(tmp_path, variant, options):
     changes = OPTIMIZERS[options]
-    whole = made(config_of(variant, checkpoint_every=4, out=tmp_path / "whole", **changes))
+    whole = made(config_of(variant, **changes))
     expected = whole.run().metrics
     config = config_of(variant, checkpoint_every=4, out=tmp_path / "broken", **changes)
     break_off(made(config), 7)
@@ -99,7 +98,7 @@ def test_a_run_that_breaks_off_goes_on_to_the_same_bits(tmp_path, variant, optio
     assert again.progress.step == 4
     found = again.run().metrics
     assert np.array_equal(final_parameters(again), final_parameters(whole))
-    assert figures(found, wire=True) == figures(expected, wire=True)
+    assert without_time(found) == without_time(expected)
     for name, state in whole.nodes.states.items():
         assert all(map(torch.equal, state.tensors, again.nodes.states[name].tensors)), name
 
@@ -123,7 +122,7 @@ def test_what_cannot_be_is_refused_in_a_sentence():
         made(config_of("gossip", speeds="1,8:2"))
     with pytest.raises(InputError, match=r"--clock real needs one process for each node \(--processes 8\); one"):
         made(config_of("gossip", clock="real"))
-    with pytest.raises(InputError, match=r"it needs a closure\); take another optimizer"):
+    with pytest.raises(InputError, match=r"it needs a closure\); use --algorithm dsgd or another optimizer"):
         made(config_of("gossip"), optimizer=lambda model: torch.optim.LBFGS(model.parameters()))
 
 
@@ -150,14 +149,9 @@ def test_a_pairwise_schedule_asks_for_asynchronous_gossip_and_learns():
     assert metrics[-1]["train_loss"] < metrics[0]["loss"]
 
 
-def buffered():
-    """A model whose forward pass changes buffers."""
-    return torch.nn.Sequential(torch.nn.Linear(5, 4), torch.nn.BatchNorm1d(4), torch.nn.ReLU(), torch.nn.Linear(4, 3))
-
-
 def test_changing_buffers_follow_the_gradients_of_their_own_node():
     config = config_of("gossip", speeds="1,0:1e-9", perturb=0.0)
-    trainer = Trainer(design("pairwise", NODES, seed=4), config, model=buffered, data=blobs())
+    trainer = Trainer(design("pairwise", NODES, seed=4), config, model=batch_norm, data=blobs())
     trainer.run()
     counts = trainer.nodes.stacks.buffers["1.num_batches_tracked"]
     assert counts.tolist() == trainer.algorithm.tally[:, 0].tolist()

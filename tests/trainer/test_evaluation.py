@@ -79,7 +79,8 @@ def test_samples_count_alike_however_they_are_chunked(wrap, chunk):
     nodes = trainer.nodes
     test = wrap(trainer.data.test)
     assert len(test) == 31
-    evaluator = Evaluator(nodes.stacks, nn.functional.cross_entropy, test, trainer.world, torch.float64, chunk)
+    evaluator = Evaluator(nodes.stacks, nn.functional.cross_entropy, test, trainer.world, torch.float64)
+    evaluator.chunk = chunk
     x, y = (t.numpy() for t in trainer.data.test.tensors)
     found, expected = evaluator({"": nodes.uniform})[""], figures(final_parameters(trainer), x, y)
     assert found == pytest.approx(expected, rel=1e-12 if wrap is not Plain else 1e-6)

@@ -34,8 +34,8 @@ class Node:
         self.peers = Peers(rank, len(graph), store, timeout=20.0)
         self.start = torch.from_numpy(np.random.default_rng([3, rank]).normal(size=columns))
         self.state = NodeState([self.start], dynamics)
-        near = [(i + j - rank, each) for (i, j), each in rates_of(graph, rate).items() if rank in (i, j)]
-        self.rate = sum(each for _, each in near)
+        near = {i + j - rank: each for (i, j), each in rates_of(graph, rate).items() if rank in (i, j)}
+        self.rate = sum(near.values())
         self.gossip = Gossip(self.peers, self.state, near, np.random.default_rng([7, rank]), late)
 
     def learn(self, gradients, pace):

@@ -6,7 +6,6 @@ from problems import Softmax, blobs, linear, settings
 
 from topokit.designer import design
 from topokit_trainer.algorithms import make_algorithm
-from topokit_trainer.algorithms.pairwise.dynamics import Dynamics
 from topokit_trainer.assembly import Overrides, assemble
 from topokit_trainer.asynchronous.learner import Learner
 from topokit_trainer.ranks.world import World
@@ -19,7 +18,7 @@ def learner():
     assembly = assemble(
         design("pairwise", 4), CONFIG, World(rank=1, size=4), Overrides(data=blobs(), model=linear), algorithm
     )
-    return Learner(assembly, Dynamics(), algorithm.outer_step, CONFIG.local_steps)
+    return Learner(assembly, algorithm)
 
 
 def slow_weights(one):

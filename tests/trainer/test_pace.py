@@ -88,7 +88,8 @@ def test_one_process_takes_the_steps_of_its_nodes_together():
 
 @pytest.mark.dist
 def test_rounds_wait_for_the_straggler():
+    # The second rank takes 110 ms a step: 10 for a node of speed 1 and 100 for one of 0.1, or 10 at a speed of 0.09.
     runs = [(design("ring", 4), TrainConfig(speeds="1,3:0.1", gradients="loop", **RUN))]
-    ((_, rows),) = run_ranks(train_all, 2, runs, {"loss": Drowsy(0.01)})[0]
-    # Both nodes of the second rank take 20 ms, which with one of them ten times slower are 110.
-    assert rows[-1]["seconds"] > RUN["steps"] * 0.11
+    runs += [(design("ring", 2), TrainConfig(algorithm="allreduce", speeds="1,1:0.09", **RUN))]
+    for _, rows in run_ranks(train_all, 2, runs, {"loss": Drowsy(0.01)})[0]:
+        assert rows[-1]["seconds"] > RUN["steps"] * 0.11

@@ -10,8 +10,7 @@ from topokit.errors import InputError
 from topokit_trainer import TrainConfig
 from topokit_trainer.algorithms import make_algorithm
 from topokit_trainer.assembly import Overrides, assemble
-from topokit_trainer.asynchronous.event_log import merged_log
-from topokit_trainer.asynchronous.recorder import Recorder
+from topokit_trainer.asynchronous.recorder import Recorder, merged_log
 from topokit_trainer.asynchronous.snapshots import Snapshots
 from topokit_trainer.ranks.world import World
 
@@ -48,7 +47,7 @@ def test_what_is_pruned_is_no_rank_s_last_word(snapshots):
 
 def test_a_rank_that_was_asked_to_stop_goes_on_from_there(snapshots):
     snapshots.write(0, 10, snapshot(0, 10, x=1))
-    snapshots.write_stopped(0, snapshot(0, 10, x=2))
+    snapshots.write(0, None, snapshot(0, 10, x=2))
     assert snapshots.newest(0)["x"][0][0] == 2
     snapshots.write(0, 20, snapshot(0, 20, x=3))
     assert snapshots.newest(0)["x"][0][0] == 3

@@ -59,7 +59,6 @@ def test_what_is_no_compressor_is_said_in_one_sentence(text, message):
 def test_thresholds_of_triggers(text, steps, thresholds):
     trigger = parse_trigger(text)
     assert [trigger.threshold(step) for step in steps] == pytest.approx(thresholds)
-    assert trigger.needed == (text != "none")
 
 
 @pytest.mark.parametrize(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from topokit_trainer.config import TrainConfig
@@ -22,7 +23,5 @@ _HOMES |= {"Runs": "record.runs", "compare_runs": "record.runs", "plot_runs": "r
 def __getattr__(name: str) -> Any:
     # PyTorch is loaded when something that needs it is asked for: the command line lists options without it.
     if name in _HOMES:
-        from importlib import import_module
-
         return getattr(import_module(f"topokit_trainer.{_HOMES[name]}"), name)
     raise AttributeError(f"module 'topokit_trainer' has no attribute {name!r}")

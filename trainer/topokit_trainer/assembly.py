@@ -60,7 +60,7 @@ class Assembly:
     evaluator: Evaluator
     engine_for: Callable[[str], tuple[GradientEngine, str]]  # another gradient engine by name, and the reason for it
     reason: str
-    notes: tuple[str, ...]
+    notes: list[str]
     given: dict[str, str]  # names of what a program gave instead of the configuration's
 
 
@@ -141,7 +141,8 @@ def assemble(
     # Ranks that may go on without others break connections, which shared memory has none of.
     sharing = None if config.on_failure == "reweight" else config.timeout
     nodes = Nodes(stacks, chosen, optimizer, batches, schedule, world, config.clip, sharing)
-    evaluator = Evaluator(stacks, loss, data.test, world, dtype, own=given.evaluate, average_only=config.average_only)
+    evaluator = Evaluator(stacks, loss, data.test, world, dtype)
+    evaluator.own, evaluator.average_only = given.evaluate, config.average_only
     evaluator.validation = split.test if config.validate else None
     notes = []
     if traits.changing_buffers:
@@ -149,7 +150,7 @@ def assemble(
         notes.append(f"each node keeps its own {buffer} (BatchNorm); the averaged model takes the mean")
     used = {"data": data.train, "model": model, "optimizer": template, "scheduler": given.scheduler, "loss": given.loss}
     names = {what: _name(part) for what, part in used.items() if getattr(given, what) is not getattr(Overrides, what)}
-    return Assembly(data, nodes, evaluator, engine_for, reason, tuple(notes), names)
+    return Assembly(data, nodes, evaluator, engine_for, reason, notes, names)
 
 
 def _name(part: Any) -> str:

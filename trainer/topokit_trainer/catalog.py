@@ -11,27 +11,17 @@ from typing import Literal
 
 @dataclass(frozen=True, kw_only=True)
 class AlgorithmFacts:
-    """What a user has to know to choose an algorithm.
+    """What a user has to know to choose an algorithm."""
 
-    home: the file in ``algorithms/`` and its last class
-    needs: what it asks of a schedule
-    options: the settings of `TrainConfig` that it reads and not all others do
-    kept: models that a node keeps besides its parameters, its gradient and the state of its optimizer
-    kept_for: whether that many are kept once, or for each neighbour
-    memory: the same in words, and what options change
-    sent: models in each message of a round; None where there are no rounds, or what is sent is packed
-    traffic: what a node sends, in words, and what options change
-    """
-
-    home: str
+    home: str  # the file in `algorithms/` and its last class
     summary: str
-    needs: str
-    options: list[str] = field(default_factory=list)
-    kept: int = 0
-    kept_for: Literal["node", "neighbour"] = "node"
-    memory: str
-    sent: int | None = None
-    traffic: str
+    needs: str  # of a schedule
+    options: list[str] = field(default_factory=list)  # settings of `TrainConfig` that it reads and not all others do
+    kept: int = 0  # models that a node keeps besides its parameters, its gradient and the state of its optimizer
+    kept_for: Literal["node", "neighbour"] = "node"  # whether that many are kept once, or for each neighbour
+    memory: str  # the same in words, and what options change
+    sent: int | None = None  # models in each message of a round; None without rounds, or where messages are packed
+    traffic: str  # what a node sends, in words, and what options change
     source: str
 
 
@@ -57,17 +47,12 @@ ALGORITHMS = _declared()
 
 @dataclass(frozen=True, kw_only=True)
 class CompressorFacts:
-    """What a user has to know to choose a compressor.
-
-    written: how it is asked for
-    contraction: omega in E ||x - C(x)||^2 <= (1 - omega) ||x||^2, of d numbers
-    bits: what d numbers take on the wire
-    """
+    """What a user has to know to choose a compressor."""
 
     summary: str
-    written: str
-    contraction: str
-    bits: str
+    written: str  # how it is asked for
+    contraction: str  # omega in E ||x - C(x)||^2 <= (1 - omega) ||x||^2, of d numbers
+    bits: str  # that d numbers take on the wire
     source: str = ""
 
 
@@ -137,9 +122,4 @@ MODELS: dict[str, str] = {
     "gpt": "a small GPT for text: three layers of width 64 with four heads, about 150,000 parameters",
 }
 
-OPTIMIZERS: dict[str, str] = {
-    "sgd": "torch.optim.SGD",
-    "adam": "torch.optim.Adam",
-    "adamw": "torch.optim.AdamW",
-    "muon": "torch.optim.Muon for matrices, torch.optim.AdamW for vectors and embeddings",
-}
+OPTIMIZERS = ("sgd", "adam", "adamw", "muon")

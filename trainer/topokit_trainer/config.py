@@ -252,9 +252,8 @@ class TrainConfig:
         """Refuse values that cannot be used."""
         if isinstance(self.consensus_step, Real) and not isinstance(self.consensus_step, bool):
             object.__setattr__(self, "consensus_step", repr(float(self.consensus_step)))
-        hints = get_type_hints(type(self))
         for f in fields(self):
-            object.__setattr__(self, f.name, _checked(f, hints[f.name], getattr(self, f.name)))
+            object.__setattr__(self, f.name, _checked(f, getattr(self, f.name)))
         if self.data == "mnist" and self.data_path is None:
             raise InputError("--data mnist needs --data-path, a folder with files in MNIST format")
         if text_length(self.data) is not None and self.data_path is None:
@@ -278,13 +277,11 @@ class TrainConfig:
     def refuse_ignored(self, read: Collection[str]) -> None:
         """Refuse settings of other algorithms, where the algorithm of this run reads only some."""
         for f in fields(self):
-            owners = readers(f.name)
-            if owners and f.name not in read and getattr(self, f.name) != f.default:
+            if f.name not in read and getattr(self, f.name) != f.default and readers(f.name):
                 outer = f.name == "compressor" and "outer_compressor" in read
                 instead = ", and takes --outer-compressor" if outer else ""
-                raise InputError(
-                    f"{flag(f.name)} belongs to {listed(owners)}; {self.algorithm} would ignore it{instead}"
-                )
+                owners = listed(readers(f.name))
+                raise InputError(f"{flag(f.name)} belongs to {owners}; {self.algorithm} would ignore it{instead}")
 
     def to_dict(self) -> dict[str, Any]:
         """Return the settings as plain JSON values."""
@@ -296,17 +293,24 @@ class TrainConfig:
         return {f.name: values[f.name] for f in fields(self) if not f.metadata["changeable"]}
 
 
-def _checked(setting: Field[Any], hint: Any, value: Any) -> Any:
+HINTS = get_type_hints(TrainConfig)
+CHOICES = {name: get_args(hint) for name, hint in HINTS.items() if get_origin(hint) is Literal}
+TYPES = {name: str if name in CHOICES else (get_args(hint) or (hint,))[0] for name, hint in HINTS.items()}  # not None
+
+
+def _checked(setting: Field[Any], value: Any) -> Any:
     """Return the value of a setting as it is kept."""
-    name, rules = flag(setting.name), setting.metadata
-    if hint in (int, int | None, float, float | None):
-        value = _number(name, hint, value)
-    if get_origin(hint) is Literal and value not in get_args(hint):
-        raise InputError(f"{name} must be one of {', '.join(get_args(hint))}; got {value!r}")
-    if hint == Path | None and isinstance(value, str):
+    name, rules, kind = flag(setting.name), setting.metadata, TYPES[setting.name]
+    if value is None and setting.default is None:
+        return None
+    if kind in (int, float):
+        value = _number(name, kind is int, value)
+    if setting.name in CHOICES and value not in CHOICES[setting.name]:
+        raise InputError(f"{name} must be one of {', '.join(CHOICES[setting.name])}; got {value!r}")
+    if kind is Path and isinstance(value, str):
         return Path(value)
     for rule, holds in (("at_least", operator.ge), ("above", operator.gt), ("below", operator.lt)):
-        if None not in (value, rules[rule]) and not holds(value, rules[rule]):
+        if rules[rule] is not None and not holds(value, rules[rule]):
             raise InputError(f"{name} must be {rule.replace('_', ' ')} {rules[rule]}, got {value}")
     if (rules["known"] or rules["read"]) and not isinstance(value, str):
         raise InputError(f"{name} must be text, got {value!r}")
@@ -320,11 +324,8 @@ def _checked(setting: Field[Any], hint: Any, value: Any) -> Any:
     return value
 
 
-def _number(name: str, hint: Any, value: Any) -> int | float | None:
+def _number(name: str, whole: bool, value: Any) -> float:
     """Return a plain number for what may have come from NumPy: it is to be written as JSON."""
-    whole = hint in (int, int | None)
-    if value is None and hint in (int | None, float | None):
-        return None
     try:
         number = operator.index(value) if whole else float(value)
     except (TypeError, ValueError):
@@ -352,24 +353,15 @@ def flag(name: str) -> str:
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add one option for each field of `TrainConfig` to an argparse parser."""
-    hints = get_type_hints(TrainConfig)
     add = parser.add_argument
     for f in fields(TrainConfig):
-        hint, text = hints[f.name], help_of(f)
         if f.metadata["group"]:
             add = parser.add_argument_group(f.metadata["group"]).add_argument
-        if hint is bool:
-            add(flag(f.name), action="store_true", help=text)
-            continue
-        choices = get_args(hint) if get_origin(hint) is Literal else None
-        kinds = [kind for kind in get_args(hint) if kind is not type(None)] if choices is None else []
-        add(
-            flag(f.name),
-            type=str if choices else (kinds[0] if kinds else hint),
-            choices=choices,
-            default=f.default,
-            help=f"{text} (default: {'none' if f.default is None else f.default})",
-        )
+        if TYPES[f.name] is bool:
+            add(flag(f.name), action="store_true", help=help_of(f))
+        else:
+            text = f"{help_of(f)} (default: {'none' if f.default is None else f.default})"
+            add(flag(f.name), type=TYPES[f.name], choices=CHOICES.get(f.name), default=f.default, help=text)
 
 
 def config_from_arguments(values: Mapping[str, Any] | argparse.Namespace) -> TrainConfig:
@@ -383,7 +375,6 @@ def arguments_from_config(config: TrainConfig) -> Sequence[str]:
     words: list[str] = []
     for f in fields(config):
         value = getattr(config, f.name)
-        if value == f.default:
-            continue
-        words += [flag(f.name)] if value is True else [flag(f.name), str(value)]
+        if value != f.default:
+            words += [flag(f.name)] if value is True else [flag(f.name), str(value)]
     return words

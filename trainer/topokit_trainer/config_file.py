@@ -7,11 +7,11 @@ import tomllib
 from dataclasses import fields
 from difflib import get_close_matches
 from pathlib import Path
-from typing import Any, get_args, get_type_hints
+from typing import Any
 
 from topokit.errors import InputError
 from topokit.files import read_bytes, write_bytes
-from topokit_trainer.config import TrainConfig, flag
+from topokit_trainer.config import TYPES, TrainConfig, flag
 
 LAUNCH = {"schedule": str, "processes": int, "survive": bool, "restarts": int}  # which `topokit train` takes as well
 WORDS = {bool: "true or false", int: "a whole number", float: "a number", str: "text in quotes"}
@@ -24,7 +24,7 @@ def read_settings(path: str | Path) -> dict[str, Any]:
         entries = tomllib.loads(content.decode("utf-8-sig"))
     except ValueError as error:
         raise InputError(f"{path} is not TOML: {error}") from None
-    types = {name: (get_args(hint) or (hint,))[0] for name, hint in get_type_hints(TrainConfig).items()} | LAUNCH
+    types = TYPES | LAUNCH
     settings: dict[str, Any] = {}
     for key, value in entries.items():
         name = key.replace("-", "_")

@@ -31,6 +31,7 @@ from topokit_trainer.local.optimizers import OptimizerFactory, SchedulerFactory
 from topokit_trainer.local.pace import pace_of
 from topokit_trainer.local.stacks import LossFunction
 from topokit_trainer.local.timing import seconds_when_done
+from topokit_trainer.nodes import Losses
 from topokit_trainer.ranks.process_group import count_ranks, open_world
 from topokit_trainer.ranks.recovery import Recovery, require_recoverable
 from topokit_trainer.ranks.signals import stop_request
@@ -168,7 +169,7 @@ class Trainer:
         self.algorithm.place(self.nodes, self.progress.step)
         perturb(self.nodes, config)
         self.algorithm.prepare(self.nodes, self.progress.step)
-        notes = list(assembly.notes)
+        notes = assembly.notes
         if not self.algorithm.rounds(config.steps) and schedule.nodes > 1 and config.algorithm not in ASYNCHRONOUS:
             notes.append(f"nodes never average: --local-steps {config.local_steps} are more than --steps")
         notes += self.algorithm.notes()
@@ -254,10 +255,10 @@ class Trainer:
                     self.on_step(self.progress.step)
                 if self.progress.step == config.steps:
                     self.algorithm.finish()
-                if self._is_evaluation(self.progress.step):
+                if self._is_due(self.progress.step, config.eval_every):
                     with self._untimed():
                         self._evaluate()
-                due = due or self._is_checkpoint(self.progress.step)
+                due = due or self._is_due(self.progress.step, config.checkpoint_every)
                 if (due or stop.is_set()) and self.algorithm.at_rest(self.progress.step):
                     with self._untimed():
                         self._collectively(self._save)
@@ -276,17 +277,13 @@ class Trainer:
         yield
         self._since = seconds_when_done()
 
-    def _is_evaluation(self, step: int) -> bool:
-        return step % self.config.eval_every == 0 or step == self.config.steps
-
-    def _is_checkpoint(self, step: int) -> bool:
-        every = self.config.checkpoint_every
+    def _is_due(self, step: int, every: int) -> bool:
         return every > 0 and (step % every == 0 or step == self.config.steps)
 
     def _measures(self, step: int) -> bool:
         """Say whether the round that this step belongs to ends at an evaluation."""
         local = self.algorithm.local_steps
-        return self._is_evaluation(min((step // local + 1) * local, self.config.steps))
+        return self._is_due(min((step // local + 1) * local, self.config.steps), self.config.eval_every)
 
     def _collectively(self, act: Callable[[], Result]) -> Result:
         """Run a collective operation; again without the ranks that are lost meanwhile, where the run goes on."""
@@ -294,8 +291,7 @@ class Trainer:
 
     def _evaluate(self) -> None:
         row = self._collectively(self._add_evaluation)
-        self.nodes.losses.reset()
-        self.nodes.contraction = None
+        self.nodes.losses, self.nodes.contraction = Losses(), None
         if self.world.rank == 0:
             self.report(telemetry.describe(row))
             said = len(self.folder.rows) > 1 and self.folder.rows[-2]["loss"] is None
@@ -310,31 +306,29 @@ class Trainer:
         averages = self.algorithm.averages(nodes)
         teams = self.evaluator(averages)
         best = min(teams, key=lambda name: teams[name]["loss"] if isfinite(teams[name]["loss"]) else inf)
-        quality = teams[best]
-        totals = self.world.gather((float(nodes.losses.total or 0.0), nodes.losses.count))
-        count = sum(several for _, several in totals)
-        sent = self.world.gather((nodes.exchange.bytes_sent, asdict(nodes.counts)))
-        counts = {what: sum(of_rank[what] for _, of_rank in sent) / nodes.living for what in sent[0][1]}
+        mine = {"loss": float(nodes.losses.total), "losses": nodes.losses.count, "wire": nodes.exchange.bytes_sent}
+        everyone = self.world.gather(mine | asdict(nodes.counts))
+        total = {what: sum(of_rank[what] for of_rank in everyone) for what in everyone[0]}
         rounds = self.algorithm.rounds(step)
         row: Metrics = {
             "step": step,
             "round": rounds,
             "epoch": step * self.algorithm.activity(self.schedule) / nodes.batches.batches_per_epoch,
-            "train_loss": sum(total for total, _ in totals) / count if count else None,
-            **quality,
+            "train_loss": total["loss"] / total["losses"] if total["losses"] else None,
+            **teams[best],
             "lr": nodes.optimizer.lr,
             "contraction": nodes.contraction,
             **self._predicted(rounds - 1 if nodes.contraction is not None else None),
-            "bytes_sent_per_node": round(nodes.bytes_per_node + counts["bytes"]),
-            "bytes_on_the_wire": sum(wire for wire, _ in sent),
+            "bytes_sent_per_node": round(nodes.bytes_per_node + total["bytes"] / nodes.living),
+            "bytes_on_the_wire": total["wire"],
             "seconds": self.progress.seconds,
             **self.algorithm.figures(),
         }
         if self.algorithm.packs:
             row |= {
-                "bytes_packed_per_node": round(counts["packed"]),
-                "messages_per_node": counts["messages"],
-                "silent_per_node": counts["silent"],
+                "bytes_packed_per_node": round(total["packed"] / nodes.living),
+                "messages_per_node": total["messages"] / nodes.living,
+                "silent_per_node": total["silent"] / nodes.living,
             }
         if len(teams) > 1:
             row |= {"best": best, "teams": teams}
@@ -372,8 +366,9 @@ class Trainer:
     def _average(self) -> nn.Module:
         """Return the averaged model; of several, the one that was the best at the last evaluation."""
         averages = self.algorithm.averages(self.nodes)
-        last = self.world.first(self.folder.rows[-1].get("best", "") if self.folder.rows else "")
-        self.evaluator.load_average(averages[last] if last in averages else next(iter(averages.values())))
+        last = self.folder.rows[-1].get("best", "") if self.folder.rows else ""  # which rank 0 knows
+        best = self.world.first(last) if len(averages) > 1 else last
+        self.evaluator.load_average(averages.get(best, next(iter(averages.values()))))
         return self.evaluator.average
 
     def _finish(self) -> None:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from typing import Any
+from functools import partial
+from typing import Any, cast
 
 import torch
 from torch import Tensor
 
-from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit.schedule.survivors import Survivors
 from topokit_trainer.gossip.consensus import consensus_distance, row_norms, sum_type
@@ -18,29 +18,22 @@ from topokit_trainer.gossip.engine import RoundEngine
 from topokit_trainer.gossip.exchange import Exchange, ring_bytes
 from topokit_trainer.local.data import NodeBatches
 from topokit_trainer.local.gradients import GradientEngine, LoopGradients
-from topokit_trainer.local.optimizers import Closure, NodeOptimizer
+from topokit_trainer.local.optimizers import NodeOptimizer
 from topokit_trainer.local.pace import Pace
 from topokit_trainer.local.stacks import NodeStacks
 from topokit_trainer.ranks.recovery import Recovery
 from topokit_trainer.ranks.world import PeerLostError, World
 
 
-@dataclass
-class LossMeter:
+@dataclass(frozen=True)
+class Losses:
     """Training losses since the last evaluation: their sum, in float64, and number."""
 
-    total: Tensor | None = None
+    total: Tensor | float = 0.0
     count: int = 0
 
-    def add(self, losses: Tensor) -> None:
-        """Add the losses of one step, shape (rows,)."""
-        step = losses.sum(dtype=torch.float64)
-        self.total = step if self.total is None else self.total + step
-        self.count += losses.numel()
-
-    def reset(self) -> None:
-        """Start anew."""
-        self.total, self.count = None, 0
+    def __add__(self, losses: Tensor) -> Losses:
+        return Losses(self.total + losses.sum(dtype=torch.float64), self.count + losses.numel())
 
 
 @dataclass(frozen=True)
@@ -56,15 +49,7 @@ class State:
 
 
 class Nodes(RoundEngine):
-    """Everything the nodes of this rank own, and what they can do.
-
-    schedule: of the whole run; `rounds` are those of the nodes that are not `lost`
-    measure: whether the next round is to measure its `contraction`: what it leaves of the consensus distance
-    keys: who the rows are: the local nodes, or the tokens that they hold. Checkpoints are saved by key.
-    draw: gives the batches of a step, one for each row
-    pace: slows gradients down, to simulate stragglers
-    recovery: repeats a round without the ranks that are lost in it
-    """
+    """Everything the nodes of this rank own, and what they can do."""
 
     def __init__(
         self,
@@ -79,15 +64,15 @@ class Nodes(RoundEngine):
     ) -> None:
         super().__init__(schedule, Exchange(world, timeout))
         self.stacks, self.engine, self.optimizer, self.batches = stacks, engine, optimizer, batches
-        self.schedule, self.clip = schedule, clip
-        self.losses = LossMeter()
-        self.measure = False
-        self.contraction: float | None = None
-        self.keys: Sequence[int] = batches.local
-        self.draw: Callable[[int], tuple[Any, Tensor]] = batches
+        self.schedule, self.clip = schedule, clip  # of the whole run; `rounds` are those of the nodes not `lost`
+        self.losses = Losses()
+        self.measure = False  # whether the next round is to measure its contraction
+        self.contraction: float | None = None  # what that round has left of the consensus distance
+        self.keys: Sequence[int] = batches.local  # of the rows, in checkpoints: the local nodes, or their tokens
+        self.draw: Callable[[int], tuple[Any, Tensor]] = batches  # the batches of a step, one for each row
         self.states: dict[str, State] = {}
         self.pace = Pace()
-        self.recovery: Recovery | None = None
+        self.recovery: Recovery | None = None  # repeats a round without the ranks that are lost in it
         self.lost: tuple[int, ...] = ()
         self._overlap: Overlap | None = None
 
@@ -121,8 +106,7 @@ class Nodes(RoundEngine):
         """Leave every node's gradient, on its own batch, in the stacks."""
         inputs, targets = self.draw(step)
         with self.pace:
-            losses = self.engine(inputs, targets, step)
-        self.losses.add(losses)
+            self.losses += self.engine(inputs, targets, step)
 
     def apply_gradients(self) -> None:
         """Clip, then take one optimizer step on every node."""
@@ -131,33 +115,30 @@ class Nodes(RoundEngine):
 
     def descend(self, step: int) -> None:
         """Take one optimizer step on every node, each on its own batch."""
-        if not self.optimizer.needs_closure:
-            losses = self.losses.total, self.losses.count
-            self.compute_gradients(step)
-            if self._rolled_back():
-                self.losses.total, self.losses.count = losses
-                self.compute_gradients(step)
-            self.apply_gradients()
+        if self.optimizer.needs_closure:
+            self._descend_by_closures(step)
             return
+        losses = self.losses
+        self.compute_gradients(step)
+        if self._rolled_back():
+            self.losses = losses
+            self.compute_gradients(step)
+        self.apply_gradients()
+
+    def _descend_by_closures(self, step: int) -> None:
         self._rolled_back()
-        if not isinstance(self.engine, LoopGradients):
-            raise InputError("an optimizer that evaluates the loss several times a step needs --gradients loop")
         inputs, targets = self.draw(step)
         first_losses: dict[int, Tensor] = {}
 
-        def clipped(row: int, closure: Closure) -> Closure:
-            def compute() -> Tensor:
-                loss = closure()
-                self.clip_gradients()
-                first_losses.setdefault(row, loss.detach())
-                return loss
+        def closure(row: int) -> Tensor:
+            loss = cast(LoopGradients, self.engine).compute(row, inputs[row], targets[row], step)
+            self.clip_gradients()
+            first_losses.setdefault(row, loss)
+            return loss
 
-            return compute
-
-        closures = self.engine.closures(inputs, targets, step)
         with self.pace:
-            self.optimizer.step([clipped(row, closure) for row, closure in enumerate(closures)])
-        self.losses.add(torch.stack([first_losses[row] for row in range(self.stacks.rows)]))
+            self.optimizer.step([partial(closure, row) for row in range(self.stacks.rows)])
+        self.losses += torch.stack(list(first_losses.values()))
 
     def _rolled_back(self) -> bool:
         """Before values change: whether the last round was done again, because ranks were lost in it."""

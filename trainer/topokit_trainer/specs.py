@@ -64,30 +64,17 @@ def parse_compressor(text: str, option: str = "--compressor") -> tuple[Stage, ..
     return stages
 
 
-@dataclass(frozen=True)
-class Trigger:
-    """Thresholds of an event trigger: node i sends when ||x_i - hat x_i||^2 > c_t eta^2.
-
-    numbers: c; c_0, increment, steps between two increments and (optional) the step after which it stays; c_0 and
-        exponent
-    """
-
-    kind: str = "none"
-    numbers: tuple[float, ...] = ()
-
-    @property
-    def needed(self) -> bool:
-        """Whether there is any."""
-        return self.kind != "none"
+class Trigger(Stage):
+    """An event trigger: node i sends when ||x_i - hat x_i||^2 > c_t eta^2. `TRIGGERS` describes its numbers."""
 
     def threshold(self, step: int) -> float:
         """Return c_t after ``step`` gradient steps."""
-        if self.kind == "constant":
+        if self.name == "constant":
             return self.numbers[0]
-        if self.kind == "step":
+        if self.name == "step":
             start, increment, every, *until = self.numbers
-            return start + increment * (min(step, *until) // every if until else step // every)
-        if self.kind == "power":
+            return start + increment * (min([step, *until]) // every)
+        if self.name == "power":
             return self.numbers[0] * float(step ** self.numbers[1])
         return 0.0
 
@@ -118,13 +105,10 @@ def parse_consensus_step(text: str) -> float | None:
     """Read a consensus step size: a number, or None for the words ``tuned`` and ``theory``."""
     if text in ("tuned", "theory"):
         return None
-    try:
-        value = float(text)
-    except ValueError:
-        raise InputError(f"--consensus-step must be tuned, theory or a number; got {text!r}") from None
-    if not 0 < value <= 1:
-        raise InputError(f"--consensus-step must be above 0 and at most 1, got {text}")
-    return value
+    with suppress(ValueError):
+        if 0 < float(text) <= 1:
+            return float(text)
+    raise InputError(f"--consensus-step must be tuned, theory, or a number above 0 and at most 1; got {text!r}")
 
 
 def _stage(text: str, option: str, known: Collection[str], numbers: Mapping[str, tuple[Number, ...]]) -> Stage:
@@ -164,24 +148,14 @@ def parse_outer_step(text: str) -> tuple[float | None, float | None]:
 
 def parse_speeds(text: str) -> tuple[float, dict[int, float]]:
     """Read how fast nodes compute: the speed of most, and those of some."""
-    common = 1.0
-    own: dict[int, float] = {}
-    for place, word in enumerate(text.split(",")):
-        node, colon, value = word.strip().rpartition(":")
-        try:
-            speed = float(value)
-            number = int(node) if colon else -1
-        except ValueError:
-            speed, number = -1.0, -1
-        if not 0 < speed < inf or (colon and number < 0) or (not colon and place):
-            raise InputError(f"--speeds must be like 1 or 1,3:0.1,5:2 (speeds above 0, of nodes from 0); got {text!r}")
-        if colon and number in own:
-            raise InputError(f"--speeds gives node {number} twice; once is right")
-        if colon:
-            own[number] = speed
-        else:
-            common = speed
-    return common, own
+    words = text.split(",")
+    with suppress(ValueError):
+        common = 1.0 if ":" in words[0] else float(words.pop(0))
+        own = {int(node): float(speed) for node, speed in (word.split(":") for word in words)}
+        positive = all(0 < speed < inf for speed in (common, *own.values()))
+        if positive and len(own) == len(words) and min(own, default=0) >= 0:
+            return common, own
+    raise InputError(f"--speeds must be like 1 or 1,3:0.1,5:2 (speeds above 0, nodes from 0, each once); got {text!r}")
 
 
 def parse_algorithm(text: str) -> tuple[str, dict[str, bool | int | float | str]]:

@@ -102,13 +102,20 @@ class Algorithm(ABC):
         """Settle which node or model is in which row (`Nodes.keys`), before anything is put there."""
 
 
-class LocalUpdates(Algorithm):
+class Configured(Algorithm):
+    """A built-in algorithm that reads the run's configuration; its ``DECLARED`` lists the settings that are its own."""
+
+    def __init__(self, config: TrainConfig) -> None:
+        self.config, self.local_steps = config, config.local_steps
+
+    @classmethod
+    def of(cls, config: TrainConfig) -> Algorithm:
+        """Return the algorithm of a run."""
+        return cls(config)
+
+
+class LocalUpdates(Configured):
     """An algorithm whose nodes descend on their own, and communicate after every `local_steps` steps."""
-
-    options: ClassVar[tuple[str, ...]] = ("local_steps",)
-
-    def __init__(self, local_steps: int = 1) -> None:
-        self.local_steps = local_steps
 
     def step(self, nodes: Nodes, step: int) -> None:
         """Descend; communicate when the local steps are done."""
@@ -156,9 +163,9 @@ def require_one_matrix(schedule: Schedule, algorithm: str) -> None:
 
 
 def refuse_closures(optimizer: NodeOptimizer, algorithm: str) -> None:
-    """Refuse optimizers that evaluate the loss themselves, where gradients have to be changed before the step."""
+    """Refuse optimizers that evaluate the loss themselves, where gradients are computed before the step."""
     if optimizer.needs_closure:
         raise InputError(
-            f"{algorithm} changes gradients between evaluation and step, but this optimizer evaluates the loss itself "
+            f"{algorithm} needs gradients before the optimizer's step, but this optimizer evaluates the loss itself "
             "(it needs a closure); use --algorithm dsgd or another optimizer"
         )

@@ -10,14 +10,13 @@ import copy
 import random
 import warnings
 import weakref
-from collections.abc import Sequence
 
 import torch
 from torch import Tensor, fx, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from topokit.schedule import Schedule
-from topokit_trainer.algorithms.algorithm import Algorithm, refuse_closures
+from topokit_trainer.algorithms.algorithm import Configured, refuse_closures
 from topokit_trainer.local.gradients import LoopGradients
 from topokit_trainer.local.optimizers import NodeOptimizer
 from topokit_trainer.nodes import Nodes
@@ -39,8 +38,10 @@ class ReducedGradients(LoopGradients):
     All ranks have to make it, on a batch to try the model on, and to call it, together: both communicate.
     """
 
-    def __init__(self, engine: LoopGradients, nodes: Nodes, inputs: Tensor, targets: Tensor, step: int) -> None:
-        super().__init__(engine.stacks, engine.loss, engine.random_key)
+    def __init__(self, nodes: Nodes, step: int) -> None:
+        assert isinstance(nodes.engine, LoopGradients)
+        super().__init__(nodes.stacks, nodes.engine.loss, nodes.engine.random_key)
+        inputs, targets = nodes.batches(step)
         here = self._reaches_all(inputs[0], targets[0])
         # Some ranks may see a parameter go unused where others do not, and all must wait for the same messages.
         everywhere = all(nodes.world.gather(here))
@@ -53,7 +54,7 @@ class ReducedGradients(LoopGradients):
             if id(parameter) not in trained:
                 left_alone += [name, f".{name}"]  # the wrapper writes names in the outermost module in both ways
         module._ddp_params_and_buffers_to_ignore = left_alone  # type: ignore[assignment]
-        self.reducing = DistributedDataParallel(
+        self.wrapper = DistributedDataParallel(
             module,
             init_sync=False,  # each node keeps its own start
             find_unused_parameters=not everywhere,
@@ -61,7 +62,7 @@ class ReducedGradients(LoopGradients):
         )
         # Whoever lets go of a process group last waits for its threads. The reducer would do so with Python's lock
         # held, which such a thread may be waiting for, and never end; the group's own Python object lets the lock go.
-        weakref.finalize(self.reducing.reducer, lambda group: None, self.reducing.process_group)
+        weakref.finalize(self.wrapper.reducer, lambda group: None, self.wrapper.process_group)
         if everywhere:
             # After the first backward pass the buckets are cut anew, and sums come out in another order: begin with
             # the second, so that a run that goes on from a checkpoint gets the same bits as one that was not stopped.
@@ -69,11 +70,6 @@ class ReducedGradients(LoopGradients):
             self(inputs, targets, step)
             for name, buffer in buffers.items():
                 self.stacks.buffers[name].copy_(buffer)
-
-    @property
-    def modules(self) -> Sequence[nn.Module]:
-        """The module in its wrapper."""
-        return [self.reducing]
 
     def _reaches_all(self, x: Tensor, y: Tensor) -> bool:
         """Whether every batch gives every parameter a gradient, as far as this can be told."""
@@ -109,7 +105,7 @@ def reducible(nodes: Nodes) -> bool:
     return alone and isinstance(nodes.engine, LoopGradients) and not sparse and nodes.world.firewalled is None
 
 
-class AllReduce(Algorithm):
+class AllReduce(Configured):
     """Synchronous data-parallel SGD; with one node on each rank, through DistributedDataParallel."""
 
     name = "all-reduce"
@@ -125,18 +121,14 @@ class AllReduce(Algorithm):
 
     def step(self, nodes: Nodes, step: int) -> None:
         """Compute gradients, average them over all nodes, take the step."""
-        if self.reduced is not None or reducible(nodes):
-            self._reduce(nodes, step)
+        # A straggler would stretch its wait for the others, too, which is a part of the wrapper's backward pass.
+        if self.reduced is None and self.config.speeds == "1" and reducible(nodes):
+            self.reduced = ReducedGradients(nodes, step)
+        if self.reduced is not None:
+            nodes.losses += self.reduced(*nodes.batches(step), step)
         else:
             nodes.compute_gradients(step)
             for gradient in nodes.stacks.gradients:
                 gradient.copy_(nodes.world.sum(gradient.sum(0)) / nodes.living)
         nodes.count_all_reduce()
         nodes.apply_gradients()
-
-    def _reduce(self, nodes: Nodes, step: int) -> None:
-        inputs, targets = nodes.batches(step)
-        if self.reduced is None:
-            assert isinstance(nodes.engine, LoopGradients)  # else it would not be reducible
-            self.reduced = ReducedGradients(nodes.engine, nodes, inputs, targets, step)
-        nodes.losses.add(self.reduced(inputs, targets, step))

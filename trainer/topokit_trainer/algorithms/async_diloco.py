@@ -31,10 +31,10 @@ class AsyncDiloco(AsyncGossip):
     """Outer steps on a pairwise schedule."""
 
     name = "asynchronous DiLoCo"
+    outer_step: OuterStep
 
     def __init__(self, config: TrainConfig) -> None:
         super().__init__(config)
-        self.local_steps = config.local_steps
         self.outer_step = OuterStep("gossip-diloco", *parse_outer_step(config.outer_step))
 
     def prepare(self, nodes: Nodes, step: int) -> None:

@@ -37,11 +37,11 @@ from topokit.errors import InputError
 from topokit.kinds import Pairwise
 from topokit.matrix import IntArray
 from topokit.schedule import Schedule
-from topokit_trainer.algorithms.algorithm import Algorithm
+from topokit_trainer.algorithms.algorithm import Configured, refuse_closures
 from topokit_trainer.algorithms.pairwise.dynamics import Pair, dynamics_of
 from topokit_trainer.algorithms.pairwise.events import Clocks, Events, waves
 from topokit_trainer.algorithms.pairwise.row_optimizer import RowOptimizer, advance, row_optimizer
-from topokit_trainer.config import TrainConfig
+from topokit_trainer.gossip.outer import OuterStep
 from topokit_trainer.gossip.rounds import Route
 from topokit_trainer.local.optimizers import NodeOptimizer
 from topokit_trainer.local.pace import speeds_of
@@ -58,26 +58,15 @@ DECLARED = {
     },
 }
 
-GRADIENTS, AVERAGINGS = 0, 1  # columns of the tally
+GRADIENTS, AVERAGINGS = 0, 1  # columns of the tally, which counts both for each local node
 
 
-class AsyncGossip(Algorithm):
-    """Asynchronous gossip on a pairwise schedule.
-
-    pairs: the parameters of each local node, which are rows of the stacks, and its second copy
-    tally: shape (rows, 2); gradients that each local node has taken, and averagings that it has been part of
-    """
+class AsyncGossip(Configured):
+    """Asynchronous gossip on a pairwise schedule; a real clock takes its rates and equations from here, too."""
 
     name = "asynchronous gossip"
     partners = False  # whether an averaging belongs to each gradient, instead of clocks of the edges
-
-    def __init__(self, config: TrainConfig) -> None:
-        self.config = config
-
-    @classmethod
-    def of(cls, config: TrainConfig) -> Algorithm:
-        """Return the algorithm that reads its settings from those of the run."""
-        return cls(config)
+    outer_step: OuterStep | None = None
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Refuse schedules without clocks, nodes that there are not, and optimizers that want the loss."""
@@ -86,15 +75,10 @@ class AsyncGossip(Algorithm):
                 f"{self.name} runs pairwise schedules; {schedule.name} is a {schedule.kind} schedule (design one with "
                 "--topology pairwise)"
             )
-        if optimizer.needs_closure:
-            raise InputError(
-                f"{self.name} steps with gradients that were computed before, but this optimizer evaluates the loss "
-                "itself (it needs a closure); take another optimizer"
-            )
+        refuse_closures(optimizer, self.name)
         speeds = speeds_of(self.config.speeds, schedule.nodes)
-        self.clocks = Clocks(schedule.rule, speeds, self.config.seed, self.partners, self.config.local_steps)
-        self.dynamics = dynamics_of(schedule, self.config.acid, self.config.local_steps)
-        self.claims = schedule.claims
+        self.clocks = Clocks(schedule.rule, speeds, self.config.seed, self.partners, self.local_steps)
+        self.dynamics = dynamics_of(schedule, self.config.acid, self.local_steps)
 
     def activity(self, schedule: Schedule) -> float:
         """Gradients of a node in a unit of time, in the mean."""
@@ -122,7 +106,7 @@ class AsyncGossip(Algorithm):
         ]
         (tally,) = nodes.keep("tally", [torch.zeros((len(rows), 2), dtype=torch.int64)])
         self.tally = tally.numpy()  # the same memory
-        self.mixed = np.zeros(len(rows))
+        self.mixed = np.zeros(len(rows))  # the time within the unit up to which each pair is mixed
 
     def notes(self) -> list[str]:
         """Tell the constants."""
@@ -134,7 +118,7 @@ class AsyncGossip(Algorithm):
             if alpha_tilde < 0.5 * (1 + 1e-6):
                 lines.append("chi_1 and chi_2 are equal here: A2CiD2 has nothing to gain on this graph")
         elif not self.partners:
-            chi1, chi2 = self.claims.chi1 or nan, self.claims.chi2 or nan
+            chi1, chi2 = self.nodes.schedule.claims.chi1 or nan, self.nodes.schedule.claims.chi2 or nan
             lines.append(f"no acceleration: eta 0, alpha~ 0.5; chi_1 is {chi1:.6g} and chi_2 {chi2:.6g}")
         return lines
 
@@ -164,8 +148,7 @@ class AsyncGossip(Algorithm):
         }
 
     def _totals(self) -> IntArray:
-        of_ranks: list[IntArray] = self.nodes.world.gather(self.tally.sum(axis=0))
-        totals: IntArray = np.stack(of_ranks).sum(axis=0)
+        totals: IntArray = np.sum(self.nodes.world.gather(self.tally.sum(axis=0)), axis=0)
         return totals
 
     def _mix(self, rows: Sequence[int], times: Sequence[float]) -> None:
@@ -192,7 +175,7 @@ class AsyncGossip(Algorithm):
         """Leave in the stacks the gradients of some nodes, each on the next batch of its own."""
         numbers = self.tally[rows, GRADIENTS].tolist()
         inputs, targets = nodes.batches.of([nodes.batches.local[row] for row in rows], numbers)
-        nodes.losses.add(nodes.engine.some(rows, inputs, targets, numbers))
+        nodes.losses += nodes.engine.some(rows, inputs, targets, numbers)
         for row in rows:
             nodes.clip_gradients(slice(row, row + 1))
 

@@ -73,13 +73,8 @@ class Ceca(Algorithm):
         self._sent = [sent_copy(matrix) for matrix in nodes.schedule.rounds]
 
     def step(self, nodes: Nodes, step: int) -> None:
-        """Step both copies along the gradient of the one that is sent; mix both."""
-        self._descend(nodes, step, self._sent[step % len(self._sent)])
-        nodes.combine((nodes.plans(step), nodes.stacks.wide))
-
-    def _descend(self, nodes: Nodes, step: int, sent: int) -> None:
-        """Let the optimizer step one copy, where it finds the parameters; add what that changed to the other copy."""
-        pairs = list(zip(nodes.parameters, self._below, strict=True))
+        """Let the optimizer step the copy that is sent, in the place of the parameters; step the other alike; mix."""
+        sent, pairs = self._sent[step % len(self._sent)], list(zip(nodes.parameters, self._below, strict=True))
         kept = [x.clone() for x, _ in pairs]
         if sent == 1:
             for x, below in pairs:
@@ -89,9 +84,9 @@ class Ceca(Algorithm):
             if sent == 0:
                 below.add_(torch.sub(x, before, out=before))
             else:
-                change = x.sub_(below)
-                below.add_(change)
+                below.add_(x.sub_(below))  # x is the change now
                 x.add_(before)
+        nodes.combine((nodes.plans(step), nodes.stacks.wide))
 
 
 def sent_copy(matrix: MixingMatrix) -> int:

@@ -31,7 +31,7 @@ from torch import Tensor
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit_trainer.algorithms.algorithm import Algorithm, require_mean_preserving
+from topokit_trainer.algorithms.algorithm import Configured, require_mean_preserving
 from topokit_trainer.config import TrainConfig
 from topokit_trainer.gossip.channels import ChannelPlans, require_channels
 from topokit_trainer.gossip.compressed import theoretical_step, tuned_step
@@ -69,22 +69,17 @@ DECLARED = {
 NAMES = {"choco-sgd": "CHOCO-SGD", "sparq-sgd": "SPARQ-SGD", "squarm-sgd": "SQuARM-SGD"}
 
 
-class CompressedGossip(Algorithm):
+class CompressedGossip(Configured):
     """The family, as a configuration asks for it; `compressor` takes the place of the configuration's."""
 
     packs = True
 
     def __init__(self, config: TrainConfig, compressor: str | None = None) -> None:
-        self.name, self.local_steps = NAMES.get(config.algorithm, config.algorithm), config.local_steps
-        self.config, self.compressor = config, compressor or config.compressor
+        super().__init__(config)
+        self.name, self.compressor = NAMES.get(config.algorithm, config.algorithm), compressor or config.compressor
         self.trigger = parse_trigger(config.trigger)
         self.resumed = self.settled = False
         self.gamma = 0.0
-
-    @classmethod
-    def of(cls, config: TrainConfig) -> Algorithm:
-        """Return the algorithm that reads its settings from those of the run."""
-        return cls(config)
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Refuse schedules that are not symmetric, and settings that do not go together."""
@@ -110,7 +105,7 @@ class CompressedGossip(Algorithm):
         make = make_compressor(self.compressor)
         plans = ChannelPlans(schedule, nodes.world)
         codec = Codec.of(nodes.stacks, make, config.compress_by, config.seed)
-        self.replicas = Replicas(plans, codec, nodes, nodes.stacks.start(), self.trigger.needed)
+        self.replicas = Replicas(plans, codec, nodes, nodes.stacks.start(), self.trigger.name != "none")
         share = len(plans.local)
         nodes.keep("hat", self.replicas.own, [slice(row, None, share) for row in range(share)])
         self.resumed = step > 0

@@ -26,13 +26,13 @@ DmSGD).
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Literal, cast
+from typing import cast
 
 from torch import Tensor
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit_trainer.algorithms.algorithm import Algorithm, require_mean_preserving
+from topokit_trainer.algorithms.algorithm import Algorithm, Configured, require_mean_preserving
 from topokit_trainer.algorithms.momentum import QuasiGlobalMomentum, momentum_buffers, require_momentum
 from topokit_trainer.config import TrainConfig
 from topokit_trainer.local.optimizers import NodeOptimizer
@@ -60,20 +60,15 @@ DECLARED = {
 }
 
 
-class Dsgd(Algorithm):
+class Dsgd(Configured):
     """D-SGD in one of its three orders, with momentum of each node's own, or mixed."""
 
     name = "D-SGD"
-    options = ("local_steps", "order", "momentum_mixing")
 
-    def __init__(
-        self,
-        local_steps: int = 1,
-        order: Literal["atc", "awc", "cta"] = "atc",
-        momentum_mixing: Literal["local", "mixed", "quasi-global"] = "local",
-    ) -> None:
-        self.local_steps, self.order, self.mixed = local_steps, order, momentum_mixing == "mixed"
-        if self.mixed and order == "awc":
+    def __init__(self, config: TrainConfig) -> None:
+        super().__init__(config)
+        self.order, self.mixed = config.order, config.momentum_mixing == "mixed"
+        if self.mixed and self.order == "awc":
             raise InputError("--momentum-mixing mixed needs --order atc or cta: awc sends before the momentum is there")
         self.under_way: Overlap | None = None
 

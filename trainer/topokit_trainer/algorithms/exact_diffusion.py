@@ -73,7 +73,8 @@ class ExactDiffusion(Algorithm):
         self.damped = least <= -1 / 3
         self.plans = nodes.plans
         if self.damped:
-            self.plans = Plans(lambda t: damped(W), 1, nodes.world)
+            V = MixingMatrix.from_matrix(sparse.csr_array(sparse.eye_array(W.nodes) + W.to_csr()) / 2)
+            self.plans = Plans(lambda t: V, 1, nodes.world)
             self._notes = [
                 f"the least eigenvalue of {nodes.schedule.name} is {least:.4f}, and {self.name} needs one above -1/3: "
                 "it mixes with (I + W)/2"
@@ -95,14 +96,6 @@ class ExactDiffusion(Algorithm):
 
 
 def least_eigenvalue(matrix: MixingMatrix) -> float:
-    """Bound the least eigenvalue of a symmetric mixing matrix from below, closely where it is negative.
-
-    2 W - I has the eigenvalues 2 l - 1, of which the least decides the norm if it is below -1.
-    """
+    """Bound the least eigenvalue l of a symmetric W from below; if l < 0, 2 l - 1 decides the norm of 2 W - I."""
     doubled = 2 * matrix.to_csr() - sparse.eye_array(matrix.nodes)
     return float(1 - spectrum(sparse.csr_array(doubled)).bounds.upper) / 2
-
-
-def damped(matrix: MixingMatrix) -> MixingMatrix:
-    """Return (I + W)/2, whose eigenvalues are positive."""
-    return MixingMatrix.from_matrix(sparse.csr_array(sparse.eye_array(matrix.nodes) + matrix.to_csr()) / 2)

@@ -62,7 +62,7 @@ class QuasiGlobalMomentum(Wrapper):
         # The optimizer makes its buffers in the first step, as if they had been zero.
         for buffer, m in zip(momentum_buffers(nodes), self.momentum, strict=False):
             buffer.copy_(m)
-        rates = _learning_rates(nodes)  # a schedule changes them within the step
+        rates = _setting(nodes, "lr")  # a schedule changes them within the step
         self.base.step(nodes, step)
         self.rates = [total + rate for total, rate in zip(self.rates, rates, strict=True)]
         if (step + 1) % self.local_steps == 0:
@@ -70,7 +70,7 @@ class QuasiGlobalMomentum(Wrapper):
             self.start = None
 
     def _learn(self, nodes: Nodes, start: list[Tensor]) -> None:
-        betas = [settings["momentum"] for settings in _settings(nodes)]
+        betas = _setting(nodes, "momentum")
         for m, x, now, eta, beta in zip(self.momentum, start, nodes.parameters, self.rates, betas, strict=True):
             if eta > 0:
                 m.mul_(beta).add_(x.sub_(now), alpha=(1 - beta) / eta)
@@ -126,7 +126,7 @@ class OuterMomentum(Wrapper):
             for x0, mean in zip(self.anchor, means, strict=True):
                 x0.copy_(mean)
             nodes.count_all_reduce(sum(mean.nbytes for mean in means))
-        rates = _learning_rates(nodes)  # a schedule changes them within the step
+        rates = _setting(nodes, "lr")  # a schedule changes them within the step
         self.base.step(nodes, step)
         if (step + 1) % self.every == 0:
             self._outer_step(nodes, rates)
@@ -150,21 +150,13 @@ class OuterMomentum(Wrapper):
 
 def momentum_buffers(nodes: Nodes) -> list[Tensor]:
     """Return the optimizer's momentum of each stack; none before its first step."""
-    optimizer = nodes.optimizer
-    if not isinstance(optimizer, StackedOptimizer):
-        return []
-    states = [optimizer.optimizer.state.get(stack, {}) for stack in nodes.stacks.stacks]
+    states = [nodes.optimizer.optimizer.state.get(stack, {}) for stack in nodes.stacks.stacks]
     return [state[BUFFER] for state in states if BUFFER in state]
 
 
-def _learning_rates(nodes: Nodes) -> list[float]:
-    """Return the learning rate of each stack in the next step."""
-    return [float(settings["lr"]) for settings in _settings(nodes)]
-
-
-def _settings(nodes: Nodes) -> list[dict[str, Any]]:
-    """Give, for each stack, the settings of its optimizer group, which all nodes have in common."""
-    return [nodes.optimizer.optimizer.param_groups[group] for group in nodes.stacks.group_of]
+def _setting(nodes: Nodes, name: str) -> list[float]:
+    """Return a number of the optimizer for each stack, as of the next step."""
+    return [float(nodes.optimizer.optimizer.param_groups[group][name]) for group in nodes.stacks.group_of]
 
 
 def require_momentum(optimizer: NodeOptimizer, mixing: str) -> None:

@@ -10,7 +10,7 @@ import torch
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit_trainer.algorithms.algorithm import Algorithm, require_mean_preserving
+from topokit_trainer.algorithms.algorithm import Configured, require_mean_preserving
 from topokit_trainer.algorithms.compressed import CompressedGossip
 from topokit_trainer.config import TrainConfig
 from topokit_trainer.gossip.layout import Layout
@@ -75,34 +75,21 @@ DECLARED = {
 }
 
 
-class OuterGossip(Algorithm):
+class OuterGossip(Configured):
     """One of the methods with outer steps; `packed` compresses weights as CHOCO-SGD does."""
 
-    def __init__(
-        self,
-        step: OuterStep,
-        local_steps: int = 1,
-        *,
-        compressor: str | None = None,
-        packed: CompressedGossip | None = None,
-        perturbed: bool = False,
-    ) -> None:
-        self.name, self.local_steps, self.outer_step, self.perturbed = step.method, local_steps, step, perturbed
-        self.compressor, self.packed, self.packs = compressor, packed, packed is not None
-        step.check(local_steps, compressor if packed is None else packed.compressor)
-
-    @classmethod
-    def of(cls, config: TrainConfig) -> Algorithm:
-        """Return the method that the settings name."""
-        lr, momentum = parse_outer_step(config.outer_step)
+    def __init__(self, config: TrainConfig) -> None:
+        super().__init__(config)
         if config.momentum_mixing == "quasi-global":
             raise InputError("--momentum-mixing of outer steps is local or mixed; quasi-global belongs to dsgd")
-        mixed = config.momentum_mixing == "mixed"
-        step = OuterStep(config.algorithm, lr, momentum, config.fragments, config.outer_overlap, mix_momentum=mixed)
+        lr, momentum = parse_outer_step(config.outer_step)
+        self.name, mixed = config.algorithm, config.momentum_mixing == "mixed"
+        self.outer_step = OuterStep(self.name, lr, momentum, config.fragments, config.outer_overlap, mix_momentum=mixed)
         compressor = None if config.outer_compressor == "none" else config.outer_compressor
-        if step.packs_weights(compressor):
-            return cls(step, config.local_steps, packed=CompressedGossip(config, config.outer_compressor))
-        return cls(step, config.local_steps, compressor=compressor, perturbed=config.perturb > 0)
+        self.outer_step.check(self.local_steps, compressor)
+        self.packs = self.outer_step.packs_weights(compressor)
+        self.packed = CompressedGossip(config, compressor) if self.packs else None
+        self.compressor = None if self.packs else compressor
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Refuse schedules that would move the mean."""
@@ -121,7 +108,8 @@ class OuterGossip(Algorithm):
         self.nodes, slow = nodes, nodes.parameters
         start = self.outer_step.rounds_on(nodes, self.compressor, self.packed.start if self.packed else None)
         means = self.outer_step.means(nodes.schedule, nodes, self.compressor)
-        if self.perturbed and (self.outer_step.averages_gradients or means):  # all need the same slow weights
+        shared = self.outer_step.averages_gradients or means  # all need the same slow weights
+        if shared and self.config.perturb and not self.packs:
             mean = [nodes.world.sum(x.sum(0, dtype=torch.float64)) / nodes.living for x in slow]
             slow = [row.to(x.dtype).expand_as(x) for row, x in zip(mean, slow, strict=True)]
         self.outer = OuterSteps(self.outer_step, self.local_steps, slow, start, Layout.of_stacks(nodes.stacks), means)

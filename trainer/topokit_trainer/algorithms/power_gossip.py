@@ -70,7 +70,7 @@ NOISE = 64  # units in the last place of what is sent: what differences of it do
 class Blocks:
     """Blocks of r directions for several matrices, in one row for each link; `columns` has the place of each."""
 
-    def __init__(self, rank: int, lengths: Sequence[int]) -> None:
+    def __init__(self, rank: int, lengths: Sequence[int], device: torch.device | None = None) -> None:
         ends = [0, *accumulate(rank * n for n in lengths)]
         self.width = ends[-1]
         self.columns = [slice(start, end) for start, end in pairwise(ends)]
@@ -82,7 +82,7 @@ class Blocks:
             index = torch.full((len(members), rank, length), self.width)
             for place, k in enumerate(members):
                 index[place, :, : lengths[k]] = torch.arange(ends[k], ends[k + 1]).view(rank, -1)
-            self._groups.append((index, index < self.width))
+            self._groups.append((index.to(device), index.to(device) < self.width))
 
     def turned(self, first: Tensor, second: Tensor, old: Tensor) -> Tensor:
         """Return orthonormal vectors that span what two ends differ in, by Gram-Schmidt; all shapes are (links, width).
@@ -93,10 +93,7 @@ class Blocks:
         result = torch.empty_like(first)
         zero = first.new_zeros((len(first), 1), dtype=torch.float64)
         sides = [torch.cat((rows.double(), zero), dim=1) for rows in (first, second, old)]
-        for place, (index, used) in enumerate(self._groups):
-            if index.device != first.device:
-                index, used = index.to(first.device), used.to(first.device)
-                self._groups[place] = index, used
+        for index, used in self._groups:
             a, b, kept = (rows[:, index] for rows in sides)  # (rows, matrices, r, length)
             size = reduce(torch.add, _norm(a).unbind(-2)) + reduce(torch.add, _norm(b).unbind(-2))
             noise = size * (NOISE * torch.finfo(first.dtype).eps)
@@ -150,12 +147,7 @@ def _norm(values: Tensor) -> Tensor:
 
 
 class HalfStep:
-    """The ends that this rank holds of the open links that stand on one side.
-
-    spans: for each local node with such ends, its row in the stacks and which of the ends are its own
-    route, partner: as `LinkEnds.route` gives them
-    weight, lower: shape (ends, 1); w_ij, and whether an end is that with the lower number
-    """
+    """The ends that this rank holds of the open links that stand on one side."""
 
     def __init__(self, side: int, links: LinkEnds, ends: IntArray, weights: FloatArray, device: torch.device) -> None:
         self.side = side
@@ -163,8 +155,9 @@ class HalfStep:
         self.ends, self.partner = torch.from_numpy(ends).to(device), torch.from_numpy(partner).to(device)
         owner, start = np.unique(links.owner[ends] - links.local.start, return_index=True)
         bounds = pairwise([*start.tolist(), ends.size])
+        # For each local node with such ends: its row in the stacks, and which of the ends are its own.
         self.spans = [(row, slice(*own)) for row, own in zip(owner.tolist(), bounds, strict=True)]
-        lower = links.owner < links.neighbour
+        lower = links.owner < links.neighbour  # whether an end is that with the lower number
         self.weight, self.lower = (torch.from_numpy(x[ends]).unsqueeze(1).to(device) for x in (weights, lower))
 
     def look(self, models: Tensor, directions: Tensor, seen: Tensor) -> None:
@@ -221,7 +214,7 @@ class Matrices:
         self.sides: list[Blocks] = []
         self.kept: list[Tensor] = []
         for side in (RIGHT, LEFT):
-            blocks = Blocks(rank, [as_matrix(slot.shape)[1 - side] for slot in slots])
+            blocks = Blocks(rank, [as_matrix(slot.shape)[1 - side] for slot in slots], like.device)
             drawn = np.empty((len(normal), blocks.width))
             for row, generators in zip(drawn, normal, strict=True):
                 for generator, columns in zip(generators, blocks.columns, strict=True):
@@ -258,12 +251,7 @@ class PowerGossip(LocalUpdates):
     """Descend; then, in half steps, X_i <- X_i + sum_j w_ij (X_j - X_i) V V^T with V of rank r, kept for each link."""
 
     name = "PowerGossip"
-    options = ("local_steps", "low_rank", "power_iterations", "seed")
     packs = True
-
-    def __init__(self, local_steps: int = 1, low_rank: int = 1, power_iterations: int = 1, seed: int = 0) -> None:
-        self.local_steps, self.rank, self.iterations, self.seed = local_steps, low_rank, power_iterations, seed
-        self._made: dict[tuple[int, bytes], list[HalfStep]] = {}
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Refuse schedules that would move the mean, whose links are not known or go one way, and negative weights."""
@@ -280,11 +268,12 @@ class PowerGossip(LocalUpdates):
     def prepare(self, nodes: Nodes, step: int) -> None:
         """Give every link its first blocks, the same at both ends, and keep them with the half steps it has done."""
         self._ends = ends = LinkEnds(nodes.schedule, nodes.world)
-        x = nodes.parameters
+        self._made: dict[tuple[int, bytes], list[HalfStep]] = {}
+        x, rank, seed = nodes.parameters, self.config.low_rank, self.config.seed
         compressed: dict[torch.dtype, list[Slot]] = {}
         whole: list[list[Tensor]] = [[] for _ in x]  # the columns of each stack that travel whole
         for slot in nodes.stacks.slots:
-            if min(as_matrix(slot.shape)) <= self.rank:
+            if min(as_matrix(slot.shape)) <= rank:
                 whole[slot.stack].append(torch.arange(slot.columns.start, slot.columns.stop))
             else:
                 compressed.setdefault(x[slot.stack].dtype, []).append(slot)
@@ -294,15 +283,15 @@ class PowerGossip(LocalUpdates):
         for slots in compressed.values():
             first = sum(len(matrices.slots) for matrices in self._matrices)
             numbers = range(first, first + len(slots))
-            normal = [[keyed_generator(self.seed, "power gossip", i, j, k) for k in numbers] for i, j in links]
-            self._matrices.append(Matrices(slots, self.rank, x[slots[0].stack], normal))
+            normal = [[keyed_generator(seed, "power gossip", i, j, k) for k in numbers] for i, j in links]
+            self._matrices.append(Matrices(slots, rank, x[slots[0].stack], normal))
         for side, name in ((RIGHT, "right"), (LEFT, "left")):
             nodes.keep(name, [matrices.kept[side] for matrices in self._matrices], ends.of_nodes)
         (self._turns,) = nodes.keep("half steps", [torch.zeros((len(links), 1), dtype=torch.int64)], ends.of_nodes)
 
     def _communicate(self, nodes: Nodes, round_number: int) -> None:
         with nodes.measured():
-            for half in range(self.iterations):
+            for half in range(self.config.power_iterations):
                 self._half_step(nodes, round_number, first=half == 0)
 
     @torch.no_grad()

@@ -102,12 +102,11 @@ class PushSum(LocalUpdates):
             nodes.mix(round_number)
             return
         if self.weights is None:  # a run that goes on has loaded those of its own nodes only
-            parts = nodes.world.gather(self.own.flatten().tolist())
-            self.weights = np.array([w for part in parts for w in part])
+            self.weights = np.concatenate(nodes.world.gather(self.own.flatten().tolist()))
         period = nodes.schedule.period
         plan, self.weights = self.plan(round_number % period if period else round_number, self.weights.tobytes())
         nodes.combine((plan, nodes.parameters))
-        local = nodes.world.nodes_of(nodes.world.rank, nodes.schedule.nodes)
+        local = nodes.batches.local
         self.own.copy_(torch.from_numpy(self.weights[local.start : local.stop]).unsqueeze(1))
 
     def averages(self, nodes: Nodes) -> Averages:

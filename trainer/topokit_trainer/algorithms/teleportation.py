@@ -22,7 +22,7 @@ from __future__ import annotations
 
 from functools import cache
 from math import lcm
-from typing import Literal, NamedTuple, cast
+from typing import NamedTuple, cast
 
 import numpy as np
 import torch
@@ -56,18 +56,13 @@ DECLARED = {
 
 
 class Relocation(NamedTuple):
-    """What one rank does when tokens move.
+    """What one rank does when tokens move."""
 
-    tokens: those on this rank afterwards, in the order of their rows
-    mixed, moved: the routes of values that are mixed, and of those that only move with their token
-    own, carried: where each token's own values are, by these routes: among the local rows, then the received ones
-    """
-
-    tokens: IntArray
-    mixed: Route
-    moved: Route
-    own: IntArray
-    carried: IntArray
+    tokens: IntArray  # on this rank afterwards, in the order of their rows
+    mixed: Route  # of values that are mixed
+    moved: Route  # of values that only move with their token
+    own: IntArray  # where each token's own values are by `mixed`: among the local rows, then the received ones
+    carried: IntArray  # the same by `moved`
     operator: MixingOperator
 
 
@@ -91,23 +86,18 @@ def _plan_relocation(matrix: MixingMatrix, before: IntArray, after: IntArray, ra
 
 
 class Teleportation(LocalUpdates):
-    """TELEPORTATION on a teleport schedule; several teams train side by side on disjoint nodes.
-
-    holders: shape (k,); who holds each token now, all teams one after the other
-    visits: shape (n,); gradients that each node has computed up to the current round
-    """
+    """TELEPORTATION on a teleport schedule; several teams train side by side on disjoint nodes."""
 
     name = "TELEPORTATION"
-    options = ("local_steps", "handover")
     idles = True
 
-    def __init__(self, local_steps: int = 1, handover: Literal["travel", "reset"] = "travel") -> None:
-        self.local_steps, self.handover = local_steps, handover
-        if handover == "reset" and local_steps == 1:
-            self._notes = [
-                "with --handover reset the optimizer starts anew in every round, and a round is one step: momentum has "
-                "no effect; take --local-steps above 1, or --handover travel"
-            ]
+    def notes(self) -> list[str]:
+        """Say so where the optimizer forgets after every step."""
+        note = (
+            "with --handover reset the optimizer starts anew in every round, and a round is one step: momentum has no "
+            "effect; take --local-steps above 1, or --handover travel"
+        )
+        return [note] if self.config.handover == "reset" and self.local_steps == 1 else []
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Accept optimizers whose state is a row for each token."""
@@ -134,10 +124,10 @@ class Teleportation(LocalUpdates):
     def place(self, nodes: Nodes, step: int) -> None:
         """Find out who holds which token, by drawing all rounds so far again."""
         rounds = step // self.local_steps
-        self.visits = np.zeros(self.kind.nodes, dtype=np.int64)
+        self.visits = np.zeros(self.kind.nodes, dtype=np.int64)  # gradients of each node before this round
         for t in range(rounds):
             self.visits[self._drawn(t)] += self.local_steps
-        self.holders = self._drawn(rounds)
+        self.holders = self._drawn(rounds)  # of each token, all teams one after the other
         nodes.draw = lambda now: nodes.batches.of(*self._work(nodes, now))
         self._settle(nodes, np.flatnonzero(self._ranks(nodes, self.holders) == nodes.world.rank))
 
@@ -192,7 +182,7 @@ class Teleportation(LocalUpdates):
         self.visits[before] += self.local_steps
         self.holders = after
         optimizer = cast(StackedOptimizer, nodes.optimizer)
-        if self.handover == "reset":
+        if self.config.handover == "reset":
             optimizer.forget()
         carried = [*optimizer.rows, *(b[: nodes.stacks.rows] for b in nodes.stacks.buffers.values())]
         target, source, _ = off_diagonal(matrix)

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import socket
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, nullcontext, suppress
 from threading import Condition, Thread
 
@@ -32,25 +32,16 @@ AVOIDED = 1.0  # seconds in which a neighbour whose connection has broken is not
 
 
 class Gossip:
-    """Averages a node's state with those of its neighbours, in threads of its own.
-
-    neighbours: ranks, and the rates of the edges to them: averagings in the time of one gradient
-    late: whether only who asks pays for an averaging, as in AD-PSGD
-    error: what ended the threads, if it was not ``stop``
-    """
+    """Averages a node's state with those of its neighbours, in threads of its own."""
 
     def __init__(
-        self,
-        peers: Peers,
-        state: NodeState,
-        neighbours: Sequence[tuple[int, float]],
-        draw: np.random.Generator,
-        late: bool = False,
+        self, peers: Peers, state: NodeState, rates: dict[int, float], draw: np.random.Generator, late: bool = False
     ) -> None:
-        self.peers, self.state, self.draw, self.late = peers, state, draw, late
-        self.rates = dict(neighbours)
+        self.peers, self.state, self.draw = peers, state, draw
+        self.rates = rates  # of the edge to each neighbour: averagings in the time of one gradient
+        self.late = late  # whether only who asks pays for an averaging, as in AD-PSGD
         self.averagings = 0
-        self.error: Exception | None = None
+        self.error: Exception | None = None  # what has ended a thread
         self._stream = torch.cuda.Stream(state.device) if state.device.type == "cuda" else None
         self._turn = Condition()
         self._credit = 0.0

@@ -10,30 +10,25 @@ import torch
 from torch import Tensor
 
 from topokit.errors import InputError
-from topokit_trainer.algorithms.pairwise.dynamics import Dynamics
+from topokit_trainer.algorithms.async_gossip import AsyncGossip
 from topokit_trainer.assembly import Assembly
 from topokit_trainer.asynchronous.snapshots import Snapshot
 from topokit_trainer.asynchronous.state import NodeState
-from topokit_trainer.gossip.outer import OuterStep
 from topokit_trainer.local.timing import seconds_when_done
+from topokit_trainer.nodes import Losses
 from topokit_trainer.record.checkpoint import load_node_states, state_of_node
 from topokit_trainer.record.evaluation import MEASURED
 
 
 class Learner:
-    """The node of this rank. Without an outer step its state moves by every local step as it is.
+    """The node of this rank. Without an outer step its state moves by every local step as it is."""
 
-    count: gradients of this node, over all restarts
-    """
-
-    def __init__(
-        self, assembly: Assembly, dynamics: Dynamics, outer_step: OuterStep | None = None, local_steps: int = 1
-    ) -> None:
+    def __init__(self, assembly: Assembly, algorithm: AsyncGossip) -> None:
         self.nodes, self.evaluator = assembly.nodes, assembly.evaluator
-        self.outer_step, self.local_steps = outer_step, local_steps if outer_step else 1
-        self.state = NodeState(self._fast, dynamics)
-        self.momentum = [torch.zeros_like(values) for values in self._fast] if outer_step else []
-        self.count = 0
+        self.outer_step, self.local_steps = algorithm.outer_step, algorithm.local_steps
+        self.state = NodeState(self._fast, algorithm.dynamics)
+        self.momentum = [torch.zeros_like(values) for values in self._fast] if self.outer_step else []
+        self.count = 0  # gradients of this node, over all restarts
         self._began: list[Tensor] = []  # the state at the first local step
         self._taken = 0  # local steps since
         # Learning-rate schedules follow the whole run, not the steps of one node.
@@ -94,8 +89,7 @@ class Learner:
         x, tilde = self.state.pair()
         self._show(x)
         quality = self.evaluator.measure(self.evaluator.nodes).flatten()
-        total, samples = float(nodes.losses.total or 0.0), nodes.losses.count
-        nodes.losses.reset()
+        losses, nodes.losses = nodes.losses, Losses()
         saved = state_of_node(nodes, 0) | {
             "count": self.count,
             "x": [values.cpu() for values in x],
@@ -104,8 +98,8 @@ class Learner:
             "scheduled": self._scheduled,
             "lr": nodes.optimizer.lr,
             **dict(zip(MEASURED, quality.tolist(), strict=False)),
-            "train_total": total,
-            "train_count": samples,
+            "train_total": float(losses.total),
+            "train_count": losses.count,
         }
         del saved["parameters"]  # which are x
         if self.outer_step is not None:

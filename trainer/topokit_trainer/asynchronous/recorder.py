@@ -1,12 +1,14 @@
-"""What an asynchronous run leaves besides its snapshots: one rank evaluates them, and sums the run up.
+"""What an asynchronous run leaves besides its snapshots: evaluations, the log of who was lost, and a summary.
 
-Which rank that is may change at any time: all that is known is in the folder of the run.
+One rank evaluates. Which rank that is may change at any time: all that is known is in the folder of the run. Each rank
+logs what it sees of others in ``ranks/rank-00003.jsonl``.
 """
 
 from __future__ import annotations
 
 import json
 import math
+import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -17,13 +19,21 @@ from torch.distributed import Store  # type: ignore[attr-defined]
 
 from topokit.errors import InputError, TopokitError
 from topokit.schedule import Schedule
-from topokit_trainer.asynchronous.event_log import merged_log
 from topokit_trainer.asynchronous.snapshots import Snapshot, Snapshots
 from topokit_trainer.config import TrainConfig
 from topokit_trainer.gossip.averaged import full_state_dict, write_state_dict
 from topokit_trainer.ranks.world import reason_of
 from topokit_trainer.record.evaluation import MEASURED, Evaluator, figures
-from topokit_trainer.record.telemetry import Metrics, RunFolder, read_metrics, write_json
+from topokit_trainer.record.telemetry import Metrics, RunFolder, append_line, read_lines, read_metrics, write_json
+
+SENTENCES = {
+    "lost": "was lost after {gradients} gradients",
+    "back": "came back",
+    "rejoined": "was restarted and has rejoined",
+    "left": "left after {gradients} gradients",
+    "fetched": "goes on with the parameters of rank {of}",
+    "kept": "found nobody to give it newer parameters, and goes on with its own",
+}
 
 
 class Recorder:
@@ -78,10 +88,7 @@ class Recorder:
 
     def evaluate(self, step: int, ranks: Sequence[int]) -> Metrics | None:
         """Append the evaluation of a step, of the living ranks; None if another rank has, or none has a snapshot."""
-        rows = self.rows()
-        if rows and rows[-1]["step"] >= step:
-            return None
-        row = self._row(step, ranks, rows[-1] if rows else None)
+        row = self._row(step, ranks)
         if row is None or self.last() >= step:  # this process may have been stopped for any time meanwhile
             return None
         self.folder.take_over(self.out)
@@ -89,7 +96,7 @@ class Recorder:
         self.snapshots.prune(self.config.keep_checkpoints, step)
         return self.folder.rows[-1]
 
-    def _row(self, step: int, ranks: Sequence[int], before: Metrics | None) -> Metrics | None:
+    def _row(self, step: int, ranks: Sequence[int]) -> Metrics | None:
         distance, snapshots = self._average(step, ranks)
         if not snapshots:
             return None
@@ -99,8 +106,8 @@ class Recorder:
         # The clock of a restarted rank has stood still meanwhile.
         seconds, gradients = max(s["seconds"] for s in here), sum(s["count"] for s in snapshots)
         samples = sum(s["train_count"] for s in here)
-        since = seconds - before["seconds"] if before else 0.0
-        steps = step - before["step"] if before else 0
+        before = (self.rows() or [{"seconds": seconds, "step": step}])[-1]
+        since, steps = seconds - before["seconds"], step - before["step"]
         averagings = sum(s["averagings"] for s in snapshots)
         row = {
             "step": step,
@@ -167,3 +174,25 @@ class Recorder:
         """Take the averaged model that the run left."""
         state = torch.load(self.out / "averaged-model.pt", map_location=self.evaluator.world.device, weights_only=True)
         self.evaluator.average.load_state_dict(state)
+
+    def log(self, by: int, kind: str, rank: int, **details: int) -> str:
+        """Log what one rank has seen of another, and return it in words."""
+        (self.out / "ranks").mkdir(exist_ok=True)
+        entry = {"time": round(time.time(), 3), "kind": kind, "rank": rank, "by": by, **details}
+        append_line(self.out / "ranks" / f"rank-{by:05d}.jsonl", entry)
+        return f"rank {rank} {SENTENCES[kind].format_map(details)}"
+
+
+def merged_log(out: Path, window: float) -> list[dict[str, Any]]:
+    """Put together what all ranks logged; what several saw of one rank within ``window`` seconds is one entry."""
+    entries = [entry for path in (out / "ranks").glob("rank-*.jsonl") for entry in read_lines(path)]
+    merged: list[dict[str, Any]] = []
+    for entry in sorted(entries, key=lambda entry: entry["time"]):
+        for before in merged:
+            same = (before["kind"], before["rank"]) == (entry["kind"], entry["rank"])
+            if same and entry["time"] - before["time"] <= window:
+                before["by"] = sorted({*before["by"], entry["by"]})
+                break
+        else:
+            merged.append(entry | {"by": [entry["by"]]})
+    return merged

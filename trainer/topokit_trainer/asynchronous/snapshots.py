@@ -58,18 +58,24 @@ class Snapshots:
         """Return all steps with snapshots, in order."""
         return sorted(int(path.name) for path in self.folder.glob("*") if re.fullmatch(r"\d{8,}", path.name))
 
-    def write(self, rank: int, step: int, snapshot: Snapshot) -> None:
-        """Leave a rank's snapshot at a step."""
-        self._write(self._file(rank, step), snapshot)
-        self._stopped(rank).unlink(missing_ok=True)  # what is there is the newest
-
-    def write_stopped(self, rank: int, snapshot: Snapshot) -> None:
-        """Leave the snapshot of a rank that stops between two such steps."""
-        self._write(self._stopped(rank), snapshot)
+    def write(self, rank: int, step: int | None, snapshot: Snapshot) -> None:
+        """Leave a rank's snapshot at a step; without one, that of a rank that stops between two such steps."""
+        path = self._file(rank, step)
+        for last in (False, True):
+            path.parent.mkdir(parents=True, exist_ok=True)
+            try:
+                with replacing(path) as file:
+                    torch.save(snapshot, file)
+                break
+            except InputError:  # somebody may just have removed the empty folder
+                if last or path.parent.exists():
+                    raise
+        if step is not None:
+            self._file(rank, None).unlink(missing_ok=True)  # what is there is the newest
 
     def newest(self, rank: int) -> Snapshot | None:
         """Return a rank's newest snapshot, None where there is none."""
-        path = self._stopped(rank) if self._stopped(rank).exists() else self._newest_file(rank)
+        path = self._file(rank, None) if self._file(rank, None).exists() else self._newest_file(rank)
         return None if path is None else read_state(path, "remove that file to resume from an older one")
 
     def at(self, rank: int, step: int) -> Snapshot | None:
@@ -95,20 +101,5 @@ class Snapshots:
         paths = (self._file(rank, step) for step in reversed(self.steps()))
         return next((path for path in paths if path.exists()), None)
 
-    def _file(self, rank: int, step: int) -> Path:
-        return self.folder / f"{step:08d}" / f"rank-{rank:05d}.pt"
-
-    def _stopped(self, rank: int) -> Path:
-        return self.folder / "stopped" / f"rank-{rank:05d}.pt"
-
-    @staticmethod
-    def _write(path: Path, snapshot: Snapshot) -> None:
-        for last in (False, True):
-            path.parent.mkdir(parents=True, exist_ok=True)
-            try:
-                with replacing(path) as file:
-                    torch.save(snapshot, file)
-                return
-            except InputError:  # somebody may just have removed the empty folder
-                if last or path.parent.exists():
-                    raise
+    def _file(self, rank: int, step: int | None) -> Path:
+        return self.folder / ("stopped" if step is None else f"{step:08d}") / f"rank-{rank:05d}.pt"

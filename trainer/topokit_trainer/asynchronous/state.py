@@ -17,10 +17,7 @@ SMOOTHING = 0.5  # of the duration of a gradient, the unit of time
 
 
 class NodeState:
-    """The pair (x, x~) of one node on a real clock; every method is atomic.
-
-    unit: seconds of one gradient, the unit of time of the equations; nothing mixes before the first gradient
-    """
+    """The pair (x, x~) of one node on a real clock; every method is atomic."""
 
     def __init__(
         self, start: Sequence[Tensor], dynamics: Dynamics, clock: Callable[[], float] = time.monotonic
@@ -32,7 +29,7 @@ class NodeState:
         self._last = torch.cuda.Event() if x[0].is_cuda else None
         if self._last is not None:
             self._last.record()
-        self.unit = 0.0
+        self.unit = 0.0  # seconds of one gradient, the unit of time of the equations; nothing mixes before the first
         self._mixed_at = clock()
         self._paused = False
 
@@ -69,7 +66,8 @@ class NodeState:
     def pair(self) -> tuple[list[Tensor], list[Tensor]]:
         """Return copies of x and x~ as they are now (x~ is empty without acceleration)."""
         with self._now() as pair:
-            return [values.clone() for values in pair.x], pair.tilde
+            tilde = [x.add(lead, alpha=float(pair.scale[0])) for x, lead in zip(pair.x, pair.lead, strict=False)]
+            return [values.clone() for values in pair.x], tilde
 
     def average(self, shown: Sequence[Tensor], seen: Sequence[Tensor]) -> None:
         """Do one's part of an averaging: move by what was shown to the partner, less what was seen of it."""

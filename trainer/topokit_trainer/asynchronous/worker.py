@@ -16,15 +16,13 @@ from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
+from typing import cast
 
 from topokit.errors import InputError
-from topokit.kinds import Pairwise
 from topokit.schedule import Schedule
 from topokit_trainer.algorithms import algorithm_for, make_algorithm
-from topokit_trainer.algorithms.async_diloco import AsyncDiloco
-from topokit_trainer.algorithms.pairwise.dynamics import dynamics_of
+from topokit_trainer.algorithms.async_gossip import AsyncGossip
 from topokit_trainer.assembly import Overrides, assemble, perturb
-from topokit_trainer.asynchronous.event_log import log_event
 from topokit_trainer.asynchronous.gossip import Gossip
 from topokit_trainer.asynchronous.learner import Learner
 from topokit_trainer.asynchronous.recorder import Recorder
@@ -76,22 +74,19 @@ class Worker:
         self.schedule, self.config, self.world = schedule, config, world
         self.report = report or (lambda line: None)
         self.rank, self.goal = world.rank, config.steps * schedule.nodes
-        algorithm = make_algorithm(config)
+        algorithm = cast(AsyncGossip, make_algorithm(config))
         assembly = assemble(schedule, config, world, given, algorithm)
         assembly.nodes.pace = pace_of(config, schedule.nodes, world)
         perturb(assembly.nodes, config)
-        dynamics = dynamics_of(schedule, config.acid, config.local_steps)
-        outer_step = algorithm.outer_step if isinstance(algorithm, AsyncDiloco) else None
-        self.learner = Learner(assembly, dynamics, outer_step, config.local_steps)
+        self.learner = Learner(assembly, algorithm)
         self.engine = f"{assembly.nodes.engine.name} ({assembly.reason})"
         self.notes, self.given = assembly.notes, assembly.given
         self.on_step = given.on_step if world.rank == 0 else None
-        assert isinstance(schedule.rule, Pairwise)  # the algorithm has checked it
-        edges = zip(schedule.rule.edges.tolist(), map(float, schedule.rule.rates), strict=True)
-        self.near = sorted((u + v - self.rank, rate) for (u, v), rate in edges if self.rank in (u, v))
-        self.late = config.algorithm == "ad-psgd"
+        rule, self.late = algorithm.clocks.kind, algorithm.partners
+        edges = zip(rule.edges.tolist(), map(float, rule.rates), strict=True)
+        self.near = dict(sorted((u + v - self.rank, rate) for (u, v), rate in edges if self.rank in (u, v)))
         # Averagings that an average node is to take part in for each of its gradients.
-        self.rate = 2.0 if self.late else 2 * float(sum(schedule.rule.rates)) / schedule.nodes / config.local_steps
+        self.rate = 2.0 if self.late else 2 * float(sum(rule.rates)) / schedule.nodes / config.local_steps
         epoch = assembly.nodes.batches.batches_per_epoch
         self.recorder = Recorder(schedule, config, self.out, assembly.evaluator, epoch)
         self.snapshots = self.recorder.snapshots
@@ -135,7 +130,7 @@ class Worker:
         partners, credits = (keyed_generator(config.seed, what, *key) for what in ("partners", "averagings"))
         self.gossip = Gossip(self.peers, self.learner.state, self.near, partners, self.late)
         # Poisson in the sum of the rates, or exactly one: AD-PSGD's averaging belongs to its gradient.
-        rate = sum(rate for _, rate in self.near) / config.local_steps
+        rate = sum(self.near.values()) / config.local_steps
         self.credit = (lambda: 1.0) if self.late else (lambda: float(credits.poisson(rate)))
         if self.peers.incarnation:
             self._catch_up()  # before it averages: what it has may be long out of date
@@ -218,7 +213,7 @@ class Worker:
         return any(self.peers.status_of(rank).get("phase") == phase for rank in range(self.world.size))
 
     def _log(self, kind: str, rank: int, **details: int) -> None:
-        sentence = log_event(self.out, self.rank, kind, rank, **details)
+        sentence = self.recorder.log(self.rank, kind, rank, **details)
         if self._leads():
             self.report(sentence)
 
@@ -290,10 +285,9 @@ class Worker:
 
     def _catch_up(self) -> None:
         """Take over a neighbour's parameters after an absence; the optimizer starts anew with them."""
-        near = [rank for rank, _ in self.near]
-        order = [*near, *sorted(set(range(self.world.size)).difference(near, [self.rank]))]
+        order = [*self.near, *(rank for rank in range(self.world.size) if rank not in self.near)]
         # A restarted rank hears of the others one by one.
-        self.peers.wait(lambda: not self.peers.living().isdisjoint(near), self.config.lost_after)
+        self.peers.wait(lambda: not self.peers.living().isdisjoint(self.near), self.config.lost_after)
         for rank in order:
             if rank in self.peers.living():
                 try:
@@ -308,7 +302,7 @@ class Worker:
     def _leave(self) -> None:
         """Save the node and end, because this process was asked to."""
         self.gossip.stop()
-        self.snapshots.write_stopped(self.rank, self._snapshot())
+        self.snapshots.write(self.rank, None, self._snapshot())
         self.peers.publish(phase="stopped")
         if self.rank == 0:
             self.report(f"interrupted after {self.learner.count} gradients: {interruption(self.config)}")

@@ -23,7 +23,7 @@ def gradient_spread(folder: Path, batches: int = 16) -> dict[str, float]:
     run = read_record(folder)
     if not run.finished or run.schedule is None or run.given:
         raise InputError(f"{folder} is no finished run of `topokit train`; give --sigma and --zeta instead")
-    made = assemble(run.schedule, replace(run.config, gradients="loop"), World(), Overrides(), AllReduce())
+    made = assemble(run.schedule, replace(run.config, gradients="loop"), World(), Overrides(), AllReduce(run.config))
     nodes, state = made.nodes, torch.load(folder / "averaged-model.pt", map_location="cpu")
     for model in nodes.stacks.modules:
         model.load_state_dict(state)

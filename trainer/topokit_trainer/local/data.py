@@ -23,7 +23,7 @@ from topokit.matrix import IntArray
 from topokit_trainer.config import TrainConfig
 from topokit_trainer.local.calls import collate, placed, stacked
 from topokit_trainer.local.models import import_object
-from topokit_trainer.local.seeding import keyed_generator, keyed_seed
+from topokit_trainer.local.seeding import keyed_generator, keyed_seed, seeded
 from topokit_trainer.local.text import read_texts
 from topokit_trainer.local.timing import copied
 from topokit_trainer.specs import text_length
@@ -288,8 +288,7 @@ class NodeBatches:
         inputs, targets = [], []
         for node, number, row in zip(nodes, numbers, chosen, strict=True):
             # Random augmentation draws from PyTorch's generator: keyed, it is the same on whatever rank it runs.
-            with torch.random.fork_rng(devices=[]):
-                torch.manual_seed(keyed_seed(self.config.seed, "augmentation", node, number))
+            with seeded(keyed_seed(self.config.seed, "augmentation", node, number), self.device):
                 x, y = collate([self.dataset[int(i)] for i in row])
             inputs.append(x)
             targets.append(y)

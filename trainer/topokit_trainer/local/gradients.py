@@ -10,6 +10,7 @@ from __future__ import annotations
 import copy
 import time
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from typing import Any
 
 import torch
@@ -21,59 +22,42 @@ from torch.overrides import TorchFunctionMode
 
 from topokit.errors import InputError
 from topokit_trainer.local.calls import NamedTensors
-from topokit_trainer.local.optimizers import Closure
+from topokit_trainer.local.seeding import seeded
 from topokit_trainer.local.stacks import LossFunction, ModelTraits, NodeStacks
 from topokit_trainer.local.timing import seconds_when_done
 
 
 class LoopGradients:
-    """One node after the other, each a module whose parameters are views of the stacks.
-
-    random_key: ``random_key(row, step)`` seeds the forward pass of a model that draws random numbers
-    """
+    """One node after the other, each a module whose parameters are views of the stacks."""
 
     name = "loop"
+    wrapper: nn.Module | None = None  # called in the place of the module of a rank's only node
 
     def __init__(
         self, stacks: NodeStacks, loss: LossFunction, random_key: Callable[[int, int], int] | None = None
     ) -> None:
-        self.stacks, self.loss, self.random_key = stacks, loss, random_key
-
-    @property
-    def modules(self) -> Sequence[nn.Module]:
-        """What is called for each row's loss."""
-        return self.stacks.modules
+        self.stacks, self.loss = stacks, loss
+        self.random_key = random_key  # seeds the forward pass of a row at a step, where the model draws random numbers
 
     def __call__(self, inputs: Any, targets: Tensor, step: int) -> Tensor:
         """Return the losses and leave the gradients in the stacks."""
-        return torch.stack([closure().detach() for closure in self.closures(inputs, targets, step)])
+        return torch.stack([self.compute(row, inputs[row], targets[row], step) for row in range(self.stacks.rows)])
 
     def some(self, rows: Sequence[int], inputs: Any, targets: Tensor, numbers: Sequence[int]) -> Tensor:
         """Return the losses of some rows and leave their gradients in the stacks."""
         batches = zip(rows, inputs, targets, numbers, strict=True)
-        return torch.stack([self._closure(*batch)().detach() for batch in batches])
+        return torch.stack([self.compute(*batch) for batch in batches])
 
-    def closures(self, inputs: Any, targets: Tensor, step: int) -> list[Closure]:
-        """For each node, a function that computes its loss anew and leaves the gradient in its row."""
-        return [self._closure(row, inputs[row], targets[row], step) for row in range(self.stacks.rows)]
-
-    def _closure(self, row: int, x: Any, y: Tensor, step: int) -> Closure:
-        module = self.modules[row]
-
-        def compute() -> Tensor:
-            for gradient in self.stacks.gradients:
-                gradient[row].zero_()  # where the module's are: the backward pass adds to them
-            with torch.enable_grad():
-                if self.random_key is None:
-                    loss = self.loss(module(x), y)
-                else:
-                    with torch.random.fork_rng(devices=[y.device] if y.is_cuda else []):
-                        torch.manual_seed(self.random_key(row, step))
-                        loss = self.loss(module(x), y)
-                loss.backward()
-            return loss
-
-        return compute
+    def compute(self, row: int, x: Any, y: Tensor, step: int) -> Tensor:
+        """Return the loss of one row and leave its gradient in the stacks."""
+        module = self.wrapper or self.stacks.modules[row]
+        for gradient in self.stacks.gradients:
+            gradient[row].zero_()  # where the module's are: the backward pass adds to them
+        with torch.enable_grad():
+            with nullcontext() if self.random_key is None else seeded(self.random_key(row, step), y.device):
+                loss = self.loss(module(x), y)
+            loss.backward()
+        return loss.detach()
 
 
 class FriendlyToVmap(TorchFunctionMode):

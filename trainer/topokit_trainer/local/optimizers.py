@@ -20,6 +20,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from topokit.errors import InputError
 from topokit_trainer.config import TrainConfig
 from topokit_trainer.local.muon import MuonWithAdamW
+from topokit_trainer.local.seeding import seeded
 from topokit_trainer.local.stacks import NodeStacks
 
 OptimizerFactory = Callable[[nn.Module], Optimizer]
@@ -28,19 +29,14 @@ Closure = Callable[[], Tensor]
 
 
 class NodeOptimizer:
-    """Torch optimizers of several nodes, all with the same settings.
+    """Torch optimizers and schedulers with the same settings: one for all nodes, or one for each."""
 
-    optimizers, schedulers: one for all nodes, or one for each
-    kind: what its states belong to
-    made_with: the numbers in the settings of each group (learning rate, momentum ...), before a schedule changes them
-    """
-
-    kind: str
+    kind: str  # what its states belong to
     needs_closure = False
 
     def __init__(self, optimizers: Sequence[Optimizer], scheduler: SchedulerFactory | None) -> None:
         self.optimizers = optimizers
-        self.made_with = [
+        self.made_with = [  # the numbers of each group (learning rate, momentum ...), before a schedule changes them
             {k: v for k, v in group.items() if type(v) in (int, float, tuple)} for group in self.optimizer.param_groups
         ]
         self.schedulers = [_made(scheduler, optimizer) for optimizer in optimizers] if scheduler else []
@@ -73,7 +69,8 @@ class NodeOptimizer:
     def state_of(self, row: int) -> dict[str, Any]:
         """Return the state of one node, and what the nodes have in common."""
         own = self.schedulers[row:] or self.schedulers
-        return {"scheduler": dict(own[0].state_dict()) if own else {}, "made_with": self.made_with}
+        groups = [{k: v for k, v in group.items() if k != "params"} for group in self.optimizer.param_groups]
+        return {"scheduler": dict(own[0].state_dict()) if own else {}, "made_with": self.made_with, "groups": groups}
 
     def load_states(self, states: Sequence[dict[str, Any]], example: dict[str, Any]) -> None:
         """Take over the states of all nodes on this rank; what nodes have in common is that of any (`example`)."""
@@ -86,6 +83,8 @@ class NodeOptimizer:
                     )
         for scheduler, state in zip(self.schedulers, states or [example], strict=False):
             scheduler.load_state_dict(state["scheduler"])
+        for group, saved in zip(self.optimizer.param_groups, example.get("groups", ()), strict=False):
+            group.update(saved)
 
 
 def configured_optimizer(config: TrainConfig, nodes: int = 1) -> OptimizerFactory:
@@ -154,13 +153,9 @@ def is_elementwise(stacks: NodeStacks, factory: OptimizerFactory) -> bool:
         return False
     groups = group_names(model, template)
     together, apart = NodeStacks(model, 2, groups), NodeStacks(model, 2, groups)
-    devices = [together.stacks[0].device] if together.stacks[0].is_cuda else []
-    with torch.random.fork_rng(devices=devices):
-        torch.manual_seed(0)
-        for stack in together.stacks:
-            stack.data.normal_()
+    with seeded(0, together.stacks[0].device):
         for a, b in zip(apart.stacks, together.stacks, strict=True):
-            a.data.copy_(b)
+            a.data.copy_(b.data.normal_())
         start = [stack.detach().clone() for stack in together.stacks]
         one = StackedOptimizer(together, template, None)
         two = PerNodeOptimizer(apart, factory, None)
@@ -209,7 +204,7 @@ class StackedOptimizer(NodeOptimizer):
             entries = self.optimizer.state.get(stack, {})
             rows = {k: v[row].clone() for k, v in entries.items() if _has_rows(v, stack)}
             state.append({"rows": rows, "common": {k: v for k, v in entries.items() if k not in rows}})
-        return super().state_of(row) | {"state": state, "groups": settings_of(self.optimizer)}
+        return super().state_of(row) | {"state": state}
 
     def load_states(self, states: Sequence[dict[str, Any]], example: dict[str, Any]) -> None:
         """Stack the rows again."""
@@ -222,8 +217,6 @@ class StackedOptimizer(NodeOptimizer):
             entries.update(example["state"][index]["common"])
             if entries:
                 self.optimizer.state[stack] = entries
-        for group, saved in zip(self.optimizer.param_groups, example["groups"], strict=True):
-            group.update(saved)
 
     # What moves with a model that changes its place
 
@@ -269,8 +262,3 @@ class PerNodeOptimizer(NodeOptimizer):
 def _has_rows(value: Any, stack: Tensor) -> bool:
     """Whether a state tensor has a row for each node, also where the number of nodes has just changed."""
     return isinstance(value, Tensor) and value.ndim == 2 and value.shape[1] == stack.shape[1]
-
-
-def settings_of(optimizer: Optimizer) -> list[dict[str, Any]]:
-    """Return the settings of each group."""
-    return [{k: v for k, v in group.items() if k != "params"} for group in optimizer.param_groups]

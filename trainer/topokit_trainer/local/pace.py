@@ -51,16 +51,10 @@ class Pace:
         until = done + self._took * (1 / self.speed - 1)
         if self.by == "sleep":
             time.sleep(max(0.0, until - time.perf_counter()))
-        else:
-            _burn(until)
-
-
-def _burn(until: float) -> None:
-    """Compute until a time; in products of matrices, during which other threads of the process can run."""
-    matrix = torch.zeros(SIDE, SIDE)
-    product = torch.empty_like(matrix)
-    while time.perf_counter() < until:
-        torch.mm(matrix, matrix, out=product)
+            return
+        matrix = torch.zeros(SIDE, SIDE)
+        while time.perf_counter() < until:
+            torch.mm(matrix, matrix)  # during which other threads of the process can run
 
 
 def pace_of(config: TrainConfig, nodes: int, world: World) -> Pace:

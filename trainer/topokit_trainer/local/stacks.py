@@ -54,28 +54,22 @@ class Slot(NamedTuple):
 
 
 class NodeStacks:
-    """Parameters, gradients and changing buffers of several nodes, all starting from one model, which is not changed.
-
-    groups: names of the parameters of each optimizer group; others are frozen and shared
-    stacks: shape (rows, columns); with ``.grad`` allocated
-    wide: shape (copies * rows, columns); the stacks with the other copies of a node below them, in one piece of memory
-    group_of: the optimizer group of each stack
-    """
+    """Parameters, gradients and changing buffers of several nodes, all starting from a model that is not changed."""
 
     def __init__(
         self,
         model: nn.Module,
         rows: int,
-        groups: Sequence[Sequence[str]],
+        groups: Sequence[Sequence[str]],  # parameter names by optimizer group; others are frozen and shared
         changing_buffers: Sequence[str] = (),
         copies: int = 1,
     ) -> None:
         self.template, self.rows, self.groups = model, rows, groups
         parameters = dict(model.named_parameters())
         self.slots: list[Slot] = []
-        self.stacks: list[nn.Parameter] = []
-        self.group_of: list[int] = []
-        self.wide: list[Tensor] = []
+        self.stacks: list[nn.Parameter] = []  # each of shape (rows, columns), with its `grad`
+        self.group_of: list[int] = []  # the optimizer group of each stack
+        self.wide: list[Tensor] = []  # shape (copies * rows, columns): each stack, then the other copies of its nodes
         self._all_gradients: list[Tensor] = []
         for group, names in enumerate(groups):
             if lazy := [name for name in names if is_lazy(parameters[name])]:

@@ -13,6 +13,7 @@ import shutil
 import uuid
 from collections.abc import Collection
 from dataclasses import dataclass
+from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 from pickle import UnpicklingError
@@ -27,7 +28,7 @@ from topokit.schedule import Schedule
 from topokit_trainer.config import TrainConfig
 from topokit_trainer.gossip.averaged import full_state_dict, write_state_dict
 from topokit_trainer.gossip.engine import Counts
-from topokit_trainer.nodes import Nodes
+from topokit_trainer.nodes import Losses, Nodes
 from topokit_trainer.ranks.world import World
 from topokit_trainer.record.telemetry import make_folder, write_json
 
@@ -45,15 +46,11 @@ class Progress:
 
 
 class Checkpoints:
-    """Checkpoints in one folder, of which the newest ``keep`` stay.
-
-    trajectory: settings that decide the trajectory, and the schedule's hash; a checkpoint made with others is refused
-    planned: steps that the run in the folder was to have, as far as `progress` has told
-    """
+    """The newest checkpoints of a run; one with other settings or another schedule (``trajectory``) is refused."""
 
     def __init__(self, folder: Path, world: World, trajectory: dict[str, Any], keep: int) -> None:
         self.folder, self.world, self.trajectory, self.keep = folder, world, trajectory, keep
-        self.planned = trajectory["steps"]
+        self.planned = trajectory["steps"]  # of the run in the folder, once `progress` has read it
 
     def open(self) -> None:
         """Make the folder, which tells that a run here can be started again, even before its first checkpoint."""
@@ -93,13 +90,12 @@ class Checkpoints:
             write_json(temporary / "run.json", header)
             write_state_dict(temporary / MODEL, full_state_dict(average))
         self.world.barrier()
-        total = nodes.losses.total
         content = {
             "bytes_per_node": nodes.bytes_per_node,
             "bytes_sent": nodes.exchange.bytes_sent,
             "counts": vars(nodes.counts),
             "contraction": nodes.contraction,
-            "loss_total": None if total is None else total.cpu(),
+            "loss_total": torch.tensor(float(nodes.losses.total), dtype=torch.float64),
             "loss_count": nodes.losses.count,
             "nodes": {key: state_of_node(nodes, row) for row, key in enumerate(nodes.keys)},
         }
@@ -127,35 +123,27 @@ class Checkpoints:
         path = self._complete()[-1]
         header = self._header(path)
         places: dict[str, list[int]] = header["places"]
-        mine = set(nodes.keys)
         revived: list[int] = header.get("lost", [])
-        same_ranks = len(places) == self.world.size
-        found: dict[int, Any] = {}
-        for rank, (name, keys) in enumerate(sorted(places.items())):
-            example_needed = not mine and keys and not found
-            if mine.isdisjoint(keys) and not example_needed and not (same_ranks and rank == self.world.rank):
-                continue
-            content = self._read(path / name)
-            found.update(content["nodes"])
-            nodes.bytes_per_node, nodes.contraction = content["bytes_per_node"], content["contraction"]
-            if same_ranks and rank == self.world.rank:
-                _load_counts(nodes, [content])
+        read = cache(lambda name: read_state(path / name, f"remove {path} to resume from an older one"))
+        files, mine = sorted(places), set(nodes.keys)
+        needed = [name for name in files if not mine.isdisjoint([*places[name], *revived])]
+        needed = needed or [max(files, key=lambda name: len(places[name]))]  # a rank without tokens needs an example
+        found = {key: state for name in needed for key, state in read(name)["nodes"].items()}
         if mine.intersection(revived):
-            states = [state for name in sorted(places) for state in self._read(path / name)["nodes"].values()]
-            found |= dict.fromkeys(revived, _mean(states))
+            found |= dict.fromkeys(revived, _mean(list(found.values())))
         if missing := [key for key in nodes.keys if key not in found]:
             raise InputError(f"{path} holds no state of node {missing[0]}; remove it to resume from an older one")
         load_node_states(nodes, [found[key] for key in nodes.keys], next(iter(found.values())))
-        if not same_ranks and self.world.rank == 0:  # sums over the ranks: whoever has them
-            _load_counts(nodes, [self._read(path / name) for name in sorted(places)])
+        nodes.bytes_per_node, nodes.contraction = read(needed[0])["bytes_per_node"], read(needed[0])["contraction"]
+        if len(files) == self.world.size:
+            _load_counts(nodes, [read(files[self.world.rank])])
+        elif self.world.rank == 0:  # sums over the ranks: whoever has them
+            _load_counts(nodes, [read(name) for name in files])
         return revived
 
     def _header(self, path: Path) -> dict[str, Any]:
         advice = f"remove {path} to resume from an older one"
         return read_header(path / "run.json", VERSION, ("trajectory", "progress", "places"), advice)
-
-    def _read(self, file: Path) -> dict[str, Any]:
-        return read_state(file, f"remove {file.parent} to resume from an older one")
 
     def _complete(self) -> list[Path]:
         return sorted(p for p in self.folder.glob("step-*") if re.fullmatch(r"step-\d{8,}", p.name))
@@ -205,7 +193,7 @@ def require_same_settings(out: Path, then: dict[str, Any], now: dict[str, Any]) 
 
 def notes_on_more_steps(planned: int, config: TrainConfig, given: Collection[str]) -> list[str]:
     """Return what a user should know of a run that gets more steps than it was to have."""
-    if planned == config.steps or not (config.lr_schedule != "constant" or "scheduler" in given):
+    if planned == config.steps or (config.lr_schedule == "constant" and "scheduler" not in given):
         return []
     return [f"the run was started with {planned} steps, and keeps the learning-rate schedule made for them"]
 
@@ -217,9 +205,7 @@ def _file_name(rank: int) -> str:
 def _load_counts(nodes: Nodes, contents: list[dict[str, Any]]) -> None:
     nodes.exchange.bytes_sent = sum(content["bytes_sent"] for content in contents)
     nodes.counts = Counts(**{what: sum(c["counts"][what] for c in contents) for what in contents[0]["counts"]})
-    nodes.losses.count = sum(content["loss_count"] for content in contents)
-    totals = [content["loss_total"] for content in contents if content["loss_total"] is not None]
-    nodes.losses.total = sum(totals[1:], totals[0]).to(nodes.world.device) if totals else None
+    nodes.losses = Losses(sum(float(c["loss_total"] or 0) for c in contents), sum(c["loss_count"] for c in contents))
 
 
 def _mean(values: list[Any]) -> Any:

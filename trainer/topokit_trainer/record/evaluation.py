@@ -5,8 +5,10 @@ from __future__ import annotations
 import copy
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from functools import cached_property
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
@@ -19,11 +21,12 @@ from topokit_trainer.local.losses import Reading, find_reading, logits_of
 from topokit_trainer.local.stacks import LossFunction, NodeStacks
 from topokit_trainer.ranks.world import World
 
-Averages = dict[str, Tensor]
+Averages = dict[str, Tensor]  # by the name of each averaged model: the shares of the local nodes in it
 EvaluationFunction = Callable[[nn.Module], Mapping[str, float]]
 
 # Of each model: accuracy is NaN without classes; perplexity, e to the mean cross entropy of a token, is of tokens only.
 MEASURED = ("loss", "accuracy", "perplexity")
+SAMPLES_AT_ONCE = 1024
 TARGETS_AT_ONCE = 4096  # their logits are in memory together
 
 
@@ -38,38 +41,23 @@ def figures(average: Tensor, nodes: Tensor) -> dict[str, float]:
 
 
 class Evaluator:
-    """Evaluates the nodes on a test set.
-
-    chunk: samples evaluated at once; fewer where each has many targets
-    own: the user's function, which returns figures of the averaged model
-    """
+    """Evaluates the nodes on a test set."""
 
     def __init__(
-        self,
-        stacks: NodeStacks,
-        loss: LossFunction,
-        dataset: Dataset[Any],
-        world: World,
-        dtype: torch.dtype,
-        chunk: int = 1024,
-        own: EvaluationFunction | None = None,
-        average_only: bool = False,
+        self, stacks: NodeStacks, loss: LossFunction, dataset: Dataset[Any], world: World, dtype: torch.dtype
     ) -> None:
         self.stacks, self.loss = stacks, loss
         self.dataset, self.world, self.dtype = dataset, world, dtype
-        self.chunk = min(chunk, max(1, TARGETS_AT_ONCE // max(1, collate([dataset[0]])[1].numel())))
+        self._example = collate([dataset[0]])[1]  # targets of a batch of one
+        self.chunk = min(SAMPLES_AT_ONCE, max(1, TARGETS_AT_ONCE // max(1, self._example.numel())))
         self.average = copy.deepcopy(stacks.template)
-        self.own, self.average_only = own, average_only
+        self.average_only = False
+        self.own: EvaluationFunction | None = None  # the user's, which returns figures of the averaged model
         self.validation: Dataset[Any] | None = None
-        self._reading: Reading | None = None
-        self._read = False
 
     @torch.no_grad()
     def __call__(self, averages: Averages) -> dict[str, dict[str, float]]:
-        """Evaluate each averaged model and its nodes; all ranks get their `figures` and consensus distance.
-
-        averages: the shares of the local nodes in each model
-        """
+        """Evaluate each averaged model and its nodes; all ranks get their `figures` and consensus distance."""
         models = [self.average, *(copy.deepcopy(self.average) for _ in range(len(averages) - 1))]
         means = [self.load_average(weights, model) for weights, model in zip(averages.values(), models, strict=True)]
         measured = self.measure([*self.nodes, *models], shared=len(models))
@@ -80,7 +68,7 @@ class Evaluator:
         for (name, weights), mean, quality in zip(averages.items(), means, averaged, strict=True):
             # In a single model all have a part, also those without a share (all but the root of a push-pull tree).
             members = weights != 0 if len(averages) > 1 else torch.ones_like(weights, dtype=torch.bool)
-            every = torch.cat(self.world.gather(own[members.cpu()]))
+            every = torch.from_numpy(np.concatenate(self.world.gather(own[members.cpu()].numpy())))
             distance = consensus_distance(self.stacks.stacks, members.double() / len(every), self.world, mean)
             found[name] = figures(quality, every) | {"consensus_distance": distance}
         return found
@@ -91,20 +79,15 @@ class Evaluator:
         return [] if self.average_only else self.stacks.modules
 
     def load_average(self, weights: Tensor, model: nn.Module | None = None) -> list[Tensor]:
-        """Put the weighted mean of all nodes into the averaged model, or another one; give the means of the stacks.
-
-        Changing buffers (BatchNorm's statistics) are averaged as well; of counters, which cannot be, the largest
-        is taken.
-        """
+        """Put the weighted mean of all nodes into the averaged model, or another one; give the means of the stacks."""
         means = node_mean(self.stacks.stacks, weights, self.world)
         buffers = {}
         for name, every in self.stacks.buffers.items():
             stack = every[: self.stacks.rows]
             if stack.is_floating_point():
                 flat = stack.reshape(len(stack), stack.shape[1:].numel())
-                mean = node_mean([flat], weights, self.world)[0]
-                buffers[name] = mean.view(stack.shape[1:])
-            else:
+                buffers[name] = node_mean([flat], weights, self.world)[0].view(stack.shape[1:])
+            else:  # counters cannot be averaged
                 largest = [t for t in self.world.gather(stack.cpu()) if len(t)]
                 buffers[name] = torch.cat(largest).amax(0).to(stack.device)
         self.stacks.load_average(model or self.average, means, buffers)
@@ -130,36 +113,29 @@ class Evaluator:
 
     @torch.no_grad()
     def measure(self, models: Sequence[nn.Module], shared: int = 0, dataset: Dataset[Any] | None = None) -> Tensor:
-        """Return loss, accuracy and, of tokens, perplexity of each of several models, in one pass over the test set.
-
-        shared: how many of the last models all ranks have, which then share the work
-        returned: shape (len(models), 2) or (len(models), 3)
-        """
+        """Return a row of what is `MEASURED` for each model; all ranks have the last ``shared``, and share the work."""
         totals, own = torch.zeros((len(models), 4), dtype=torch.float64), len(models) - shared
-        tokens = False
         for model in models:
             model.eval()
-        for number, (inputs, targets) in enumerate(self._batches(self.dataset if dataset is None else dataset)):
-            if not self._read:
-                self._read, self._reading = True, self._find_reading(inputs, targets)
-            tokens = self._reading is not None and targets.ndim == 2
-            if not models:
-                break
+        batches = self._batches(self.dataset if dataset is None else dataset) if models else ()
+        for number, (inputs, targets) in enumerate(batches):
             mine = number % self.world.size == self.world.rank
             for row, model in enumerate(models if mine else models[:own]):
                 totals[row] += self._sums(answer(model(inputs)), targets)
         for model in self.nodes:
             model.train()
         if shared:
-            totals[own:] = sum(self.world.gather(totals[own:]))
+            totals[own:] = torch.as_tensor(sum(self.world.gather(totals[own:].numpy())))  # arrays pickle faster
         means = totals[:, :3] / totals[:, 3:]
         means[:, 2].exp_()
-        return means if tokens else means[:, :2]
+        return means if self._reading is not None and self._example.ndim == 2 else means[:, :2]
 
-    def _find_reading(self, inputs: Any, targets: Tensor) -> Reading | None:
-        """Find out which outputs belong to which targets, where samples have several."""
-        if targets.ndim < 2 or targets.is_floating_point():
+    @cached_property
+    def _reading(self) -> Reading | None:
+        """Which outputs belong to which targets, where samples have several."""
+        if self._example.ndim < 2 or self._example.is_floating_point():
             return None
+        inputs, targets = next(self._batches(self.dataset))
         self.average.eval()
         with torch.enable_grad():
             return find_reading(self.average(inputs[:8]), targets[:8], self.loss)

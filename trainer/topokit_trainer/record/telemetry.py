@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
-from math import isfinite, isnan, nan
+from math import inf, isfinite, isnan, nan
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -57,6 +58,21 @@ def write_json(path: Path, content: Mapping[str, Any]) -> None:
     write_text(path, json.dumps(content, indent=1, sort_keys=True) + "\n")
 
 
+def append_line(path: Path, entry: Mapping[str, Any]) -> None:
+    """Append to a file of JSON lines."""
+    with path.open("a") as file:
+        file.write(json.dumps(entry) + "\n")
+
+
+def read_lines(path: Path) -> list[dict[str, Any]]:
+    """Read a file of JSON lines, without those that a crash has cut off."""
+    entries = []
+    for line in read_bytes(path).splitlines():
+        with suppress(ValueError):
+            entries.append(json.loads(line))
+    return entries
+
+
 def refuse_search(out: Path) -> None:
     """Refuse the folder of a search as that of a run."""
     if (out / "search.json").exists() or (out / "together").exists():
@@ -91,26 +107,21 @@ class RunFolder:
         write_run(self.path / "run.toml", config, self.path / "schedule.json", ranks)
         if step < config.steps:
             (self.path / "summary.json").unlink(missing_ok=True)  # of a run that ended with fewer, or is replaced
-        if step:
-            self.take_over(self.path)
-        self.truncate(step)
+        self.take_over(self.path, step)
 
-    def truncate(self, step: int) -> None:
-        """Drop the evaluations after a step."""
+    def truncate(self, step: float) -> None:
+        """Drop the evaluations after a step, and write the others anew."""
         self.rows = [row for row in self.rows if row["step"] <= step]
-        self._rewrite()
-
-    def take_over(self, path: Path | None) -> None:
-        """Go on with the evaluations in a folder that another rank has written to."""
-        self.path = path
-        if path is not None and (path / "metrics.jsonl").exists():
-            self.rows = read_metrics(path)
-            self._rewrite()  # without a last line that was cut off
-
-    def _rewrite(self) -> None:
         if self.path is not None:
             write_text(self.path / "metrics.jsonl", "".join(json.dumps(row) + "\n" for row in self.rows))
             self._write_table(self.path / "metrics.csv")
+
+    def take_over(self, path: Path | None, step: float = inf) -> None:
+        """Go on with the evaluations up to a step in a folder, without a last line that was cut off."""
+        self.path = path
+        if step and path is not None and (path / "metrics.jsonl").exists():
+            self.rows = read_metrics(path)
+        self.truncate(step)
 
     def _write_table(self, path: Path) -> None:
         """Write what has a place in a table: not the figures of teams, which are dictionaries."""
@@ -120,11 +131,9 @@ class RunFolder:
 
     def add(self, row: Metrics) -> None:
         """Append one evaluation; what is not finite becomes None, because JSON has no other word for it."""
-        row = finite(row)
-        self.rows.append(row)
+        self.rows.append(finite(row))
         if self.path is not None:
-            with (self.path / "metrics.jsonl").open("a") as file:
-                file.write(json.dumps(row, allow_nan=False) + "\n")
+            append_line(self.path / "metrics.jsonl", self.rows[-1])
             self._write_table(self.path / "metrics.csv")
 
 
@@ -142,13 +151,7 @@ def read_metrics(folder: Path) -> list[Metrics]:
         raise InputError(f"{folder} holds a search; its runs are {folder / 'together'} and {folder / 'everyone'}")
     if not path.exists():
         raise InputError(f"{folder} holds no run: {path} is missing")
-    rows = []
-    for line in read_bytes(path).decode().splitlines():
-        try:
-            rows.append(json.loads(line))
-        except ValueError:
-            break
-    return rows
+    return read_lines(path)
 
 
 def quality_of(rows: Iterable[Metrics]) -> str:
@@ -191,27 +194,25 @@ def _again(config: TrainConfig) -> str:
 
 def observers(config: TrainConfig, given: Observer | None) -> list[Observer]:
     """Return what is to be called with each evaluation, on the rank that writes it."""
-    return [*([given] if given else []), *([_TensorBoard(config.out)] if config.tensorboard else [])]
+    return [*([given] if given else []), *([_tensorboard(config.out)] if config.tensorboard else [])]
 
 
-class _TensorBoard:
-    """Writes the figures of evaluations as TensorBoard events into the folder of a run."""
+def _tensorboard(out: Path | None) -> Observer:
+    """Return what writes an evaluation as TensorBoard events; it replaces all that were written from its step on."""
+    if out is None:
+        raise InputError("--tensorboard needs --out, the folder that events are written into")
+    try:
+        from torch.utils.tensorboard import SummaryWriter
+    except ImportError as error:
+        raise InputError("--tensorboard needs TensorBoard; install it with pip install tensorboard") from error
+    writer: Any = None  # only one rank writes
 
-    def __init__(self, out: Path | None) -> None:
-        if out is None:
-            raise InputError("--tensorboard needs --out, the folder that events are written into")
-        try:
-            from torch.utils.tensorboard import SummaryWriter
-        except ImportError as error:
-            raise InputError("--tensorboard needs TensorBoard; install it with pip install tensorboard") from error
-        self.out, self.make = out, SummaryWriter
-        self.writer: Any = None  # only one rank writes
-
-    def __call__(self, row: Metrics) -> None:
-        """Write one evaluation; it takes the place of all that were written from its step on."""
-        if self.writer is None:
-            self.writer = self.make(str(self.out), purge_step=row["step"])
+    def write(row: Metrics) -> None:
+        nonlocal writer
+        writer = writer or SummaryWriter(str(out), purge_step=row["step"])
         for name, value in row.items():
             if isinstance(value, int | float):
-                self.writer.add_scalar(name, value, row["step"])
-        self.writer.flush()
+                writer.add_scalar(name, value, row["step"])
+        writer.flush()
+
+    return write

@@ -40,10 +40,6 @@ class Dynamics:
         """Whether there is an x~."""
         return self.eta > 0
 
-    def share(self, elapsed: float) -> float:
-        """Return by how much of their difference x and x~ approach each other within a time."""
-        return -math.expm1(-2 * self.eta * elapsed) / 2
-
 
 def dynamics_of(schedule: Schedule, accelerated: bool, local_steps: int = 1) -> Dynamics:
     """Return the constants for a schedule, with A²CiD² or without; time passes more slowly with local steps."""
@@ -56,27 +52,19 @@ def dynamics_of(schedule: Schedule, accelerated: bool, local_steps: int = 1) -> 
 class Pair:
     """The parameters x of one node, and its second copy x~, whichever clock the node goes by.
 
-    The second copy is kept as its lead, x~ - x, times a number: then letting the two mix changes x and the number, a
-    gradient changes x alone, and neither passes through the memory of the second copy more than once.
-
-    x, lead: changed in place; there is no lead without acceleration
-    scale: shape (1,); x~ is x + scale lead
+    The second copy is x~ = x + scale[0] lead; without acceleration there is no lead. So mixing changes x and one
+    number, a gradient changes x alone, and neither passes through the memory of the second copy more than once.
     """
 
     def __init__(self, dynamics: Dynamics, x: Sequence[Tensor], lead: Sequence[Tensor], scale: FloatArray) -> None:
         self.dynamics, self.x, self.lead, self.scale = dynamics, x, lead, scale
-
-    @property
-    def tilde(self) -> list[Tensor]:
-        """The second copy, as a new tensor for each of x; empty without acceleration."""
-        return [x.add(lead, alpha=float(self.scale[0])) for x, lead in zip(self.x, self.lead, strict=False)]
 
     @torch.no_grad()
     def mix(self, elapsed: float) -> None:
         """Let x and x~ approach each other for some time, in units of one gradient."""
         if not self.lead:
             return
-        share, scale = self.dynamics.share(elapsed), float(self.scale[0])
+        share, scale = -math.expm1(-2 * self.dynamics.eta * elapsed) / 2, float(self.scale[0])
         for x, lead in zip(self.x, self.lead, strict=True):
             x.add_(lead, alpha=scale * share)
         self.scale[0] = scale * (1 - 2 * share)

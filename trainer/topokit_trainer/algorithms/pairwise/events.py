@@ -38,12 +38,7 @@ class Events:
 
 
 class Clocks:
-    """The clocks of a run; speeds are the gradients of each node in a unit of time.
-
-    partners: whether edges have no clocks of their own: with each of its gradients a node averages with a neighbour,
-        drawn in proportion to the rates of their edges (AD-PSGD)
-    local_steps: gradients that a node takes at each tick of its clock. All clocks tick so many times more slowly.
-    """
+    """The clocks of a run; with local steps, which a node takes at one tick, all tick so many times more slowly."""
 
     def __init__(
         self, kind: Pairwise, speeds: FloatArray, seed: int, partners: bool = False, local_steps: int = 1
@@ -51,7 +46,7 @@ class Clocks:
         self.kind, self.speeds, self.seed, self.local_steps = kind, speeds, seed, local_steps
         self.rates = np.array([float(rate) for rate in kind.rates])
         self.chances: list[tuple[IntArray, FloatArray]] = []
-        if partners:
+        if partners:  # AD-PSGD: edges have no clocks, a node draws a neighbour by their rates with each gradient
             ends = np.concatenate((kind.edges, kind.edges[:, ::-1]))
             both = np.concatenate((self.rates, self.rates))
             for node in range(kind.nodes):
@@ -92,10 +87,8 @@ def _ticks(generator: np.random.Generator, rates: FloatArray) -> tuple[IntArray,
 def waves(events: Events, nodes: int) -> list[Events]:
     """Put events into waves that do the same as the events one after the other.
 
-    A wave has averagings or gradients of disjoint nodes, whose order makes no difference.
-
-    An event has to come after the last event before it of each of its nodes, and after nothing else. Gradients are what
-    takes time, and cost less in large groups: a stage is all averagings that can be done, in as many waves as that
+    A wave has averagings or gradients of disjoint nodes. An event follows the earlier events of its nodes, and nothing
+    else. Gradients cost less in large groups: a stage is all averagings that can be done, in as many waves as that
     takes, and then all gradients that can be computed, in one.
     """
     stage, turn = [0] * nodes, [0] * nodes  # of each node: gradient waves behind it, and averagings since the last

@@ -13,7 +13,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from topokit_trainer.local.optimizers import Closure, NodeOptimizer, PerNodeOptimizer, StackedOptimizer, settings_of
+from topokit_trainer.local.optimizers import NodeOptimizer, PerNodeOptimizer, StackedOptimizer
 from topokit_trainer.local.stacks import NodeStacks
 
 
@@ -30,10 +30,6 @@ class ElementwiseRows(NodeOptimizer):
             members = [rows for rows, g in zip(self.parameters, stacks.group_of, strict=True) if g == index]
             group["params"] = [row for rows in members for row in rows]
 
-    def step(self, closures: Sequence[Closure] | None = None) -> None:
-        """Take one step on all nodes."""
-        self.step_rows(range(len(self.parameters[0])))
-
     def step_rows(self, rows: Sequence[int]) -> None:
         """Take one step on some nodes."""
         chosen = [(p[row], g[row]) for p, g in zip(self.parameters, self.gradients, strict=True) for row in rows]
@@ -46,17 +42,16 @@ class ElementwiseRows(NodeOptimizer):
     def state_of(self, row: int) -> dict[str, Any]:
         """Return the state of one node, and what the nodes have in common."""
         state = [dict(self.optimizer.state.get(rows[row], {})) for rows in self.parameters]
-        return super().state_of(row) | {"state": state, "groups": settings_of(self.optimizer)}
+        return super().state_of(row) | {"state": state}
 
     def load_states(self, states: Sequence[dict[str, Any]], example: dict[str, Any]) -> None:
         """Give every node its own state."""
         super().load_states(states, example)
         for row, state in enumerate(states):
             for rows, entries in zip(self.parameters, state["state"], strict=True):
-                if entries:
-                    self.optimizer.state[rows[row]] = {k: _beside(v, rows[row]) for k, v in entries.items()}
-        for group, saved in zip(self.optimizer.param_groups, example["groups"], strict=True):
-            group.update(saved)
+                for key, value in entries.items():
+                    counter = not isinstance(value, Tensor) or value.shape != rows[row].shape  # stays on the CPU
+                    self.optimizer.state[rows[row]][key] = value if counter else value.to(rows[row].device)
 
 
 RowOptimizer = ElementwiseRows | PerNodeOptimizer
@@ -78,8 +73,3 @@ def advance(optimizer: NodeOptimizer) -> None:
         warnings.filterwarnings("ignore", message="Detected call of `lr_scheduler.step\\(\\)` before")
         for scheduler in optimizer.schedulers:
             scheduler.step()
-
-
-def _beside(value: Any, parameter: Tensor) -> Any:
-    """Put a state tensor where the parameter is; counters stay where the optimizer made them."""
-    return value.to(parameter.device) if isinstance(value, Tensor) and value.shape == parameter.shape else value
