@@ -57,9 +57,7 @@ def test_choices_are_in_the_help():
     assert "`topokit list algorithms`" in words["algorithm"]  # too many for a line
 
 
-NAMES = st.text(st.characters(codec="utf-8", exclude_categories=("Cs", "Cc")), min_size=1).filter(
-    lambda s: not s.startswith("-")
-)
+NAMES = st.text("aZ0 ./=#\"'\\ü\u2028\x7f\U0001f600", min_size=1)  # what TOML, JSON or a shell treats apart
 POSITIVE = st.floats(1e-12, 1e12)
 ANYTHING = {
     **dict.fromkeys(("local_steps", "batch_size", "steps", "eval_every", "keep_checkpoints"), st.integers(1, 10**9)),

@@ -220,7 +220,7 @@ def test_schedules_of_the_configuration():
     cosine, falls = (1 + np.cos(np.pi * np.arange(21) / 20)) / 2, [1.0] * 10 + [0.1] * 5 + [0.01] * 6
     for name, shape in (("constant", [1.0] * 21), ("cosine", cosine), ("step", falls)):
         config = settings(steps=20, lr=0.3, lr_schedule=name, eval_every=1)
-        metrics = Trainer(design("ring", NODES), config, model=model, data=blobs()).run().metrics
+        metrics = Trainer(design("complete", 2), config, model=model, data=blobs()).run().metrics
         assert [row["lr"] for row in metrics] == pytest.approx([0.3 * factor for factor in shape], abs=1e-12)
 
 

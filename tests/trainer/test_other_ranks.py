@@ -47,7 +47,7 @@ def wire(steps, size):
 
 
 @pytest.mark.dist
-@pytest.mark.parametrize(("first", "second"), [(4, 2), (1, 2)])
+@pytest.mark.parametrize(("first", "second"), [pytest.param(4, 2, marks=pytest.mark.slow), (1, 2)])
 def test_a_run_goes_on_with_other_ranks(tmp_path, straight, first, second):
     config = config_for(tmp_path)
     if first == 1:

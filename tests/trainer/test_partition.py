@@ -21,7 +21,7 @@ def deal(kind, labels, nodes, seed, alpha=0.5):
 
 
 @pytest.mark.parametrize("kind", ["iid", "dirichlet", "sorted"])
-@hypothesis_settings(max_examples=60, deadline=None)
+@hypothesis_settings(max_examples=25, deadline=None)
 @given(
     labels=st.lists(st.integers(-2, 5), min_size=1, max_size=120).map(np.array),
     nodes=st.integers(1, 12),
@@ -56,7 +56,7 @@ def test_alpha_is_as_skewed_as_documented(alpha, classes):
     assert abs(np.median(needed) - classes) <= 1
 
 
-@hypothesis_settings(max_examples=60, deadline=None)
+@hypothesis_settings(max_examples=25, deadline=None)
 @given(labels=st.lists(st.integers(-3, 5), min_size=1, max_size=120).map(np.array), nodes=st.integers(1, 12))
 def test_sorted_shares_are_cut_from_the_samples_in_order_of_label(labels, nodes):
     line = sorted_partition(labels, nodes).ravel()

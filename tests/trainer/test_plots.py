@@ -90,15 +90,6 @@ def test_runs_that_are_not_finished_are_shown_so(runs, tmp_path, monkeypatch, ca
     assert [(row["run"], row["finished"], row["step"]) for row in found] == [("ring", False, 4), ("allreduce", True, 6)]
 
 
-def test_a_finished_run_is_drawn_into_its_folder(runs):
-    lines = []
-    plot_run(runs / "ring", lines.append)
-    content = (runs / "ring" / "plot.png").read_bytes()
-    assert content.startswith(b"\x89PNG")
-    assert len(content) > 5000
-    assert lines == []
-
-
 @pytest.mark.parametrize("count", [1, 2])
 def test_missing_runs_are_named(runs, tmp_path, count):
     with pytest.raises(InputError, match=r"nowhere holds no run: .*metrics\.jsonl is missing"):
@@ -119,6 +110,9 @@ def test_runs_with_gaps_are_drawn_also_over_bytes(runs, tmp_path):
         (tmp_path / name).mkdir()
         (tmp_path / name / "metrics.jsonl").write_text("".join(json.dumps(row) + "\n" for row in kept))
     plot_run(tmp_path / "diverged", pytest.fail)
+    content = (tmp_path / "diverged" / "plot.png").read_bytes()
+    assert content.startswith(b"\x89PNG")
+    assert len(content) > 5000
     save_figure(plot_runs(compare_runs(tmp_path), against="bytes"), tmp_path / "both.svg")
     drawn = texts(tmp_path / "both.svg")
     assert {"diverged", "megabytes sent by a node"} <= set(drawn)
