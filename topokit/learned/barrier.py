@@ -37,7 +37,6 @@ from topokit.learned.objectives import Objective
 from topokit.matrix import FloatArray, IntArray
 
 WIDE, NARROW = 0.15, 0.01  # slack of the levels at the beginning of a cycle and at its end
-WIDEST, WIDER = 0.95, 1.5  # where no move is possible
 HOT, COLD = 0.5, 0.005  # temperature in units of the potential, at the beginning of a cycle and at its end
 COOLER = 16  # nodes from which on a cycle begins less hot
 CYCLE = 60  # looks at the spectrum in a cycle, for small graphs
@@ -66,7 +65,7 @@ def barrier_search(
     state, least = start, math.inf
     steps = max(1, start.nodes // 48) if objective.fixed else 4  # between two looks; optimal weights take milliseconds
     at_most = bound + BETTER * max(abs(bound), 1) if math.isfinite(bound) else bound
-    idle, widened = 0, 1.0
+    idle = 0
     hot = max(COLD, HOT * min(1.0, (COOLER / start.nodes) ** 2))
     while idle < cycles:
         idle += 1
@@ -80,19 +79,17 @@ def barrier_search(
             if cost <= at_most or time.monotonic() > deadline:
                 return
             done = k / (CYCLE - 1)
-            slack = min(WIDEST, widened * wide * (NARROW / wide) ** done)
+            slack = wide * (NARROW / wide) ** done
             temperature = hot * (COLD / hot) ** done
             barrier = Barrier(state.laplacian(), *objective.levels(low, high, slack))
-            for step in range(steps):
+            for _ in range(steps):
                 moves = candidate_moves(state, limits, rng, MOST_MOVES)
                 gains = barrier.gains(moves) + temperature * rng.gumbel(size=len(moves))
-                if gains.max(initial=-math.inf) == -math.inf:
-                    # No move keeps behind the barrier: it steps back until one does.
-                    widened *= WIDER if step == 0 else 1
+                if gains.max(initial=-math.inf) == -math.inf:  # no move keeps behind the barrier
                     break
                 move = moves[gains.argmax()]
                 barrier.apply(move)
-                state, widened = state.after(move), max(1.0, widened / WIDER)
+                state = state.after(move)
 
 
 class Barrier:

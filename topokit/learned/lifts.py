@@ -175,22 +175,18 @@ def search_lifts(
 ) -> Iterator[Lift]:
     """Search for a connected regular graph, and yield every one that is better than all before."""
     best = math.inf
+    budget = min(30 * nodes**0.6, 2000)  # milliseconds for all climbs of one round of halving
     kinds = [(1, (nodes, 1, 1)), *(_drawn_kind(nodes, degree, rng) for _ in range(BEGUN - 1))]
     climbs = [Lift(*kind, degree, cost, rng) for kind in kinds]
     while climbs:
         for lift in climbs:
-            for _ in lift.climb(1 + int(_milliseconds(nodes) / len(climbs) / lift.milliseconds), deadline):
+            for _ in lift.climb(1 + int(budget / len(climbs) / lift.milliseconds), deadline):
                 if lift.cost < best - SAME * abs(lift.cost):
                     best = lift.cost
                     yield lift
             if best <= at_most or time.monotonic() > deadline:
                 return
         climbs = sorted(climbs, key=lambda lift: lift.cost)[: len(climbs) // KEPT]
-
-
-def _milliseconds(nodes: int) -> float:
-    """About how long a third, or less, of the climbs goes on."""
-    return min(30 * nodes**0.6, 2000)
 
 
 def _drawn_kind(nodes: int, degree: int, rng: np.random.Generator) -> tuple[int, tuple[int, int, int]]:

@@ -1,4 +1,4 @@
-"""What a learned topology is measured by: costs that are minimised, and how near to it a barrier stands."""
+"""The objectives of learned graphs: costs that are minimised, and the levels of their barriers."""
 
 from __future__ import annotations
 

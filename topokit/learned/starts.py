@@ -29,10 +29,6 @@ def random_start(limits: Limits, rng: np.random.Generator) -> State:
 
 
 def _attempt(limits: Limits, rng: np.random.Generator) -> State | None:
-    try:
-        limits.require()
-    except GraphError:
-        return None
     for _ in range(TRIES):
         room = _Room(limits, rng)
         if room.span():

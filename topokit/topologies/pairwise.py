@@ -9,7 +9,7 @@ from topokit.kinds import Pairwise
 from topokit.kinds.samplers import decimal
 from topokit.matrix import Graph
 from topokit.registry import Promise, topology
-from topokit.topologies.common import six_decimals
+from topokit.topologies.common import edges_of, six_decimals
 from topokit.topologies.underlying import graph_obstacle, underlying_graph
 from topokit.weights.optimal.connectivity import connectivity_remark, fastest_mixing_process, optimal_rates
 
@@ -83,22 +83,16 @@ def pairwise_topology(
     >>> pairwise_topology(4, graph="path", rates="optimal-mean").rates
     (0.6, 0.8, 0.6)
     """
-    underlying = underlying_graph(nodes, graph, seed, "pairwise")
-    if rates in ("optimal", "optimal-mean"):
-        return _optimal(underlying, _rate(rate), each=rates == "optimal", seed=seed)
-    edges = sorted((min(edge), max(edge)) for edge in underlying.edges)
-    half, degree = _rate(rate) / 2, dict(underlying.degree)
-    by_degrees = [half * (Fraction(1, degree[u]) + Fraction(1, degree[v])) for u, v in edges]
-    return Pairwise(nodes, edges, by_degrees, seed)
-
-
-def _optimal(graph: Graph, rate: Fraction, *, each: bool, seed: int) -> Pairwise:
-    if each:
-        found = optimal_rates(graph, limit=float(rate), tolerance=TOLERANCE)
+    underlying, each = underlying_graph(nodes, graph, seed, "pairwise"), _rate(rate)
+    if rates in (None, "degrees"):
+        edges, degree = edges_of(underlying).tolist(), dict(underlying.degree)
+        return Pairwise(nodes, edges, [(each / degree[u] + each / degree[v]) / 2 for u, v in edges], seed)
+    if rates == "optimal":
+        found = optimal_rates(underlying, limit=float(each), tolerance=TOLERANCE)
     else:
-        found = fastest_mixing_process(graph, budget=float(rate * len(graph) / 2), tolerance=TOLERANCE)
+        found = fastest_mixing_process(underlying, budget=float(each * nodes / 2), tolerance=TOLERANCE)
     rounded = six_decimals(found.weights)
     used = rounded > 0
-    kind = Pairwise(len(graph), found.edges[used].tolist(), rounded[used].tolist(), seed)
+    kind = Pairwise(nodes, found.edges[used].tolist(), rounded[used].tolist(), seed)
     kind.remarks = connectivity_remark(found.mu2, found.bound)
     return kind

@@ -45,8 +45,8 @@ def renumbered(schedule: Schedule, permutation: ArrayLike, *, placement: Iterabl
         provenance[KEY] = stored | {"certificate": _certificate(schedule.nodes, stored["certificate"], new)}
     if placement is None and schedule.placement is not None:
         placement = [replace(place, node=int(new[place.node])) for place in schedule.placement]
-    filters = [[W.filter for W in _rounds(of)] for of in (schedule.rule, rule)]
-    claims = schedule.claims if filters[0] == filters[1] else None
+    filtered = isinstance(schedule.rule, Cyclic | Sampled) and any(W.filter for W in schedule.rule.rounds)
+    claims = None if filtered and (new != np.arange(new.size)).any() else schedule.claims
     return Schedule.of(rule, provenance=provenance, claims=claims, placement=placement)
 
 
@@ -65,10 +65,6 @@ def require_renumberable(schedule: Schedule) -> None:
             f"{schedule.name} draws its rounds by node number ({schedule.kind}), so that it cannot be renumbered; "
             "expected a period, rounds or matchings drawn from a list, or pairwise averaging"
         )
-
-
-def _rounds(rule: Kind) -> tuple[MixingMatrix, ...]:
-    return rule.rounds if isinstance(rule, Cyclic | Sampled) else ()
 
 
 def _rule(rule: Kind, new: IntArray) -> Kind:

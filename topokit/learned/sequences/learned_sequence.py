@@ -132,10 +132,8 @@ def least_rounds(nodes: int, degree: int, *, directed: bool = False) -> int:
     """Bound the rounds of exact averaging with so many exchanges a node and round from below.
 
     A round multiplies the values that a node has heard of by k + 1 at most, so that ceil(log_(k+1) n) are needed. In
-    pairs of an odd number of nodes somebody pauses in every round, and it takes one more [1]_; not so where nodes may
-    receive from one peer and send to another.
-
-    .. [1] W. Knödel, "New gossips and telephones", Discrete Mathematics 13, 1975.
+    pairs of an odd number of nodes somebody pauses in every round, and it takes one more (Knödel, "New gossips and
+    telephones", Discrete Mathematics 13, 1975); not so where nodes may receive from one peer and send to another.
     """
     if nodes < 1 or degree < 1:
         raise InputError(f"expected at least one node and a degree of at least 1, got {nodes} and {degree}")

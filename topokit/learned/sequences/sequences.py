@@ -2,8 +2,7 @@
 
 With one peer a round and one copy of the values, base-2 averages exactly in about 2 log2 n rounds where n is no power
 of two. Other weights do it in fewer: which ones is a system of polynomial equations for every choice of the pairs, and
-the pairs are searched. What it found for small n became a rule for all, `topokit.topologies.euclid`, where it
-starts.
+the pairs are searched. It starts from `topokit.topologies.euclid`, the rule behind what it found for small n.
 """
 
 from __future__ import annotations
@@ -95,7 +94,6 @@ def learn_sequence(
         require_nodes(nodes, network)
         limits = Limits.of_network(network, allowed=allowed)
     limits.require()
-    mask = limits.pairs
     if directed and (period is None or network is not None):
         raise InputError("directed rounds are searched for a given period without a network; give a period")
     if network is not None:
@@ -107,7 +105,7 @@ def learn_sequence(
             network,
             message_bytes,
             degree=degree,
-            allowed=mask,
+            allowed=limits.pairs,
             nonnegative=nonnegative,
             seed=seed,
             steps=steps or HOST_STEPS,
@@ -116,7 +114,7 @@ def learn_sequence(
             on_better=on_better,
         )
     best = BestSequence(deadline, tell, on_better)
-    search = SequenceSearch(best, mask, degree, nonnegative, seed, steps or STEPS, weights == "free", directed)
+    search = SequenceSearch(best, limits.pairs, degree, nonnegative, seed, steps or STEPS, weights == "free", directed)
     with best.running(nodes):
         if period is None:
             search.shortest()
@@ -124,7 +122,7 @@ def learn_sequence(
             search.of_period(period)
     found = best.result()
     if not found.exact and found.contraction > 1 - STANDSTILL:
-        every = None if directed else colour_rounds(mask, degree, period)
+        every = None if directed else colour_rounds(limits.pairs, degree, period)
         if every is not None:
             found = LearnedSequence.of(every, found.bound, "edge colouring", stopped=found.stopped)
         elif found.stopped in ("time", "interrupt"):
