@@ -32,7 +32,7 @@ from topokit.search import ENDINGS, News, Stopped, Tell, deadline_of
 
 # Searches that are made if no time limit says how many, up to so many nodes.
 SEARCHES = ((5, 16), (12, 48), (32, 16), (64, 8), (256, 4), (sys.maxsize, 2))
-FEWER = ("laplacian", "eigenratio", "mixing-time")  # objectives that an edge more can spoil
+FEWER = ("laplacian", "metropolis-hastings", "eigenratio", "mixing-time")  # objectives that an edge more can spoil
 LARGE = 1500  # nodes above which graphs with symmetry are not refined: a step takes seconds
 MOST = 4000  # nodes of local searches, which handle dense matrices
 SYMMETRIC_SHARE = 0.4  # of the time that the search for graphs with symmetry may take
