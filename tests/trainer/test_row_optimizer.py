@@ -7,7 +7,7 @@ import torch
 from torch.optim import lr_scheduler
 
 from topokit_trainer.algorithms.pairwise.row_optimizer import ElementwiseRows, advance, row_optimizer
-from topokit_trainer.local.optimizers import PerNodeOptimizer, group_names, node_optimizer
+from topokit_trainer.local.optimizers import PerNodeOptimizer, StackedOptimizer, group_names, is_elementwise
 from topokit_trainer.local.stacks import NodeStacks
 
 TURNS = [[1], [0, 2], [], [2], [0, 1, 2], [1, 2], [2]]  # whose turn it is, one unit of time after the other
@@ -39,7 +39,8 @@ def made(factory, scheduler=half):
     net = model()
     template = factory(net)
     stacks = NodeStacks(net, 3, group_names(net, template))
-    return stacks, row_optimizer(stacks, node_optimizer(stacks, factory, template, scheduler))
+    kind, source = (StackedOptimizer, template) if is_elementwise(stacks, factory) else (PerNodeOptimizer, factory)
+    return stacks, row_optimizer(stacks, kind(stacks, source, scheduler))
 
 
 def gradients(unit, row, net):

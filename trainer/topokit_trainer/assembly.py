@@ -22,12 +22,15 @@ from topokit_trainer.local.gradients import GradientEngine, choose_engine
 from topokit_trainer.local.losses import cross_entropy, loss_of_logits
 from topokit_trainer.local.models import ModelFactory, cnn, import_object, mlp
 from topokit_trainer.local.optimizers import (
+    NodeOptimizer,
     OptimizerFactory,
+    PerNodeOptimizer,
     SchedulerFactory,
+    StackedOptimizer,
     configured_optimizer,
     configured_scheduler,
     group_names,
-    node_optimizer,
+    is_elementwise,
 )
 from topokit_trainer.local.seeding import keyed_seed
 from topokit_trainer.local.stacks import LossFunction, NodeStacks, model_traits
@@ -128,7 +131,11 @@ def assemble(
     template = make_optimizer(model)
     groups, copies = group_names(model, template), algorithm.copies(schedule)
     stacks = NodeStacks(model, rows, groups, traits.changing_buffers, copies)
-    optimizer = node_optimizer(stacks, make_optimizer, template, make_scheduler)
+    known = given.optimizer is None and config.optimizer != "muon"  # the trial copies the model often, in float64
+    if known or is_elementwise(stacks, make_optimizer):
+        optimizer: NodeOptimizer = StackedOptimizer(stacks, template, make_scheduler)
+    else:
+        optimizer = PerNodeOptimizer(stacks, make_optimizer, make_scheduler)
     algorithm.check(schedule, optimizer)
 
     def random_key(row: int, step: int) -> int:

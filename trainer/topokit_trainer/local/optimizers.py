@@ -1,8 +1,8 @@
 """Torch optimizers on node stacks: those that change parameters in place.
 
 An elementwise optimizer (SGD, Adam ...) treats the stack of all nodes as one big parameter and gives every node what it
-would have got alone. Others (LBFGS, Muon, Adafactor: they look at whole tensors) run once for each node. Which is which
-is found out by trying, not from a list of names.
+would have got alone. Others (LBFGS, Muon, Adafactor: they look at whole tensors) run once for each node. Which kind a
+user's own is, is found out by trying, not from a list of names.
 """
 
 from __future__ import annotations
@@ -117,15 +117,6 @@ def group_names(model: nn.Module, optimizer: Optimizer) -> list[list[str]]:
     if any("" in group for group in groups):
         raise InputError("the optimizer holds parameters that are not the model's; build it from the model it is given")
     return groups
-
-
-def node_optimizer(
-    stacks: NodeStacks, factory: OptimizerFactory, template: Optimizer, scheduler: SchedulerFactory | None
-) -> NodeOptimizer:
-    """Return the fastest optimizer that does for every node what the factory's would do for it alone."""
-    if is_elementwise(stacks, factory):
-        return StackedOptimizer(stacks, template, scheduler)
-    return PerNodeOptimizer(stacks, factory, scheduler)
 
 
 def _made(factory: SchedulerFactory, optimizer: Optimizer) -> LRScheduler:
