@@ -199,10 +199,19 @@ def _weighted(
 
 
 def design_matrix(matrix: MatrixLike, *, name: str = "matrix") -> Schedule:
-    """Make the schedule that repeats a mixing matrix of your own, dense or sparse.
+    """Make the schedule that repeats a mixing matrix of your own.
 
-    W[i, j] is the weight that node i gives to what it receives from j. A matrix that is not square or not finite raises
-    `InputError`; one that is not doubly stochastic or not connected raises `ScheduleError`.
+    Parameters
+    ----------
+    matrix : MixingMatrix, ndarray or SciPy sparse array, shape (n, n)
+        Rows and columns sum to one; W[i, j] is the weight node i gives to what it receives from j.
+
+    Raises
+    ------
+    InputError
+        If the matrix is not square or not finite.
+    ScheduleError
+        If it is not doubly stochastic or not connected.
 
     Examples
     --------

@@ -1,4 +1,4 @@
-"""What all searches share: a time limit, the best solution so far, Ctrl-C, and progress."""
+"""What all searches share: a time limit, the best solution so far, Ctrl-C, progress, and the loop of local search."""
 
 from __future__ import annotations
 
@@ -115,3 +115,24 @@ class Search(Generic[T]):
             self.stopped = "interrupt"
         if self.stopped == "end" and self.timed_out:
             self.stopped = "time"
+
+
+def local_search(
+    state: T, move: Callable[[T], T | None], accept: Callable[[T, T, float], T], steps: int, deadline: float
+) -> Iterator[T]:
+    """Yield the start, and the state after each step.
+
+    `move` proposes a neighbour, or None to end the search. `accept` takes the state, the neighbour and the share of the
+    steps that is done, and returns the next state.
+    """
+    yield state
+    for step in range(steps):
+        if time.monotonic() > deadline or (neighbour := move(state)) is None:
+            return
+        state = accept(state, neighbour, step / steps)
+        yield state
+
+
+def unless_worse(state: Any, neighbour: Any, done: float) -> Any:
+    """Accept a neighbour whose `cost` is not larger: hill climbing that crosses plateaus."""
+    return neighbour if neighbour.cost <= state.cost else state

@@ -1,8 +1,4 @@
-"""From limits and an objective to a graph: graphs with symmetry, local searches from random ones, what bounds them.
-
-The problem is that of Jameel, Jawed and Schmidt-Thieme, "Optimal topology search for fast model averaging in
-decentralized parallel SGD", PAKDD 2020.
-"""
+"""From limits and an objective to a graph: graphs with symmetry, local searches from random ones, what bounds them."""
 
 from __future__ import annotations
 
@@ -127,7 +123,7 @@ def learn(
     """Search for the graph within limits that serves an objective best.
 
     Where a limit on degrees is all there is, circulant graphs, Cayley graphs and lifts are searched first, and the best
-    of them is refined; then local searches start from random graphs. Ctrl-C and time limits keep the best so far.
+    of them is refined; then local searches start from random graphs.
 
     Parameters
     ----------
@@ -144,13 +140,27 @@ def learn(
         ``if __name__ == "__main__":`` before it calls this.
     structured : bool
         Whether to try circulant graphs, Cayley graphs and lifts.
-    progress, on_better : callable, optional
-        Called for every better graph: with progress in words; with the seconds since the start and its value.
+    progress : callable, optional
+        Called for every better graph, with its value and the bound in words.
+    on_better : callable, optional
+        Called with the seconds since the beginning and the value of every better graph.
+
+    Returns
+    -------
+    LearnedGraph
+        After Ctrl-C and time limits, the best so far.
 
     Raises
     ------
+    InputError
+        If the objective is unknown or a number out of range, or time was up before there was any graph.
     GraphError
         If no connected graph meets the limits, or none is found; the message names the limit.
+
+    References
+    ----------
+    .. [1] M. Jameel, S. Jawed, L. Schmidt-Thieme, "Optimal topology search for fast model averaging in decentralized
+       parallel SGD", PAKDD 2020.
 
     Examples
     --------

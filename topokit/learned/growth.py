@@ -104,8 +104,15 @@ def greedy_edges(
         Pairs that may be added, as a mask or one by one; all by default.
     max_degree : int or ndarray of int, shape (n,), optional
         Largest degree, of all nodes or of each.
-    deadline, tell
-        The value of `time.monotonic` at which to stop, and a callback for progress.
+    deadline : float, optional
+        Value of time.monotonic() at which to stop.
+    tell : callable, optional
+        Called with progress.
+
+    Raises
+    ------
+    InputError
+        If an edge is invalid or given twice, a node has more edges than it may have, or there are too many nodes.
 
     Notes
     -----

@@ -19,20 +19,29 @@ from topokit.network.model import Network
 
 @dataclass(frozen=True)
 class Limits:
-    """Limits on a connected undirected graph of n nodes, at least 2.
+    """Limits on a connected undirected graph.
 
     Parameters
     ----------
+    nodes : int
+        Number of nodes n, at least 2.
     max_degree : int or array_like of int, shape (n,), optional
         Most neighbours of every node, or of each.
-    edges, min_edges : int, optional
-        Most and fewest edges; more edges can mix slower with constant weights.
+    edges : int, optional
+        Most edges.
+    min_edges : int, optional
+        Fewest edges; more edges can mix slower with constant weights.
     allowed : array_like of bool, shape (n, n), or sequence of pairs, optional
         Which pairs of nodes may be joined.
     hosts : array_like of int, shape (n,), optional
         Number of each node's host.
     host_edges : int or array_like of int, shape (hosts,), optional
         Most edges that leave a host: the messages that its network card sends, and receives, in a round.
+
+    Raises
+    ------
+    InputError
+        If a number is out of range, or an array has the wrong shape.
 
     Examples
     --------
@@ -68,7 +77,14 @@ class Limits:
 
     @classmethod
     def of_network(cls, network: Network, **limits: Any) -> Limits:
-        """Return limits for the nodes, hosts and links of a network; only pairs with links both ways are allowed."""
+        """Return limits for the nodes, hosts and links of a network: pairs without links both ways are not allowed.
+
+        Examples
+        --------
+        >>> limits = Limits.of_network(Network.uniform(4, "1Gbit/s", nodes_per_host=2), host_edges=1)
+        >>> limits.nodes, limits.hosts.tolist()
+        (4, [0, 0, 1, 1])
+        """
         mask, own = network.linked, limits.pop("allowed", None)
         if own is not None:
             mask &= cls(network.nodes, allowed=own).pairs
@@ -145,9 +161,16 @@ class Limits:
         return d if free and alike and self.most_edges == n * d // 2 and (d > 1 or n == 2) else None
 
     def require(self) -> None:
-        """Raise a `GraphError` that names a limit which no connected graph can meet.
+        """Refuse limits that no connected graph can meet, naming the one that cannot be met.
 
         Only necessary conditions are checked; a search may still find no graph.
+
+        Examples
+        --------
+        >>> Limits(8, edges=6).require()
+        Traceback (most recent call last):
+            ...
+        topokit.errors.GraphError: at most 6 edges cannot connect 8 nodes: allow 7 or more
         """
         n = self.nodes
         if self.allowed is not None and (other := reached_from(sparse.csr_array(self.pairs), 0).argmin()):
@@ -176,7 +199,13 @@ class Limits:
             )
 
     def relaxed(self) -> list[tuple[str, Limits]]:
-        """Return, for each limit that is given, its name and the limits without it."""
+        """Return the limits with one of them lifted, and what it is called.
+
+        Examples
+        --------
+        >>> [name for name, _ in Limits(4, max_degree=2, edges=4).relaxed()]
+        ['max_degree', 'edges']
+        """
         names = ("max_degree", "edges", "min_edges", "host_edges", "allowed")
         lifted: list[dict[str, Any]] = [{name: None} for name in names if getattr(self, name) is not None]
         return [(next(iter(none)), replace(self, **none)) for none in lifted]
@@ -204,7 +233,13 @@ class Limits:
         return None
 
     def crossing(self, edges: IntArray) -> IntArray:
-        """Count the edges that leave each host, shape (hosts,)."""
+        """Count the edges that leave each host, shape (hosts,).
+
+        Examples
+        --------
+        >>> Limits(4, hosts=[0, 0, 1, 1]).crossing(np.array([[0, 1], [1, 2], [0, 3]]))
+        array([2, 2])
+        """
         ends = 0 * edges if self.host_of is None else self.host_of[edges]
         return np.bincount(ends[ends[:, 0] != ends[:, 1]].ravel(), minlength=self.leaving.size)
 

@@ -72,11 +72,12 @@ def learn_on_network(
 ) -> NetworkGraph:
     """Search for the graph on which errors shrink 1000 times in the fewest seconds.
 
-    Sequences of rounds take less time on most networks: see `learn_sequence`. Node i of the graph runs as node i of the
-    network. Errors and Ctrl-C are as in `learn`.
+    Sequences of rounds take less time on most networks: see `learn_sequence`.
 
     Parameters
     ----------
+    network : Network
+        Node i of the graph runs as node i of it.
     message_bytes : str or float
         Size of one vector: "100MB", or bytes.
     limits : Limits, optional
@@ -85,6 +86,18 @@ def learn_on_network(
         As in `learn`.
     on_better : callable, optional
         Called with every better graph.
+
+    Returns
+    -------
+    NetworkGraph
+        After Ctrl-C and time limits, the best so far.
+
+    Raises
+    ------
+    InputError
+        If the network has another number of nodes than the limits, or the size is invalid.
+    GraphError
+        If no connected graph meets the limits.
 
     Examples
     --------

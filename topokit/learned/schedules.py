@@ -22,8 +22,14 @@ def graph_schedule(
 ) -> Schedule:
     """Make the schedule that repeats one round on a learned graph.
 
-    `weights` names a weighting, by default the one that suits the objective. `weight_options` are those of
-    `topokit.design`, and `name` is what the topology is called.
+    Parameters
+    ----------
+    weights : str, optional
+        A name from `topokit.registry.WEIGHTS`; by default what suits the objective.
+    weight_options : mapping, optional
+        Of optimal weights; see `topokit.design`.
+    name : str
+        What to call the topology.
 
     Examples
     --------

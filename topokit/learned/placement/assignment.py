@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 import numpy as np
 
 from topokit.matrix import FloatArray, IntArray
-from topokit.search import Search
+from topokit.search import Search, local_search, unless_worse
 
 KICK = 8  # one swap at random for so many nodes, before a search goes on from the best
 SAME = 1e-9  # relative difference that is rounding
@@ -18,20 +18,24 @@ SAME = 1e-9  # relative difference that is rounding
 Cost: TypeAlias = Callable[[IntArray], tuple[float, float]]
 
 
+class Permutation(NamedTuple):
+    """The place of each node, and what that costs."""
+
+    place: IntArray
+    cost: tuple[float, float]
+
+
 def random_swaps(
     start: IntArray, free: IntArray, cost: Cost, rng: np.random.Generator, steps: int, deadline: float
-) -> Iterator[tuple[IntArray, tuple[float, float]]]:
-    """Swap the places of two free nodes unless that costs more; yield the start and each accepted step, with costs."""
-    place, least = start, cost(start)
-    yield place, least
-    for _ in range(steps):
-        if time.monotonic() > deadline:
-            return
-        trial, pair = place.copy(), free[rng.integers(free.size, size=2)]
-        trial[pair] = trial[pair[::-1]]
-        if (costs := cost(trial)) <= least:
-            place, least = trial, costs
-            yield place, least
+) -> Iterator[Permutation]:
+    """Let two of the free nodes change places, again and again, unless that costs more."""
+
+    def swapped(state: Permutation) -> Permutation:
+        place, pair = state.place.copy(), free[rng.integers(free.size, size=2)]
+        place[pair] = place[pair[::-1]]
+        return Permutation(place, cost(place))
+
+    return local_search(Permutation(start, cost(start)), swapped, unless_worse, steps, deadline)
 
 
 def assign(

@@ -49,6 +49,11 @@ def keep_links(
     pinned : iterable of int
         Nodes that keep their number.
 
+    Raises
+    ------
+    InputError
+        If there are too many nodes, a pinned node does not exist, or the schedule draws its rounds by node number.
+
     Examples
     --------
     A ring of machines that were numbered otherwise, of which the last is gone:

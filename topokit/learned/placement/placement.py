@@ -50,6 +50,11 @@ class Placement:
 
         Node i of the result is node i of the network, so that started on ranks in this order it runs in its places.
         `device` and `nodes_per_rank` are as in `places`.
+
+        Raises
+        ------
+        InputError
+            If the schedule has another number of nodes or draws its rounds by node number.
         """
         require_nodes(schedule.nodes, self.network)
         places = self.places(device=device, nodes_per_rank=nodes_per_rank)
@@ -63,8 +68,17 @@ class Placement:
     def places(self, *, device: str | None = None, nodes_per_rank: int = 1) -> list[Place]:
         """Return host and rank of each node of the schedule, by its own number.
 
-        With a `device` such as "cuda", the ranks of a host take "cuda:0", "cuda:1", ... in their order. A rank holds
-        `nodes_per_rank` consecutive nodes of the network, which has to divide their number.
+        Parameters
+        ----------
+        device : str, optional
+            Kind of device, such as "cuda": ranks of a host take "cuda:0", "cuda:1", ... in their order.
+        nodes_per_rank : int, default 1
+            Nodes of the network that a rank holds, the first so many on rank 0.
+
+        Raises
+        ------
+        InputError
+            If the nodes do not fill the ranks.
         """
         n = self.permutation.size
         if nodes_per_rank < 1 or n % nodes_per_rank:
@@ -100,18 +114,25 @@ def place(
     ----------
     schedule : Schedule
         Of any kind that can be renumbered: a period, rounds or matchings drawn from a list. Of rounds drawn
-        at random the first 100 are looked at. The network has as many nodes.
+        at random the first 100 are looked at.
+    network : Network
+        Of as many nodes.
     message_bytes : str or float
         Size of one vector: "100MB", or bytes.
     restarts : int, default 24
         Searches after the one that begins with the numbering as it is.
-    deadline, tell
-        The value of `time.monotonic` at which to keep the best so far, as Ctrl-C does; a callback for progress.
+    deadline : float
+        Value of `time.monotonic()` at which the best so far is given. Ctrl-C does the same.
+    tell : callable, optional
+        Called with progress.
     pinned : iterable of int
         Nodes that keep their number: node k of the schedule runs as node k of the network.
 
     Raises
     ------
+    InputError
+        If the number of nodes differs, a pinned node does not exist, or the schedule is pairwise or cannot be
+        renumbered.
     LinkError
         If some message has no link in every placement that was tried.
 

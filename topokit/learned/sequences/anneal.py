@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from fractions import Fraction
 from typing import Any, TypeAlias
@@ -12,10 +11,11 @@ from numpy.typing import NDArray
 
 from topokit.learned.sequences.period_fit import error_norms, fit_weights, incidence, products, rounds_of
 from topokit.matrix import BoolArray, FloatArray, IntArray, MixingMatrix
+from topokit.search import local_search
 
 Chains: TypeAlias = dict[str, NDArray[Any]]  # arrays with a row for each chain; "cost" is ln ||product - J||_2
 
-HOT, COLD = 0.1, 0.003  # first and last temperature, in ln(norm)
+HEAT = (0.1, 0.003)  # first and last temperature, in ln(norm)
 WORK = 150_000  # entries of normal equations that all chains solve together
 DIRECTED = 24  # chains of directed rounds
 SHIFTS = 200_000  # sequences of shifts that are drawn: all, where there are few
@@ -24,17 +24,16 @@ SMALLEST = 1e-15  # norms below do not count as smaller
 
 def anneal(periods: Exchanges | Permutations, steps: int, deadline: float) -> Iterator[Chains]:
     """Yield the chains at the start and after every move, which each accepts by the Metropolis rule."""
-    chains = periods.start
-    yield chains
-    for step in range(steps):
-        if time.monotonic() > deadline:
-            return
-        trial = periods.moved(chains)
+    hot, cold = HEAT
+
+    def accept(chains: Chains, trial: Chains, done: float) -> Chains:
         loss = np.maximum(trial["cost"] - chains["cost"], 0.0)
-        kept = periods.rng.random(loss.size) < np.exp(-loss / (HOT * (COLD / HOT) ** (step / steps)))
+        kept = periods.rng.random(loss.size) < np.exp(-loss / (hot * (cold / hot) ** done))
         for name, values in chains.items():
             values[kept] = trial[name][kept]
-        yield chains
+        return chains
+
+    return local_search(periods.start, periods.moved, accept, steps, deadline)
 
 
 class Exchanges:

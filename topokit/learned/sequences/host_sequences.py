@@ -54,9 +54,6 @@ def host_sequence(
 ) -> LearnedSequence:
     """Search for the sequence that shrinks errors 1000-fold in the fewest seconds on a network of hosts.
 
-    The period starts and ends with averages inside the hosts. The result has `seconds`, and the hosts' exchanges among
-    its `details`. Where weights may be negative, `amplification` tells how much a single round can enlarge errors.
-
     Parameters
     ----------
     message_bytes : str or float
@@ -72,10 +69,20 @@ def host_sequence(
     seed, deadline, tell, on_better
         As in `learn_sequence`.
 
+    Returns
+    -------
+    LearnedSequence
+        With `seconds`, and the hosts' exchanges among the `details`. After Ctrl-C, the best so far.
+
     Raises
     ------
     InputError
         If the allowed pairs with links both ways are not all of those inside hosts, or do not connect the hosts.
+
+    Notes
+    -----
+    The period starts and ends with averages inside the hosts. Where weights may be negative, `amplification` tells how
+    much a single round can enlarge errors; before an average has been made inside a host, it does.
 
     Examples
     --------
@@ -147,8 +154,8 @@ class _HostSearch:
 
         order, swaps = np.arange(hosts), steps // hosts**2 * hosts  # orders of many hosts take long
         try:
-            for better, _ in random_swaps(order, order, cost, np.random.default_rng(seed), swaps, self.found.deadline):
-                order = better
+            for found in random_swaps(order, order, cost, np.random.default_rng(seed), swaps, self.found.deadline):
+                order = found.place
         finally:  # after Ctrl-C, too
             if math.isfinite(cost(order)[0]):
                 self._try(rounds(order))

@@ -252,11 +252,18 @@ def optimal_rates(
     Parameters
     ----------
     limit : float or array of shape (n,), default 1.0
-        Positive; most averagings of a node in the time of one gradient: the sum of the rates of its edges.
+        Most averagings of a node in one unit of time, the time of one gradient: the sum of the rates of its edges.
     upper : float or array of shape (m,), optional
-        Largest rate of an edge (sorted, smaller node first). Those bounded by 0 must not disconnect the graph.
+        Largest rate of an edge (sorted, smaller node first).
     graph, groups, tolerance, time_limit
-        As in `fastest_mixing_process`, whose errors are raised too.
+        As in `fastest_mixing_process`.
+
+    Raises
+    ------
+    InputError
+        If a limit is not positive, an upper bound is negative, or there are fewer than 2 nodes or too many.
+    GraphError
+        If the graph cannot be given weights, or edges bounded by 0 disconnect it.
 
     References
     ----------
