@@ -163,9 +163,9 @@ def test_hosts_with_links_of_a_known_rate():
         found = compare(case, ["ring"], size=1_500_000, settings=settings, timeout=60)
         link = median(link_errors(case, found["network"]))
         ratio = {what: ratio for what, _, _, ratio in found["rows"]}["ring"]
-        if abs(link - 1) < 0.1 and abs(ratio - 1) < 0.2:
+        if abs(link - 1) < 0.1 and abs(ratio - 1) < 0.2 and found["network"].fabric == float("inf"):
             return
-    pytest.fail(f"three times: a link {link} of its rate, predicted over measured seconds {ratio}")
+    pytest.fail(f"three times: a link {link} of its rate, predicted over measured seconds {ratio}, {found['network']}")
 
 
 def test_the_noise_scale_is_that_of_known_gradients():

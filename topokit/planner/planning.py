@@ -39,7 +39,8 @@ from topokit.schedule import Schedule
 
 SIGNS = 0.02  # of a model's bytes: a tenth of the numbers, as places and signs
 INT8 = 68 / 256  # of a model's bytes: 64 numbers and their scale
-PACKING = 6e-9  # seconds that packing, and what neighbours send, take for each byte of the model, on one core
+PACKING = 6e-9  # seconds that compressing and decompressing take for each byte of the model, on one core
+CODEC = 3e-3  # seconds that they take on top of that, however small the model is
 FEWEST = 16  # nodes of which a quarter can be active
 MOST_COMPLETE = 64  # nodes that all talk to one another
 MOST_PAIRS = 2000  # nodes that average in pairs, and whose links are looked at one by one
@@ -219,6 +220,11 @@ class _Cluster:
         slowest = float(self.seconds[list(self.machines)].max())
         return ALL_REDUCE.step_seconds(slowest, self.inside * (SHARDED if self.sharded else 1), self.size)
 
+    @property
+    def packing(self) -> float:
+        """Seconds of compressing and decompressing in one exchange."""
+        return CODEC + PACKING * self.size
+
     def _rings(self, axis: int, size: float) -> float:
         """Return the seconds of ring all-reduces along an axis of the mesh (replica, place in it)."""
         mesh = np.arange(len(self.machines)).reshape(-1, self.team)
@@ -229,7 +235,7 @@ class _Cluster:
         """Return the seconds of a compressed all-reduce: twice, each replica sends a shard to every other."""
         mesh, size = np.arange(len(self.machines)).reshape(-1, self.team), INT8 * self.size / len(self.machines)
         a, b = np.nonzero(1 - np.eye(self.replicas))
-        return 2 * _waited(message_seconds(self.network, mesh[a].ravel(), mesh[b].ravel(), size)) + PACKING * self.size
+        return 2 * _waited(message_seconds(self.network, mesh[a].ravel(), mesh[b].ravel(), size)) + self.packing
 
     def _round(self, schedule: Schedule) -> float:
         """Return the seconds of a round, in which each machine of a replica sends its share."""
@@ -296,7 +302,7 @@ class _Cluster:
             late = method.exchange == "hidden"
             yield self._plan(method, schedule, each, apart.at_gradients(method.local_steps, late=late), peers)
         for method in self._methods("signs") if schedule.period == 1 and schedule.claims.symmetric else ():
-            packed = _waited(round_seconds(schedule, self.network, SIGNS * self.size)) + PACKING * self.size
+            packed = _waited(round_seconds(schedule, self.network, SIGNS * self.size)) + self.packing
             yield self._plan(method, schedule, packed, apart.at_gradients(UNPACKED), peers)
 
     def _between_any(self) -> Iterator[Plan]:

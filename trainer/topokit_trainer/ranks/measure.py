@@ -282,8 +282,9 @@ def _measure_hosts(network: Network, probes: Probes, seconds: float, size: float
     for k, host in enumerate(network.hosts):
         send = receive = both = inside = math.inf
         if len(network.hosts) > 1:
-            out, into = _fan(network, k, seconds, size), _fan(network, k, seconds, size, inwards=True)
-            send, receive, both = _under_load(network, probes, out, into)
+            others = _others(network, k)
+            pairs = _pairs(network, k, others[:: max(1, len(others) // FAN)][:FAN])
+            send, receive, both = _under_load(network, probes, pairs, seconds, size)
         if len(host.nodes) > 1:
             inner = _inside(network, k, seconds, size)
             inside = probes.load(inner)
@@ -306,30 +307,32 @@ def _measure_uplinks(network: Network, probes: Probes, seconds: float, size: flo
                 for k, (a, ends) in enumerate(zip(site.nodes, far, strict=True))
                 if ends
             ]
-            out, into = (_flows(network, some, seconds, size) for some in (pairs, [(b, a) for a, b in pairs]))
-            sites.append(Site(site.name, site.nodes, *map(_rate, _under_load(network, probes, out, into))))
+            sites.append(Site(site.name, site.nodes, *map(_rate, _under_load(network, probes, pairs, seconds, size))))
     return replace(network, sites=tuple(sites))
 
 
-def _under_load(network: Network, probes: Probes, out: list[Flow], into: list[Flow]) -> tuple[float, float, float]:
+def _under_load(network: Network, probes: Probes, pairs: list[Pair], seconds: float, size: float) -> tuple[float, ...]:
     """Return what a card or an uplink sends, receives, and does of both: at least what a single link through it did."""
+    out, into = (_flows(network, some, seconds, size) for some in (pairs, [(b, a) for a, b in pairs]))
     send, receive = (max(probes.load(flows), _alone_rates(network, flows).max()) for flows in (out, into))
     both = max(probes.load([*out, *into]), send, receive)
     return send, receive, both if both < send + receive else math.inf
 
 
-def _fan(network: Network, k: int, seconds: float, size: float, *, inwards: bool = False) -> list[Flow]:
-    """Return flows of one host to others, or back; to those of its site, if there are any."""
-    own, first = network.hosts[k].nodes, [host.nodes[0] for host in network.hosts]
-    others = [j for j in (*range(k + 1, len(first)), *range(k)) if network.link_matrices[0][own[0], first[j]] > 0]
-    others = [j for j in others if network.site_of[first[j]] == network.site_of[own[0]]] or others
-    peers = others[:: max(1, len(others) // FAN)][:FAN]
-    pairs: list[Pair] = []
+def _others(network: Network, k: int) -> list[int]:
+    """Return the hosts that one has links to, in cyclic order from the next; those of its site, if there are any."""
+    first = [host.nodes[0] for host in network.hosts]
+    others = [j for j in (*range(k + 1, len(first)), *range(k)) if network.link_matrices[0][first[k], first[j]] > 0]
+    return [j for j in others if network.site_of[first[j]] == network.site_of[first[k]]] or others
+
+
+def _pairs(network: Network, k: int, peers: list[int]) -> list[Pair]:
+    """Return pairs of ranks from one host to some others, in which all its ranks and all these hosts take part."""
+    own, pairs = network.hosts[k].nodes, []
     for j in range(max(len(peers), len(own))):
         theirs = network.hosts[peers[j % len(peers)]].nodes
-        pair = own[j % len(own)], theirs[(j // len(peers)) % len(theirs)]
-        pairs.append((pair[1], pair[0]) if inwards else pair)
-    return _flows(network, pairs, seconds, size)
+        pairs.append((own[j % len(own)], theirs[(j // len(peers)) % len(theirs)]))
+    return pairs
 
 
 def _flows(network: Network, pairs: Sequence[Pair], seconds: float, size: float) -> list[Flow]:
@@ -354,10 +357,16 @@ def _alone_rates(network: Network, flows: Sequence[Flow | Pair]) -> FloatArray:
 
 
 def _measure_fabric(network: Network, probes: Probes, seconds: float, size: float) -> float:
-    """Find what all hosts together can send; infinite where that is what their network cards can."""
+    """Find what all hosts together can send; infinite where that is what their network cards can.
+
+    Each host sends to the opposite one. In an all-to-all, incast at the receivers would pass for a slow switch.
+    """
     if len(network.hosts) < 3:
         return math.inf
-    flows = [flow for k in range(len(network.hosts)) for flow in _fan(network, k, seconds, size)]
+    flows = []
+    for k in range(len(network.hosts)):
+        others = _others(network, k)
+        flows += _flows(network, _pairs(network, k, [others[len(others) // 2]]), seconds, size)
     rate = probes.load(flows)
     sizes = [flow.size for flow in flows]
     predicted = message_seconds(network, [f.source for f in flows], [f.target for f in flows], sizes).transfer
