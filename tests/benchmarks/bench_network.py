@@ -24,8 +24,8 @@ import torch.distributed as dist
 from timing import emulated_hosts, ranks_in_turns
 
 from topokit.designer import design
+from topokit.matrix.traffic import messages_of_matrix
 from topokit.network import Network, allreduce_seconds, round_seconds
-from topokit.network.messages import messages_of_matrix
 from topokit.schedule import Schedule
 from topokit.tables import format_table
 from topokit_trainer.config import TrainConfig

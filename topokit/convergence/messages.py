@@ -16,6 +16,11 @@ from topokit.matrix.traffic import traffic
 DRAWN = 100  # rounds drawn at random that are looked at
 
 
+def rounds_looked_at(kind: Kind) -> range:
+    """Return the rounds that figures are taken from: a period, or the first 100 of a random schedule."""
+    return range(kind.period or DRAWN)
+
+
 def busiest_messages(kind: Kind, rounds: int) -> float:
     """Count the messages that the busiest node sends in the first rounds; expected ones, where rounds are drawn."""
     if not isinstance(kind, Cyclic):
@@ -41,7 +46,7 @@ def _expected(kind: Kind) -> FloatArray:
 
 def most_messages(kind: Kind) -> int:
     """Return the most messages that a node sends in a round; where rounds are drawn, in one of the first 100."""
-    return max(int(kind.sent(t).max()) for t in range(kind.period or DRAWN))
+    return max(int(kind.sent(t).max()) for t in rounds_looked_at(kind))
 
 
 def expected_rounds(contraction: float, factor: float) -> int | None:

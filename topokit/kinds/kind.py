@@ -14,7 +14,7 @@ import numpy as np
 
 from topokit.errors import ScheduleError
 from topokit.matrix import INT64_MAX, IntArray, MatrixLike, MixingMatrix
-from topokit.matrix.traffic import traffic
+from topokit.matrix.traffic import MessageList, messages_of_matrix, traffic
 
 Mixing = Literal["doubly-stochastic", "column-stochastic", "row-stochastic", "push-pull"]
 Number: TypeAlias = Fraction | float
@@ -84,6 +84,10 @@ class Kind(ABC):
     @abstractmethod
     def round(self, t: int) -> MixingMatrix:
         """Return the mixing matrix of round t, counted from 0 without end."""
+
+    def phases(self, t: int) -> list[MessageList]:
+        """Return the messages of round t, in the phases that wait for each other."""
+        return [messages_of_matrix(self.round(t), self.copies)]
 
     def messages(self, t: int) -> int:
         """Count the vectors that nodes send to others in round t."""

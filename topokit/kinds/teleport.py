@@ -12,6 +12,7 @@ from topokit.errors import ScheduleError
 from topokit.kinds.draws import Words, check_seed
 from topokit.kinds.kind import Encoder, Kind, round_content, rounds_of
 from topokit.matrix import IntArray, MatrixLike, MixingMatrix
+from topokit.matrix.traffic import MessageList
 
 
 @dataclass(frozen=True)
@@ -80,13 +81,19 @@ class Teleport(Kind):
         order = Words(self.seed, t).permutation(self.nodes, self.active)
         return np.split(order, np.cumsum([team.active for team in self.teams])[:-1])
 
+    def handovers(self, t: int) -> MessageList:
+        """Return the messages in which tokens travel to their holders of round t; none in round 0."""
+        before, now = np.concatenate(self.holders(max(t - 1, 0))), np.concatenate(self.holders(t))
+        moved = before != now
+        return MessageList(before[moved], now[moved], np.ones(moved.sum()))
+
+    def phases(self, t: int) -> list[MessageList]:
+        """Return the hand-overs of round t, and then the messages of its mixing."""
+        return [self.handovers(t), *super().phases(t)] if t else super().phases(t)
+
     def sent(self, t: int) -> IntArray:
         """Count the vectors that each node sends in round t: hand-overs to new holders, and the mixing."""
-        sent = super().sent(t)
-        if t == 0:
-            return sent
-        before, now = np.concatenate(self.holders(t - 1)), np.concatenate(self.holders(t))
-        return sent + np.bincount(before[before != now], minlength=self.nodes)
+        return super().sent(t) + np.bincount(self.handovers(t).source, minlength=self.nodes)
 
     def round(self, t: int) -> MixingMatrix:
         """Return the mixing of round t among the nodes that then hold tokens; all other nodes keep what they have.

@@ -6,7 +6,27 @@ from typing import NamedTuple
 
 import numpy as np
 
-from topokit.matrix import IntArray, MixingMatrix
+from topokit.matrix import FloatArray, IntArray, MixingMatrix
+
+
+class MessageList(NamedTuple):
+    """Messages that start together: their nodes, and how many vectors of the model's length each holds."""
+
+    source: IntArray
+    target: IntArray
+    vectors: FloatArray
+
+
+def messages_of_matrix(W: MixingMatrix, copies: int = 1) -> MessageList:
+    """Return who sends to whom in a round: a node sends each of its states that another makes use of, once."""
+    n = W.nodes // copies
+    apart = (W.target % n != W.source % n) & (W.weight != 0)
+    source, target = W.source[apart], W.target[apart]
+    if copies == 1:
+        return MessageList(source, target, np.ones(source.size))
+    states = np.unique(np.stack((target % n, source)), axis=1)
+    pairs, vectors = np.unique(states % n, axis=1, return_counts=True)
+    return MessageList(pairs[1], pairs[0], vectors.astype(np.float64))
 
 
 class Traffic(NamedTuple):
@@ -30,13 +50,6 @@ def traffic(W: MixingMatrix, copies: int = 1) -> Traffic:
     """Count peers and messages of a round of copies * n rows, in which row c * n + i is state c of node i."""
     if copies == 1:
         return Traffic(W.in_degree, W.out_degree, W.out_degree)
-    n = W.nodes // copies
-    target, source = W.target % n, W.source % n
-    off = (target != source) & (W.weight != 0)
-    pairs = np.unique(np.stack((target[off], source[off])), axis=1)
-    vectors = np.unique(np.stack((target[off], W.source[off])), axis=1)
-    return Traffic(
-        np.bincount(pairs[0], minlength=n).astype(np.int64),
-        np.bincount(pairs[1], minlength=n).astype(np.int64),
-        np.bincount(vectors[1] % n, minlength=n).astype(np.int64),
-    )
+    n, (source, target, vectors) = W.nodes // copies, messages_of_matrix(W, copies)
+    sent = np.bincount(source, vectors, n).astype(np.int64)
+    return Traffic(np.bincount(target, minlength=n), np.bincount(source, minlength=n), sent)

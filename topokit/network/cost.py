@@ -20,10 +20,11 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import ArrayLike
 
+from topokit.convergence.messages import rounds_looked_at
 from topokit.errors import InputError, LinkError
 from topokit.kinds import Pairwise
 from topokit.matrix import BoolArray, FloatArray, IntArray, MatrixLike, MixingMatrix
-from topokit.network.messages import MessageList, messages_of_matrix, phases, rounds_looked_at
+from topokit.matrix.traffic import MessageList, messages_of_matrix
 from topokit.network.model import Network
 from topokit.network.names import name_of, network_by_name
 from topokit.network.parts import Host, Site
@@ -235,7 +236,7 @@ def round_seconds(
 def _phases_by_round(what: Schedule | MatrixLike, copies: int) -> tuple[int, Iterable[Iterable[MessageList]]]:
     """Return the number of nodes, and the phases of each round that figures are taken from."""
     if isinstance(what, Schedule):
-        return what.nodes, [phases(what.rule, t) for t in rounds_looked_at(what.rule)]
+        return what.nodes, [what.rule.phases(t) for t in rounds_looked_at(what.rule)]
     W = MixingMatrix.from_matrix(what)
     return W.nodes // copies, [[messages_of_matrix(W, copies)]]
 

@@ -18,16 +18,16 @@ import networkx as nx
 import numpy as np
 
 from topokit.convergence.disagreement import disagreement
-from topokit.convergence.messages import most_messages
+from topokit.convergence.messages import most_messages, rounds_looked_at
 from topokit.designer import design, design_graph
 from topokit.errors import InputError, LinkError
 from topokit.graphs.edge_colouring import decompose
 from topokit.kinds import Pairwise
 from topokit.kinds.kind import pair_averages
 from topokit.matrix import FloatArray, MixingMatrix
+from topokit.matrix.traffic import messages_of_matrix
 from topokit.network import Network, format_size, message_seconds, parse_seconds, parse_size, round_seconds
 from topokit.network.cost import RoundCost, pair_seconds
-from topokit.network.messages import messages_of_matrix, rounds_looked_at
 from topokit.network.names import name_of, of_nodes
 from topokit.planner.machines import Machines, groupings, meshes, subsets
 from topokit.planner.methods import ALL_REDUCE, METHODS, STATE, UNPACKED, Method

@@ -117,12 +117,9 @@ def _duties(W: MixingMatrix, copies: int) -> list[dict[str, Any]]:
 def _teleported(rule: Kind, t: int) -> dict[str, Any]:
     if not isinstance(rule, Teleport):
         return {}
-    now = [holders.tolist() for holders in rule.holders(t)]
-    moves: list[dict[str, int]] = []
-    if t > 0:
-        for before, after in zip(rule.holders(t - 1), now, strict=True):
-            moves += [{"from": i, "to": j} for i, j in zip(before.tolist(), after, strict=True) if i != j]
-    return {"holders": now, "handovers": moves}
+    source, target, _ = rule.handovers(t)
+    moves = [{"from": i, "to": j} for i, j in zip(source.tolist(), target.tolist(), strict=True)]
+    return {"holders": [holders.tolist() for holders in rule.holders(t)], "handovers": moves}
 
 
 def _json(value: Any) -> bytes:

@@ -8,12 +8,13 @@ from typing import NamedTuple
 
 import numpy as np
 
+from topokit.convergence.messages import rounds_looked_at
 from topokit.errors import InputError
 from topokit.learned.placement.assignment import assign
 from topokit.learned.placement.renumbering import checked_pins, renumbered, require_renumberable
 from topokit.matrix import BoolArray, IntArray
+from topokit.matrix.traffic import messages_of_matrix
 from topokit.network import Network
-from topokit.network.messages import messages_of_matrix, phases, rounds_looked_at
 from topokit.network.names import names_on_hosts
 from topokit.schedule import Schedule
 from topokit.search import Search
@@ -113,7 +114,7 @@ def _linked(schedule: Schedule) -> BoolArray:
     if (rounds := rule.connections()) is not None:
         messages = [messages_of_matrix(W, rule.copies) for W in rounds]
     else:
-        messages = [phase for t in rounds_looked_at(rule) for phase in phases(rule, t)]
+        messages = [phase for t in rounds_looked_at(rule) for phase in rule.phases(t)]
     for phase in messages:
         found[phase.source, phase.target] = True
     return found | found.T

@@ -8,14 +8,15 @@ from dataclasses import dataclass, field, replace
 
 import numpy as np
 
+from topokit.convergence.messages import rounds_looked_at
 from topokit.errors import InputError, LinkError
 from topokit.kinds import Pairwise
 from topokit.learned.placement.assignment import SAME, assign
 from topokit.learned.placement.renumbering import checked_pins, renumbered, require_renumberable
 from topokit.matrix import FloatArray, IntArray
+from topokit.matrix.traffic import MessageList
 from topokit.network import Network, parse_size
 from topokit.network.cost import busy_seconds, least_seconds, message_seconds, pair_seconds, require_nodes
-from topokit.network.messages import MessageList, phases, rounds_looked_at
 from topokit.schedule import Place, Schedule
 from topokit.search import Search, Tell
 
@@ -193,7 +194,7 @@ def _rounds_of(schedule: Schedule) -> list[tuple[MessageList, float]]:
     rounds = rounds_looked_at(schedule.rule)
     found: dict[tuple[bytes, ...], tuple[MessageList, int]] = {}
     for t in rounds:
-        for messages in phases(schedule.rule, t):
+        for messages in schedule.rule.phases(t):
             key = tuple(values.tobytes() for values in messages)
             found[key] = messages, found.get(key, (messages, 0))[1] + 1
     return [(messages, count / len(rounds)) for messages, count in found.values()]

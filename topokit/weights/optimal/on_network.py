@@ -20,8 +20,8 @@ from scipy.sparse.csgraph import minimum_spanning_tree
 from topokit.errors import GraphError, InputError, count
 from topokit.graphs.adjacency import GraphLike, adjacency_of_edges, reached_from
 from topokit.matrix import BoolArray, FloatArray, IntArray, MixingMatrix
+from topokit.matrix.traffic import MessageList
 from topokit.network.cost import RoundCost, busy_seconds, message_seconds
-from topokit.network.messages import MessageList
 from topokit.network.model import Network
 from topokit.network.quantities import parse_size
 from topokit.search import ENDINGS, Search, Stopped, TellValue, deadline_of
