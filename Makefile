@@ -28,10 +28,10 @@ lint: .venv/ready
 types: .venv/ready
 	nice $(BIN)/mypy
 
-# One worker a core: each takes twenty seconds to load the tests and its server of ranks. Threads on top of that only cost.
+# Three workers on two cores: many tests wait, for ranks and for time to pass. Threads on top of that only cost.
 # Assertions that pytest has rewritten are kept, also where Python is told to write no bytecode: they take each worker
 # five seconds.
-WORKERS ?= 2
+WORKERS ?= 3
 unit: export OMP_NUM_THREADS = 1
 unit: export PYTHONDONTWRITEBYTECODE =
 unit: .venv/ready
