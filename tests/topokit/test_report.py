@@ -188,6 +188,7 @@ def test_a_report_is_a_frozen_dataclass(name):
     assert Report(**values) == pickle.loads(pickle.dumps(report)) == report != replace(report, seed=1)
     assert (str(replace(report)), replace(report).to_dict()) == (str(report), report.to_dict())
     assert asdict(report)["in_degree"]["max"] == report.in_degree.max
+    assert vars(report).keys() == values.keys()  # the rounds are neither kept alive nor pickled
     given = Report(**{key: value for key, value in values.items() if key not in ("rounds", "faults", "contraction")})
     assert (given.rounds, given.faults, given.contraction) == ((), {}, None)
     with pytest.raises(FrozenInstanceError):

@@ -61,15 +61,14 @@ def analyze(
         what, name, digest = Schedule(Cyclic([MixingMatrix.from_matrix(what)])), name or "matrix", None
     with located(name, ScheduleError):
         optimality = check_optimality(what)
-    report = Report.of(what.rule, name=name, seed=seed, hash=digest, optimality=optimality)
-    notes = list(report.figures()["notes"])
+    figures = Report.of(what.rule, name=name, seed=seed, hash=digest, optimality=optimality).figures()
     if what.unchecked:
-        notes.append(f"claims that would take too long to check: {', '.join(what.unchecked)}")
+        figures["notes"] += (f"claims that would take too long to check: {', '.join(what.unchecked)}",)
     for part, told in (("optimality", "weights"), ("search", "learned")):
         found = what.provenance.get(part)
         if isinstance(found, Mapping) and "summary" in found and not (part == "optimality" and optimality):
-            notes.append(f"{told}, as the file says: {found['summary']}")
-    return report.having(notes=tuple(notes))
+            figures["notes"] += (f"{told}, as the file says: {found['summary']}",)
+    return Report(**figures)  # without the rounds, which a lazy report holds
 
 
 def spectral_gap(matrix: MatrixLike | ScheduleLike, nodes: int | None = None) -> float:

@@ -248,7 +248,6 @@ class Report(Rates):
     def figures(self) -> dict[str, Any]:
         """Compute all figures, and return them by name; `notes` are complete afterwards."""
         found = {field.name: getattr(self, field.name) for field in fields(self)}  # type: ignore[arg-type]
-        vars(self).pop("_flows", None)  # as large as the schedule, and no longer needed
         return found | {"notes": self.notes}
 
     def having(self, **figures: Any) -> Self:
