@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from topokit import design
-from topokit.learned.placement import renumbered
+from topokit.learned.placement.renumbering import renumbered
 from topokit.schedule import Schedule
 
 NETWORK = ["--model-size", "100MB", "--links", "links.csv"]

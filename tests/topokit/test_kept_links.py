@@ -10,7 +10,7 @@ from topokit.designer import design
 from topokit.errors import InputError
 from topokit.kinds import Pairwise
 from topokit.learned import keep_links
-from topokit.learned.placement import renumbered
+from topokit.learned.placement.renumbering import renumbered
 from topokit.network import Host, Link, Network, round_seconds, without_hosts
 from topokit.network.names import node_names
 from topokit.schedule import Place, Schedule

@@ -11,7 +11,7 @@ import pytest
 from topokit.designer import design
 from topokit.graphs.edge_colouring import decompose
 from topokit.learned import Limits, greedy_edges, host_sequence, learn, learn_on_network, learn_sequence, place
-from topokit.learned.placement import renumbered
+from topokit.learned.placement.renumbering import renumbered
 from topokit.network import Network
 from topokit.search import local_search, unless_worse
 from topokit.weights.optimal import network_weights, optimal_weights, period_weights

@@ -107,8 +107,7 @@ class Comparison:
 
     def to_latex(self) -> str:
         """Return the table in LaTeX, for the package booktabs."""
-        columns, rows = self._over_seeds()
-        return to_latex([column.latex for column in columns], rows)
+        return to_latex(*self._over_seeds(latex=True))
 
     def to_pandas(self) -> Any:
         """Return the rows as a pandas DataFrame; `InputError` if pandas is not installed."""
@@ -119,23 +118,20 @@ class Comparison:
         return pandas.DataFrame(self.rows, columns=[column.key for column in self.columns])
 
     def __str__(self) -> str:
-        columns, rows = self._over_seeds()
-        return "\n".join(format_table([column.heading for column in columns], rows))
+        return "\n".join(format_table(*self._over_seeds()))
 
     def _repr_html_(self) -> str:
-        columns, rows = self._over_seeds()
-        return to_html([column.heading for column in columns], rows)
+        return to_html(*self._over_seeds())
 
-    def _over_seeds(self) -> tuple[list[Column], list[list[Cell]]]:
-        """Return the columns but the seed, and one row for the schedules that differ in nothing else."""
+    def _over_seeds(self, *, latex: bool = False) -> tuple[list[str], list[list[Cell]]]:
+        """Return the headings but the seed's, and one row for the schedules that differ in nothing else."""
         columns = [column for column in self.columns if column.key != "seed"]
         groups: dict[Any, list[dict[str, Cell]]] = {}
         for place, row in enumerate(self.rows):
             drawn = row.get("seed") is not None
             groups.setdefault((row["name"], row.get("nodes"), row.get("weights")) if drawn else place, []).append(row)
-        return columns, [
-            [_summary([row[column.key] for row in rows]) for column in columns] for rows in groups.values()
-        ]
+        table = [[_summary([row[column.key] for row in rows]) for column in columns] for rows in groups.values()]
+        return [column.latex if latex else column.heading for column in columns], table
 
 
 def _summary(cells: Sequence[Cell]) -> Cell:

@@ -279,7 +279,30 @@ class Report(Rates):
         >>> analyze(design("hypercube", 16)).to_dict()["rounds_to_shrink"]
         {'factor': 1000, 'worst_case': 14, 'simulated': 13, 'seed': 0}
         """
-        return _as_json(self.figures())
+        values = self.figures()
+        if (proof := values["exact_averaging"]) is not None:
+            values["exact_averaging"] = {"status": proof.status, "rounds": proof.period, "sentence": proof.sentence()}
+            values["exact_averaging"] |= {"witness": proof.witness, "closed_form": proof.closed_form}
+        if (found := values["spectrum"]) is not None:
+            values["spectrum"] = {"method": found.method, **asdict(found.bounds)}
+            values["spectrum"] |= {"ends": found.ends, "sentence": found.sentence()}
+        values["push_pull"] = values["push_pull"] and values["push_pull"].to_dict()
+        prefix = "messages_"
+        values["messages"] = {key[len(prefix) :]: values.pop(key) for key in list(values) if key.startswith(prefix)}
+        values["rounds_to_shrink"] = {
+            "factor": FACTOR,
+            "worst_case": values.pop("worst_case_rounds"),
+            "simulated": values.pop("simulated_rounds"),
+            "seed": values.pop("seed"),
+        }
+        expectation = _plain(values.pop("expectation")) or {}
+        values["expected_contraction"] = expectation.get("value")
+        values |= {f"expectation_{key}": expectation.get(key) for key in ("method", "interval", "confidence")}
+        if (prediction := values.pop("prediction")) is not None:
+            values["prediction"] = prediction.to_dict()
+        for key in ("faults", "notes", "rounds", "eigenvalues"):  # the long lists last, where a reader can stop
+            values[key] = values.pop(key)
+        return {name: _plain(value) for name, value in values.items()}
 
     def __str__(self) -> str:
         return "\n".join([self.name, *(f"  {label:<24}{text}" for label, text in self.lines())])
@@ -334,34 +357,6 @@ def key_figures(r: Report) -> dict[str, str]:
     """Return the figures that a comparison would show, as headings and short texts, without those that do not exist."""
     cells = {column.heading: column.read(r) for column in columns() if not column.of_row}
     return {heading: show(value) for heading, value in cells.items() if value is not None}
-
-
-def _as_json(figures: Mapping[str, Any]) -> dict[str, Any]:
-    """Arrange the figures of a report as `Report.to_dict` describes."""
-    values = dict(figures)
-    if (proof := values["exact_averaging"]) is not None:
-        values["exact_averaging"] = {"status": proof.status, "rounds": proof.period, "sentence": proof.sentence()}
-        values["exact_averaging"] |= {"witness": proof.witness, "closed_form": proof.closed_form}
-    if (found := values["spectrum"]) is not None:
-        values["spectrum"] = {"method": found.method, **asdict(found.bounds)}
-        values["spectrum"] |= {"ends": found.ends, "sentence": found.sentence()}
-    values["push_pull"] = values["push_pull"] and values["push_pull"].to_dict()
-    prefix = "messages_"
-    values["messages"] = {key[len(prefix) :]: values.pop(key) for key in figures if key.startswith(prefix)}
-    values["rounds_to_shrink"] = {
-        "factor": FACTOR,
-        "worst_case": values.pop("worst_case_rounds"),
-        "simulated": values.pop("simulated_rounds"),
-        "seed": values.pop("seed"),
-    }
-    expectation = _plain(values.pop("expectation")) or {}
-    values["expected_contraction"] = expectation.get("value")
-    values |= {f"expectation_{key}": expectation.get(key) for key in ("method", "interval", "confidence")}
-    if (prediction := values.pop("prediction")) is not None:
-        values["prediction"] = prediction.to_dict()
-    for key in ("faults", "notes", "rounds", "eigenvalues"):  # the long lists last, where a reader can stop
-        values[key] = values.pop(key)
-    return {name: _plain(value) for name, value in values.items()}
 
 
 def _plain(value: Any) -> Any:

@@ -10,7 +10,8 @@ from topokit.learned.growth import fiedler_upper_bound, greedy_edges
 from topokit.learned.limits import Limits
 from topokit.learned.objectives import OBJECTIVES
 from topokit.learned.on_network import NetworkGraph, learn_on_network
-from topokit.learned.placement import KeptLinks, Placement, keep_links, place
+from topokit.learned.placement.kept_links import KeptLinks, keep_links
+from topokit.learned.placement.placement import Placement, place
 from topokit.learned.schedules import graph_schedule, sequence_schedule
 from topokit.learned.sequences.host_sequences import host_sequence
 from topokit.learned.sequences.learned_sequence import LearnedSequence

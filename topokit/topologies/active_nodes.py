@@ -126,10 +126,8 @@ class ActiveNodes:
         then = "" if self.plan.alone is None else f", then {self.plan.alone}"
         lines.append(("search", f"{together} at once{then}; of these {self.candidate} has the lowest bound"))
         if self.left_out:
-            first, last = self.left_out[0], self.left_out[-1]
-            lines.append(
-                ("note", f"{count(len(self.left_out), 'number')} from {first} to {last} left out: too long to compute")
-            )
+            which = f"{count(len(self.left_out), 'number')} from {self.left_out[0]} to {self.left_out[-1]}"
+            lines.append(("note", f"{which} left out: too long to compute"))
         return lines
 
 
@@ -221,9 +219,8 @@ def optimal_active_nodes(
     )
     best = -1 if counts[-1] == nodes and bounds[-1] <= EQUAL * bounds.min() else int(bounds.argmin())
     growth, rate = GROWTHS.get(TOPOLOGIES.resolve(inner)[0].name, (None, None))
-    exists = set(counts.tolist())
-    plan = CandidatePlan(tuple(k for k in search_plan(nodes) if k in exists), nodes if nodes in exists else None)
-    candidates = [*plan.together, *([nodes] if nodes in exists else [])]
+    bound_of = dict(zip(counts.tolist(), bounds.tolist(), strict=True))
+    plan = CandidatePlan(tuple(k for k in search_plan(nodes) if k in bound_of), nodes if nodes in bound_of else None)
     return ActiveNodes(
         active=int(counts[best]),
         bound=float(bounds[best]),
@@ -238,7 +235,7 @@ def optimal_active_nodes(
         growth=growth,
         rate=rate,
         plan=plan,
-        candidate=min(candidates, key=lambda k: float(bounds[np.searchsorted(counts, k)])),
+        candidate=min((*plan.together, nodes), key=lambda k: bound_of.get(k, inf)),
     )
 
 

@@ -12,7 +12,7 @@ import numpy as np
 
 from topokit.errors import GraphError, InputError
 from topokit.kinds.draws import Words
-from topokit.matrix import FloatArray, IntArray, MixingMatrix
+from topokit.matrix import MixingMatrix
 from topokit.registry import Promise, topology
 from topokit.topologies.common import circulant
 
@@ -133,7 +133,10 @@ def _best_of(nodes: int, shifts: int, tries: int, seed: int, *, mirrored: bool) 
         # Self weights are positive, so that a circulant graph is aperiodic; it is connected if nothing divides all.
         if gcd(nodes, *np.flatnonzero(hits).tolist()) > 1:
             continue
-        norm = _norm(hits)
+        # W is circulant: its eigenvalues are the Fourier transform of its first row.
+        row = hits * ((nodes - 1) / (nodes * hits.sum()))
+        row[0] = 1 / nodes
+        norm = float(np.abs(np.fft.rfft(row)[1:]).max())
         if norm < least - ROUNDING:
             best, least = hits, norm
     if best is None:
@@ -145,11 +148,3 @@ def _best_of(nodes: int, shifts: int, tries: int, seed: int, *, mirrored: bool) 
     total = int(best.sum())
     weights = [total, *(best[distances] * (nodes - 1))]
     return circulant(nodes, [0, *distances], weights, nodes * total)
-
-
-def _norm(hits: IntArray) -> float:
-    """||W - J||_2 of the circulant matrix in which the peer at distance u was hit ``hits[u]`` times."""
-    nodes = hits.size
-    row: FloatArray = hits * ((nodes - 1) / (nodes * hits.sum()))
-    row[0] = 1 / nodes
-    return float(np.abs(np.fft.rfft(row)[1:]).max())

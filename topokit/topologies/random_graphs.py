@@ -13,10 +13,9 @@ from typing import Any
 
 import networkx as nx
 import numpy as np
-from scipy.sparse.csgraph import connected_components
 
 from topokit.errors import GraphError, InputError
-from topokit.graphs.adjacency import adjacency_of_edges, sorted_edges
+from topokit.graphs.adjacency import adjacency_of_edges, reached_from, sorted_edges
 from topokit.matrix import IntArray
 from topokit.registry import Promise, graph_topology
 from topokit.topologies.common import complete_edges, edges_of
@@ -81,8 +80,7 @@ def _first_connected(
     rng = np.random.default_rng(seed)
     for _ in range(MAX_DRAWS):
         edges = draw(rng)
-        pieces, _ = connected_components(adjacency_of_edges(nodes, edges), directed=False)
-        if pieces == 1:
+        if reached_from(adjacency_of_edges(nodes, edges), 0).all():
             return edges
     raise GraphError(f"none of {MAX_DRAWS} random graphs of {nodes} nodes with {what} was connected{remedy}")
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Sequence
-from fractions import Fraction
 from typing import Any
 
 from topokit.errors import InputError
@@ -57,7 +56,7 @@ def _no_teleportation(nodes: int, active: Sequence[int] | None = None, inner: st
 
 def _rounds(active: int, inner: str, seed: int) -> tuple[MixingMatrix, ...]:
     if active == 1:
-        return (MixingMatrix.from_fractions(1, [0], [0], [Fraction(1)]),)
+        return (MixingMatrix.from_quotients(1, [0], [0], 1, 1),)
     return underlying_rounds(active, inner, seed)
 
 

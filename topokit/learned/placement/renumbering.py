@@ -11,7 +11,7 @@ from numpy.typing import ArrayLike
 
 from topokit.errors import InputError
 from topokit.kinds import Cyclic, Kind, Matchings, Pairwise, Sampled
-from topokit.matrix import IntArray, MixingMatrix
+from topokit.matrix import IntArray
 from topokit.schedule import Place, Schedule
 from topokit.weights.optimal.certificate import Certificate
 from topokit.weights.optimal.recheck import KEY
@@ -36,7 +36,8 @@ def renumbered(schedule: Schedule, permutation: ArrayLike, *, placement: Iterabl
     new = np.asarray(permutation, dtype=np.int64)
     require_renumberable(schedule)
     order = np.argsort(new)
-    rule = _rule(schedule.rule, new)
+    moved = (new != np.arange(new.size)).any()
+    rule = _rule(schedule.rule, new) if moved else schedule.rule
     provenance = dict(schedule.provenance) | {"order": order.tolist(), "of": schedule.content_hash}
     if schedule.labels is not None:
         provenance["labels"] = [schedule.labels[k] for k in order.tolist()]
@@ -46,7 +47,7 @@ def renumbered(schedule: Schedule, permutation: ArrayLike, *, placement: Iterabl
     if placement is None and schedule.placement is not None:
         placement = [replace(place, node=int(new[place.node])) for place in schedule.placement]
     filtered = isinstance(schedule.rule, Cyclic | Sampled) and any(W.filter for W in schedule.rule.rounds)
-    claims = None if filtered and (new != np.arange(new.size)).any() else schedule.claims
+    claims = None if filtered and moved else schedule.claims
     return Schedule.of(rule, provenance=provenance, claims=claims, placement=placement)
 
 
@@ -68,28 +69,19 @@ def require_renumberable(schedule: Schedule) -> None:
 
 
 def _rule(rule: Kind, new: IntArray) -> Kind:
-    result: Kind
     if isinstance(rule, Cyclic):
         rows = np.concatenate([new + copy * rule.nodes for copy in range(rule.copies)])
-        result = Cyclic([_round(W, rows) for W in rule.rounds], copies=rule.copies, mixing=rule.mixing)
-    elif isinstance(rule, Sampled):
-        result = Sampled([_round(W, new) for W in rule.rounds], rule.probabilities, rule.seed, rule.mixing)
-    elif isinstance(rule, Matchings):
+        rounds = [W.between(W.nodes, rows[W.target], rows[W.source]) for W in rule.rounds]
+        return Cyclic(rounds, copies=rule.copies, mixing=rule.mixing)
+    if isinstance(rule, Sampled):
+        rounds = [W.between(W.nodes, new[W.target], new[W.source]) for W in rule.rounds]
+        return Sampled(rounds, rule.probabilities, rule.seed, rule.mixing)
+    if isinstance(rule, Matchings):
         # Edges stay in their order, by which they are drawn.
         matchings = [new[edges].tolist() for edges in rule.matchings]
-        result = Matchings(rule.nodes, matchings, rule.probabilities, rule.weight, rule.seed)
-    else:
-        assert isinstance(rule, Pairwise)
-        result = Pairwise(rule.nodes, new[rule.edges].tolist(), rule.rates, rule.seed)
-    if rule.remarks:
-        result.remarks = rule.remarks
-    return result
-
-
-def _round(W: MixingMatrix, new: IntArray) -> MixingMatrix:
-    if np.array_equal(new, np.arange(new.size)):
-        return W
-    return W.between(W.nodes, new[W.target], new[W.source])
+        return Matchings(rule.nodes, matchings, rule.probabilities, rule.weight, rule.seed)
+    assert isinstance(rule, Pairwise)
+    return Pairwise(rule.nodes, new[rule.edges].tolist(), rule.rates, rule.seed)
 
 
 def _certificate(nodes: int, content: dict[str, Any], new: IntArray) -> dict[str, Any]:

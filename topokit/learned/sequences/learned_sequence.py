@@ -10,8 +10,9 @@ from typing import Any
 import numpy as np
 
 from topokit.convergence.averaging import prove_exact_averaging
-from topokit.errors import InputError, count
+from topokit.errors import count
 from topokit.matrix import MixingMatrix
+from topokit.matrix.factors import floor_log
 from topokit.network.cost import round_seconds
 from topokit.network.model import Network
 from topokit.network.prediction import consensus_seconds
@@ -129,19 +130,14 @@ def _rank(found: LearnedSequence) -> tuple[float, float, int]:
 
 
 def least_rounds(nodes: int, degree: int, *, directed: bool = False) -> int:
-    """Bound the rounds of exact averaging with so many exchanges a node and round from below.
+    """Bound from below the rounds in which two or more nodes average exactly, with so many peers a node and round.
 
     A round multiplies the values that a node has heard of by k + 1 at most, so that ceil(log_(k+1) n) are needed. In
     pairs of an odd number of nodes somebody pauses in every round, and it takes one more (Knödel, "New gossips and
     telephones", Discrete Mathematics 13, 1975); not so where nodes may receive from one peer and send to another.
     """
-    if nodes < 1 or degree < 1:
-        raise InputError(f"expected at least one node and a degree of at least 1, got {nodes} and {degree}")
-    rounds, reached = 0, 1
-    while reached < nodes:
-        reached *= degree + 1
-        rounds += 1
-    return rounds + (degree == 1 and not directed and nodes % 2 == 1 and nodes > 1)
+    pause = degree == 1 and not directed and nodes % 2 == 1
+    return floor_log(nodes - 1, degree + 1) + 1 + pause
 
 
 def sequence_seconds(rounds: tuple[MixingMatrix, ...], network: Network, message_bytes: str | float) -> float:

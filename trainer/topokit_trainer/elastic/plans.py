@@ -8,7 +8,7 @@ from functools import cache
 
 from topokit.designer import as_schedule, design
 from topokit.errors import GraphError, InputError, LinkError
-from topokit.learned.placement import place
+from topokit.learned import place
 from topokit.network import Network, without_hosts
 from topokit.registry import TOPOLOGIES
 from topokit.schedule import Schedule
