@@ -14,10 +14,10 @@ NODES = 8
 
 
 def sparse_matrix(rows, density, seed):
-    """Any weights, also negative ones, whose rows and columns sum to nothing in particular."""
+    """Any weights, also negative ones, whose rows and columns sum to nothing in particular; zeros are stored."""
     rng = np.random.default_rng(seed)
-    entries = rng.standard_normal((rows, rows)) * (rng.random((rows, rows)) < density)
-    return MixingMatrix.from_matrix(entries + np.diag(rng.standard_normal(rows)))
+    entries = rng.standard_normal((rows, rows)) * (rng.random((rows, rows)) < density + np.eye(rows))
+    return MixingMatrix.from_entries(rows, *np.divmod(np.arange(rows**2), rows), entries.ravel())
 
 
 CASES = [  # and the number of copies that their rows are of
@@ -44,7 +44,7 @@ def test_ranks_compute_the_product_from_what_they_send(size, dtype):
             for peer, there in received:
                 assert there.tolist() == plans[peer].route.sends[rank].tolist()
                 arriving += rows[peer][there].tolist()
-            assert len(set(arriving)) == len(arriving), "a row travels once"
+            assert sorted(arriving) == sorted({*matrix.to_dense()[rows[rank]].nonzero()[1]} - {*rows[rank]})
             own = x[rows[rank]]
             plan.mix_(own, x[arriving])
             mixed[rows[rank]] = own

@@ -17,11 +17,11 @@ import numpy as np
 from topokit.errors import InputError
 from topokit.kinds import Matchings
 from topokit.kinds.kind import pair_averages
-from topokit.matrix import FloatArray, IntArray, MixingMatrix
+from topokit.matrix import IntArray, MixingMatrix
 from topokit.schedule import Schedule
 from topokit.spectral import is_symmetric
 from topokit_trainer.gossip.mixing import MixingOperator
-from topokit_trainer.gossip.rounds import Route, route_rows
+from topokit_trainer.gossip.rounds import Route, off_diagonal, route_rows
 from topokit_trainer.ranks.world import World
 
 
@@ -35,14 +35,9 @@ class Channels:
         open_in = np.stack([np.isin(self.edges, part) for part in parts])
         when = np.unique(np.packbits(open_in, axis=0), axis=1, return_inverse=True)[1].reshape(-1)
         # Channels of a sender are numbered in the order in which they first open.
-        first = open_in.argmax(axis=0)
-        sender = self.edges % n
-        order = np.lexsort((when, first, sender))
-        new_sender = np.diff(sender[order], prepend=-1) != 0
-        new_channel = new_sender | (np.diff(when[order], prepend=-1) != 0)
-        opened = np.cumsum(new_channel) - 1
-        self._channel = np.empty_like(self.edges)
-        self._channel[order] = opened - np.maximum.accumulate(np.where(new_sender, opened, 0))
+        first, sender = open_in.argmax(axis=0), self.edges % n
+        channels, number = np.unique(np.stack((sender, first, when)), axis=1, return_inverse=True)
+        self._channel = number.reshape(-1) - np.searchsorted(channels[0], sender)
         self.count = int(self._channel.max(initial=0)) + 1
 
     def of(self, receiver: IntArray, sender: IntArray) -> IntArray:
@@ -106,7 +101,7 @@ class ChannelPlans:
         return node // self._share, self.channels.of(receiver, node) * self._share + node % self._share
 
     def _round(self, place: int) -> ChannelRound:
-        receiver, sender, weight = _nonzero_edges(self._schedule.round(place))
+        receiver, sender, weight = off_diagonal(self._schedule.round(place))
         (arrives, own), (leaves, row) = self._place_of(receiver, sender), self._place_of(sender, receiver)
         order = np.lexsort((sender, row // self._share, own))  # neighbours by channel and then by node
         arrives, own, leaves, row = (part[order] for part in (arrives, own, leaves, row))
@@ -179,14 +174,9 @@ def _edge_groups(schedule: Schedule) -> Sequence[MixingMatrix]:
     return rule.connections() or ()
 
 
-def _nonzero_edges(matrix: MixingMatrix) -> tuple[IntArray, IntArray, FloatArray]:
-    apart = (matrix.target != matrix.source) & (matrix.weight != 0)
-    return matrix.target[apart], matrix.source[apart], matrix.weight[apart]
-
-
 def _numbered_edges(schedule: Schedule) -> list[IntArray]:
     """Return the edges of each group, as receiver * n + sender."""
-    groups = map(_nonzero_edges, _edge_groups(schedule))
+    groups = map(off_diagonal, _edge_groups(schedule))
     return [target * schedule.nodes + source for target, source, _ in groups]
 
 

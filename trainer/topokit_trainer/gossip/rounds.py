@@ -98,8 +98,8 @@ def plan_round(matrix: MixingMatrix, rank: int, size: int, copies: int = 1) -> R
 
 
 def off_diagonal(matrix: MixingMatrix) -> tuple[IntArray, IntArray, FloatArray]:
-    """Return targets, sources and weights of the entries between different nodes."""
-    apart = matrix.target != matrix.source
+    """Return targets, sources and weights of the nonzero entries between different nodes."""
+    apart = (matrix.target != matrix.source) & (matrix.weight != 0)
     return matrix.target[apart], matrix.source[apart], matrix.weight[apart]
 
 
