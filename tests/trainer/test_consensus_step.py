@@ -93,14 +93,14 @@ def test_where_less_of_the_model_is_said_the_step_is_smaller(monkeypatch):
 
 
 def test_large_models_are_tried_small():
-    shapes = [torch.Size(shape) for shape in ((1000, 2000), (1000,), (64, 32, 3, 3), (2, 4), (1,), ())]
+    shapes = [torch.Size(shape) for shape in ((), (1,), (2, 4), (1000,), (64, 32, 3, 3), (1000, 2000))]
     pieces = _smaller(shapes, 10_000)
     assert [piece.columns.start for piece in pieces] == [0, *(piece.columns.stop for piece in pieces[:-1])]
     assert all(piece.columns.stop - piece.columns.start == piece.shape.numel() > 0 for piece in pieces)
     assert 8_000 < pieces[-1].columns.stop < 11_000
-    assert [len(piece.shape) for piece in pieces] == [2, 1, 2, 2, 1, 0]
-    assert pieces[0].shape[1] / pieces[0].shape[0] == pytest.approx(2, rel=0.05)
-    assert [piece.shape for piece in _smaller(shapes[3:], 10_000)] == shapes[3:]
+    assert [len(piece.shape) for piece in pieces] == [0, 1, 2, 1, 2, 2]
+    assert pieces[-1].shape[1] / pieces[-1].shape[0] == pytest.approx(2, rel=0.05)
+    assert [piece.shape for piece in _smaller(shapes[:3], 10_000)] == shapes[:3]
 
 
 def find_apart(folder, stop):

@@ -41,7 +41,7 @@ class CallbackMixer(GossipMixer):
             if state["outer"] is not None:
                 state["outer"]["rounds"] = rounds
             self.load_state_dict({**state, "steps": steps, "rounds": rounds})
-        self._own: ExitStack | None = None
+        self._average = ExitStack()
         self._waited, self._sent = 0.0, 0
 
     def mix(self, *, measure: bool = False) -> Round:
@@ -66,15 +66,12 @@ class CallbackMixer(GossipMixer):
 
     def show_average(self) -> None:
         """Make the model the mean of all ranks' models, until `show_own`; all ranks call this together."""
-        if self._own is None:
-            self._own = ExitStack()
-            self._own.enter_context(self.averaged())
+        if not self._averaged:
+            self._average.enter_context(self.averaged())
 
     def show_own(self) -> None:
         """Make the model this rank's own again, if it is not."""
-        if self._own is not None:
-            self._own.close()
-            self._own = None
+        self._average.close()
 
     @torch.no_grad()
     def keep_average(self) -> None:

@@ -26,6 +26,7 @@ from topokit.spectral import slem
 from topokit_trainer.gossip.channels import ChannelPlans, require_channels
 from topokit_trainer.gossip.compression import Codec, CompressorFactory, make_compressor
 from topokit_trainer.gossip.compression.codec import Key, Piece
+from topokit_trainer.gossip.compression.low_rank import as_matrix
 from topokit_trainer.gossip.engine import Changes, RoundEngine
 from topokit_trainer.gossip.exchange import Exchange
 from topokit_trainer.gossip.finite import finite_rows, rows_or
@@ -178,14 +179,12 @@ def _distance(x: Tensor) -> float:
 
 
 def _smaller(shapes: Sequence[torch.Size], room: int) -> list[Piece]:
-    """Shrink the largest tensors, all sides by one factor, until all fit; put them side by side in one stack."""
-    flat = [shape if len(shape) < 2 else torch.Size((shape[0], shape[1:].numel())) for shape in shapes]
-    rooms, left = [0] * len(flat), room
-    for done, number in enumerate(sorted(range(len(flat)), key=lambda number: flat[number].numel())):
-        rooms[number] = min(flat[number].numel(), left // (len(flat) - done))
-        left -= rooms[number]
+    """Shrink tensors, the smallest first and all sides by one factor, to equal parts of the room that is left."""
     pieces, start = [], 0
-    for shape, numbers in zip(flat, rooms, strict=True):
+    for done, whole in enumerate(shapes):
+        shape = whole if len(whole) < 2 else torch.Size(as_matrix(whole))
+        numbers = min(shape.numel(), room // (len(shapes) - done))
+        room -= numbers
         factor = (numbers / shape.numel()) ** (1 / max(len(shape), 1))
         fewer = torch.Size(max(round(side * factor), min(side, 4)) for side in shape)
         pieces.append(Piece(0, slice(start, start + fewer.numel()), fewer, torch.float32))
