@@ -175,10 +175,9 @@ def replacing(path: str | Path) -> Iterator[BinaryIO]:
                 file.flush()
                 os.fsync(file.fileno())
             os.replace(temporary, final)
-        except BaseException:
+        finally:
             with suppress(OSError):
                 temporary.unlink()
-            raise
     except (OSError, RuntimeError) as error:
         cause = error if isinstance(error, OSError) else error.__context__
         if not isinstance(cause, OSError):  # `torch.save` puts an error of its own before that of a full disk

@@ -11,13 +11,13 @@ from scipy.special import betainc
 from topokit import topologies as graphs
 from topokit.convergence.proofs.numerical import run_contraction
 from topokit.errors import ConvergenceError, InputError
+from topokit.graphs.adjacency import as_csr
 from topokit.matrix import MixingMatrix
 from topokit.spectral import beta, fiedler_value, laplacians, one_matrix, periods, slem, spectral_gap, spectrum
 from topokit.spectral.bounds import Interval
 from topokit.spectral.groups import group_shape
 from topokit.spectral.lanczos import Goal, lanczos
 from topokit.spectral.periods import centred, eigenvalues, iterative_norm, period_product
-from topokit.spectral.sparse_forms import as_csr
 from topokit.topologies import one_peer_exponential, one_peer_hypercube
 from topokit.weights import max_degree_weights, metropolis_hastings_weights, uniform_weights
 
@@ -162,10 +162,10 @@ def test_a_weak_link_between_expanders(monkeypatch):
 
 def test_what_is_said():
     W = metropolis_hastings_weights(nx.random_regular_graph(4, 3000, seed=0))
-    said = spectrum(W, tolerance=0.01).sentence()
+    said = spectrum(W, tolerance=0.01, failure=1e-200).sentence()  # whose square is 0 in floating point
     assert said.startswith("SLEM 0.8")
     assert "below by a Rayleigh quotient, above by a random start (" in said
-    assert said.endswith("with a failure probability of 1e-06")
+    assert said.endswith("with a failure probability of 1e-200")
     result = spectrum(W, max_seconds=1e-9)
     assert "wider than the 0.001 asked for" in result.reason
     assert result.reason in result.sentence()

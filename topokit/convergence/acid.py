@@ -21,7 +21,7 @@ from scipy import sparse
 from scipy.linalg import lapack
 
 from topokit.errors import ConvergenceError, GraphError, InputError
-from topokit.graphs.adjacency import weighted_laplacian
+from topokit.graphs.adjacency import as_csr, weighted_laplacian
 from topokit.graphs.messages import require_connected
 from topokit.kinds import Cyclic, Kind, Matchings, Pairwise, Sampled
 from topokit.kinds.kind import HasRule, number
@@ -29,7 +29,6 @@ from topokit.matrix import FloatArray, Graph, IntArray, MixingMatrix
 from topokit.spectral.groups import group_shape, laplacian_modes
 from topokit.spectral.lanczos import Goal
 from topokit.spectral.laplacians import laplacian_of, off_diagonal, weighted_connectivity
-from topokit.spectral.sparse_forms import as_csr
 
 __all__ = ["AcidConstants", "acid_constants", "acid_constants_of", "natural_rates"]
 

@@ -17,7 +17,7 @@ import numpy as np
 from scipy import sparse
 
 from topokit.errors import ConvergenceError
-from topokit.graphs.adjacency import weighted_laplacian
+from topokit.graphs.adjacency import as_csr, weighted_laplacian
 from topokit.kinds import Cyclic, Drawn, Kind, Matchings, Pairwise, Sampled, Teleport
 from topokit.kinds.samplers import peer_weight
 from topokit.matrix import FloatArray, IntArray
@@ -25,7 +25,6 @@ from topokit.spectral import DENSE_LIMIT
 from topokit.spectral.lanczos import Goal
 from topokit.spectral.laplacians import weighted_connectivity
 from topokit.spectral.periods import squared_symbols
-from topokit.spectral.sparse_forms import as_csr
 
 GOAL = Goal(tolerance=1e-9, failure=1e-9, max_seconds=10.0)  # of an iterative eigenvalue
 MAX_WIDTH = 1e-6  # width of its bounds, relative to its distance from 1, beyond which no value is returned

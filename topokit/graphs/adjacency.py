@@ -9,8 +9,8 @@ import numpy as np
 from scipy import sparse
 from scipy.sparse import csgraph
 
-from topokit.errors import GraphError
-from topokit.matrix import BoolArray, FloatArray, Graph, IntArray
+from topokit.errors import GraphError, InputError
+from topokit.matrix import BoolArray, FloatArray, Graph, IntArray, MatrixLike, MixingMatrix
 
 GraphLike: TypeAlias = "Graph | sparse.sparray | sparse.spmatrix"
 
@@ -49,14 +49,28 @@ def pattern_of(graph: sparse.sparray | sparse.spmatrix) -> sparse.csr_array:
     return sparse.csr_array(matrix != 0, dtype=np.int64)
 
 
+def as_csr(matrix: MatrixLike) -> sparse.csr_array:
+    """Return W with sorted rows, without zeros, as float64 with 32-bit indices, which halve the memory traffic."""
+    if isinstance(matrix, MixingMatrix):
+        W = matrix.to_csr()
+    else:
+        entries: Any = matrix if sparse.issparse(matrix) else np.asarray(matrix)
+        if entries.dtype.kind not in "buif" or entries.ndim != 2 or not entries.shape[0]:
+            raise InputError(
+                f"a mixing matrix is a square array of real numbers, got shape {entries.shape} of {entries.dtype}"
+            )
+        W = sparse.csr_array(entries, dtype=np.float64, copy=True)
+        if W.shape[0] != W.shape[1] or not np.isfinite(W.data).all():
+            return MixingMatrix.from_matrix(matrix).to_csr()  # which says what is wrong, and where
+        W.sum_duplicates()
+    W.eliminate_zeros()
+    return sparse.csr_array((W.data, W.indices.astype(np.int32), W.indptr.astype(np.int32)), shape=W.shape)
+
+
 def asymmetric_pair(pattern: sparse.csr_array) -> tuple[int, int] | None:
     """Find the first edge u -> v of a pattern without an edge v -> u."""
-    difference = (pattern - pattern.T.tocsr()).tocoo()
-    single = np.flatnonzero(difference.data > 0)
-    if not single.size:
-        return None
-    u, v = (int(ends[single[0]]) for ends in difference.coords)
-    return u, v
+    u, v = (pattern > pattern.T).nonzero()
+    return (int(u[0]), int(v[0])) if u.size else None
 
 
 def reached_from(adjacency: sparse.csr_array, node: int) -> BoolArray:

@@ -130,14 +130,11 @@ class _Draft:
         if matrix.dtype.kind not in "bifu":
             raise GraphError(f"an adjacency matrix holds real numbers, this one {matrix.dtype}")
         csr = sparse.csr_array(matrix).astype(np.float64)
-        csr.sum_duplicates()
-        csr.eliminate_zeros()
-        self.directed = bool(np.abs((csr - csr.T).data).max(initial=0) > 0)
+        sources, targets, weights = sparse.find(csr)
+        self.directed, weighted = bool((csr - csr.T).count_nonzero()), bool((weights != 1).any())
         names = range(csr.shape[0]) if names is None else names
         self.nodes.update((name, {}) for name in names)
-        coo = csr.tocoo()
-        weighted = bool((coo.data != 1).any())
-        for u, v, weight in zip(*(entries.tolist() for entries in (*coo.coords, coo.data)), strict=True):
+        for u, v, weight in zip(sources.tolist(), targets.tolist(), weights.tolist(), strict=True):
             if self.directed or u <= v:
                 place = f"entry ({names[u]}, {names[v]})"
                 self.add_edge(names[u], names[v], place, {"weight": weight} if weighted else {})

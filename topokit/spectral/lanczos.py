@@ -10,7 +10,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from itertools import islice
-from math import exp, log, pi
+from math import exp, hypot, log, pi, sqrt
 from typing import NamedTuple
 
 import numpy as np
@@ -51,15 +51,15 @@ def lanczos(apply: Apply, nodes: int, within: Interval, too_wide: TooWide, work:
     """
     deadline = time.perf_counter() + goal.max_seconds
     # A component of a random unit vector is below t with a probability of at most t sqrt(2 n / pi).
-    mass = (goal.failure / 2) ** 2 * pi / (2 * nodes)
+    component = goal.failure / 2 * sqrt(pi / (2 * nodes))
     coefficients = _coefficients(apply, nodes, goal.seed)
     steps: list[tuple[float, float, float]] = []
     while more := list(islice(coefficients, max(8, len(steps) // 8))):
         steps += more
         alpha, beta, norms = np.array(steps).T
         rounding = EPS * float(norms[-1])
-        high = _largest(alpha, beta, within.upper, mass, 10 * rounding)
-        mirrored = _largest(-alpha, beta, -within.lower, mass, 10 * rounding)
+        high = _largest(alpha, beta, within.upper, component, 10 * rounding)
+        mirrored = _largest(-alpha, beta, -within.lower, component, 10 * rounding)
         low = Interval(-mirrored.upper, -mirrored.lower)
         tolerance = 1e-12 if len(steps) * work < FREE_WORK else goal.tolerance
         if not too_wide(low, high, tolerance) or time.perf_counter() >= deadline:
@@ -90,25 +90,25 @@ def _coefficients(apply: Apply, nodes: int, seed: int) -> Iterator[tuple[float, 
         before, v, coupling = v, w, beta
 
 
-def _largest(diagonal: FloatArray, off_diagonal: FloatArray, limit: float, mass: float, floor: float) -> Interval:
+def _largest(diagonal: FloatArray, off_diagonal: FloatArray, limit: float, least: float, floor: float) -> Interval:
     """Bound the largest eigenvalue by its Ritz value, and by the orthogonal polynomials of the start's measure.
 
     Let p_0, ..., p_k be the orthonormal polynomials, whose recurrence the iteration finds. The mass of the start at an
     eigenvalue x is at most 1 / sum_j p_j(x)^2 (the Christoffel function), which falls beyond the largest Ritz value.
-    With a mass of at least `mass`, x is at most where both are equal; it is searched from `floor` beyond the
-    Ritz value up to `limit`. Van Dorsselaer, Hochstenbach and van der Vorst (SIAM J. Matrix Anal. Appl. 22(3), 2000)
-    use the last polynomial alone; the sum of squares is sharper.
+    With a component of `least` or more, x is at most where that equals its square; it is searched from `floor` beyond
+    the Ritz value up to `limit`. Van Dorsselaer, Hochstenbach and van der Vorst (SIAM J. Matrix Anal. Appl. 22(3),
+    2000) use the last polynomial alone; the sum of squares is sharper.
     """
     last = diagonal.size - 1
     ritz = float(eigvalsh_tridiagonal(diagonal, off_diagonal[:-1], select="i", select_range=(last, last))[0])
     steps = list(zip(diagonal.tolist(), off_diagonal.tolist(), strict=True))
 
     def excluded(point: float) -> bool:
-        before, value, total, coupling = 0.0, 1.0, 1.0, 0.0
+        before, value, norm, coupling = 0.0, 1.0, 1.0, 0.0
         for alpha, beta in steps:
             before, value, coupling = value, ((point - alpha) * value - coupling * before) / beta, beta
-            total += value * value
-            if total * mass > 1:
+            norm = hypot(norm, value)  # squares would overflow where the failure probability is tiny
+            if norm * least > 1:
                 return True
         return False
 

@@ -17,12 +17,11 @@ from scipy.sparse.csgraph import connected_components, reverse_cuthill_mckee
 from scipy.sparse.linalg import splu
 
 from topokit.errors import ConvergenceError, InputError
-from topokit.graphs.adjacency import GraphLike, asymmetric_pair, pattern_of
+from topokit.graphs.adjacency import GraphLike, as_csr, asymmetric_pair, pattern_of
 from topokit.matrix import EPS, FloatArray
 from topokit.spectral.bounds import DENSE_LIMIT, FAILURE, MAX_SECONDS, TOLERANCE, Interval
 from topokit.spectral.groups import group_shape, laplacian_modes
 from topokit.spectral.lanczos import Ends, Goal, TooWide, lanczos
-from topokit.spectral.sparse_forms import absolute_sums, as_csr
 
 SEPARATOR = 4.0  # bandwidth of matrices that are factorised, relative to that of a square grid
 
@@ -141,7 +140,7 @@ def _bounds(weights: sparse.csr_array, goal: Goal, *, both: bool) -> LaplacianBo
         values = np.linalg.eigvalsh(laplacian_of(weights).toarray())[1:]
         method, error = "dense", nodes * EPS * max(float(values[-1]), 1.0)
     else:
-        floor = 128 * EPS * float(absolute_sums(weights).max())
+        floor = 128 * EPS * float(sparse.linalg.norm(weights, np.inf))
 
         def too_wide(low: Interval, high: Interval, tolerance: float) -> bool:
             return any(end.width > max(tolerance * end.lower, floor) for end in ((low, high) if both else (low,)))
@@ -155,7 +154,7 @@ def _bounds(weights: sparse.csr_array, goal: Goal, *, both: bool) -> LaplacianBo
 def laplacian_ends(weights: sparse.csr_array, too_wide: TooWide, goal: Goal) -> Ends:
     """Bound both ends of a weighted Laplacian's spectrum on the complement of the constant vector, by Lanczos."""
     deadline = time.perf_counter() + goal.max_seconds
-    L, nodes, radius = laplacian_of(weights), weights.shape[0], absolute_sums(weights)
+    L, nodes, radius = laplacian_of(weights), weights.shape[0], abs(weights) @ np.ones(weights.shape[0])
     degree, nonnegative = L.diagonal(), bool((weights.data >= 0).all())
     gershgorin = Interval(0.0 if nonnegative else float((degree - radius).min()), float((degree + radius).max()))
     known = None

@@ -19,12 +19,12 @@ from scipy import sparse
 from scipy.sparse.csgraph import connected_components
 
 from topokit.errors import ConvergenceError, InputError
+from topokit.graphs.adjacency import as_csr
 from topokit.matrix import EPS, FloatArray, MatrixLike, MixingMatrix
 from topokit.spectral.bounds import DENSE_LIMIT, FAILURE, MAX_SECONDS, TOLERANCE, Bounds, Interval, Spectrum
 from topokit.spectral.groups import group_shape, group_symbol, laplacian_modes
 from topokit.spectral.lanczos import Goal, lanczos
 from topokit.spectral.laplacians import laplacian_ends, off_diagonal
-from topokit.spectral.sparse_forms import absolute_sums, as_csr, asymmetry
 
 SUMS = 1e-9  # row and column sums that close to 1 are 1 up to rounding
 SYMMETRIC = 1e-12  # difference of entries that is taken for rounding
@@ -44,7 +44,8 @@ def is_symmetric(matrix: MatrixLike, tolerance: float = 1e-12) -> bool:
     >>> is_symmetric(np.array([[0.5, 0.5], [0.5, 0.5]]))
     True
     """
-    return asymmetry(as_csr(matrix))[0] <= tolerance
+    W = as_csr(matrix)
+    return bool(abs(W - W.T).max() <= tolerance)
 
 
 def is_normal(matrix: MatrixLike, tolerance: float = 1e-12) -> bool:
@@ -61,8 +62,8 @@ def is_normal(matrix: MatrixLike, tolerance: float = 1e-12) -> bool:
     probes = np.random.default_rng(0).uniform(-1, 1, (W.shape[0], 3))
     difference = np.abs(W @ (T @ probes) - T @ (W @ probes)).max()
     # Row sums of an absolute value: what entries within the tolerance, and rounding, can add up to.
-    size = float(absolute_sums(W).max() * absolute_sums(T).max())
-    return bool(difference <= tolerance * W.shape[0] + 100 * EPS * size) or asymmetry(W)[0] <= tolerance
+    size = sparse.linalg.norm(W, np.inf) * sparse.linalg.norm(W, 1)
+    return bool(difference <= tolerance * W.shape[0] + 100 * EPS * size) or is_symmetric(W, tolerance)
 
 
 def spectrum(
@@ -103,8 +104,8 @@ def spectrum(
 
 
 def _spectrum(W: sparse.csr_array, goal: Goal) -> Spectrum:
-    largest, apart = asymmetry(W)
-    symmetric = largest <= SYMMETRIC
+    skew = abs(W - W.T)
+    symmetric, apart = bool(skew.max() <= SYMMETRIC), float(skew.sum(axis=1).max())  # at least ||W - W^T||_2
     if (shape := group_shape(W)) is not None:
         return _by_symbol(W, shape, symmetric)
     ones = np.ones(W.shape[0])
@@ -239,7 +240,7 @@ def _by_laplacian(W: sparse.csr_array, error: float, goal: Goal) -> Spectrum:
 def _by_square(W: sparse.csr_array, normal: bool, error: float, goal: Goal) -> Spectrum:
     """Bound the largest eigenvalue of (W - J)^T (W - J), whose root is the norm."""
     T = sparse.csr_array(W.T)
-    most = sqrt(float(absolute_sums(W).max() * absolute_sums(T).max())) + (error > SUMS)
+    most = sqrt(sparse.linalg.norm(W, np.inf) * sparse.linalg.norm(W, 1)) + (error > SUMS)
     size = max(most, 1.0)
 
     def apply(x: FloatArray) -> FloatArray:

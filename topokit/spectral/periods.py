@@ -12,11 +12,11 @@ from scipy import sparse
 from scipy.sparse.linalg import ArpackError, LinearOperator, eigsh
 
 from topokit.errors import ConvergenceError, InputError
+from topokit.graphs.adjacency import as_csr
 from topokit.matrix import FloatArray, MixingMatrix
 from topokit.spectral.groups import group_shape, group_symbol
 from topokit.spectral.lanczos import Apply
 from topokit.spectral.one_matrix import is_normal, is_symmetric
-from topokit.spectral.sparse_forms import as_csr
 
 PRODUCT_LIMIT = 2000  # nodes up to which the product of a period is formed without being asked
 MAX_RESTARTS = 1000  # of ARPACK

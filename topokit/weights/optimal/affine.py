@@ -151,7 +151,5 @@ def group_sums(group: IntArray) -> sparse.csc_array:
 
 
 def _embedded(M: FloatArray, s: float) -> FloatArray:
-    n = len(M)
-    S = s * np.eye(2 * n)
-    S[:n, n:], S[n:, :n] = M, M.T
-    return S
+    diagonal = s * np.eye(len(M))
+    return np.block([[diagonal, M], [M.T, diagonal]])
