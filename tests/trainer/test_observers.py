@@ -58,3 +58,10 @@ def test_tensorboard_is_asked_for_where_it_cannot_be_had(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "tensorboard", None)
     with pytest.raises(InputError, match="install it with pip install tensorboard"):
         run(tmp_path, more={"tensorboard": True})
+
+
+@pytest.mark.parametrize(("algorithm", "local_steps"), [("allreduce", 1), ("dsgd", 6), ("dsgd", 7)])
+def test_a_run_says_that_nodes_never_average_only_where_it_is_so(algorithm, local_steps):
+    lines = []
+    run(None, report=lines.append, more={"algorithm": algorithm, "local_steps": local_steps})
+    assert any("nodes never average" in line for line in lines) == (local_steps > 6)

@@ -170,7 +170,8 @@ class Trainer:
         perturb(self.nodes, config)
         self.algorithm.prepare(self.nodes, self.progress.step)
         notes = assembly.notes
-        if not self.algorithm.rounds(config.steps) and schedule.nodes > 1 and config.algorithm not in ASYNCHRONOUS:
+        in_rounds = schedule.nodes > 1 and config.algorithm not in ASYNCHRONOUS  # others count theirs by an all-gather
+        if in_rounds and self.algorithm.local_steps > config.steps and not self.algorithm.rounds(config.steps):
             notes.append(f"nodes never average: --local-steps {config.local_steps} are more than --steps")
         notes += self.algorithm.notes()
         if saved and self.checkpoints:
