@@ -29,7 +29,6 @@ from topokit_trainer.specs import (
 
 __all__ = ["ASYNCHRONOUS", "TrainConfig", "add_arguments", "config_from_arguments"]
 
-
 ASYNCHRONOUS = tuple(name for name, facts in ALGORITHMS.items() if "clock" in facts.options)
 FEW = 5  # algorithms that the help names; `topokit list algorithms` tells the options of each
 

@@ -145,12 +145,11 @@ def search_active(
         metrics[name] = Trainer(part, settings, world, report=report, **parts).run().metrics
     if plan.everyone is None and world.rank == 0:
         say(f"note: {plan.inner} does not exist for all {plan.nodes} nodes, so that they were not all active at once")
-    found = world.first({name: rows[-1] for name, rows in metrics.items() if rows})
-    candidates = _candidates(plan, found)
+    candidates = _candidates(plan, metrics)
     best = min(candidates, key=lambda c: inf if c.loss is None else c.loss)
     if best.loss is None:
         raise TopokitError("no candidate ended with a finite loss: a lower --lr or --clip may help")
-    came_from = "everyone" if best.active == plan.nodes and "everyone" in found else "together"
+    came_from = "everyone" if best.active == plan.nodes and plan.everyone else "together"
     result = SearchResult(candidates, best, plan.schedule(best.active), metrics[came_from])
     if config.out and world.rank == 0:
         result.schedule.save(config.out / "schedule.json")
@@ -160,9 +159,9 @@ def search_active(
     return result
 
 
-def _candidates(plan: SearchPlan, found: dict[str, Metrics]) -> list[Candidate]:
-    teams = found["together"].get("teams") or {"k=1": found["together"]}
-    rows = {int(name.removeprefix("k=")): row for name, row in teams.items()}
-    if "everyone" in found:
-        rows.setdefault(plan.nodes, found["everyone"])
+def _candidates(plan: SearchPlan, metrics: dict[str, list[Metrics]]) -> list[Candidate]:
+    last = metrics["together"][-1]
+    rows = {int(name.removeprefix("k=")): row for name, row in last.get("teams", {"k=1": last}).items()}
+    if plan.everyone:
+        rows.setdefault(plan.nodes, metrics["everyone"][-1])
     return [Candidate(k, row["loss"], row["accuracy"], row["consensus_distance"]) for k, row in rows.items()]

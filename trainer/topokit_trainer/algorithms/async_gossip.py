@@ -40,7 +40,7 @@ from topokit.schedule import Schedule
 from topokit_trainer.algorithms.algorithm import Configured, refuse_closures
 from topokit_trainer.algorithms.pairwise.dynamics import Pair, dynamics_of
 from topokit_trainer.algorithms.pairwise.events import Clocks, Events, waves
-from topokit_trainer.algorithms.pairwise.row_optimizer import RowOptimizer, advance, row_optimizer
+from topokit_trainer.algorithms.pairwise.row_optimizer import advance, row_optimizer
 from topokit_trainer.gossip.outer import OuterStep
 from topokit_trainer.gossip.rounds import Route
 from topokit_trainer.local.optimizers import NodeOptimizer
@@ -94,7 +94,7 @@ class AsyncGossip(Configured):
                 else "Trainer simulates the clock; topokit_trainer.train and topokit train run --clock real"
             )
         self.nodes, stacks = nodes, nodes.parameters
-        nodes.optimizer = row_optimizer(nodes.stacks, nodes.optimizer)
+        self.optimizer = nodes.optimizer = row_optimizer(nodes.stacks, nodes.optimizer)
         rows = range(nodes.stacks.rows)
         leads, scales = [], torch.ones((len(rows), 1), dtype=torch.float64)
         if self.dynamics.accelerated:
@@ -181,7 +181,7 @@ class AsyncGossip(Configured):
 
     def _apply(self, nodes: Nodes, rows: list[int]) -> None:
         """Take the optimizer's step with the gradients in the stacks; the second copy keeps its lead."""
-        cast(RowOptimizer, nodes.optimizer).step_rows(rows)
+        self.optimizer.step_rows(rows)
         self.tally[rows, GRADIENTS] += 1
 
     @torch.no_grad()

@@ -56,10 +56,7 @@ class Ceca(Algorithm):
                 f"{schedule.name} is {schedule.kind} and {schedule.mixing}, with {copies} a node"
             )
         for t, matrix in enumerate(schedule.rounds):
-            if (fault := _uneven(matrix)) is not None:
-                raise InputError(
-                    f"{self.name} needs rounds that weight all nodes equally; in round {t} of {schedule.name}, {fault}"
-                )
+            _require_even(matrix, f"round {t} of {schedule.name}")
 
     def copies(self, schedule: Schedule) -> int:
         """Return the two copies of a node."""
@@ -96,16 +93,16 @@ def sent_copy(matrix: MixingMatrix) -> int:
     return int(set((matrix.source[travels] // n).tolist()) == {1})
 
 
-def _uneven(matrix: MixingMatrix) -> str | None:
-    """Say where a node counts more, or less, than node 0 in the mean of a copy."""
+def _require_even(matrix: MixingMatrix, where: str) -> None:
+    """Refuse a round in which a node counts more, or less, than node 0 in the mean of a copy."""
     n = matrix.nodes // 2
     place = matrix.target // n * matrix.nodes + matrix.source
     counts = np.bincount(place, weights=matrix.weight, minlength=4 * n).reshape(2, 2, n) / n
     off = np.argwhere(np.abs(counts - counts[:, :, :1]) > 1e-9 / n)  # of sums of weights, as for schedules
-    if not off.size:
-        return None
-    into, copy, node = off[0].tolist()
-    here, first = counts[into, copy, node], counts[into, copy, 0]
-    return (
-        f"copy {copy} of node {node} has a share of {here:.3g} in the mean of copies {into}, that of node 0 {first:.3g}"
-    )
+    if off.size:
+        into, copy, node = off[0].tolist()
+        here, first = counts[into, copy, node], counts[into, copy, 0]
+        raise InputError(
+            f"{Ceca.name} needs rounds that weight all nodes equally; in {where}, copy {copy} of node {node} has a "
+            f"share of {here:.3g} in the mean of copies {into}, that of node 0 {first:.3g}"
+        )

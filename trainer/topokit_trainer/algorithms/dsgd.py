@@ -25,10 +25,7 @@ DmSGD).
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import cast
-
-from torch import Tensor
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
@@ -89,17 +86,17 @@ class Dsgd(Configured):
         round_number = step // self.local_steps
         if step % self.local_steps == 0:
             if self.order == "cta":
-                nodes.mix(round_number, self._momentum(nodes))
+                self._mix(nodes, round_number)
             elif self.order == "awc":
                 self.under_way = nodes.start_mixing(round_number)
         nodes.descend(step)
         if (step + 1) % self.local_steps == 0:
             if self.order == "atc":
-                nodes.mix(round_number, self._momentum(nodes))
+                self._mix(nodes, round_number)
             self.finish()
 
-    def _momentum(self, nodes: Nodes) -> Sequence[Tensor]:
-        return momentum_buffers(nodes) if self.mixed else ()
+    def _mix(self, nodes: Nodes, round_number: int) -> None:
+        nodes.mix(round_number, momentum_buffers(nodes) if self.mixed else ())
 
     def at_rest(self, steps: int) -> bool:
         """Between the local steps of a round of AWC its messages are under way."""

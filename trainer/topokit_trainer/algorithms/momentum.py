@@ -66,14 +66,11 @@ class QuasiGlobalMomentum(Wrapper):
         self.base.step(nodes, step)
         self.rates = [total + rate for total, rate in zip(self.rates, rates, strict=True)]
         if (step + 1) % self.local_steps == 0:
-            self._learn(nodes, self.start)
+            start, betas = self.start, _setting(nodes, "momentum")
+            for m, x, now, eta, beta in zip(self.momentum, start, nodes.parameters, self.rates, betas, strict=True):
+                if eta > 0:
+                    m.mul_(beta).add_(x.sub_(now), alpha=(1 - beta) / eta)
             self.start = None
-
-    def _learn(self, nodes: Nodes, start: list[Tensor]) -> None:
-        betas = _setting(nodes, "momentum")
-        for m, x, now, eta, beta in zip(self.momentum, start, nodes.parameters, self.rates, betas, strict=True):
-            if eta > 0:
-                m.mul_(beta).add_(x.sub_(now), alpha=(1 - beta) / eta)
 
     def at_rest(self, steps: int) -> bool:
         """Between the local steps of a round, the way since its start is not known to a checkpoint."""

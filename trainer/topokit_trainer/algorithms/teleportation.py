@@ -22,7 +22,7 @@ from __future__ import annotations
 
 from functools import cache
 from math import lcm
-from typing import NamedTuple, cast
+from typing import cast
 
 import numpy as np
 import torch
@@ -36,7 +36,7 @@ from topokit.schedule import Schedule
 from topokit_trainer.algorithms.algorithm import LocalUpdates
 from topokit_trainer.gossip.exchange import with_received
 from topokit_trainer.gossip.mixing import MixingOperator
-from topokit_trainer.gossip.rounds import Plans, Route, off_diagonal, route_rows
+from topokit_trainer.gossip.rounds import Plans, off_diagonal, route_rows
 from topokit_trainer.local.optimizers import NodeOptimizer, StackedOptimizer
 from topokit_trainer.nodes import Nodes
 from topokit_trainer.record.evaluation import Averages
@@ -55,34 +55,26 @@ DECLARED = {
 }
 
 
-class Relocation(NamedTuple):
-    """What one rank does when tokens move."""
+class Relocation:
+    """What one rank does in a round, given each token's rank before and after; its tokens are in ascending order."""
 
-    tokens: IntArray  # on this rank afterwards, in the order of their rows
-    mixed: Route  # of values that are mixed
-    moved: Route  # of values that only move with their token
-    own: IntArray  # where each token's own values are by `mixed`: among the local rows, then the received ones
-    carried: IntArray  # the same by `moved`
-    operator: MixingOperator
-
-
-def _plan_relocation(matrix: MixingMatrix, before: IntArray, after: IntArray, rank: int) -> Relocation:
-    """Plan a round from the rank of each token before and after it; a rank keeps its tokens in ascending order."""
-    target, source, weight = off_diagonal(matrix)
-    every = np.arange(before.size)
-    row = np.empty_like(before)  # the row of each token on the rank where it is now
-    for holder in np.unique(before).tolist():
-        here = before == holder
-        row[here] = np.arange(np.count_nonzero(here))
-    tokens, rows = np.flatnonzero(after == rank), int(np.count_nonzero(before == rank))
-    taken, into = np.concatenate((source, every)), np.concatenate((target, every))
-    mixed, place = route_rows(rank, before[taken], row[taken], after[into], rows)
-    moved, carried = route_rows(rank, before, row, after, rows)
-    mine = after[target] == rank
-    others, own = np.split(place, [np.count_nonzero(mine)])
-    indptr = np.searchsorted(np.searchsorted(tokens, target[mine]), np.arange(tokens.size + 1))
-    operator = MixingOperator(tokens.size, indptr, others + tokens.size, weight[mine])
-    return Relocation(tokens, mixed, moved, own, carried, operator)
+    def __init__(self, matrix: MixingMatrix, before: IntArray, after: IntArray, rank: int) -> None:
+        target, source, weight = off_diagonal(matrix)
+        every = np.arange(before.size)
+        row = np.empty_like(before)  # the row of each token on the rank where it is now
+        for holder in np.unique(before).tolist():
+            here = before == holder
+            row[here] = np.arange(np.count_nonzero(here))
+        self.tokens, rows = np.flatnonzero(after == rank), int(np.count_nonzero(before == rank))
+        taken, into = np.concatenate((source, every)), np.concatenate((target, every))
+        # The routes of values that are mixed, and of those that only move with their token. `own` and `carried` say
+        # where a token's own values are by each: among the local rows, then the received ones.
+        self.mixed, place = route_rows(rank, before[taken], row[taken], after[into], rows)
+        self.moved, self.carried = route_rows(rank, before, row, after, rows)
+        mine = after[target] == rank
+        others, self.own = np.split(place, [np.count_nonzero(mine)])
+        indptr = np.searchsorted(np.searchsorted(self.tokens, target[mine]), np.arange(self.tokens.size + 1))
+        self.operator = MixingOperator(self.tokens.size, indptr, others + self.tokens.size, weight[mine])
 
 
 class Teleportation(LocalUpdates):
@@ -91,14 +83,6 @@ class Teleportation(LocalUpdates):
     name = "TELEPORTATION"
     idles = True
 
-    def notes(self) -> list[str]:
-        """Say so where the optimizer forgets after every step."""
-        note = (
-            "with --handover reset the optimizer starts anew in every round, and a round is one step: momentum has no "
-            "effect; take --local-steps above 1, or --handover travel"
-        )
-        return [note] if self.config.handover == "reset" and self.local_steps == 1 else []
-
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Accept optimizers whose state is a row for each token."""
         if not isinstance(optimizer, StackedOptimizer):
@@ -106,6 +90,11 @@ class Teleportation(LocalUpdates):
                 f"{self.name} hands the optimizer's state over with the model, element by element, which cannot be "
                 f"done with {optimizer.kind}; use SGD, Adam or another elementwise optimizer"
             )
+        if self.config.handover == "reset" and self.local_steps == 1:
+            self._notes = [
+                "with --handover reset the optimizer starts anew in every round, and a round is one step: momentum has "
+                "no effect; take --local-steps above 1, or --handover travel"
+            ]
 
     def capacity(self, schedule: Schedule, local: range) -> int:
         """As many rows as nodes of this rank can be active at once; refuse what is no teleport schedule."""
@@ -193,7 +182,7 @@ class Teleportation(LocalUpdates):
                 self._plans(t).mix_(stack)
             return
         ranks = self._ranks(nodes, before), self._ranks(nodes, after)
-        self._relocate(nodes, _plan_relocation(matrix, *ranks, nodes.world.rank), ranks[0], carried, t)
+        self._relocate(nodes, Relocation(matrix, *ranks, nodes.world.rank), ranks[0], carried, t)
 
     @torch.no_grad()
     def _relocate(self, nodes: Nodes, plan: Relocation, holding: IntArray, carried: list[Tensor], t: int) -> None:

@@ -131,8 +131,7 @@ def _made(factory: SchedulerFactory, optimizer: Optimizer) -> LRScheduler:
 
 def _required(function: Callable[..., Any]) -> list[str]:
     parameters = inspect.signature(function).parameters.values()
-    named = [p for p in parameters if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]
-    return [p.name for p in named if p.default is inspect.Parameter.empty]
+    return [p.name for p in parameters if p.default is p.empty and p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]
 
 
 def is_elementwise(stacks: NodeStacks, factory: OptimizerFactory) -> bool:

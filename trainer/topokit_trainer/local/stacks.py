@@ -96,9 +96,7 @@ class NodeStacks:
         if not self.stacks:
             raise InputError("the model has no parameters to train")
         own = dict(model.named_buffers())
-        self.buffers = {
-            name: own[name].detach().unsqueeze(0).repeat(rows, *(1,) * own[name].ndim) for name in changing_buffers
-        }
+        self.buffers = {name: torch.stack([own[name].detach()] * rows) for name in changing_buffers}
         self._modules: list[nn.Module] = []
 
     @property

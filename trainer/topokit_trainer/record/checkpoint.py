@@ -76,7 +76,8 @@ class Checkpoints:
         """Write a checkpoint; all ranks call this together."""
         target = self.folder / f"step-{progress.step:08d}"
         temporary = self.folder / f".{target.name}.tmp"
-        places = self.world.gather(list(nodes.keys))
+        files = [f"rank-{rank:05d}.pt" for rank in range(self.world.size)]
+        places = dict(zip(files, self.world.gather(list(nodes.keys)), strict=True))
         if self.world.rank == 0:
             shutil.rmtree(temporary, ignore_errors=True)
             temporary.mkdir(parents=True)
@@ -85,7 +86,7 @@ class Checkpoints:
                 "trajectory": self.trajectory,
                 "progress": vars(progress),
                 "lost": list(nodes.lost),
-                "places": {_file_name(rank): keys for rank, keys in enumerate(places)},
+                "places": places,
             }
             write_json(temporary / "run.json", header)
             write_state_dict(temporary / MODEL, full_state_dict(average))
@@ -99,7 +100,7 @@ class Checkpoints:
             "loss_count": nodes.losses.count,
             "nodes": {key: state_of_node(nodes, row) for row, key in enumerate(nodes.keys)},
         }
-        with replacing(temporary / _file_name(self.world.rank)) as file:
+        with replacing(temporary / files[self.world.rank]) as file:
             torch.save(content, file)
         self.world.barrier()
         if self.world.rank == 0:
@@ -114,17 +115,19 @@ class Checkpoints:
         """Return how far the newest checkpoint is, or None where there is none."""
         if not (complete := self._complete()):
             return None
-        header = self._header(complete[-1])
+        path = complete[-1]
+        advice = f"remove {path} to resume from an older one"
+        header = read_header(path / "run.json", VERSION, ("trajectory", "progress", "places"), advice)
+        self._newest = path, header, advice
         self.planned = require_same_settings(self.folder.parent, header["trajectory"], self.trajectory)
         return Progress(**header["progress"])
 
     def load(self, nodes: Nodes) -> list[int]:
-        """Load the newest checkpoint; return the nodes lost before it, which restart from the mean of the others."""
-        path = self._complete()[-1]
-        header = self._header(path)
+        """Load what `progress` has found; return the nodes lost before, which restart from the mean of the others."""
+        path, header, advice = self._newest
         places: dict[str, list[int]] = header["places"]
         revived: list[int] = header.get("lost", [])
-        read = cache(lambda name: read_state(path / name, f"remove {path} to resume from an older one"))
+        read = cache(lambda name: read_state(path / name, advice))
         files, mine = sorted(places), set(nodes.keys)
         needed = [name for name in files if not mine.isdisjoint([*places[name], *revived])]
         needed = needed or [max(files, key=lambda name: len(places[name]))]  # a rank without tokens needs an example
@@ -140,10 +143,6 @@ class Checkpoints:
         elif self.world.rank == 0:  # sums over the ranks: whoever has them
             _load_counts(nodes, [read(name) for name in files])
         return revived
-
-    def _header(self, path: Path) -> dict[str, Any]:
-        advice = f"remove {path} to resume from an older one"
-        return read_header(path / "run.json", VERSION, ("trajectory", "progress", "places"), advice)
 
     def _complete(self) -> list[Path]:
         return sorted(p for p in self.folder.glob("step-*") if re.fullmatch(r"step-\d{8,}", p.name))
@@ -196,10 +195,6 @@ def notes_on_more_steps(planned: int, config: TrainConfig, given: Collection[str
     if planned == config.steps or (config.lr_schedule == "constant" and "scheduler" not in given):
         return []
     return [f"the run was started with {planned} steps, and keeps the learning-rate schedule made for them"]
-
-
-def _file_name(rank: int) -> str:
-    return f"rank-{rank:05d}.pt"
 
 
 def _load_counts(nodes: Nodes, contents: list[dict[str, Any]]) -> None:

@@ -56,26 +56,24 @@ class Clocks:
     def events(self, t: int) -> Events:
         """Draw what happens in [t, t + 1)."""
         nodes, times = _ticks(keyed_generator(self.seed, "gradient clocks", t), self.speeds / self.local_steps)
-        if self.chances:
-            return self._with_partners(t, nodes, times)
-        edges, moments = _ticks(keyed_generator(self.kind.seed, "edge clocks", t), self.rates / self.local_steps)
-        pairs = self.kind.edges[edges]
-        times = np.concatenate((times, moments))
+        if self.chances:  # an averaging at the moment of each gradient; the stable sort leaves it in front
+            pairs, moments = np.column_stack((nodes, self._partners(t, nodes))), times
+        else:
+            edges, moments = _ticks(keyed_generator(self.kind.seed, "edge clocks", t), self.rates / self.local_steps)
+            pairs = self.kind.edges[edges]
+        times = np.concatenate((moments, times))
         order = np.argsort(times, kind="stable")
-        node = np.concatenate((nodes, pairs[:, 0]))
-        partner = np.concatenate((np.full(len(nodes), -1), pairs[:, 1]))
+        node = np.concatenate((pairs[:, 0], nodes))
+        partner = np.concatenate((pairs[:, 1], np.full(len(nodes), -1)))
         return Events(times[order], node[order], partner[order])
 
-    def _with_partners(self, t: int, nodes: IntArray, times: FloatArray) -> Events:
-        """Put an averaging before each gradient, at the same moment."""
+    def _partners(self, t: int, nodes: IntArray) -> IntArray:
         words = keyed_generator(self.kind.seed, "partners", t).random(len(nodes))
         others = np.empty_like(nodes)
         for k, (node, word) in enumerate(zip(nodes.tolist(), words.tolist(), strict=True)):
             neighbours, bounds = self.chances[node]
             others[k] = neighbours[min(int(np.searchsorted(bounds, word, side="right")), len(neighbours) - 1)]
-        order = np.argsort(times, kind="stable")
-        partner = np.stack((others[order], np.full(len(nodes), -1)), axis=1).ravel()
-        return Events(np.repeat(times[order], 2), np.repeat(nodes[order], 2), partner)
+        return others
 
 
 def _ticks(generator: np.random.Generator, rates: FloatArray) -> tuple[IntArray, FloatArray]:

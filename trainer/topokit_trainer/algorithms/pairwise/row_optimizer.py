@@ -54,10 +54,7 @@ class ElementwiseRows(NodeOptimizer):
                     self.optimizer.state[rows[row]][key] = value if counter else value.to(rows[row].device)
 
 
-RowOptimizer = ElementwiseRows | PerNodeOptimizer
-
-
-def row_optimizer(stacks: NodeStacks, optimizer: NodeOptimizer) -> RowOptimizer:
+def row_optimizer(stacks: NodeStacks, optimizer: NodeOptimizer) -> ElementwiseRows | PerNodeOptimizer:
     """Return an optimizer whose nodes step apart, made of a fresh one of all nodes."""
     if isinstance(optimizer, StackedOptimizer):
         return ElementwiseRows(stacks, optimizer)
