@@ -4,6 +4,7 @@ import fcntl
 import gc
 import os
 import signal
+import sys
 from contextlib import suppress
 from importlib import import_module
 
@@ -19,6 +20,11 @@ with suppress(AttributeError, OSError):
     os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 gc.set_threshold(50_000)  # with the default of 700 objects, collections take 3 % of the time
+
+
+def pytest_configure(config):
+    if hasattr(config, "workerinput"):  # for `ranks.start_server`, in the folder that all workers have in common
+        os.environ["FORK_SERVER_FILE"] = os.path.join(os.path.dirname(config.option.basetemp), "fork-server")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -53,6 +59,15 @@ def pytest_make_collect_report(collector):
     with collector.path.open() as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         return (yield)
+
+
+@pytest.fixture(autouse=True)
+def untimed_engines(request):
+    """Let ``--gradients auto`` take vmap without timing both engines, which costs more than most runs of tests."""
+    with pytest.MonkeyPatch.context() as patch:
+        if "topokit_trainer.local.gradients" in sys.modules and not request.node.get_closest_marker("slow"):
+            patch.setattr("topokit_trainer.local.gradients._measure", lambda *_: {"vmap": 0.001, "loop": 0.002})
+        yield
 
 
 def pytest_runtest_setup(item):

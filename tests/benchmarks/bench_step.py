@@ -35,8 +35,6 @@ from step_memory import measure_memory
 from step_models import MODELS, case_of
 from step_variants import DDP, DECENT_DP, SITES, VARIANTS, Loss, Variant, Work
 
-__all__ = ["join", "main", "measure", "peers_folder", "prepare", "run_job", "table"]
-
 ROOT = Path(__file__).parents[2]
 PEERS = ROOT / ".venv-peers" / "decent-dp"
 WARM_UP = 4  # steps; the first ones of DDP and decent-dp sort parameters into buckets

@@ -15,9 +15,6 @@ from torch import nn
 
 from topokit_trainer.gossip import GossipMixer, OuterStep, parameters, shared_memory
 
-__all__ = ["measure_memory"]
-
-
 PAGE = 4096  # bytes
 MMAP_THRESHOLD = -3  # glibc's name of what makes it give freed tensors back at once
 

@@ -12,8 +12,6 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.optim import SGD, AdamW, Optimizer
 
-__all__ = ["MODELS", "Case", "case_of"]
-
 MODELS = ("mlp-512", "mlp-2048", "mlp-4608", "resnet-20", "transformer")
 CLASSES, VOCABULARY, LENGTH = 10, 1000, 64
 

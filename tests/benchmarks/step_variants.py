@@ -20,8 +20,6 @@ from topokit_trainer import TrainConfig, Trainer
 from topokit_trainer.gossip import GossipMixer
 from topokit_trainer.ranks.world import World
 
-__all__ = ["DDP", "DECENT_DP", "SITES", "VARIANTS", "Loss", "Variant", "Work"]
-
 TOPOLOGY = "one-peer-exponential"
 EPOCH = 50  # batches a rank that there are to draw from
 DDP, DECENT_DP = "DDP", "decent-dp"

@@ -26,6 +26,7 @@ def test_named_and_random_graphs_keep_the_degree():
     assert random_regular(12, 3, 5) == min(value_of(nx.random_regular_graph(3, 12, seed=seed)) for seed in range(5))
 
 
+@pytest.mark.slow
 def test_the_table(capsys):
     start = value_of(nx.random_regular_graph(3, 10, seed=0))
     assert 3 / 7 - 1e-9 <= anneal(10, 3, 0.05) <= start + 1e-9

@@ -66,6 +66,7 @@ def test_models(name, parameters):
     assert all(parameter.grad.abs().max() > 0 for parameter in model.parameters())
 
 
+@pytest.mark.slow
 @pytest.mark.dist
 def test_the_command_without_the_peer(tmp_path, capfd):
     words = ["--models", "mlp-8", "--processes", "2", "--turns", "1", "--late", "0.001", "--peers", str(tmp_path)]

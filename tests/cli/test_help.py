@@ -9,7 +9,7 @@ from dataclasses import fields
 from functools import cache
 
 import pytest
-from quick_commands import leave_unpainted
+from quick_commands import leave_unpainted, once
 from typer.main import get_command
 
 from topokit.designer import design
@@ -44,7 +44,7 @@ def test_help_is_short_and_long_and_has_examples(run, name):
 
 @pytest.mark.parametrize("name", ["", *COMMANDS])
 def test_every_option_and_argument_is_explained(name):
-    group = get_command(app)
+    group = once(get_command)(app)
     for parameter in (group.commands[name] if name else group).params:
         assert (parameter.help or "").endswith("."), f"{name} {parameter.name}"
 

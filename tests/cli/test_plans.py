@@ -4,8 +4,10 @@ import json
 import shlex
 
 import pytest
+import torch
 from network_workers import weight_after
 from page_workers import ROUNDS
+from problems import CLASSES, FEATURES, blobs
 from ranks import in_turn, run_ranks
 from torch import nn
 
@@ -42,6 +44,10 @@ def test_nodes_have_the_names_of_the_hosts_that_are_left(run, tmp_path):
     assert json.loads(run("design", "-t", "ring", "--json", *network).stdout)["nodes"] == 3
 
 
+def narrow():
+    return nn.Sequential(nn.Linear(FEATURES, 4), nn.Linear(4, 4), nn.Linear(4, CLASSES))
+
+
 @pytest.mark.parametrize("optimizer", ["sgd", "adamw"])
 def test_every_plan_can_be_trained(optimizer, tmp_path, monkeypatch):
     monkeypatch.setattr(compressed, "ROUNDS", ROUNDS)  # in which CHOCO-SGD looks for its step
@@ -54,7 +60,7 @@ def test_every_plan_can_be_trained(optimizer, tmp_path, monkeypatch):
         config = TrainConfig(
             algorithm=one.algorithm, steps=1, batch_size=4, checkpoint_every=0, optimizer=optimizer, **one.options
         )
-        assert train(one.schedule, config).final["step"] == 1
+        assert train(one.schedule, config, model=narrow, data=blobs(dtype=torch.float32)).final["step"] == 1
         if mixer := one.in_a_loop(str(tmp_path / "plan.json")):
             one.schedule.save(tmp_path / "plan.json")
             known = {"GossipMixer": GossipMixer, "OuterStep": OuterStep, "model": nn.Linear(2, 2)}

@@ -5,6 +5,7 @@ import sys
 from statistics import mean, stdev
 
 import pytest
+from breaking import without_time
 from quick_commands import leave_unpainted
 
 from topokit.designer import design
@@ -19,10 +20,6 @@ def schedules(run, tmp_path, monkeypatch):
     leave_unpainted(monkeypatch)
     for name in ("ring", "star"):
         design(name, 4).save(tmp_path / f"{name}.json")
-
-
-def without_time(rows):
-    return [{key: value for key, value in row.items() if key != "seconds"} for row in rows]
 
 
 def test_several_runs_are_those_that_each_is_alone(run, tmp_path):

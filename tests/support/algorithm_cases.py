@@ -1,5 +1,6 @@
 """Runs of every synchronous algorithm, with its options; here, so that ranks can take them by name."""
 
+from collections.abc import Iterable
 from pathlib import Path
 from shutil import rmtree
 from typing import Any
@@ -146,14 +147,14 @@ def replicas_of(trainer: Trainer) -> tuple[dict[Any, bytes], dict[Any, bytes]]:
     )
 
 
-def train_cases(folder: Path) -> dict[str, Any]:
-    """Train a case of each algorithm on the ranks of this world; give rows by their keys, evaluations and replicas.
+def train_cases(folder: Path, names: Iterable[str]) -> dict[str, Any]:
+    """Train cases on the ranks of this world; give rows by their keys, evaluations and replicas.
 
     Runs go on from the first of their checkpoints, where there is one; rank 0 gives the bytes counted there, too.
     """
     results = {}
     with open_world(settings()) as world:
-        for name in (name for name in CASES if "," not in name):
+        for name in names:
             if world.rank == 0:
                 for newest in sorted((folder / name / "checkpoints").glob("step-*"))[1:]:
                     rmtree(newest)

@@ -2,17 +2,17 @@
 
 import gc
 import os
-import sys
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
 import torch
+from ranks import error_of
 from recorded_regression import (
     ACCUMULATED,
     BATCH,
     LEARNING_RATE,
-    LIBRARIES,
+    LOADED,
     SCHEDULE,
     STEPS,
     Regression,
@@ -20,11 +20,6 @@ from recorded_regression import (
     examples,
     more_options,
 )
-
-from topokit.errors import InputError
-from topokit_trainer.gossip import GossipMixer  # noqa: F401 (must not load what the callbacks need)
-
-LOADED = sorted(LIBRARIES & set(sys.modules))
 
 
 def trainer_in(folder: Path, optimizer: type[torch.optim.Optimizer] = torch.optim.SGD) -> Any:
@@ -76,10 +71,8 @@ def train(folder: Path) -> dict[str, Any]:
     found["alone"] = trained_alone(folder / os.environ["RANK"])
     first = trainer_in(folder, SkippingSGD)
     callback = GossipCallback(first, SCHEDULE)
-    try:  # before training, the model is not wrapped
-        callback.on_train_begin(first.args, first.state, first.control)
-    except InputError as error:
-        found["refusal"] = str(error)
+    # Before training, the model is not wrapped.
+    found["refusal"] = error_of(callback.on_train_begin, first.args, first.state, first.control)
     first.add_callback(callback)
     first.train()
     first.save_model(str(folder / "checkpoint-end"))

@@ -1,17 +1,17 @@
 """What ranks do in the tests of gossip under the Trainer of Lightning."""
 
 import os
-import sys
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
 import torch
+from ranks import error_of
 from recorded_regression import (
     ACCUMULATED,
     BATCH,
     LEARNING_RATE,
-    LIBRARIES,
+    LOADED,
     SCHEDULE,
     STEPS,
     Regression,
@@ -20,11 +20,6 @@ from recorded_regression import (
     more_options,
 )
 from torch.utils.data import DataLoader
-
-from topokit.errors import InputError
-from topokit_trainer.gossip import GossipMixer  # noqa: F401 (must not load what the callbacks need)
-
-LOADED = sorted(LIBRARIES & set(sys.modules))
 
 
 def module_of(optimizer: type[torch.optim.Optimizer], manual: bool) -> Any:
@@ -115,10 +110,8 @@ def train(folder: Path) -> dict[str, Any]:
     own = folder / os.environ["RANK"]
     with mock.patch.dict(os.environ, WORLD_SIZE="1"):
         found["alone"] = [fit(own / "plain", ranks=1), fit(own / "gossip", GossipCallback("ring"), ranks=1)]
-    try:
-        GossipCallback(SCHEDULE).on_fit_start(Trainer(accelerator="cpu", devices=2, strategy="ddp"), None)
-    except InputError as error:
-        found["refusal"] = str(error)
+    unwrapped = Trainer(accelerator="cpu", devices=2, strategy="ddp")
+    found["refusal"] = error_of(GossipCallback(SCHEDULE).on_fit_start, unwrapped, None)
     logger = Notes()
     found["runs"] = {
         "first": fit(folder, GossipCallback(SCHEDULE), optimizer=SkippingSGD, saves=True, logger=logger),

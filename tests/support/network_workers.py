@@ -10,10 +10,9 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
-from topokit.errors import TopokitError
 from topokit.planner import Plan, plan
 from topokit.schedule import Schedule
-from topokit_trainer import TrainConfig, Trainer, train
+from topokit_trainer import TrainConfig, Trainer
 from topokit_trainer.gossip import GossipMixer, OuterStep
 from topokit_trainer.ranks.measure import MeasureSettings, measure
 from topokit_trainer.ranks.process_group import open_world
@@ -40,15 +39,6 @@ def connections_after(schedule: Schedule, config: TrainConfig) -> tuple[float, s
             peers = {words[2][:2] for words in map(str.split, table) if words[3] == "01"}
         world.barrier()
     return loss, peers
-
-
-def refusal(schedule: Schedule, config: TrainConfig) -> str:
-    """Return why training fails."""
-    try:
-        train(schedule, config)
-    except TopokitError as error:
-        return str(error)
-    return ""
 
 
 def loop_of(one: Plan, model: nn.Module, inputs: torch.Tensor, lr: float = 1e-4) -> Callable[[int], None]:

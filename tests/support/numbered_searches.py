@@ -22,13 +22,8 @@ class Listed:
             report(Found(number, cost, (number, k)))
 
 
-@dataclass(frozen=True)
-class Unmet:
-    """Search k raises the error of limits that cannot be met."""
-
-    number: int
-
-    def __call__(self, number: int, deadline: float, report: Report) -> None:
-        if number == self.number:
-            raise GraphError("there is none")
-        report(Found(number, 1.0, None))
+def unmet(number: int, deadline: float, report: Report) -> None:
+    """Let the first search raise the error of limits that cannot be met."""
+    if number == 0:
+        raise GraphError("there is none")
+    report(Found(number, 1.0, None))

@@ -11,8 +11,6 @@ from torch.utils.data import TensorDataset
 
 from topokit_trainer import Data, TrainConfig
 
-__all__ = ["CLASSES", "FEATURES", "Softmax", "batch_norm", "blobs", "dropout", "image_blobs", "linear", "settings"]
-
 FEATURES, CLASSES = 5, 3
 
 

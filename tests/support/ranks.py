@@ -1,7 +1,9 @@
 """Real ranks for tests: forked processes that talk through gloo, started in a tenth of a second."""
 
+import fcntl
 import multiprocessing
 import os
+import pickle
 import queue as queues
 import signal
 import time
@@ -11,10 +13,13 @@ from contextlib import contextmanager
 from datetime import timedelta
 from functools import cache
 from importlib import import_module
+from multiprocessing import forkserver
 from pathlib import Path
+from tempfile import TemporaryFile
 from typing import Any
 from unittest import mock
 
+from topokit.errors import TopokitError
 from topokit_trainer.launch import forked
 
 KILL, STOP = signal.SIGKILL, signal.SIGSTOP
@@ -24,10 +29,24 @@ _context = multiprocessing.get_context("forkserver")
 
 @cache
 def start_server() -> None:
-    """Start the process that ranks are forked from, with what tests need; it finds modules by the environment only."""
+    """Start the process that ranks are forked from, with what tests need; it finds modules by the environment only.
+
+    It takes ten seconds to load, so the workers of pytest-xdist share that of the first; multiprocessing has no public
+    way to do so.
+    """
     paths = os.pathsep.join(filter(None, [str(Path(__file__).parent), os.environ.get("PYTHONPATH")]))
-    with mock.patch.dict(os.environ, PYTHONPATH=paths):
-        forked.start_server("warm_ranks")
+    shared = os.environ.get("FORK_SERVER_FILE")
+    with open(shared, "a+b") if shared else TemporaryFile() as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        file.seek(0)
+        server = vars(forkserver._forkserver)
+        if published := file.read():  # by another worker, which stays until all have finished
+            server.update(pickle.loads(published), _forkserver_alive_fd=os.open(os.devnull, os.O_WRONLY))
+            server["ensure_running"] = forkserver.ensure_running = lambda: None
+            return
+        with mock.patch.dict(os.environ, PYTHONPATH=paths):
+            forked.start_server("warm_ranks")
+        pickle.dump({name: server.get(name) for name in ("_forkserver_address", "_forkserver_authkey")}, file)
 
 
 class Ranks:
@@ -137,6 +156,15 @@ def _load_and_part(modules: Sequence[str], size: int, *common: Any) -> None:
 def in_turn(calls: list[tuple[Any, ...]]) -> list[Any]:
     """Call functions, each with its arguments, one after the other: ranks that are started once do all of it."""
     return [function(*arguments) for function, *arguments in calls]
+
+
+def error_of(function: Callable[..., Any], *arguments: Any) -> str:
+    """Call a function; give the message of topokit's error, or none."""
+    try:
+        function(*arguments)
+    except TopokitError as error:
+        return str(error)
+    return ""
 
 
 def _rank(number: int, size: int, port: int, function: Callable[..., Any], arguments: Any, queue: Any) -> None:

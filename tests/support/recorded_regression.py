@@ -1,16 +1,19 @@
 """A regression that notes what it is given, for training libraries; and how gossip trains it, in plain NumPy."""
 
 import os
+import sys
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.distributed.device_mesh import init_device_mesh
 
 from topokit.matrix import MixingMatrix
 from topokit.schedule import Schedule
+from topokit_trainer.gossip import OuterStep
 
-LIBRARIES = {"transformers", "lightning"}
+LOADED = sorted({"transformers", "lightning"} & set(sys.modules))  # with the mixer, which must load neither
 BATCH = 3
 ACCUMULATED = 2  # batches to a step
 STEPS = 5
@@ -31,10 +34,6 @@ def examples(missing: float = 0.0) -> list[dict[str, Tensor]]:
 
 def more_options() -> dict[str, dict[str, Any]]:
     """Options of callbacks by the name of a run; outer steps like these are plain gossip in every second step."""
-    from torch.distributed.device_mesh import init_device_mesh
-
-    from topokit_trainer.gossip import OuterStep
-
     mesh = init_device_mesh("cpu", (1, 2), mesh_dim_names=("gossip", "inside"))
     return {"resumed": {"every": 2, "outer": OuterStep(lr=1.0, momentum=0.0)}, "inside": {"mesh": mesh["gossip"]}}
 

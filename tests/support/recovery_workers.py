@@ -7,7 +7,6 @@ import numpy as np
 import torch
 
 from topokit.designer import design
-from topokit.errors import TopokitError
 from topokit.schedule.survivors import Survivors
 from topokit_trainer.config import TrainConfig
 from topokit_trainer.loop import Trainer
@@ -73,15 +72,6 @@ def train_and_note(topology, nodes, settings, end=None):
             "keys": list(here.keys),
             "final": values(),
         }
-
-
-def end_of(*arguments):
-    """Train, and give the error that the run ends with."""
-    try:
-        train_and_note(*arguments)
-    except TopokitError as error:
-        return str(error)
-    return None
 
 
 def check_rounds(schedule, results):

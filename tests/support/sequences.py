@@ -12,8 +12,6 @@ from torch.utils.data import Dataset, TensorDataset
 
 from topokit_trainer.local.gpt import GPT
 
-__all__ = ["LENGTH", "TOKENS", "Bigrams", "Named", "Telling", "named", "small_gpt", "tokens"]
-
 TOKENS, LENGTH = 7, 5
 
 

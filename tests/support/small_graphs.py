@@ -11,6 +11,12 @@ OPTIMAL = {(5, 6): (3 / 7, 3 / 7), (5, 7): (0.408248, 0.408248), (6, 8): (0.4491
 atlas = cache(nx.graph_atlas_g)
 
 
+def laplacian(nodes, edges, weights=None):
+    A = np.zeros((nodes, nodes))
+    np.add.at(A, tuple(np.asarray(edges, dtype=int).reshape(-1, 2).T), 1 if weights is None else weights)
+    return np.diag((A + A.T).sum(axis=1)) - A - A.T
+
+
 def figures(graph):
     """What a graph costs, from dense matrices."""
     A = nx.to_numpy_array(graph, nodelist=sorted(graph))

@@ -8,7 +8,6 @@ import multiprocessing.synchronize
 
 import pytest
 import ranks
-import sklearn.datasets
 import torch.distributed.checkpoint.state_dict
 import torch.distributed.fsdp
 import torch.utils.serialization

@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import os
+import signal
 import time
 from functools import partial
+from itertools import count
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pytest
 import torch
+from async_workers import Drowsy
 from breaking import break_off
 from problems import blobs, linear
+from ranks import error_of
 from torch import Tensor, nn
-from torch.nn.functional import cross_entropy
 
+from topokit.designer import design
 from topokit.errors import InputError, TopokitError
 from topokit.schedule import Schedule
 from topokit_trainer import TrainConfig, Trainer
@@ -24,23 +29,6 @@ from topokit_trainer.ranks import world as worlds
 from topokit_trainer.ranks.measure import Measurement, MeasureSettings, run_measurement
 from topokit_trainer.ranks.process_group import open_world
 from topokit_trainer.search import search_active
-
-__all__ = [
-    "Late",
-    "fail_in_round",
-    "failing_setup",
-    "final_parameters",
-    "idle_while_others_work",
-    "lose_a_rank",
-    "measure_here",
-    "search_here",
-    "tokens_of_all",
-    "too_large_on_one_rank",
-    "train_all",
-    "train_in_own_folder",
-    "train_on",
-    "wait_for_the_late",
-]
 
 PATIENCE = 3.0  # seconds until the process group gives up
 LATE = 5.0
@@ -57,11 +45,7 @@ def train_in_own_folder(folder: Path, schedule: Schedule, config: TrainConfig) -
     own.mkdir()
     os.chdir(own)
     with open_world(config) as world:
-        try:
-            Trainer(schedule, config, world).run()
-        except TopokitError as error:
-            return str(error)
-    return ""
+        return error_of(lambda: Trainer(schedule, config, world).run())
 
 
 def train_all(
@@ -95,21 +79,10 @@ def tokens_of_all(runs: list[tuple[Schedule, TrainConfig]], parts: dict[str, Any
     return results
 
 
-def slow_cross_entropy(seconds: float) -> Any:
-    """Give a loss that takes its time without using the processor."""
-
-    def loss(outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
-        if torch.is_grad_enabled():
-            time.sleep(seconds)
-        return cross_entropy(outputs, targets)
-
-    return loss
-
-
 def idle_while_others_work(schedule: Schedule, config: TrainConfig, seconds: float) -> tuple[float, float]:
     """Train with steps that take some seconds; give this rank's wall-clock and processor time."""
     with open_world(config) as world:
-        trainer = Trainer(schedule, config, world, model=linear, data=blobs(), loss=slow_cross_entropy(seconds))
+        trainer = Trainer(schedule, config, world, model=linear, data=blobs(), loss=Drowsy(seconds))
         wall, busy = time.perf_counter(), time.process_time()
         trainer.run()
         return time.perf_counter() - wall, time.process_time() - busy
@@ -143,16 +116,12 @@ def search_here(schedule: Schedule, config: TrainConfig) -> list[Any]:
 
 def failing_setup(folder: Path) -> str:
     """Train with data that only rank 1 cannot find; give the message of the error."""
-    from topokit.designer import design
-
     config = TrainConfig(steps=1, device="cpu", timeout=20)
     with open_world(config) as world:
-        try:
-            mine = TrainConfig(steps=1, data="mnist", data_path=folder) if world.rank == 1 else config
+        mine = TrainConfig(steps=1, data="mnist", data_path=folder) if world.rank == 1 else config
+        with pytest.raises(InputError) as raised:
             Trainer(design("ring", 4), mine, world)
-        except InputError as error:
-            return str(error)
-    return "no error"
+    return str(raised.value)
 
 
 def measure_here(settings: MeasureSettings, path: Path | None = None, model: str = "") -> Measurement | str:
@@ -172,6 +141,20 @@ class Late(nn.Linear):
 
     def forward(self, images: Tensor) -> Tensor:
         time.sleep(0.02 * (1 + int(os.environ["RANK"])))
+        return super().forward(images.flatten(1))
+
+
+class Mortal(nn.Linear):
+    """A linear model of 64 inputs that kills the rank ``KILLED_RANK`` in the 60th forward pass of the process."""
+
+    passes = count(1)
+
+    def __init__(self) -> None:
+        super().__init__(64, 10)
+
+    def forward(self, images: Tensor) -> Tensor:
+        if next(Mortal.passes) == 60 and os.environ.get("KILLED_RANK") == os.environ.get("RANK", "none"):
+            signal.raise_signal(signal.SIGKILL)
         return super().forward(images.flatten(1))
 
 

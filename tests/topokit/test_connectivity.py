@@ -6,6 +6,7 @@ import networkx as nx
 import numpy as np
 import pytest
 from scipy import sparse
+from small_graphs import laplacian
 
 from topokit.convergence.acid import acid_constants_of
 from topokit.errors import GraphError, InputError
@@ -18,11 +19,6 @@ PAW = nx.Graph([(0, 1), (1, 2), (0, 2), (2, 3)])
 
 def connected(nodes, probability, seed):
     return nx.compose(nx.gnp_random_graph(nodes, probability, seed=seed), nx.path_graph(nodes))
-
-
-def laplacian(nodes, edges, weights):
-    A = sparse.coo_array((weights, tuple(np.asarray(edges).T)), shape=(nodes, nodes)).toarray()
-    return np.diag((A + A.T).sum(axis=1)) - A - A.T
 
 
 def random_problem(nodes, seed, rows=4):

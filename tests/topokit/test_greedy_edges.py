@@ -5,6 +5,7 @@ from itertools import combinations
 import networkx as nx
 import numpy as np
 import pytest
+from small_graphs import laplacian
 
 from topokit.errors import InputError
 from topokit.learned import growth
@@ -15,13 +16,6 @@ NONE = np.zeros((0, 2), dtype=np.int64)
 
 def edges_of(graph):
     return np.array(sorted((min(edge), max(edge)) for edge in graph.edges), dtype=np.int64).reshape(-1, 2)
-
-
-def laplacian(nodes, edges, weights=None):
-    graph = nx.empty_graph(nodes)
-    ones = np.ones(len(edges)) if weights is None else weights
-    graph.add_weighted_edges_from((int(u), int(v), w) for (u, v), w in zip(edges, ones, strict=True))
-    return nx.laplacian_matrix(graph, nodelist=range(nodes)).toarray().astype(float)
 
 
 def mu2(nodes, edges, weights=None):

@@ -10,7 +10,7 @@ from topokit.learned.bounds import _excluded, ball_slem, lower_bound
 from topokit.learned.objectives import OBJECTIVES, SPECTRAL, objective_of
 from topokit.weights.optimal import optimal_weights
 
-PETERSEN, HEAWOOD = nx.petersen_graph(), nx.heawood_graph()
+PETERSEN = nx.petersen_graph()
 
 
 def limits_of(graph):

@@ -6,7 +6,7 @@ from itertools import combinations, permutations, product
 import networkx as nx
 import numpy as np
 import pytest
-from brute import wrong_entries
+from brute import dense_norm, wrong_entries
 
 from topokit.convergence.averaging import prove_exact_averaging
 from topokit.errors import InputError
@@ -31,11 +31,6 @@ def averaging(nodes: int, pairs: list[tuple[int, int]]) -> np.ndarray:
     for a, b in pairs:
         W[np.ix_([a, b], [a, b])] = 0.5
     return W
-
-
-def dense_norm(rounds):
-    n = rounds[0].nodes
-    return np.linalg.norm(reduce(lambda P, W: W.to_dense() @ P, rounds, np.eye(n)) - 1 / n, 2)
 
 
 class TestFit:

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from small_graphs import atlas
+from small_graphs import atlas, laplacian
 
 from topokit.designer import design
 from topokit.errors import ConvergenceError, GraphError, InputError
@@ -31,12 +31,6 @@ OPTIMA_0 = {
     0.7: ((1, 0, 1, 1, 0.5), 0.663253, 0.340931, 0.600962),
     1.0: ((1, 1, 1, 1, 1), 0.670023, 2 / 7, 0.653777),
 }
-
-
-def laplacian(nodes, edges):
-    graph = nx.empty_graph(nodes)
-    graph.add_edges_from(np.asarray(edges).reshape(-1, 2).tolist())
-    return nx.laplacian_matrix(graph).toarray().astype(float)
 
 
 def colours(graph):

@@ -9,6 +9,7 @@ from math import cos, pi, sqrt
 import networkx as nx
 import numpy as np
 import pytest
+from grids import grid
 from small_graphs import small_graphs
 
 from topokit.designer import design, design_graph
@@ -105,13 +106,12 @@ def smallest_slem(problem):
     return None if stated.status.endswith("inaccurate") else float(value)
 
 
-@pytest.mark.parametrize("objective", ["fdla", "fmmc"])
-@pytest.mark.parametrize(("upper", "first"), [(None, 0), (1 / 2, 1), (1 / 3, 2)])
+@pytest.mark.parametrize(("first", "objective"), grid(range(3), ["fmmc", "fdla"]))
 @pytest.mark.parametrize("step", [5, pytest.param(1, marks=pytest.mark.slow)])
-def test_small_graphs_without_self_loops(step, upper, first, objective):
+def test_small_graphs_without_self_loops(step, first, objective):
     """Some leave edges no choice: their weight is 0, or the bound."""
     for graph in [graph for graph, _ in small_graphs(5) if not nx.is_bipartite(graph)][first % step :: step]:
-        problem = weight_problem(graph, objective, upper=upper, self_loops=False)
+        problem = weight_problem(graph, objective, upper=(None, 1 / 2, 1 / 3)[first], self_loops=False)
         if (optimum := smallest_slem(problem)) is not None and optimum < 1 - 1e-6:
             check(optimal_weights(problem), optimum)
         else:

@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+from grids import grid
 from scipy.linalg import solve_discrete_lyapunov
 
 from topokit.convergence.disagreement import disagreement
@@ -61,8 +62,7 @@ def test_an_all_reduce_where_gossip_does_not_pay():
     assert found.sentence() == "8 machines: 7.3 times as fast as one, with allreduce"
 
 
-@pytest.mark.parametrize("heterogeneity", [0, 0.5, 1])
-@pytest.mark.parametrize("bandwidth", ["20Gbit/s", "1Gbit/s", "50Mbit/s"])
+@pytest.mark.parametrize(("bandwidth", "heterogeneity"), grid(["20Gbit/s", "1Gbit/s", "50Mbit/s"], [1, 0.5, 0]))
 def test_the_first_plan_is_never_predicted_to_be_slower_than_an_all_reduce(bandwidth, heterogeneity):
     found = plan(16, network=Network.uniform(16, bandwidth, "1ms"), heterogeneity=heterogeneity, **TASK)
     assert found.speedup(found.best) >= 1

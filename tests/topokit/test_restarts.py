@@ -7,7 +7,7 @@ import time
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from numbered_searches import Listed, Unmet
+from numbered_searches import Listed, unmet
 
 from topokit.errors import GraphError
 from topokit.learned.restarts import Restarts
@@ -88,7 +88,7 @@ def test_costs_that_differ_by_rounding_are_equal():
 @pytest.mark.parametrize("workers", [1, 2])
 def test_errors_of_processes_arrive(forked, workers):
     with pytest.raises(GraphError, match="there is none"):
-        run_searches(Unmet(0), 2, workers=workers)
+        run_searches(unmet, 2, workers=workers)
 
 
 @pytest.mark.dist

@@ -28,6 +28,8 @@ from topokit_trainer import Trainer
 from topokit_trainer.catalog import ALGORITHMS
 
 REPLICAS = ("choco-sgd", "sparq-sgd", "squarm-sgd")
+ON_FOUR = (*REPLICAS, "allreduce", "dsgd", "gossip-isoloco", "relay-sgd", "teleportation")  # ranks, in the fast suite
+OTHERS = tuple(name for name in EQUATIONS if name not in ON_FOUR)
 
 
 @cache
@@ -90,25 +92,28 @@ def test_optimizers_with_a_closure_take_outer_steps_too():
 
 @pytest.fixture(scope="module")
 def on_ranks(tmp_path_factory):
-    """Gives what two ranks make of each algorithm, or four, which go on with the runs of the two after step 8."""
+    """Gives what two ranks make of each algorithm, or four, which go on with runs of the two after step 8."""
     folder = tmp_path_factory.mktemp("runs")
-    two = run_ranks(train_cases, 2, folder)
-    return cache(lambda ranks: two if ranks == 2 else run_ranks(train_cases, 4, folder))
+    two = run_ranks(train_cases, 2, folder, list(EQUATIONS))
+    return cache(lambda ranks, names: two if ranks == 2 else run_ranks(train_cases, 4, folder, names))
 
 
 @pytest.mark.dist
-@pytest.mark.parametrize("ranks", [2, 4])
-def test_ranks_are_the_same_run(on_ranks, ranks):
-    for name in EQUATIONS:
+@pytest.mark.parametrize(
+    ("ranks", "names"), [(2, (*ON_FOUR, *OTHERS)), (4, ON_FOUR), pytest.param(4, OTHERS, marks=pytest.mark.slow)]
+)
+def test_ranks_are_the_same_run(on_ranks, ranks, names):
+    results = on_ranks(ranks, names)
+    for name in names:
         trainer, metrics = finished(name)
-        rows = {key: row for rank in on_ranks(ranks) for key, row in rank[name][0].items()}
-        found, there = np.stack([rows[key] for key in sorted(rows)]), on_ranks(ranks)[0][name][1]
+        rows = {key: row for rank in results for key, row in rank[name][0].items()}
+        found, there = np.stack([rows[key] for key in sorted(rows)]), results[0][name][1]
         assert np.abs(found - final_parameters(trainer)).max() < 1e-10, name
         for one, other in zip(metrics, there, strict=True):
             for key in ("loss", "train_loss", "consensus_distance", "contraction", "bytes_sent_per_node"):
                 assert other[key] == (None if one[key] is None else pytest.approx(one[key], rel=1e-8, abs=1e-12)), name
         if ranks == 4:  # every message of a node has crossed the network since
-            (wire, sent), last = on_ranks(4)[0][name][3], there[-1]
+            (wire, sent), last = results[0][name][3], there[-1]
             assert abs(last["bytes_on_the_wire"] - wire - 4 * (last["bytes_sent_per_node"] - sent)) <= 20, name
 
 
@@ -116,7 +121,7 @@ def test_ranks_are_the_same_run(on_ranks, ranks):
 @pytest.mark.parametrize("ranks", [2, 4])
 @pytest.mark.parametrize("name", REPLICAS)
 def test_all_holders_of_a_replica_have_the_same_bits(on_ranks, name, ranks):
-    held = [rank[name][2] for rank in on_ranks(ranks)]
+    held = [rank[name][2] for rank in on_ranks(ranks, ON_FOUR)]
     own = {key: value for mine, _ in held for key, value in mine.items()}
     heard = [item for _, others in held for item in others.items()]
     assert len(set(own.values())) >= 4

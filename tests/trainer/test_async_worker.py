@@ -20,6 +20,7 @@ RING = design("pairwise", 4)
 UNIT = 0.01  # seconds of a gradient: long beside what a gradient costs, so that averagings find their time
 SOON, LATER = ({"loss": Drowsy(seconds)} for seconds in (UNIT, 3 * UNIT))
 QUICK = {"batch_size": 64, "lr": 0.8, "lr_schedule": "cosine"}  # to the accuracy, in a third of the steps
+AD_PSGD = {"algorithm": "ad-psgd", "lr_schedule": "cosine"}
 FILES = "averaged-model.pt config.json marks metrics.csv metrics.jsonl run.toml schedule.json summary.json"
 
 
@@ -30,12 +31,14 @@ def settings(out, **others):
 
 @pytest.mark.dist
 @pytest.mark.parametrize(
-    ("options", "averagings"),
+    ("size", "options", "averagings"),
     [
-        pytest.param({}, 1, marks=pytest.mark.slow, id="gossip"),
-        pytest.param({"acid": True, "momentum": 0.5, "lr": 0.2}, 1, marks=pytest.mark.slow, id="acid"),
-        pytest.param({"algorithm": "ad-psgd", "lr_schedule": "cosine"}, 2, id="ad-psgd"),
+        pytest.param(4, {}, 1, marks=pytest.mark.slow, id="gossip"),
+        pytest.param(4, {"acid": True, "momentum": 0.5, "lr": 0.2}, 1, marks=pytest.mark.slow, id="acid"),
+        pytest.param(2, AD_PSGD, 2, id="ad-psgd, a pair"),
+        pytest.param(4, AD_PSGD, 2, marks=pytest.mark.slow, id="ad-psgd"),
         pytest.param(
+            4,
             {"algorithm": "async-diloco", "local_steps": 5, "outer_step": "0.7,0.5", "acid": True},
             0.2,
             marks=pytest.mark.slow,  # test_outer_learner.py has its steps
@@ -43,22 +46,22 @@ def settings(out, **others):
         ),
     ],
 )
-def test_runs_reach_their_accuracy_and_say_how(tmp_path, options, averagings):
+def test_runs_reach_their_accuracy_and_say_how(tmp_path, size, options, averagings):
     config = settings(tmp_path / "run", lost_after=30.0, **options)  # no load makes a rank look lost
-    results = run_ranks(train_in_lockstep, 4, RING, config, SOON)
-    assert [result["error"] for result in results] == [None] * 4
+    results = run_ranks(train_in_lockstep, size, design("pairwise", size), config, SOON)
+    assert [result["error"] for result in results] == [None] * size
     assert {path.name for path in config.out.iterdir()} == set(FILES.split())
     rows, summary = read_metrics(config.out), summary_of(config.out)
     assert [row["step"] for row in rows] == [0, 30, 60, 90, 120]
     assert all(result["metrics"] == rows for result in results)
     assert rows[-1]["accuracy"] > 0.8  # 0.06 at the start; how far it gets depends on when averagings come
     assert rows[-1]["node_accuracy_worst"] > 0.7
-    assert rows[-1]["living"] == 4
+    assert rows[-1]["living"] == size
     assert rows[0]["consensus_distance"] == 0
     assert rows[-1]["averagings_per_gradient"] == pytest.approx(averagings, rel=0.25 if averagings < 2 else 0.1)
-    assert rows[-1]["gradients_per_second"] == pytest.approx(4 * 30 / (rows[-1]["seconds"] - rows[-2]["seconds"]))
+    assert rows[-1]["gradients_per_second"] == pytest.approx(size * 30 / (rows[-1]["seconds"] - rows[-2]["seconds"]))
     assert (rows[-1]["lr"] < 0.01) == (config.lr_schedule == "cosine")
-    assert sum(summary["gradients"]) >= 4 * config.steps
+    assert sum(summary["gradients"]) >= size * config.steps
     assert summary["events"] == []
     assert [int(line.split()[1]) for line in results[0]["lines"] if line.startswith("step")] == [0, 30, 60, 90, 120]
     assert all(result["lines"] == [] for result in results[1:]), "one rank speaks for all"
@@ -66,12 +69,12 @@ def test_runs_reach_their_accuracy_and_say_how(tmp_path, options, averagings):
     # What the figures say follows from the snapshots that are kept.
     assert sorted(path.name for path in (config.out / "marks").iterdir()) == ["00000090", "00000120", "run.json"]
     saved = snapshots(config.out, 120)
-    x = torch.stack([saved[rank]["x"][0].double() for rank in range(4)])
+    x = torch.stack([saved[rank]["x"][0].double() for rank in range(size)])
     distance = float((x - x.mean(0)).square().sum(1).mean().sqrt())
     assert rows[-1]["consensus_distance"] == pytest.approx(distance, rel=1e-12)
-    np.testing.assert_allclose(results[2]["average"], x.mean(0).numpy(), rtol=0, atol=1e-6)
+    np.testing.assert_allclose(results[-1]["average"], x.mean(0).numpy(), rtol=0, atol=1e-6)
     assert rows[-1]["node_accuracy_worst"] == min(snapshot["accuracy"] for snapshot in saved.values())
-    assert summary["averagings"] == [saved[rank]["averagings"] for rank in range(4)]
+    assert summary["averagings"] == [saved[rank]["averagings"] for rank in range(size)]
     assert rows[-1]["averagings_per_gradient"] == sum(summary["averagings"]) / sum(s["count"] for s in saved.values())
     assert all(bool(snapshot["tilde"]) == config.acid for snapshot in saved.values())
 

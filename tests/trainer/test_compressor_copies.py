@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 import torch
 from compressors import DTYPES, EACH, SHAPE, UNIT, normal, round_trip, stable
+from grids import grid
 
 from topokit_trainer.gossip.compression import bits, make_compressor, quantize, sparse
 
@@ -104,16 +105,13 @@ def test_what_is_no_number_neither_stops_nor_spreads(text, dtype):
 # Fast paths
 
 
-@pytest.mark.parametrize(
-    ("columns", "levels", "bucket"),
-    [
-        pytest.param(columns, *rest, marks=[] if k % 3 == j else pytest.mark.slow)
-        for j, columns in enumerate([quantize.LONG + 1, 2 * quantize.LONG - 5, 2 * quantize.LONG + 8 * 1024])
-        for k, rest in enumerate([(1, 1024), (15, 1024), (4, 100), (127, 7), (3, 1 << 17)])
-    ],
-)
-def test_compiled_kernels_of_qsgd_give_the_same_bits(columns, levels, bucket, monkeypatch):
-    compressor, draws = quantize.Quantize((columns,), torch.float32, levels, bucket), [5, 6, 7]
+COLUMNS = [quantize.LONG + 1, 2 * quantize.LONG - 5, 2 * quantize.LONG + 8 * 1024]
+LEVELS_AND_BUCKETS = [(1, 1024), (15, 1024), (4, 100), (127, 7), (3, 1 << 17)]
+
+
+@pytest.mark.parametrize(("columns", "options"), grid(COLUMNS, LEVELS_AND_BUCKETS))
+def test_compiled_kernels_of_qsgd_give_the_same_bits(columns, options, monkeypatch):
+    compressor, draws = quantize.Quantize((columns,), torch.float32, *options), [5, 6, 7]
     x = torch.randn((3, columns), generator=torch.Generator().manual_seed(1))
     x[0, :2000] = 0
     x[0, 1500:1900] = -0.0

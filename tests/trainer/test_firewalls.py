@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 import torch
 from hosts import namespaces_allowed, network_hosts
-from network_workers import TASK, connections_after, measure_plan_train, refusal
+from network_workers import TASK, connections_after, measure_plan_train
+from ranks import error_of
 from torch.distributed import HashStore
 
 from topokit import design, plan
@@ -73,6 +74,6 @@ def test_only_the_connections_that_are_needed_are_opened(algorithm, each):
 @on_hosts
 def test_what_needs_a_blocked_pair_is_refused():
     with network_hosts([1e9] * 3, closed=(1, 2)) as hosts:
-        assert "between ranks 1 and 2, which a firewall" in hosts.run(refusal, design("ring", 3), SHORT)[1]
-        said = hosts.run(refusal, design("ring", 3), replace(SHORT, on_failure="reweight"))
+        assert "between ranks 1 and 2, which a firewall" in hosts.run(error_of, train, design("ring", 3), SHORT)[1]
+        said = hosts.run(error_of, train, design("ring", 3), replace(SHORT, on_failure="reweight"))
     assert said[0].startswith("ranks 1 and 2 cannot connect, and --on-failure reweight needs all pairs")

@@ -6,6 +6,7 @@ from functools import partial
 import numpy as np
 import pytest
 import torch
+from baseline import Branching
 from problems import CLASSES, FEATURES, batch_norm, blobs, dropout, image_blobs, linear, settings
 from torch import nn
 from torch.nn.functional import cross_entropy
@@ -15,7 +16,7 @@ from workers import final_parameters
 from topokit.designer import design
 from topokit.errors import InputError
 from topokit_trainer import Trainer
-from topokit_trainer.local.gradients import LoopGradients, VmapGradients, choose_engine
+from topokit_trainer.local.gradients import LoopGradients, VmapGradients, _measure, choose_engine
 from topokit_trainer.local.models import cnn, mlp
 from topokit_trainer.local.stacks import NodeStacks, model_traits
 
@@ -59,17 +60,6 @@ class Tied(nn.Module):
 
     def forward(self, x):
         return self.outer(torch.tanh(self.inner(x)))
-
-
-class Branching(nn.Module):
-    """Control flow that depends on the data."""
-
-    def __init__(self):
-        super().__init__()
-        self.layer = nn.Linear(FEATURES, CLASSES)
-
-    def forward(self, x):
-        return self.layer(x) if x.sum() > 0 else self.layer(-x)
 
 
 class Recurrent(nn.Module):
@@ -172,6 +162,7 @@ def test_whole_runs_agree(name):
 def test_auto_takes_the_faster_and_says_so(monkeypatch):
     stacks, batch = problem(*MODELS["mlp"])
     before = stacks.stacks[0].detach().clone()
+    monkeypatch.setattr("topokit_trainer.local.gradients._measure", _measure)  # which other tests do without
     assert choose("auto", stacks, batch)[1].startswith("measured: vmap ")
     for faster in ("vmap", "loop"):
         seconds = {"vmap": 0.002, "loop": 0.002} | {faster: 0.001}

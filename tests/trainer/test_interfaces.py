@@ -5,7 +5,7 @@ import socket
 import numpy as np
 import pytest
 import torch.distributed as dist
-from hosts import namespaces_allowed, network_hosts
+from hosts import network_hosts
 from mixer_workers import gossip_on_hosts, start_of
 
 from topokit.errors import InputError
@@ -32,9 +32,8 @@ def test_an_address_that_others_cannot_reach_is_refused(monkeypatch):
 
 
 @pytest.mark.dist
+@pytest.mark.namespaces
 def test_hosts_whose_names_lead_nowhere_find_one_another():
-    if not namespaces_allowed():
-        pytest.skip("needs network namespaces")
     with network_hosts([1e9] * 2) as hosts:
         found = hosts.run(gossip_on_hosts, timeout=50.0)
     expected = (start_of(0) + start_of(1)) / 2

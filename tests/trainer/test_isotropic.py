@@ -8,6 +8,7 @@ import torch
 from algorithm_cases import case_of
 from compressors import normal
 from equations import iso
+from grids import grid
 from isotropic_workers import EVERY, MATRICES, STEPS, model_of, noise, take_steps
 from mixer_workers import run_all
 from torch import nn
@@ -45,11 +46,12 @@ def test_a_matrix_without_a_direction_does_not_disturb_the_others():
     np.testing.assert_allclose(sound, S.mean() * U @ Vt, atol=1e-12)
 
 
-@pytest.mark.parametrize("compressor", ["int:4", "top-k:0.2+sign", "qsgd:7", "bf16"])
-@pytest.mark.parametrize(
-    ("name", "n"), [("one-peer-exponential", 16), ("one-peer-hypercube", 8), ("hyper-cuboid", 12), ("complete", 5)]
-)
-def test_all_nodes_get_the_same_mean_and_nothing_is_lost(name, n, compressor):
+NODES = {"one-peer-exponential": 16, "one-peer-hypercube": 8, "hyper-cuboid": 12, "complete": 5}
+
+
+@pytest.mark.parametrize(("name", "compressor"), grid(list(NODES), ["int:4", "top-k:0.2+sign", "bf16", "qsgd:7"]))
+def test_all_nodes_get_the_same_mean_and_nothing_is_lost(name, compressor):
+    n = NODES[name]
     schedule, layout = design(name, n), Layout.of_rows(ParameterRows([nn.Parameter(torch.zeros(320))]), None)
     step = OuterStep("diloco" if name == "complete" else "gossip-isoloco")
     means = step.means(schedule, RoundEngine(schedule, Exchange(World())), compressor)

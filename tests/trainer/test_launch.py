@@ -1,15 +1,13 @@
 """Starting ranks: under torchrun, and from one command; an error is said once, and all ranks end."""
 
 import json
-import os
 import signal
 import socket
 import sys
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
-from async_workers import eventually, last_step, summary_of
+from async_workers import last_step, summary_of
 from forked_commands import said_by
 from launched import TORCHRUN, launched, options_of, python
 from ranks import run_ranks, start_server
@@ -28,7 +26,7 @@ from topokit_trainer.ranks.run_store import launcher_store
 from topokit_trainer.ranks.world import BrokenOffError
 from topokit_trainer.record.telemetry import how_to_resume
 
-SETTINGS = {"steps": 200, "eval_every": 100, "batch_size": 4, "dtype": "float64", "gradients": "loop", "device": "cpu"}
+SETTINGS = {"steps": 40, "eval_every": 20, "batch_size": 4, "dtype": "float64", "gradients": "loop", "device": "cpu"}
 OPTIONS = options_of(SETTINGS)
 
 
@@ -38,10 +36,10 @@ def schedule(tmp_path):
     return tmp_path / "ring.json"
 
 
-def check_result(folder):
+def check_result(folder, **changes):
     """Compare what a run has left with one in this process."""
     summary = summary_of(folder)
-    whole = train(design("ring", 4), TrainConfig(**SETTINGS)).final
+    whole = train(design("ring", 4), TrainConfig(**SETTINGS | changes)).final
     assert summary["loss"] == pytest.approx(whole["loss"], rel=1e-9)
     assert summary["consensus_distance"] == pytest.approx(whole["consensus_distance"], rel=1e-6)
 
@@ -57,27 +55,19 @@ def test_torchrun_starts_the_same_run(schedule, tmp_path):
 
 @pytest.mark.dist
 def test_a_rank_that_is_killed_is_named_and_the_run_goes_on(schedule, tmp_path, monkeypatch, capsys):
-    started, out = {}, tmp_path / "run"
-
-    def start(ranks, rank, start=RankProcesses.start):
-        started[rank] = start(ranks, rank)
-
-    monkeypatch.setattr(RankProcesses, "start", start)
-    start_server()
-    words = ["train", schedule, "--processes", 2, "--out", out, "--checkpoint-every", 20, *OPTIONS]
-    with ThreadPoolExecutor(1) as pool:
-        status = pool.submit(main, [str(word) for word in words])
-        eventually(lambda: list((out / "checkpoints").glob("step-*")) or status.done())
-        os.kill(started[0], signal.SIGKILL)
-        assert status.result(timeout=60) == 1
+    start_server()  # before the variable is set, which only the ranks of the command are to see
+    monkeypatch.setenv("KILLED_RANK", "0")
+    out, model = tmp_path / "run", "workers:Mortal"
+    words = ["train", schedule, "--processes", 2, "--out", out, "--checkpoint-every", 10, "--model", model, *OPTIONS]
+    assert main([str(word) for word in words]) == 1
     errors = capsys.readouterr().err
     assert errors.count("error") == 1, errors
     last = errors.splitlines()[-1]
     assert last.startswith("error: rank 0 was killed by SIGKILL")
     assert last.endswith("give the same command again to resume from the last checkpoint")
-    again = TrainConfig(**SETTINGS, checkpoint_every=20, out=out)
+    again = TrainConfig(**SETTINGS, model=model, checkpoint_every=10, out=out)
     assert all(begun > 0 for _, _, begun, *_ in run_ranks(train_on, 2, design("ring", 4), again, {}))
-    check_result(out)
+    check_result(out, model=model)
 
 
 @pytest.mark.dist

@@ -7,7 +7,6 @@ from statistics import median
 import pytest
 import torch
 from bench_network import Case, compare, link_errors
-from hosts import namespaces_allowed
 from hypothesis import given
 from hypothesis import strategies as st
 from launched import TORCHRUN, python
@@ -124,6 +123,7 @@ def test_mistakes_are_said_on_all_ranks(measured):
 
 def test_a_training_step_in_one_process(capsys, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("topokit_trainer.launch.step_cost.SECONDS", 0.0)  # the least number of steps
     assert main(["measure", "--model", "mlp", "--optimizer", "adam", "--batch-size", "16", "--json"]) == 0
     out, err = capsys.readouterr()
     found = json.loads(out)
@@ -155,7 +155,7 @@ def test_the_command_under_torchrun(tmp_path):
 
 @pytest.mark.slow  # it times real messages, which other programs disturb
 @pytest.mark.dist
-@pytest.mark.skipif(not namespaces_allowed(), reason="this machine or user may not make network namespaces")
+@pytest.mark.namespaces
 def test_hosts_with_links_of_a_known_rate():
     case = Case((200.0,) * 4)
     settings = MeasureSettings(time_limit=6, repeats=3, device="cpu")

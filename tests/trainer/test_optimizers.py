@@ -157,11 +157,8 @@ def test_parameters_outside_the_optimizer_stay_as_they_are():
     assert result.final["bytes_sent_per_node"] == 2 * STEPS * 8 * (6 * CLASSES + CLASSES)
 
 
-class Replacing(optim.Optimizer):
+class Replacing(RowCoupled):
     """SGD that gives every parameter new memory."""
-
-    def __init__(self, params):
-        super().__init__(params, {"lr": 0.1})
 
     @torch.no_grad()
     def step(self, closure=None):

@@ -4,8 +4,8 @@ import signal
 
 import numpy as np
 import pytest
-from ranks import KILL, STOP, mortal_ranks
-from recovery_workers import check_rounds, end_of, train_and_note
+from ranks import KILL, STOP, error_of, mortal_ranks
+from recovery_workers import check_rounds, train_and_note
 
 from topokit import design
 from topokit.errors import InputError
@@ -79,7 +79,7 @@ def test_the_lowest_rank_left_writes_and_the_run_can_go_on_with_all(tmp_path):
 
 def test_by_default_the_run_ends_and_names_the_rank_that_was_lost():
     settings = SETTINGS | {"on_failure": "stop"}
-    with mortal_ranks(end_of, 3, "ring", 3, settings, [(2, 3, "sent", KILL)], timeout=40) as group:
+    with mortal_ranks(error_of, 3, train_and_note, "ring", 3, settings, [(2, 3, "sent", KILL)], timeout=40) as group:
         errors = group.results(0, 1)
     for error in errors:
         assert "failed: rank 2 is lost" in error
