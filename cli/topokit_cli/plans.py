@@ -38,7 +38,9 @@ def show_plans(options: DesignOptions) -> None:
             say(line)
         if best.command(file):
             rates = "--lr and --outer-step" if "diloco" in best.algorithm else "--lr"
-            out.note(f"digits are trained unless --data and --model name your own; tune {rates} for the plan")
+            out.note(
+                f"digits are trained unless --data, --model and --batch-size name your own; tune {rates} for the plan"
+            )
     if options.out is not None:
         write_schedule(best.schedule, options.out)
     if not options.json:
@@ -57,6 +59,9 @@ def _commands(plans: Plans, file: str | None) -> Iterator[str]:
         command += f" --steps {ceil(best.seconds / best.step_seconds)}"
     elif command and best.method.extrapolated:  # the default number of steps can end before the first round
         command += f" --steps {FEWEST_ROUNDS * best.method.local_steps}"
+    if command and best.algorithm == "async-gossip":
+        command += " --out run"
+        yield "asynchronous ranks need a folder that all hosts share, here run/:"
     if file is None and (command or mixer):
         made = design_command(best.schedule)
         yield f"  {made}" if made else f"add -o {best.schedule.name}.json to write the schedule"

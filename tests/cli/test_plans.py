@@ -74,6 +74,11 @@ def test_one_machine_is_a_plan_that_trains(run):
     assert run(*shlex.split(lines[-2])[1:], "--steps", 2).status == 0
 
 
+def test_an_asynchronous_plan_has_its_folder(run):
+    said = run("design", "-n", 2, "--step-time", "1s", "--bandwidth", "100Gbit/s", "--speeds", "1,1:1.5").stdout
+    assert "topokit_trainer pairwise-2.json --algorithm async-gossip --acid --out run\n" in said
+
+
 def test_sites_come_with_their_commands(run):
     asked = "design", "-n", 4, "--step-time", "1s", "--bandwidth", "100Gbit/s", "--uplink", "50Mbit/s,1Gbit/s"
     said = run(*asked, "--sites", 2, "--uplink-latency", "100ms").stdout

@@ -103,6 +103,7 @@ def test_missing_links_leave_what_goes_along_the_others():
     found = plan(6, network=Network(hosts(6), tuple(links)), **TASK)
     assert found.all_reduce is None
     assert {one.schedule.name for one in found.considered if len(one.machines) == 6} == {"links-6", "one-peer-links-6"}
+    assert plan(6, network=found.network, memory="250MB", **TASK).best.label == "FSDP"  # of two neighbours
 
 
 @pytest.mark.parametrize(

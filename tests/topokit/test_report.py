@@ -237,7 +237,7 @@ def test_a_figure_is_added_by_one_entry(request, monkeypatch):
     @figures.lazy_dataclass()
     class Longer(Report):
         @cached_property
-        @figures.figure("diameter", figures.Column("diameter", "diameter", "$D$"), say="{} edges".format)
+        @figures.figure("diameter", figures.Column("diameter", "diameter", "$D$"))
         def diameter(self) -> int:
             """Longest of the shortest paths."""
             return nx.diameter(nx.from_numpy_array(self._cycle[0].to_dense()))
@@ -248,10 +248,10 @@ def test_a_figure_is_added_by_one_entry(request, monkeypatch):
     request.addfinalizer(figures.FIGURES.pop)
     schedule = design("ring", 9)
     report = analyze(schedule)
-    assert "diameter                4 edges" in str(report)
+    assert "diameter                4" in str(report)
     assert report.to_dict()["diameter"] == 4
     page = render_page([PageEntry(schedule, report)])
-    assert "4 edges" in page
+    assert "diameter</a></th><td>4</td>" in page
     assert "Longest of the shortest paths." in page
     table = compare("ring", 9, columns=["diameter"])
     assert table.to_csv().splitlines() == ["name,diameter", "ring-9,4"]

@@ -12,6 +12,8 @@ from functools import cached_property
 from math import isfinite
 from typing import Any, NamedTuple, TypeVar
 
+from topokit.tables import show
+
 FACTOR = 1000  # by which consensus errors are to shrink
 
 Cell = str | int | float | bool | None
@@ -60,14 +62,16 @@ class Figure(NamedTuple):
         value = getattr(report, self.attribute)
         if value is None or isinstance(value, str):
             return value
-        return str(value.sentence()) if self.say is None else self.say(value)
+        if self.say is not None:
+            return self.say(value)
+        return str(value.sentence()) if hasattr(value, "sentence") else show(value)
 
 
 FIGURES: list[Figure] = []
 
 
 def figure(label: str, *columns: Column, say: Callable[[Any], str] | None = None) -> Callable[[MethodT], MethodT]:
-    """Register a property as a line of reports: a text, or a value that `say` or its own ``sentence`` puts in words."""
+    """Register a property as a line of reports; `say`, or the value's own ``sentence``, may put it in words."""
 
     def register(method: MethodT) -> MethodT:
         FIGURES.append(Figure(method.__name__, label, " ".join((method.__doc__ or "").split()), columns, say))

@@ -45,6 +45,15 @@ def subsets(network: Network, pace: FloatArray, grouped: list[list[Machines]]) -
     return list(dict.fromkeys(tuple(sorted(some.tolist())) for some in found if len(some) > 1))
 
 
+def clique(network: Network, pace: FloatArray) -> list[Machines]:
+    """Return the nodes of a greedy clique of the links, as an all-reduce and FSDP need; none if it has one node."""
+    linked, found = network.linked, list[int]()
+    for node in np.argsort(-pace * _rates(network), kind="stable").tolist():
+        if linked[node, found].all():
+            found.append(node)
+    return [tuple(sorted(found))] if len(found) > 1 else []
+
+
 def meshes(groups: list[Machines]) -> Iterator[tuple[Machines, int]]:
     """Yield nodes site by site, and how many each site gives: a device mesh needs equally many."""
     for each in sorted({len(group) for group in groups} - {1})[:TRIED]:

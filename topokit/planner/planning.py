@@ -29,7 +29,7 @@ from topokit.matrix.traffic import messages_of_matrix
 from topokit.network import Network, format_size, message_seconds, parse_seconds, parse_size, round_seconds
 from topokit.network.cost import RoundCost, pair_seconds
 from topokit.network.names import name_of, of_nodes
-from topokit.planner.machines import Machines, groupings, meshes, subsets
+from topokit.planner.machines import Machines, clique, groupings, meshes, subsets
 from topokit.planner.methods import ALL_REDUCE, METHODS, STATE, UNPACKED, Method
 from topokit.planner.one_plan import Plan
 from topokit.planner.plans import SHOWN, Plans
@@ -152,7 +152,8 @@ def plan(
     if len(found) == 1:
         raise InputError(_why_nothing(network))
     grouped = list(groupings(network, size, pace))
-    fewer = [replace(whole, machines=some) for some in subsets(network, pace, grouped)]
+    tried = subsets(network, pace, grouped) + (clique(network, pace) if whole.incomplete else [])
+    fewer = [replace(whole, machines=some) for some in dict.fromkeys(tried)]
     sites = [replace(whole, machines=some, team=each) for groups in grouped for some, each in meshes(groups)]
     if any(one.memory > room for one in found):
         sites += [replace(part, sharded=True) for part in sites]
@@ -358,5 +359,5 @@ def _why_nothing(network: Network) -> str:
         parts = sorted(nx.connected_components(nx.from_numpy_array(network.linked)), key=len)
         if len(parts) > 1:
             some = ", ".join(name_of(network, node) for node in sorted(parts[0])[:SHOWN])
-            return f"the network is in {len(parts)} parts, which never agree: no link leads to {some}"
+            return f"the network is in {len(parts)} parts, which never agree: no links lead to {some} and back"
     return "nothing keeps to these limits and links; allow more peers (--max-degree), or messages one way"

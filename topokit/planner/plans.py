@@ -181,7 +181,9 @@ def _short(seconds: float) -> str:
 
 
 def _duration(seconds: float) -> str:
-    return _short(seconds) if seconds < 7200 else f"{_rounded(seconds / 3600):g} hours"
+    if seconds < 600:
+        return _short(seconds)
+    return f"{_rounded(seconds / 60):g} minutes" if seconds < 7200 else f"{_rounded(seconds / 3600):g} hours"
 
 
 def _size(size: float) -> str:

@@ -19,6 +19,7 @@ from topokit.schedule import Schedule
 from topokit_trainer.algorithms.algorithm import Configured, refuse_closures
 from topokit_trainer.local.gradients import LoopGradients
 from topokit_trainer.local.optimizers import NodeOptimizer
+from topokit_trainer.local.pace import speeds_of
 from topokit_trainer.nodes import Nodes
 
 DECLARED = {
@@ -122,7 +123,7 @@ class AllReduce(Configured):
     def step(self, nodes: Nodes, step: int) -> None:
         """Compute gradients, average them over all nodes, take the step."""
         # A straggler would stretch its wait for the others, too, which is a part of the wrapper's backward pass.
-        if self.reduced is None and self.config.speeds == "1" and reducible(nodes):
+        if self.reduced is None and reducible(nodes) and speeds_of(self.config.speeds, nodes.schedule.nodes).min() == 1:
             self.reduced = ReducedGradients(nodes, step)
         if self.reduced is not None:
             nodes.losses += self.reduced(*nodes.batches(step), step)
