@@ -11,7 +11,7 @@ from breaking import without_time
 from problems import blobs, linear
 from workers import train_on
 
-from topokit.errors import InputError, TopokitError
+from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer import TrainConfig, train
 from topokit_trainer.loop import RunResult
@@ -81,16 +81,12 @@ def meet_again() -> list[int]:
         return world.gather(world.rank)
 
 
-def end_of_sum(lost: int, number: int, late: int, seconds: float, timeout: float = 30.0) -> str:
-    """Sum over all ranks while one sends itself a signal, and another comes late; give the error."""
-    try:
-        with open_world(TrainConfig(device="cpu", timeout=timeout)) as world:
-            world.barrier()
-            if world.rank == lost:
-                os.kill(os.getpid(), number)
-            if world.rank == late:
-                time.sleep(seconds)
-            world.sum(torch.ones(1))
-    except TopokitError as error:
-        return str(error)
-    return "no error"
+def sum_with_a_loss(lost: int, number: int, late: int, seconds: float, timeout: float = 30.0) -> None:
+    """Sum over all ranks while one sends itself a signal, and another comes late."""
+    with open_world(TrainConfig(device="cpu", timeout=timeout)) as world:
+        world.barrier()
+        if world.rank == lost:
+            os.kill(os.getpid(), number)
+        if world.rank == late:
+            time.sleep(seconds)
+        world.sum(torch.ones(1))

@@ -5,6 +5,7 @@ import encodings.idna
 import gc
 import multiprocessing.queues
 import multiprocessing.synchronize
+from importlib.util import find_spec
 
 import pytest
 import ranks
@@ -17,8 +18,11 @@ import topokit_trainer.gossip
 import topokit_trainer.ranks.measure
 import topokit_trainer.search
 from topokit import design
+from topokit_trainer.elastic.lighthouse import coordination
 
 assert design("ring", 4).content_hash  # with tables of its own
 torch.optim.SGD([torch.zeros(1)]).step()  # which loads the profiler
+if find_spec("torchft"):
+    coordination()
 
 gc.freeze()  # ranks look for garbage, and for wrappers of models, among what is their own

@@ -131,9 +131,8 @@ def test_limits_against_a_general_solver(nodes, objective, upper, self_loops):
     check(optimal_weights(problem, method="first-order", width=1e-3), optimum, 1e-3)
 
 
-@pytest.mark.parametrize("objective", ["fdla", "fmmc"])
+@pytest.mark.parametrize(("directed", "objective"), grid([False, True], ["fdla", "fmmc"]))
 @pytest.mark.parametrize(("nodes", "offsets"), [pytest.param(9, (1,), marks=pytest.mark.slow), (10, (1, 3, 5))])
-@pytest.mark.parametrize("directed", [False, True])
 def test_circulants_against_a_general_solver(nodes, offsets, directed, objective):
     graph = nx.circulant_graph(nodes, offsets)
     if directed:

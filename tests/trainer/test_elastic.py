@@ -112,7 +112,7 @@ def test_all_sites_go_on_from_the_checkpoint_of_one(lighthouse):
 @pytest.mark.dist
 def test_sites_of_two_ranks_with_ddp_and_fsdp(lighthouse, tmp_path):
     alone = together({"a": {}, "b": {}}, hook=fall_behind, lighthouse=lighthouse(2))
-    ranks = run_ranks(sites.in_two_sites, 4, tmp_path, [lighthouse(2), lighthouse(2)], loaded=["torchft"])
+    ranks = run_ranks(sites.in_two_sites, 4, tmp_path, [lighthouse(2), lighthouse(2)])
     for site, results in zip("aabb", ranks, strict=True):
         for result in results:
             assert_allclose(result["weights"], alone[site]["weights"], atol=1e-12)

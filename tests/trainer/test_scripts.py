@@ -50,7 +50,7 @@ def slurm():
     "environment",
     [
         pytest.param(lambda: {"TORCHELASTIC_RUN_ID": "one"}, id="torchrun"),
-        pytest.param(dict, id="processes"),
+        pytest.param(dict, id="processes", marks=pytest.mark.slow),  # as in the test of a run that goes on
         pytest.param(slurm, id="slurm"),
     ],
 )

@@ -6,8 +6,8 @@ from datetime import timedelta
 
 import pytest
 import torch.distributed as dist
-from ranks import KILL, STOP, mortal_ranks, run_ranks
-from script_workers import end_of_sum
+from ranks import KILL, STOP, error_of, mortal_ranks, run_ranks
+from script_workers import sum_with_a_loss
 from workers import LATE, PATIENCE, wait_for_the_late
 
 from topokit.errors import TopokitError
@@ -62,7 +62,7 @@ def test_a_lost_store_ends_the_wait(monkeypatch):
 @pytest.mark.dist
 def test_a_rank_that_is_only_slow_is_not_taken_for_lost():
     # Rank 0 says nothing while the others look for who is lost: it comes long after them.
-    with mortal_ranks(end_of_sum, 4, 2, KILL, 0, 2.0, timeout=40) as group:
+    with mortal_ranks(error_of, 4, sum_with_a_loss, 2, KILL, 0, 2.0, timeout=40) as group:
         errors = group.results(0, 1, 3)
     assert all("an all-reduce failed: rank 2 is lost (" in error for error in errors), errors
 
@@ -70,7 +70,7 @@ def test_a_rank_that_is_only_slow_is_not_taken_for_lost():
 @pytest.mark.slow  # it waits
 @pytest.mark.dist
 def test_a_rank_that_hangs_is_named_as_one_that_does_not_answer():
-    with mortal_ranks(end_of_sum, 4, 2, STOP, 0, 0.0, 3.0, timeout=40) as group:
+    with mortal_ranks(error_of, 4, sum_with_a_loss, 2, STOP, 0, 0.0, 3.0, timeout=40) as group:
         errors = group.results(0, 1, 3)
     assert all("an all-reduce failed: rank 2 does not answer (" in error for error in errors), errors
 
