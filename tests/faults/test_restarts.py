@@ -19,7 +19,8 @@ from topokit_trainer.record.telemetry import read_metrics
 
 pytestmark = [pytest.mark.dist, pytest.mark.slow, pytest.mark.timeout(900)]
 
-SETTINGS = {"steps": 1500, "eval_every": 500, "batch_size": 8, "dtype": "float64", "device": "cpu"}
+SETTINGS = {"steps": 1500, "eval_every": 500, "checkpoint_every": 50, "batch_size": 8, "dtype": "float64"}
+SETTINGS["device"] = "cpu"
 KILLS = 10
 
 
@@ -58,7 +59,10 @@ def test_a_run_under_several_agents_goes_on_after_every_death(tmp_path, agents, 
         logs = [tmp_path / f"agent-{k}.log" for k in range(agents)]
         processes = [stack.enter_context(agent((*words, *run), log)) for log in logs]
         while any(process.poll() is None for process in processes):
-            time.sleep(draw.uniform(2, 20))
+            # At a random moment, or at the next checkpoint: a fast machine would finish before the last kill.
+            until, saved = time.monotonic() + draw.uniform(2, 20), set(tmp_path.glob("run/checkpoints/step-*"))
+            while time.monotonic() < until and set(tmp_path.glob("run/checkpoints/step-*")) <= saved:
+                time.sleep(0.01)
             ranks = [pid for process in processes for pid in rank_pids(process.pid).values()]
             if ranks and killed < KILLS:
                 kill(draw.choice(ranks))
