@@ -5,6 +5,8 @@ accelerator. Sites are forked with PyTorch loaded. The lighthouse is killed and 
 
 With --gigabytes, two sites train a model of that size over loopback instead, and must stay joined at the default
 time-outs. This needs no root and no text, and about 14 times the model in memory.
+
+Run it with ``make bench NAME=elastic TEXT=FOLDER``.
 """
 
 import argparse
@@ -202,7 +204,7 @@ def large_model(folder, gigabytes, method):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("text", type=Path, nargs="?", help="folder with text files")
+    parser.add_argument("--text", type=Path, help="folder with text files")
     parser.add_argument("--outer", default="isoloco")
     parser.add_argument("--compressor", default="int:4", help="or none")
     parser.add_argument("--gigabytes", type=float, help="two sites with a model of this size, instead of the GPT")
@@ -211,7 +213,7 @@ def main():
         parser.add_argument(f"--{name}", type=type(default), default=default)
     o = parser.parse_args()
     if o.text is None and o.gigabytes is None:
-        parser.error("pass a folder with text files, or --gigabytes")
+        parser.error("pass --text FOLDER, or --gigabytes")
     method = {"outer": o.outer, "compressor": None if o.compressor == "none" else o.compressor}
     with tempfile.TemporaryDirectory() as name:
         if o.gigabytes is not None:

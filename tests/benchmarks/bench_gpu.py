@@ -5,6 +5,9 @@
 `bench_virtual` and `bench_mixing` say what the first two tables are. Ranks: a training step with `GossipMixer` beside
 DDP, and from four ranks on beside FSDP2, as `bench_step` times it; and the memory that a mixer takes, in models. On
 CPUs ranks talk through gloo, and memory is measured a second time with tensors laid out as on a GPU.
+
+``make bench NAME=gpu OPTIONS="--device cpu"`` tries it without a GPU. ``pytest -m gpu tests/trainer`` runs the tests
+that need GPUs.
 """
 
 import argparse

@@ -7,6 +7,8 @@ behind the gradient, along its topologies::
 
     python tests/benchmarks/bench_network_training.py
     python tests/benchmarks/bench_network_training.py --rates 50 --slowest 0.1 --plot seconds.png
+
+It takes 10 minutes. ``--plot docs/figures/network-training.png`` redraws the picture in the documentation.
 """
 
 import os

@@ -1,10 +1,10 @@
 """Seconds to a target loss with outer steps by gossip, against DiLoCo, on eight hosts of which one has a slow link.
 
 Hosts are network namespaces of this machine (root is needed), one rank each. The GPT, and the search for each method's
-settings, are those of ``make reproduce-outer``. First virtual nodes find the shortest runs that end at the target. Then
-the hosts time as many steps, and the quickest run of each method is timed again in turns::
+settings, are those of ``make reproduce NAME=outer``. First virtual nodes find the shortest runs that end at the target.
+Then the hosts time as many steps, and the quickest run of each method is timed again in turns::
 
-    python tests/benchmarks/bench_outer.py FOLDER --slow 2 --target 2.25
+    python tests/benchmarks/bench_outer.py --text FOLDER --slow 2 --target 2.25
 """
 
 import sys
@@ -100,7 +100,7 @@ def shortest(target: float, run: Run, folder: Path, results: Results) -> Run | N
 
 def main(arguments: Sequence[str] | None = None) -> None:
     parser = options(__doc__, turns=3)
-    parser.add_argument("folder", type=Path, help="folder with text files")
+    parser.add_argument("--text", dest="folder", type=Path, required=True, help="folder with text files")
     parser.add_argument("--rate", type=float, default=50.0, help="Mbit/s of the links")
     parser.add_argument("--slow", type=float, nargs="*", default=[0.4], help="Mbit/s of the link of one host")
     parser.add_argument("--target", type=float, default=2.25, help="validation loss of the averaged model")

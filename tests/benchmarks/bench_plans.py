@@ -1,7 +1,7 @@
 """The planner against training, on 30 emulated networks and two models that its constants were not fitted to.
 
 Seconds to a loss are steps times seconds a step. Steps are counted with virtual nodes, each plan at its best learning
-rate, and kept in docs/tuned-steps.jsonl. Seconds are measured on network namespaces (root is needed), which train a
+rate, and kept in results/tuned-steps.jsonl. Seconds are measured on network namespaces (root is needed), which train a
 stand-in model that waits instead of computing. The planner is told the measured links and step times, the gradient
 noise scale, and the steps of one machine. Timed are its plan, one machine, and the two best other plans by counted
 steps. Asynchronous gossip has no common steps to time, and is left out::

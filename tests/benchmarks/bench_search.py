@@ -9,6 +9,8 @@ named    the best undirected static topology within the degree; circulant graphs
 annealed double-edge swaps with all eigenvalues of every graph, cooled linearly to 0 from a random regular graph
 learned  `topokit.learned.learn`; no regular graph is below its bound
 ======== ==========================================================================================================
+
+It takes 20 minutes, or 2 with ``--learned-only``.
 """
 
 import argparse

@@ -9,6 +9,8 @@ under way at the end of a block was under way at its beginning, too. Ratios are 
 their medians and quartiles. With --late, a random rank sleeps in each step, the same one for all variants.
 
 decent-dp is installed from PyPI into a folder of its own, .venv-peers/decent-dp, unless --peers names one.
+
+Run it on a machine that is otherwise idle.
 """
 
 from __future__ import annotations

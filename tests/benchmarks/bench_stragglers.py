@@ -5,6 +5,8 @@
 Real processes on this machine, one node each, a ring, a small convolutional network on the digits. Figures are the
 gradients per second of the seven others over those of a run without a straggler. Runs with and without one take turns,
 the ratio is taken within a turn, and its median over the turns is shown: machines are noisy.
+
+Run it on a machine that is otherwise idle.
 """
 
 import sys

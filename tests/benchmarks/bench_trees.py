@@ -6,6 +6,8 @@ one period of hyper-cuboid. Subjects that need a missing link are left out. Subj
 behind the trees runs only once. Predictions and bounds use the rates that TCP's headers leave::
 
     python tests/benchmarks/bench_trees.py --regions aws-10-regions.csv
+
+It takes 5 minutes. ``--regions`` reads the ten regions from a links file.
 """
 
 import math

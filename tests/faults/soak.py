@@ -2,6 +2,8 @@
 
 Two ranks are left in peace, to see whether they keep what they have: that they live, that their gradients and
 averagings grow, and that their memory, their threads and their open files do not. Rank 0 is not among them.
+
+It runs for ``--seconds``. ``pytest -m slow tests/faults`` runs the other fault tests: half an hour, partly as root.
 """
 
 import argparse

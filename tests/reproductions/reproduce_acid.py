@@ -5,8 +5,8 @@ is to reach the consensus and the accuracy of plain gossip with two. On complete
 paper trains with momentum 0.9; plain SGD is tried besides, because what drives the nodes apart is different then: noise
 that each gradient draws anew, not a force that lasts.
 
-``make reproduce-acid MNIST=FOLDER`` runs what the results file does not hold yet, and draws the tables and the picture
-of docs/reproductions.md from it.
+``make reproduce NAME=acid MNIST=FOLDER`` runs what the results file does not hold yet, and draws the tables and the
+picture of docs/reproductions.md from it.
 """
 
 from collections.abc import Sequence
@@ -15,7 +15,7 @@ from math import sqrt
 
 from matplotlib.figure import Figure
 from results_page import Reproduction, command, parser, run, seeds_of, verdict
-from training_runs import DOCS, Result, Results, Run, Spread, Table, mean_curve
+from training_runs import RESULTS_FOLDER, Result, Results, Run, Spread, Table, mean_curve
 
 from topokit.pictures.style import line_styles
 
@@ -104,7 +104,9 @@ def stages(results: Results, seeds: Sequence[int]) -> list[list[Run]]:
     return [[one for cell in CELLS for one in plan([seed], *cell)] for seed in seeds]
 
 
-REPRODUCTION = Reproduction("reproduce-acid", DOCS / "acid-results.jsonl", stages, seeds_of, tables, figures)
+REPRODUCTION = Reproduction(
+    "reproduce NAME=acid", RESULTS_FOLDER / "acid-results.jsonl", stages, seeds_of, tables, figures
+)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

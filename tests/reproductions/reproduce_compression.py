@@ -3,8 +3,9 @@
 Every method takes its learning rate from the same few, by the same rule: on one seed that is not used again, and for
 each way of dealing the data, the one with which the nodes' models are best on average at the end.
 
-``make reproduce-compression MNIST=FOLDER`` runs what the results file does not hold yet, first the runs that learning
-rates are chosen by, then those at the chosen ones, and draws the tables and pictures of docs/reproductions.md from it.
+``make reproduce NAME=compression MNIST=FOLDER`` runs what the results file does not hold yet, first the runs that
+learning rates are chosen by, then those at the chosen ones, and draws the tables and pictures of docs/reproductions.md
+from it.
 """
 
 from collections.abc import Iterator, Sequence
@@ -15,7 +16,7 @@ from typing import Any
 
 from matplotlib.figure import Figure
 from results_page import Reproduction, command, parser, run, seconds, seeds_of, verdict
-from training_runs import ACCURACIES, DOCS, Result, Results, Run, Spread, Table, mean_curve
+from training_runs import ACCURACIES, RESULTS_FOLDER, Result, Results, Run, Spread, Table, mean_curve
 
 from topokit.pictures.style import line_styles
 
@@ -284,8 +285,8 @@ def stages(results: Results, seeds: Sequence[int]) -> Iterator[list[Run]]:
 
 
 REPRODUCTION = Reproduction(
-    "reproduce-compression",
-    DOCS / "compression-results.jsonl",
+    "reproduce NAME=compression",
+    RESULTS_FOLDER / "compression-results.jsonl",
     stages,
     lambda results: seeds_of(results, TUNED_ON),
     tables,

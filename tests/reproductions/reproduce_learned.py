@@ -3,8 +3,9 @@
 Jameel, Jawed and Schmidt-Thieme (PAKDD 2020) claim that Laplacian link weights on learned topologies beat
 Metropolis-Hastings weights, and that both beat ring lattices with Metropolis-Hastings weights.
 
-``make reproduce-learned MNIST=FOLDER`` learns the graphs and does the runs that the results file does not hold yet, and
-draws the tables and the picture of docs/reproductions.md from it. A graph that was learned is a line of that file.
+``make reproduce NAME=learned MNIST=FOLDER`` learns the graphs and does the runs that the results file does not hold
+yet, and draws the tables and the picture of docs/reproductions.md from it. A graph that was learned is a line of that
+file.
 """
 
 import json
@@ -25,14 +26,14 @@ from matplotlib.figure import Figure
 from results_page import Reproduction, command, parser, run
 from scipy.stats import spearmanr
 from scipy.stats import t as student
-from training_runs import ACCURACIES, DOCS, Result, Results, Run, Spread, Table, edges_in, schedule_of
+from training_runs import ACCURACIES, RESULTS_FOLDER, Result, Results, Run, Spread, Table, edges_in, schedule_of
 
 from topokit.learned import Limits, learn
 from topokit.learned.starts import random_start
 from topokit.pictures.style import line_styles
 from topokit.spectral import slem
 
-RESULTS = DOCS / "learned-results.jsonl"
+RESULTS = RESULTS_FOLDER / "learned-results.jsonl"
 LAPLACIAN, METROPOLIS = "laplacian", "metropolis-hastings"
 SHORT = {LAPLACIAN: "Laplacian", METROPOLIS: "MH", "fmmc": "FMMC"}
 FOR_LAPLACIAN, FOR_METROPOLIS, LATTICE, RANDOM = "learned for Laplacian", "learned for MH", "ring lattice", "random"
@@ -285,7 +286,7 @@ def seeds_of(results: Results) -> list[int]:
     return sorted({seed for _, _, seed in learned(results.path)})
 
 
-REPRODUCTION = Reproduction("reproduce-learned", RESULTS, staged, seeds_of, tables, figures)
+REPRODUCTION = Reproduction("reproduce NAME=learned", RESULTS, staged, seeds_of, tables, figures)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

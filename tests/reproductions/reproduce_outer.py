@@ -3,8 +3,9 @@
 For every number of nodes and of local steps, each method gets the same number of trials to choose its learning rate,
 outer learning rate and outer momentum, on a seed of its own. gossip-isoloco takes what isoloco has chosen.
 
-``make reproduce-outer TEXT=FOLDER`` runs what the results file does not hold yet, and draws the tables and the picture
-of docs/reproductions.md from it. ``OPTIONS=--large`` runs the larger model instead, on the text that is given then.
+``make reproduce NAME=outer TEXT=FOLDER`` runs what the results file does not hold yet, and draws the tables and the
+picture of docs/reproductions.md from it. ``OPTIONS=--large`` runs the larger model instead, on the text that is given
+then.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from math import log2
 from typing import TYPE_CHECKING, Any
 
 from results_page import Reproduction, command, parser, run, seeds_of
-from training_runs import DOCS, Results, Run, Spread, Table
+from training_runs import RESULTS_FOLDER, Results, Run, Spread, Table
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -221,8 +222,8 @@ def large_stages(results: Results, seeds: Sequence[int]) -> Iterator[list[Run]]:
 
 
 REPRODUCTION = Reproduction(
-    "reproduce-outer",
-    DOCS / "outer-results.jsonl",
+    "reproduce NAME=outer",
+    RESULTS_FOLDER / "outer-results.jsonl",
     stages,
     lambda results: seeds_of(results, TUNED_ON),
     tables,

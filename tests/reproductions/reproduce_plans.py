@@ -5,8 +5,8 @@ until the averaged model has the test loss that an all-reduce after every step r
 constants of `topokit.planner` are fitted to the digits, and to text for AdamW; MNIST is held out. What more machines
 save, and what a short run loses of that, is fitted to the runs of `tuned_steps`.
 
-``make reproduce-plans MNIST=FOLDER TEXT=FOLDER`` runs what the results file does not hold yet, fits the constants, and
-draws the tables of docs/reproductions.md.
+``make reproduce NAME=plans MNIST=FOLDER TEXT=FOLDER`` runs what the results file does not hold yet, fits the constants,
+and draws the tables of docs/reproductions.md.
 """
 
 import argparse
@@ -25,7 +25,7 @@ import numpy as np
 import tuned_steps
 from results_page import command, documented, folder_of
 from scipy.optimize import least_squares
-from training_runs import DOCS, Result, Results, Run, Table, perform_all
+from training_runs import RESULTS_FOLDER, Result, Results, Run, Table, perform_all
 
 from topokit.convergence.disagreement import disagreement
 from topokit.designer import design
@@ -34,7 +34,7 @@ from topokit.planner import Plan, plan
 from topokit.planner.methods import UNPACKED, Method
 from topokit.planner.steps import EFFECTS, EXACT, MOST_STEPS, Effect, Scaling, Task
 
-RESULTS = DOCS / "plan-results.jsonl"
+RESULTS = RESULTS_FOLDER / "plan-results.jsonl"
 SCHEDULES = ("one-peer-exponential", "exponential", "ring")
 METHODS: dict[str, tuple[str, str, dict[str, Any]]] = {
     "all-reduce": ("allreduce", SCHEDULES[0], {}),
@@ -321,7 +321,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         planned = [run for seed in (0, 1) for cell in cells if seed in SEEDS[cell.task] for run in cell.runs(seed)]
         missing = [run for run in planned if run.key not in results.found]
         if missing and not options.draw:
-            place = folder_of(folder, "reproduce-plans", data)
+            place = folder_of(folder, "reproduce NAME=plans", data)
             failed += perform_all(missing, results, place, options.processes, lambda line: print(line, flush=True))
     for optimizer, task in (("sgd", "digits"), ("adamw", "text")):
         found = fit(list(points(results, cells_of(task))))

@@ -1,7 +1,7 @@
 """The families side by side: degree, period, contraction and rounds of each, at several numbers of nodes.
 
-``make reproduce-topologies`` computes the tables, and writes them into docs/topologies.md or, where that has no marks
-for them, into docs/results.
+``make reproduce NAME=topologies`` computes the tables, and writes them into docs/topologies.md or, where that has no
+marks for them, into tests/reproductions/results.
 """
 
 from collections.abc import Callable, Sequence

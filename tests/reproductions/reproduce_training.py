@@ -1,7 +1,7 @@
 """Training experiments on MNIST with virtual nodes, against published results and the theory.
 
-``make reproduce-training MNIST=FOLDER`` runs what the results file does not hold yet, and draws the tables and pictures
-of docs/reproductions.md from it:
+``make reproduce NAME=training MNIST=FOLDER`` runs what the results file does not hold yet, and draws the tables and
+pictures of docs/reproductions.md from it:
 
 a  twelve methods on data sorted by label: is the published order found again?
 b  TELEPORTATION against D-SGD for 8 to 256 nodes
@@ -19,7 +19,7 @@ import training_search
 import training_teleportation
 from matplotlib.figure import Figure
 from results_page import Reproduction, command, parser, run, seconds, seeds_of
-from training_runs import DOCS, Results, Run, Table
+from training_runs import RESULTS_FOLDER, Results, Run, Table
 
 # Each module has plan(seeds), tables(results, seeds) and figure(results, seeds).
 EXPERIMENTS = {"a": training_heterogeneity, "b": training_teleportation, "d": training_search}
@@ -38,7 +38,9 @@ def figures(results: Results, seeds: Sequence[int]) -> dict[str, Figure]:
     return {f"training-{module.EXPERIMENT}.png": module.figure(results, seeds) for module in EXPERIMENTS.values()}
 
 
-REPRODUCTION = Reproduction("reproduce-training", DOCS / "training-results.jsonl", stages, seeds_of, tables, figures)
+REPRODUCTION = Reproduction(
+    "reproduce NAME=training", RESULTS_FOLDER / "training-results.jsonl", stages, seeds_of, tables, figures
+)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -2,6 +2,8 @@
 
 A chain of depth 7 and a star carry the same outer steps with int:4, beside the uncompressed mean. All three use the
 settings that are tuned for isoloco in float32.
+
+Run it with ``make reproduce NAME=trees TEXT=FOLDER``.
 """
 
 import argparse
@@ -33,7 +35,7 @@ def loss_of(tree: Tree, compressor: str, seed: int, text: Path) -> float:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("text", type=Path, help="folder with text files")
+    parser.add_argument("--text", type=Path, required=True, help="folder with text files")
     parser.add_argument("--seeds", type=int, default=3)
     options = parser.parse_args()
     for name, (tree, compressor) in SUBJECTS.items():

@@ -7,13 +7,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from matplotlib.figure import Figure
-from training_runs import DOCS, FIGURES, Results, Run, Table, perform_all
+from training_runs import DOCS, FIGURES, RESULTS_FOLDER, Results, Run, Table, perform_all
 
 from topokit.errors import InputError
 from topokit.pictures.style import save_figure, styled
 
 PAGE = DOCS / "reproductions.md"
-TABLES = DOCS / "results"
 FOLDERS = {"MNIST": "folder that holds the files in MNIST format", "TEXT": "folder that holds text files"}
 
 
@@ -21,8 +20,8 @@ FOLDERS = {"MNIST": "folder that holds the files in MNIST format", "TEXT": "fold
 class Reproduction:
     """An experiment: its runs, stage after stage, and what is drawn of them.
 
-    target: the make target
-    results: the file of the documentation that keeps what has been run
+    target: the arguments of make that run it
+    results: the file that stores the finished runs
     stages: gives lists of runs one after the other; a stage may read off the results what is to be run
     seeds: gives the seeds that have been run
     tables, figures: give tables (by name) and pictures (by file name) of the results for some seeds
@@ -81,7 +80,7 @@ def run(experiment: Reproduction, options: argparse.Namespace) -> int:
         with styled():
             for name, figure in experiment.figures(results, seeds).items():
                 save_figure(figure, FIGURES / name)
-        print(f"\ntables are in {PAGE} and {TABLES}, pictures in {FIGURES}")
+        print(f"\ntables are in {PAGE} and {RESULTS_FOLDER}, pictures in {FIGURES}")
     for line in failed:
         print(f"error: {line}", file=sys.stderr)
     return 1 if failed else 0
@@ -113,7 +112,7 @@ def documented(tables: Mapping[str, Table], path: Path = PAGE) -> dict[Path, str
             before, _, rest = page.partition(start)
             page = f"{before}{start}{table.markdown}\n{end}{rest.partition(end)[2]}"
         else:
-            files[TABLES / f"{name}.csv"] = table.csv
+            files[RESULTS_FOLDER / f"{name}.csv"] = table.csv
     return {path: page, **files}
 
 

@@ -75,7 +75,7 @@ def test_the_documentation_holds_what_has_been_run(name, tmp_path):
 
 def test_the_documentation_holds_the_tables_of_topologies():
     for path, text in documented(reproduce_topologies.tables(), reproduce_topologies.PAGE).items():
-        assert path.read_text() == text, "run make reproduce-topologies"
+        assert path.read_text() == text, "run make reproduce NAME=topologies"
 
 
 @pytest.mark.parametrize("name", REPRODUCTIONS)

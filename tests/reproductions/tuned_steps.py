@@ -28,7 +28,7 @@ from topokit_trainer.local.gpt import GPT
 from topokit_trainer.local.losses import cross_entropy
 from topokit_trainer.local.models import mlp
 
-RESULTS = Path(__file__).parents[2] / "docs" / "tuned-steps.jsonl"
+RESULTS = Path(__file__).parent / "results" / "tuned-steps.jsonl"
 ALONE = Schedule.cyclic([MixingMatrix.from_matrix(np.ones((1, 1)))])
 SEEDS, EVERY, TESTED = 4, 10, 400  # runs of a curve, steps between evaluations, and their samples
 

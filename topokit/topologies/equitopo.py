@@ -69,7 +69,7 @@ def d_equistatic(nodes: int, shifts: int | None = None, tries: int = 20, seed: i
     Row i has the exact weight (n - 1)/(n M) at column i + u (mod n) for each time that u was drawn.
 
     A single set of few shifts has a heavy tail, to the point of not being connected when all shifts have a divisor in
-    common with n; that is why several are tried. docs/results/equistatic.csv has the distribution.
+    common with n; that is why several are tried. ``make reproduce NAME=topologies`` measures the distribution.
 
     Parameters
     ----------

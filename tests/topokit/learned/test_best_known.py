@@ -8,7 +8,7 @@ Sources of the optima:
 - E. W. Weisstein, "Gewirtz Graph", MathWorld: 56 nodes, degree 10, triangle-free and strongly regular.
 
 The other values are records of earlier versions of topokit, with the default arguments of `learn` or in
-`make bench-search`.
+`make bench NAME=search`.
 """
 
 import random

@@ -1,0 +1,63 @@
+"""The Makefile finds scripts by name and keeps the old target names. Commands are printed (``make -n``), not run."""
+
+import shutil
+import subprocess
+from os import environ
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+BENCHMARKS = "async compression elastic gpu hosts network network-training outer plans real-size search spectral step"
+REPRODUCTIONS = "acid compression learned outer plans topologies training trees"
+OLD_NAMES = [f"bench-{name}" for name in [*BENCHMARKS.split(), "stragglers", "trees", "weights"]]
+OLD_NAMES += [f"reproduce-{name}" for name in REPRODUCTIONS.split()]
+
+pytestmark = pytest.mark.skipif(shutil.which("make") is None, reason="needs make")
+
+
+def make(*arguments):
+    # The environment stays out: it holds the flags and variables of the make that runs the tests.
+    command = ["make", "--old-file=.venv/ready", *arguments]
+    return subprocess.run(command, cwd=ROOT, env={"PATH": environ["PATH"]}, capture_output=True, text=True, timeout=30)
+
+
+def commands(*arguments):
+    done = make("-n", *arguments)
+    assert done.returncode == 0, done.stderr
+    return " ".join(done.stdout.split())
+
+
+@pytest.mark.parametrize("target", OLD_NAMES)
+def test_an_old_name_runs_its_script(target):
+    assert f"/{target.replace('-', '_')}.py" in commands(target)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        (["bench", "NAME=real-size", "OPTIONS=--layers 2"], "tests/benchmarks/bench_real_size.py --layers 2"),
+        (["reproduce", "NAME=plans", "MNIST=a b", "TEXT=c"], 'reproduce_plans.py --mnist "a b" --text "c"'),
+        (["bench-outer", "MNIST=unused", "TEXT=my plays"], 'bench_outer.py --text "my plays"'),
+        (["bench"], "bench_packing.py"),
+        (["bench-gpu", "DEVICE=cpu"], "bench_gpu.py --device cpu"),
+        (["soak", "SECONDS=5"], "soak.py --seconds 5"),
+        (["fault-tests"], "-m slow tests/faults"),
+        (["demo-text", "TEXT=plays"], 'compare_language_model.py "plays" demo-text'),
+        (["types"], "mypy"),
+    ],
+)
+def test_variables_reach_the_command(arguments, expected):
+    assert expected in commands(*arguments)
+
+
+@pytest.mark.parametrize(("target", "folder"), [("bench", "benchmarks"), ("reproduce", "reproductions")])
+def test_an_unknown_name_lists_the_scripts(target, folder):
+    done = make(target, "NAME=unknown")
+    assert done.returncode != 0
+    listed = dict(line.split(maxsplit=1) for line in done.stdout.splitlines()[1:])
+    expected = {}
+    for script in (ROOT / "tests" / folder).glob(f"{target}_*.py"):
+        name = script.stem.removeprefix(f"{target}_").replace("_", "-")
+        expected[name] = script.read_text(encoding="utf-8").splitlines()[0].strip('"')
+    assert listed == expected
