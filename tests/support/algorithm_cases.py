@@ -93,6 +93,8 @@ CASES: dict[str, dict[str, Any]] = {
     "gossip-isoloco, thirds": OUTER | {"schedule": design("hyper-cuboid", 6)},
     "isoloco": OUTER | {"outer_compressor": "int:4", "outer_overlap": 3},
     "isoloco, fragments": OUTER | {"fragments": 2},
+    "outer-auto": {"local_steps": 4, "outer_compressor": "int:4", "outer_overlap": 3},
+    "average": {"local_steps": 4, "fragments": 2},
     "isotropic": OUTER,
     "isotropic, fragments": OUTER | {"fragments": 2, "outer_overlap": 1},
     "gradient-tracking": {"clip": 0.5},

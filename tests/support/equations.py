@@ -240,7 +240,7 @@ class Outer:
     def __call__(self, theta: np.ndarray, W: np.ndarray, part: slice = slice(None)) -> None:
         """Take an outer step in some columns."""
         phi, v, before, theta = (x[:, part] for x in (self.phi, self.v, self.before, theta))
-        W = np.full_like(W, 1 / len(W)) if self.method == "diloco" else W
+        W = np.full_like(W, 1 / len(W)) if self.method in ("diloco", "average") else W
         g, lr, momentum = phi - theta, self.lr, self.momentum
         if self.method == "noloco":
             v[:] = momentum * v + lr * (W @ theta - phi)
@@ -293,9 +293,12 @@ def all_reduce_(compressor: str, g: np.ndarray, e: np.ndarray) -> None:
 def outer_steps(run: ByHand) -> np.ndarray:
     """DiLoCo and its relatives: local steps, then an outer one; fragments take turns, exchanges go on meanwhile."""
     config, X, width = run.config, run.start.copy(), run.start.shape[1]
-    outer = Outer(config.algorithm, *parse_outer_step(config.outer_step), X, config.momentum_mixing == "mixed")
-    packed = config.algorithm in ("diloco", "isoloco") and config.outer_compressor != "none"
-    if "isoloco" in config.algorithm or packed:
+    untuned = {"outer-auto": (1.0, 1 - len(X) ** -0.5), "average": (1.0, 0.0)}
+    constants = untuned.get(config.algorithm) or parse_outer_step(config.outer_step)
+    method = "isoloco" if config.algorithm == "outer-auto" else config.algorithm
+    outer = Outer(method, *constants, X, config.momentum_mixing == "mixed")
+    packed = method in ("diloco", "isoloco", "average") and config.outer_compressor != "none"
+    if "isoloco" in method or packed:
         outer.phi[:] = X.mean(axis=0)
     error = np.zeros_like(X)
     under_way = None  # when it began, on which columns, and what they were
@@ -308,12 +311,12 @@ def outer_steps(run: ByHand) -> np.ndarray:
             turn, fragment = divmod(step // (config.local_steps // config.fragments) - 1, config.fragments)
             part = slice(width * fragment // config.fragments, width * (fragment + 1) // config.fragments)
             g = outer.phi - X
-            if "iso" in config.algorithm:  # a fragment is the weight, or the bias
+            if "iso" in method:  # a fragment is the weight, or the bias
                 slots = run.slots[fragment :: config.fragments]
                 part = slice(slots[0].columns.start, slots[-1].columns.stop)
             if packed:
                 all_reduce_(config.outer_compressor, g[:, part], error[:, part])
-            if "iso" in config.algorithm:
+            if "iso" in method:
                 g = isotropic_gradients(run, g, error, slots)
             under_way = step, part, X[:, part].copy()
             outer(outer.phi - g, run.schedule.round(turn).to_dense(), part)
@@ -403,6 +406,7 @@ def power_gossip(run: ByHand) -> np.ndarray:
 
 EQUATIONS: dict[str, Callable[[ByHand], np.ndarray]] = {
     "allreduce": allreduce,
+    "average": outer_steps,
     "ceca": ceca,
     "choco-sgd": compressed,
     "diloco": outer_steps,
@@ -416,6 +420,7 @@ EQUATIONS: dict[str, Callable[[ByHand], np.ndarray]] = {
     "gradient-tracking": gradient_tracking,
     "local-sgd": local_sgd,
     "noloco": outer_steps,
+    "outer-auto": outer_steps,
     "power-gossip": power_gossip,
     "push-pull": push_pull,
     "push-sum": push_sum,

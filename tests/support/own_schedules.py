@@ -49,6 +49,8 @@ def own_schedules(nodes: int, active: int) -> dict[str, Schedule]:
         "noloco": design("one-peer-exponential", nodes),
         "isotropic": design("one-peer-exponential", nodes),
         "isoloco": design("ring", nodes),
+        "outer-auto": design("ring", nodes),
+        "average": design("ring", nodes),
         "gossip-isoloco": design("hyper-cuboid", nodes),
         "gasloc": design("one-peer-exponential", nodes),
         "local-sgd": design("ring", nodes),

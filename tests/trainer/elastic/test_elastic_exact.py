@@ -53,11 +53,11 @@ def isotropic(G):
     return S.mean() * U @ Vt
 
 
-def by_equations(method, number, slow_weights, sites):
+def by_equations(method, number, slow_weights, quorums):
     """Return one parameter after three rounds in which the weights of the mean are 1 / n."""
-    step = OuterStep(method)
     kept = slow_weights if method == "gasloc" else np.zeros_like(slow_weights)
-    for first in range(0, 3 * EVERY, EVERY):
+    for first, sites in zip(range(0, 3 * EVERY, EVERY), quorums, strict=True):
+        step = OuterStep("isoloco", 1.0, 1 - len(sites) ** -0.5) if method == "auto" else OuterStep(method)
         gradients = []
         for site in sites:
             fast = slow_weights
@@ -65,7 +65,7 @@ def by_equations(method, number, slow_weights, sites):
                 fast = fast - LR * (DECAY * fast + noise(site, t, number, fast.shape))
             gradients.append(isotropic(slow_weights - fast) if method == "isotropic" else slow_weights - fast)
         mean = np.mean(gradients, axis=0)
-        if method.endswith("isoloco"):
+        if step.method.endswith("isoloco"):
             mean = isotropic(mean)
         if method == "gasloc":
             sent = slow_weights - step.lr * mean
@@ -80,9 +80,10 @@ def by_equations(method, number, slow_weights, sites):
     return slow_weights
 
 
-def assert_equations(method, sites, model):
+def assert_equations(method, sites, model, quorums=None):
+    quorums = quorums or [sites] * 3
     for number, (start, end) in enumerate(zip(model().parameters(), sites["a"].model.parameters(), strict=True)):
-        assert_allclose(end.detach(), by_equations(method, number, start.detach().numpy(), sites), atol=1e-9)
+        assert_allclose(end.detach(), by_equations(method, number, start.detach().numpy(), quorums), atol=1e-9)
 
 
 def tall():
@@ -93,11 +94,20 @@ def tall():
     return model
 
 
-@pytest.mark.parametrize("method", [name if name == "isoloco" else slow(name) for name in METHODS])
+@pytest.mark.parametrize("method", [name if name == "auto" else slow(name) for name in METHODS])
 def test_the_exact_mean_follows_the_equations(method):
     sites = run_sites("abc", model=tall, topology="tree-packing", outer=method)
     assert_equations(method, sites, tall)
     assert all(are_equal(sites.values(), step) for step in (4, 8, 12))
+
+
+def test_the_momentum_of_auto_follows_the_size_of_the_quorum():
+    def hook(site):
+        if site.at("c", 2 * EVERY + 1):
+            raise Killed
+
+    sites = run_sites("abc", model=tall, outer="auto", hook=hook)
+    assert_equations("auto", sites, tall, quorums=["abc", "abc", "ab"])
 
 
 @cache

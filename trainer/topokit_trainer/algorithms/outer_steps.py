@@ -34,7 +34,8 @@ class OuterGossip(Configured):
         lr, momentum = config.outer_constants()
         mixed = config.momentum_mixing == "mixed"
         self.name = config.algorithm
-        self.outer_step = OuterStep(self.name, lr, momentum, config.fragments, config.outer_overlap, mix_momentum=mixed)
+        method = self.name.removeprefix("outer-")  # --algorithm auto is whatever the schedule asks for
+        self.outer_step = OuterStep(method, lr, momentum, config.fragments, config.outer_overlap, mix_momentum=mixed)
         self.compressor = None if config.outer_compressor == "none" else config.outer_compressor
         self.packed: CompressedGossip | None = None
         self._warned = False

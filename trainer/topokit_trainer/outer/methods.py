@@ -20,6 +20,10 @@ With W = J, gossip-diloco is diloco, whose mean step is that of ``torch.optim.SG
 g_i. Doubly stochastic rounds keep the mean of the nodes where it would be then. With eta = 1 and mu = 0 it is D-SGD,
 and diloco is plain averaging, which has the name average.
 
+auto is isoloco with eta = 1 and mu = 1 - 1/sqrt(n) for n nodes. Averaging n independent errors shortens the outer
+gradient by sqrt(n), and this momentum lengthens the step by the same factor, so that the inner learning rate keeps
+its meaning.
+
 References
 ----------
 A. Douillard et al., DiLoCo: distributed low-communication training of language models, arXiv:2311.08105.
@@ -32,6 +36,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
+from math import sqrt
 from typing import ClassVar, Literal
 
 from torch import Tensor
@@ -118,16 +123,27 @@ class GASLoC(OuterOptimizer):
 class Method:
     """What a name of `OuterStep` stands for.
 
-    lr, momentum: the defaults
+    lr, momentum: the defaults; a momentum of None depends on the number of nodes, as in `momentum_for`
     averaging: one round of the schedule, a whole period of it, or an all-reduce
     isotropy: whether each node makes its own outer gradient isotropic, or the mean of all
     """
 
     optimizer: type[OuterOptimizer]
     lr: float
-    momentum: float
+    momentum: float | None
     averaging: Literal["round", "period", "all-reduce"] = "round"
     isotropy: Literal["none", "own", "mean"] = "none"
+
+
+def momentum_for(nodes: int) -> float:
+    """Return the outer momentum of ``auto``.
+
+    Examples
+    --------
+    >>> momentum_for(1), momentum_for(4)
+    (0.0, 0.5)
+    """
+    return 1 - 1 / sqrt(nodes)
 
 
 METHODS = {  # the defaults of diloco, noloco and gasloc are as published, the others as tuned
@@ -139,4 +155,5 @@ METHODS = {  # the defaults of diloco, noloco and gasloc are as published, the o
     "isoloco": Method(Nesterov, 1.7, 0.7, "all-reduce", "mean"),
     "gossip-isoloco": Method(Nesterov, 1.7, 0.7, "period", "mean"),
     "average": Method(Nesterov, 1.0, 0.0, "all-reduce"),
+    "auto": Method(Nesterov, 1.0, None, "all-reduce", "mean"),
 }

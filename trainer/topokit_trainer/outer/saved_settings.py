@@ -33,9 +33,8 @@ def settings_of(
     }
     if outer is not None:
         assert outer.lr is not None
-        assert outer.momentum is not None
         settings["outer lr"] = float(outer.lr)
-        settings["outer momentum"] = float(outer.momentum)
+        settings["outer momentum"] = None if outer.momentum is None else float(outer.momentum)
         settings["fragments"] = int(outer.fragments)
         settings["overlap"] = int(outer.overlap)
         settings["mix_momentum"] = bool(outer.mix_momentum)

@@ -15,7 +15,7 @@ from topokit_trainer.averaging.interface import Averaging
 from topokit_trainer.averaging.period import PeriodMean
 from topokit_trainer.averaging.tree_routes import shallowest_trees
 from topokit_trainer.averaging.trees import TreeMean
-from topokit_trainer.outer.methods import METHODS, Method, Nesterov, OuterOptimizer
+from topokit_trainer.outer.methods import METHODS, Method, Nesterov, OuterOptimizer, momentum_for
 
 
 @dataclass(frozen=True)
@@ -24,11 +24,14 @@ class OuterStep:
 
     Parameters
     ----------
-    method : {"gossip-diloco", "diloco", "noloco", "gasloc", "isotropic", "isoloco", "gossip-isoloco", "average"}
+    method : str
+        ``"auto"`` needs no tuning: keep the learning rate that works with DDP. ``"average"`` is plain averaging. The
+        others are ``"diloco"``, ``"isoloco"``, ``"gossip-diloco"``, ``"gossip-isoloco"``, ``"isotropic"``, ``"noloco"``
+        and ``"gasloc"``.
     lr, momentum : float, optional
-        Of the outer optimizer. Default: 0.7 and 0.9 for diloco, 0.7 and 0.5 for noloco and gasloc. The others have a
-        momentum of 0.7, and a rate of 1 (gossip-diloco), 1.3 (isotropic) or 1.7 (isoloco, gossip-isoloco).
-        average is plain averaging: diloco with a rate of 1 and no momentum.
+        The settings of the outer optimizer. Defaults: 1 and 1 - 1/sqrt(n) on n nodes for auto, 1 and 0 for average,
+        0.7 and 0.9 for diloco, 0.7 and 0.5 for noloco and gasloc. The others have a momentum of 0.7, and a learning
+        rate of 1 (gossip-diloco), 1.3 (isotropic) or 1.7 (isoloco, gossip-isoloco).
     fragments : int
         Parts of the model that are exchanged in turn.
     overlap : int
@@ -63,10 +66,11 @@ class OuterStep:
             object.__setattr__(self, "momentum", self.kind.momentum)
         if self.mix_momentum and self.method != "gossip-diloco":
             raise InputError(f"the momentum of {self.method} is not mixed: leave it out, or use gossip-diloco")
-        if not (self.rate > 0 and 0 <= self.inertia < 1):
+        momentum = self.momentum or 0.0
+        if not (self.rate > 0 and 0 <= momentum < 1):
             raise InputError(
                 "an outer step needs a learning rate above 0 and a momentum from 0 to below 1; got "
-                f"{self.rate:g} and {self.inertia:g}"
+                f"{self.rate:g} and {momentum:g}"
             )
 
     @property
@@ -74,10 +78,10 @@ class OuterStep:
         """What the name of the method stands for."""
         return METHODS[self.method]
 
-    @property
-    def optimizer(self) -> OuterOptimizer:
-        """The rule by which the slow weights change."""
-        return self.kind.optimizer(self.rate, self.inertia)
+    def optimizer(self, nodes: int) -> OuterOptimizer:
+        """Return the rule by which the slow weights change in a round with this number of nodes."""
+        momentum = momentum_for(nodes) if self.momentum is None else self.momentum
+        return self.kind.optimizer(self.rate, momentum)
 
     @property
     def rate(self) -> float:
@@ -88,7 +92,10 @@ class OuterStep:
     @property
     def inertia(self) -> float:
         """The momentum, with the default filled in."""
-        assert self.momentum is not None
+        if self.momentum is None:
+            raise InputError(
+                f"the momentum of {self.method} depends on the number of nodes; pass momentum=... to fix it"
+            )
         return self.momentum
 
     @property
@@ -160,11 +167,11 @@ class OuterStep:
 
     def message(self, slow: Tensor, fast: Tensor, kept: Tensor) -> tuple[Tensor, Tensor]:
         """Return the weights that a node sends, and what it keeps from now on."""
-        return self.optimizer.message(slow, fast, kept)
+        return self.kind.optimizer(self.rate, self.inertia).message(slow, fast, kept)
 
     def result(self, slow: Tensor, sent: Tensor, mixed: Tensor, kept: Tensor) -> tuple[Tensor, Tensor]:
         """Return the slow weights after the round, and what is kept from now on."""
-        return self.optimizer.result(slow, sent, mixed, kept)
+        return self.kind.optimizer(self.rate, self.inertia).result(slow, sent, mixed, kept)
 
     def nesterov(self, slow: Tensor, gradient: Tensor, momentum: Tensor) -> tuple[Tensor, Tensor]:
         """Return weights and momentum after a step of SGD with Nesterov momentum."""

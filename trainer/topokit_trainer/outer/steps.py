@@ -73,7 +73,7 @@ class OuterSteps:
         self.layout = layout
         self.pace = every // step.fragments
         self.rounds = 0
-        self._optimizer = step.optimizer
+        self._count_nodes(averaging.members.living)
         self._devices = [stack.device for stack in stacks]
         self._under_way: UnderWay | None = None
         by_tensor = step.is_isotropic or averaging.unit == "tensors"
@@ -83,6 +83,11 @@ class OuterSteps:
         self.kept = [self._state_like(stack) for stack in stacks]
         self.errors = [torch.empty_like(stack, dtype=sum_type(stack.dtype)) for stack in stacks if averaging.feedback]
         self.follow(stacks)
+
+    def _count_nodes(self, nodes: int) -> None:
+        """Set the number of nodes of the present exchange, on which the outer momentum may depend."""
+        self._nodes = nodes
+        self._optimizer = self.step.optimizer(nodes)
 
     def _state_like(self, stack: Tensor) -> Tensor:
         """Allocate at least float32, because outer steps are small against the values. Offloaded memory is pinned."""
@@ -199,6 +204,7 @@ class OuterSteps:
     def _begin(self, steps: int, stacks: Sequence[Tensor], overlap: int) -> None:
         turn, index = divmod(steps // self.pace - 1, self.step.fragments)
         fragment = self._fragments[index]
+        self._count_nodes(self.averaging.members.living)
         self.wait_for_device()
         state = [x for tensors in (stacks, self.slow, self.kept, self.errors) for x in fragment.of(tensors)]
         transport = self.averaging.members.transport(state)
@@ -297,6 +303,7 @@ class OuterSteps:
             return None
         fragment = self._fragments[self._under_way.fragment]
         saved: dict[str, Any] = {"steps": self._under_way.steps, "fragment": self._under_way.fragment}
+        saved["nodes"] = self._nodes
         for name, used in vars(self._under_way.messages[0]).items():
             saved[name] = [torch.zeros_like(x) for x in fragment.of(self.slow)] if used else []
             for block, message in self._blocks_under_way():
@@ -320,6 +327,7 @@ class OuterSteps:
             self._load_exchange(exchange if isinstance(exchange, dict) else self._migrated(*exchange))
 
     def _load_exchange(self, saved: dict[str, Any]) -> None:
+        self._count_nodes(saved.get("nodes", self._nodes))
         messages = []
         for shape in self._blocks[saved["fragment"]]:
             message = Message()

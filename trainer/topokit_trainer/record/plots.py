@@ -29,7 +29,7 @@ ACROSS = {
     "seconds": "seconds",
     "predicted": "predicted seconds",
 }
-ALL_REDUCING = ("allreduce", "local-sgd", "diloco", "isoloco")
+ALL_REDUCING = ("allreduce", "local-sgd", "diloco", "isoloco", "outer-auto", "average")
 
 
 def plot_run(folder: Path, report: Callable[[str], None]) -> None:
