@@ -3,7 +3,8 @@
 Each host has an interface of its own, shaped on both of its ends by a token bucket, so that what a host sends and what
 it receives are each limited to its rate, as by the network card of a real machine. Ranks are forked into the hosts.
 Hosts of a site have a bridge of their own, behind an uplink. Firewalls drop the packets that open a TCP connection.
-A pair of hosts can have a rate and a delay of its own, in each direction.
+A pair of hosts can have a rate and a delay of its own, in each direction. A host behind NAT has an uplink and a
+firewall of its own; its address is not translated.
 """
 
 import ctypes
@@ -36,6 +37,7 @@ SEGMENTS = (2 * 1024, 64 * 1024)
 CONGESTION = "reno"  # every kernel has it, and it keeps the links of a bridge without loss full in both directions
 # Bytes, more than TCP keeps under way: nothing is dropped, and no time is lost to retransmission.
 QUEUE = 8 * 1024 * 1024
+ROUTER_SECONDS = 0.25  # of packets that a home router queues
 
 
 @dataclass(frozen=True)
@@ -46,6 +48,21 @@ class Uplink:
     send: float
     receive: float
     latency: float = 0.0
+    queue: int = QUEUE
+
+
+@dataclass(frozen=True)
+class Nat:
+    """A host that dials out and cannot be reached: bits a second up and down, and seconds of delay either way."""
+
+    host: int
+    upload: float
+    download: float = 1e8
+    latency: float = 0.0
+
+    def uplink(self) -> Uplink:
+        queue = int(self.upload / 8 * ROUTER_SECONDS)
+        return Uplink((self.host,), self.upload, self.download, self.latency, max(queue, 2 * SEGMENTS[1]))
 
 
 @dataclass(frozen=True)
@@ -63,6 +80,19 @@ class Hosts:
     """Hosts that are up, by the names of their namespaces."""
 
     names: tuple[str, ...]
+
+    def address(self, host: int) -> str:
+        return f"10.77.0.{host + 1}"
+
+    def command(self, host: int, *words: str) -> list[str]:
+        """Return the command line that runs a program on a host."""
+        return ["ip", "netns", "exec", self.names[host], *words]
+
+    def limit_socket_buffers(self, size: int) -> None:
+        """Limit the bytes that one TCP connection has under way, on all hosts."""
+        settings = [f"net.ipv4.tcp_{kind}=4096 {size} {size}" for kind in ("rmem", "wmem")]
+        for host in range(len(self.names)):
+            _call(*self.command(host, "sysctl", "-qw", *settings))
 
     def run(
         self, function: Callable[..., Any], *arguments: Any, ranks_per_host: int = 1, timeout: float = 60.0
@@ -90,13 +120,19 @@ def namespaces_allowed() -> bool:
 
 @contextmanager
 def network_hosts(
-    rates: Sequence[float], uplinks: Sequence[Uplink] = (), closed: Sequence[int] = (), pairs: Sequence[Pair] = ()
+    rates: Sequence[float],
+    uplinks: Sequence[Uplink] = (),
+    closed: Sequence[int] = (),
+    pairs: Sequence[Pair] = (),
+    nats: Sequence[Nat] = (),
 ) -> Iterator[Hosts]:
     """Make one host for each rate, in bits a second, and take everything down again at the end.
 
     Host k has the address 10.77.0.(k + 1). Those that are `closed` take no incoming connections. Latencies of
-    `pairs` cannot be combined with uplinks.
+    `pairs` cannot be combined with uplinks or `nats`.
     """
+    uplinks = [*uplinks, *(nat.uplink() for nat in nats)]
+    closed = [*closed, *(nat.host for nat in nats)]
     delays = {(pair.source, pair.target): pair.latency for pair in pairs if pair.latency}
     if delays and uplinks:
         raise ValueError("pairs with a latency cannot be combined with uplinks")
@@ -133,7 +169,7 @@ def _add_uplink(switch: str, k: int, uplink: Uplink, cables: ExitStack) -> None:
     _ip([f"link add bridge{k} type bridge", f"link set bridge{k} up"], switch)
     _ip([f"link set out{k} master bridge{k} up", f"link set in{k} master bridge0 up"], switch)
     for device, rate in ((f"out{k}", uplink.send), (f"in{k}", uplink.receive)):
-        _shape(switch, device, rate, max(2 * SEGMENTS[0], int(rate / 8 * BURST_SECONDS)))
+        _shape(switch, device, rate, max(2 * SEGMENTS[0], int(rate / 8 * BURST_SECONDS)), uplink.queue)
 
 
 def _add_delaying_switch(switch: str, hosts: int, delays: dict[tuple[int, int], float], cables: ExitStack) -> None:
@@ -184,7 +220,7 @@ def _shape_pairs(host: str, card: float, pairs: Sequence[Pair]) -> None:
         _call("tc", "-n", host, "-batch", "-", lines=lines)
 
 
-def _shape(place: str, device: str, rate: float, burst: int) -> None:
+def _shape(place: str, device: str, rate: float, burst: int, queue: int = QUEUE) -> None:
     """Limit what a device sends: one token bucket, from which acknowledgements take first.
 
     Behind a queue full of data they would hold up what comes the other way, which the fair queues of real network
@@ -198,7 +234,7 @@ def _shape(place: str, device: str, rate: float, burst: int) -> None:
         f"class add dev {device} parent 1:10 classid 1:2 htb rate {rate * 3 / 4:.0f}bit {bucket} prio 1",
         f"qdisc add dev {device} parent 1:1 handle 21: bfifo limit {QUEUE}",
         # This one cuts up the large segments of faster hosts.
-        f"qdisc add dev {device} parent 1:2 handle 22: tbf rate {rate:.0f}bit burst {burst} limit {QUEUE}",
+        f"qdisc add dev {device} parent 1:2 handle 22: tbf rate {rate:.0f}bit burst {burst} limit {queue}",
         # Packets of less than 96 bytes, headers included. gloo's notices have 100, and must not overtake their stream.
         f"filter add dev {device} parent 1: protocol ip prio 2 u32 match u16 0x0000 0xffc0 at 2 flowid 1:1",
         f"filter add dev {device} parent 1: protocol ip prio 2 u32 match u16 0x0040 0xffe0 at 2 flowid 1:1",
