@@ -34,6 +34,8 @@ class SiteReport(BaseModel):
     replica: str  # new at every start of the site
     protocol: int = 1  # 1 in the logs of topokit 0.1
     addresses: list[tuple[str, int]] = []  # of its ranks
+    # For each peer that it cannot connect to directly: the site that relays the bytes, or "" for the lighthouse's host.
+    relayed: dict[str, str] = {}
     grouped: bool = False  # whether they have a process group
     threads: int = 1
     settings: dict[str, str] = {}  # what all sites must have alike
