@@ -5,36 +5,41 @@ site_dir: build/site
 use_directory_urls: false
 nav:
   - Home: index.md
-  - Tutorial: first-steps.md
-  - How to:
-      - Choose a topology and an algorithm: choose.md
-      - Your own model: own-model.md
-      - Your own training loop: gossip.md
-      - Hugging Face and Lightning: callbacks.md
-      - Slow links and language models: outer-steps.md
-      - The exact mean along trees: trees.md
-      - When a rank is lost: failures.md
-      - Sites that come and go: elastic.md
-  - Reference:
-      - Command line: cli.md
-      - Python: python.md
+  - Tutorials:
+      - Design a topology: tutorials/design.md
+      - Compare algorithms for a paper: tutorials/compare.md
+  - Design and analyse:
       - Topologies: topologies.md
-      - Weights: weights.md
-      - Learned graphs: learned.md
-      - Networks: network.md
-      - Limits of size: limits.md
+      - Analysis and plots: analysis.md
+      - Optimal weights: weights.md
+      - Learned topologies: learned.md
+  - Run experiments:
+      - Runs and sweeps: training.md
+      - Your own model: own-model.md
       - Algorithms: algorithms.md
-      - Analysis: analysis.md
-      - Schedule file: schedule.md
-      - Random draws: draws.md
-      - Runs: training.md
-      - Glossary: glossary.md
-  - Explanation:
-      - Methods: methods.md
-      - Architecture: architecture.md
-  - Evidence:
-      - Benchmarks: benchmarks.md
+      - Methods and equations: methods.md
       - Five papers: papers.md
+  - Train on a cluster:
+      - Choose a method: choose.md
+      - Measure and plan: network.md
+      - Your own training loop: gossip.md
+      - Launch on several machines: launch.md
+      - When a rank fails: failures.md
+  - Train across sites:
+      - Hugging Face and Lightning: callbacks.md
+      - Outer steps for slow links: outer-steps.md
+      - The exact mean along trees: trees.md
+      - Sites that join and leave: elastic.md
+  - Reference:
+      - Glossary: glossary.md
+      - Command line: cli.md
+      - Python API: python.md
+      - Schedule file: schedule.md
+      - Random rounds: draws.md
+      - Size limits: limits.md
+      - Architecture: architecture.md
+  - Measurements:
+      - Benchmarks: benchmarks.md
       - Reproductions: reproductions.md
 theme:
   font: false

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from topokit import design
-from topokit.pictures import plot_consensus, save_figure
+from topokit.pictures import plot_consensus, plot_graph, save_figure
 
 FIGURES = Path(__file__).parent / "figures"
 
@@ -13,6 +13,7 @@ def main() -> None:
     FIGURES.mkdir(exist_ok=True)
     names = ("ring", "torus", "exponential", "one-peer-exponential")
     save_figure(plot_consensus({name: design(name, 64) for name in names}), FIGURES / "consensus.png")
+    save_figure(plot_graph(design("base-3", 12)), FIGURES / "tutorial-rounds.png")
 
 
 if __name__ == "__main__":

@@ -26,8 +26,9 @@ def test_the_site_is_whole_and_needs_no_network(tmp_path, reference):
     command = [sys.executable, "-m", "zensical", "build", "--strict"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=100)
     assert done.returncode == 0, done.stdout + done.stderr
-    for page in (ROOT / "docs").glob("*.md"):
-        text = (tmp_path / "build" / "site" / page.with_suffix(".html").name).read_text(encoding="utf-8")
+    for page in (ROOT / "docs").rglob("*.md"):
+        built = tmp_path / "build" / "site" / page.relative_to(ROOT / "docs").with_suffix(".html")
+        text = built.read_text(encoding="utf-8")
         loaded = ["".join(found) for found in LOADED.findall(text)]
         assert loaded
         assert not [address for address in loaded if re.match(r"(https?:)?//", address)]

@@ -32,7 +32,7 @@ from topokit_cli.main import main
 from topokit_trainer.averaging import compressed
 
 ROOT = Path(__file__).parents[2]
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
+PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 ON_RANKS = {"gossip.md": 4}
 ELSEWHERE = ["callbacks.md"]  # test_gossip_callbacks runs its Python, where the libraries are loaded

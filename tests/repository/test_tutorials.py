@@ -1,0 +1,42 @@
+"""The tutorials that are too long for `test_snippets`, followed as a reader would: in a shell, in an empty folder."""
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
+ACCURACY = re.compile(r"^(ring-\S+) +[\d.]+ +100 +([\d.]+) ±", re.MULTILINE)
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+
+def follow(page, folder):
+    """Save the files that a page shows, run its shell blocks except the installation, and return their output."""
+    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    environment = os.environ | {"PATH": path, "COLUMNS": "200", "OMP_NUM_THREADS": "1"}
+    output = ""
+    for language, block in BLOCK.findall(page):
+        named = re.match(r"# (\w+\.(?:py|toml))\n", block)
+        if named:
+            (folder / named[1]).write_text(block)
+        elif language == "sh" and not block.startswith("make demo"):
+            done = subprocess.run(["bash", "-ec", block], cwd=folder, env=environment, capture_output=True, text=True)
+            assert done.returncode == 0, block + done.stderr
+            output += done.stdout
+    return output
+
+
+def test_the_comparison_ends_as_the_page_says(tmp_path):
+    page = (ROOT / "docs" / "tutorials" / "compare.md").read_text(encoding="utf-8")
+    shown = {name: float(accuracy) for name, accuracy in ACCURACY.findall(page)}
+    found = {name: float(accuracy) for name, accuracy in ACCURACY.findall(follow(page, tmp_path))}
+    assert found == pytest.approx(shown, abs=0.03)
+    assert found["ring-dsgd"] < found["ring-gradient-tracking"] < found["ring-allreduce"]
+    assert "ring-dsgd & " in (tmp_path / "table.tex").read_text(encoding="utf-8")
+    for figure in ("curves.pdf", "bytes.pdf"):
+        assert (tmp_path / figure).read_bytes().startswith(b"%PDF")
