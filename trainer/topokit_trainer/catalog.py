@@ -272,7 +272,7 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         kept=2,
         memory="two models more, a third for error feedback; two fragments with --outer-overlap",
         traffic="2 (n - 1)/n models every --local-steps (as a ring all-reduce); packed with --outer-compressor",
-        source="topokit, after IsoLoCo",
+        source="topokit, after IsoLoCo (arXiv:2607.03011)",
     ),
     "average": AlgorithmFacts(
         home="outer_steps:OuterGossip",
