@@ -246,8 +246,8 @@ def slow_download(monkeypatch, began, ends):
     downloads = []
     fetch = joining.fetch
 
-    def held(address, path, timeout):
-        found = fetch(address, path, timeout)
+    def held(address, path, *options):
+        found = fetch(address, path, *options)
         if path.endswith("/state"):
             downloads.append(threading.current_thread())
             arrived.set()

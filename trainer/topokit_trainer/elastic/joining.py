@@ -131,6 +131,7 @@ class Joining:
         self._state = state
         self._compressor = compressor
         self._ranks = members.ranks
+        self._meter = members.meter(self.donor)
         self._unfrozen = members.quorum.unfrozen
         self._head = members.quorum.digest  # of the last quorum that this site has seen
         self._results: list[dict[str, Any]] = []
@@ -146,13 +147,13 @@ class Joining:
         """Download the snapshot, and then the frozen tensors that differ."""
         timeout = self._ranks.timeout
         fingerprints = fetch(address, f"/{digest}/frozen", timeout)
-        snapshot = fingerprints and fetch(address, f"/{digest}/state", timeout)
+        snapshot = fingerprints and fetch(address, f"/{digest}/state", timeout, self._meter)
         if fingerprints is None or snapshot is None:
             return None
         pairs = zip(encoding.decode(fingerprints, {}), self._own_frozen, strict=True)
         indices = [index for index, (theirs, own) in enumerate(pairs) if theirs and theirs != own]
         if indices:
-            frozen = fetch(address, "/frozen/" + ",".join(map(str, indices)), timeout)
+            frozen = fetch(address, "/frozen/" + ",".join(map(str, indices)), timeout, self._meter)
             if frozen is None:
                 return None
             self._frozen = dict(zip(indices, encoding.decode(frozen, {}), strict=True))

@@ -16,6 +16,7 @@ from topokit_trainer.elastic.site import SiteRanks
 from topokit_trainer.ranks.raw_bytes import as_bytes
 from topokit_trainer.ranks.world import World
 from topokit_trainer.transport.interface import Arrivals, Receive, Send, Transport
+from topokit_trainer.transport.meter import Meter
 from topokit_trainer.transport.outbox import Inflow
 
 
@@ -25,6 +26,7 @@ class QuorumMembers:
     fetched, lost_at: as in `SiteReport`
     incomplete: whether any message was lost on its way to this site
     channel: as in `Outbox`
+    meters: by peer; each quorum passes them on to the next
     """
 
     def __init__(
@@ -40,16 +42,24 @@ class QuorumMembers:
         self.lost_at: dict[str, int] = {}
         self.incomplete = False
         self.channel = "gossip"
+        self.meters: dict[str, Meter] = {}
         self._replay = replay
         self._recorded_losses = replay.lost_at() if replay else {}
         self._inflows: dict[str, Inflow] = {}
         self._transfers = 0
 
+    def meter(self, peer: str) -> Meter:
+        """Return the meter for all that arrives from a site. Only rank 0 shows progress."""
+        if peer not in self.meters:
+            self.meters[peer] = Meter(None if self.ranks.rank else peer)
+        return self.meters[peer]
+
     def fetch(self, what: str, peer: str) -> Any:
         """Return what a site has published, or None if it does not arrive."""
         value = None
         if not (self._replay and self._replay.has_lost(what, peer)):
-            value = self.ranks.received(self.ranks.request(what, self.quorum.accepted[peer].addresses).result())
+            request = self.ranks.request(what, self.quorum.accepted[peer].addresses, self.meter(peer))
+            value = self.ranks.received(request.result())
         self.note(what, peer, value is not None)
         return value
 
@@ -94,7 +104,7 @@ class QuorumMembers:
         if peer not in self._inflows:
             address = self.quorum.current[peer].addresses[self.ranks.rank]
             path = f"/{self.quorum.digest}/stream/{self.channel}/{self.site}"
-            self._inflows[peer] = Inflow(address, path, self.ranks.timeout)
+            self._inflows[peer] = Inflow(address, path, self.ranks.timeout, self.meter(peer))
         return self._inflows[peer].expect(size)
 
     def _arrivals(
@@ -111,8 +121,14 @@ class QuorumMembers:
         self.incomplete |= any(message is None for message in messages)
         return [None if message is None else message.to(self.world.device) for message in messages]
 
+    def end_exchange(self) -> None:
+        """Remove the progress bars of the exchange."""
+        for meter in self.meters.values():
+            meter.end_exchange()
+
     def close(self) -> None:
         """End the threads that read streams."""
+        self.end_exchange()
         for inflow in self._inflows.values():
             inflow.close()
 

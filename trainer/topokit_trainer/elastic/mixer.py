@@ -293,6 +293,17 @@ class ElasticMixer:
         self._reported_bytes += sent
         return Round(self.rounds, time.monotonic() - began, sent, replaced=is_due and self._participant.repaired)
 
+    def report(self, *, loss: torch.Tensor | float) -> None:
+        """Record the loss of a step, so that ``topokit sites`` can show it. Call this before `mix`.
+
+        Parameters
+        ----------
+        loss : Tensor or float
+            One number. A tensor stays on its device until the round ends, so this call does not wait for a GPU. The
+            log gets the mean over the round's calls on all ranks of the site.
+        """
+        self._participant.activity.add_loss(loss)
+
     def _is_due(self) -> bool:
         steps = self._state.position.local_steps
         if steps == self._state.outer.pace:

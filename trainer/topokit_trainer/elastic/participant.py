@@ -19,6 +19,7 @@ from torch import Tensor
 from topokit.errors import InputError, TopokitError
 from topokit_trainer.averaging.trees import TreeMean
 from topokit_trainer.elastic import joining
+from topokit_trainer.elastic.activity import Activity
 from topokit_trainer.elastic.averagings import QuorumAveragings
 from topokit_trainer.elastic.joining import Joining
 from topokit_trainer.elastic.lighthouse import HEARTBEAT
@@ -44,6 +45,7 @@ class Participant:
     min_sites: to wait for before a new run begins
     head: the digest of the last quorum that the state has gone through
     members: the connections and losses since the last quorum
+    activity: the measurements for the next report
     model: what this site has published after the last round
     began: when the last round began
     last_step: the step with which the run ends, if it is known
@@ -68,6 +70,7 @@ class Participant:
     ) -> None:
         self.identity = identity
         self.members = members
+        self.activity = Activity(members.ranks, members.meters)
         self.head = identity.replica
         self.began = time.monotonic()
         self.stale = False
@@ -95,6 +98,10 @@ class Participant:
 
         closing: whether all sites complete the exchange at once, without an overlap
         """
+        with self.activity.during("exchange" if self._live else "joining"):
+            self._attend(closing)
+
+    def _attend(self, closing: bool) -> None:
         refused_before = False
         told = False
         while True:
@@ -128,7 +135,8 @@ class Participant:
 
     def leave(self) -> None:
         """Attend a last quorum, so that peers get their last messages."""
-        quorum = self._meet(leaves=FINISHED)
+        with self.activity.during("exchange"):
+            quorum = self._meet(leaves=FINISHED)
         if quorum.leader.head == self.head:
             self._record(quorum)
 
@@ -139,9 +147,10 @@ class Participant:
         self._ranks.outbox.end()
         self._mend()
         report = self._report(leaves, closing, resumes)
-        if self._replay:
-            return Quorum(self._replay.quorum(report))
-        return Quorum(self._ranks.first([] if self._ranks.rank else self._ask(report)))
+        with self.activity.during("quorum"):
+            if self._replay:
+                return Quorum(self._replay.quorum(report))
+            return Quorum(self._ranks.first([] if self._ranks.rank else self._ask(report)))
 
     def _report(self, leaves: str, closing: bool, resumes: bool) -> SiteReport:
         state = self._state
@@ -167,7 +176,7 @@ class Participant:
             "resumes": resumes,
             "leaves": leaves,
         }
-        return self.identity.model_copy(update=changing)
+        return self.identity.model_copy(update=changing | self.activity.take())
 
     def _mend(self) -> None:
         """Return to the last outer step if a parameter is NaN or Inf, so that it does not spread."""
@@ -185,7 +194,7 @@ class Participant:
         state.put([*state.outer.slow, *self.model.buffers])  # running statistics have seen the same NaN
         state.reset_optimizers()
         message = f"{problem}; the site returns to its last outer step, and its optimizer is reset"
-        warnings.warn(message, RuntimeWarning, stacklevel=6)
+        warnings.warn(message, RuntimeWarning, stacklevel=7)
 
     def _are_finite(self, stacks: list[Tensor]) -> bool:
         return all(self._ranks.gather(bool(finite_rows(stacks).all())))
@@ -245,8 +254,10 @@ class Participant:
 
     def _begin(self, quorum: Quorum, name: str) -> None:
         self.began = time.monotonic()
-        self.members.close()
-        self.members = QuorumMembers(quorum, self._site, self._ranks, self.members.world.device, self._replay)
+        earlier = self.members
+        earlier.close()
+        self.members = QuorumMembers(quorum, self._site, self._ranks, earlier.world.device, self._replay)
+        self.members.meters = earlier.meters
         self._ranks.outbox.begin(name)
 
     def _take_part(self, quorum: Quorum) -> bool:
@@ -302,8 +313,9 @@ class Participant:
         """Continue an exchange that overlaps the local steps."""
         state = self._state
         if state.outer.under_way and state.position.local_steps:
-            state.outer.advance(state.position.local_steps, state.stacks())
-            self._after_advance()
+            with self.activity.during("exchange"):
+                state.outer.advance(state.position.local_steps, state.stacks())
+                self._after_advance()
 
     def finish_exchange(self) -> None:
         """Complete such an exchange."""
@@ -315,6 +327,7 @@ class Participant:
         if self._state.outer.under_way:
             return
         self._state.write_back()
+        self.members.end_exchange()
         if self._recorded_mean is not None:
             joining.offer_result(self.members, self._recorded_mean)
             self._recorded_mean.results = None

@@ -9,8 +9,9 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from hashlib import sha256
 from pathlib import Path
+from typing import NamedTuple
 
-from pydantic import BaseModel, Field, ValidationError
+from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from topokit.errors import InputError
 from topokit.files import read_bytes
@@ -27,8 +28,17 @@ class Download(BaseModel):
     complete: bool = False
 
 
+class Transfer(NamedTuple):
+    """The bytes that arrived from a peer, and the seconds for which they were under way."""
+
+    size: int
+    seconds: float
+
+
 class SiteReport(BaseModel):
     """What a site tells the others at the end of its local steps."""
+
+    model_config = ConfigDict(ser_json_inf_nan="strings")  # JSON has no number for a loss that is NaN
 
     site: str = Field(pattern=NAME)
     replica: str  # new at every start of the site
@@ -55,6 +65,12 @@ class SiteReport(BaseModel):
     closing: bool = False  # whether it ends its local steps to save the model, or to leave
     resumes: bool = False  # whether it has just loaded its own checkpoint, and can continue its local steps
     leaves: str = ""  # FINISHED, or an error
+    # Measured since its previous report. There are only durations, because the clocks of sites differ.
+    loss: float | None = None  # the mean of what the script has passed to `ElasticMixer.report`
+    step_seconds: float = 0.0  # spent on local steps
+    quorum_seconds: float = 0.0  # spent waiting for the other sites at the previous quorum
+    exchange_seconds: float = 0.0  # spent on the outer step after that quorum
+    received: dict[str, Transfer] = {}  # by peer
 
 
 class Quorum:
@@ -167,6 +183,8 @@ def _leader(reports: Sequence[SiteReport]) -> SiteReport:
 
 class Entry(BaseModel):
     """A quorum, and the rounds and steps of the run after it."""
+
+    model_config = SiteReport.model_config
 
     time: float
     round: int

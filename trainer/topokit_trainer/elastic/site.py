@@ -14,6 +14,7 @@ from torch import Tensor
 from topokit_trainer.ranks.raw_bytes import as_bytes
 from topokit_trainer.transport import encoding
 from topokit_trainer.transport.encoding import Encoded
+from topokit_trainer.transport.meter import Meter
 from topokit_trainer.transport.outbox import Address, Outbox, fetch
 
 T = TypeVar("T")
@@ -66,10 +67,10 @@ class SiteRanks:
         encoded = encoding.encode(value)
         return encoding.decode(encoded._replace(tensors=[x.clone() for x in encoded.tensors]), self._layouts)
 
-    def request(self, what: str, peer: Sequence[Address]) -> Future[Encoded | None]:
+    def request(self, what: str, peer: Sequence[Address], meter: Meter | None = None) -> Future[Encoded | None]:
         """Begin to fetch what a site has published for the present quorum; pass the result to `received`."""
         path = f"/{self.outbox.digest}/{what}"
-        return in_background(lambda: fetch(peer[self.rank], path, self.timeout) if self.talks else None)
+        return in_background(lambda: fetch(peer[self.rank], path, self.timeout, meter) if self.talks else None)
 
     def received(self, encoded: Encoded | None) -> Any:
         """Return the value on all ranks, or None unless it has reached all that talk."""

@@ -162,10 +162,11 @@ def allocated(header: bytes) -> Encoded:
     return Encoded(header, [torch.empty(shape, dtype=_dtype(dtype)) for dtype, shape in forms])
 
 
-def read(fill: Callable[[memoryview], None]) -> Encoded:
+def read(fill: Callable[[memoryview], None], expect: Callable[[int], None] = lambda _: None) -> Encoded:
     """Read what `Encoded.pieces` has yielded; raise ValueError for anything else.
 
     fill: fills a buffer with the next bytes, or raises an error
+    expect: is told the size of all tensors before they are read
     """
     prefix = bytearray(8)
     fill(memoryview(prefix))
@@ -179,6 +180,7 @@ def read(fill: Callable[[memoryview], None]) -> Encoded:
         decode(encoded, None)
     except MALFORMED as error:
         raise ValueError(f"the header is malformed: {error}") from error
+    expect(sum(tensor.nbytes for tensor in encoded.tensors))
     for tensor in encoded.tensors:
         if tensor.numel():
             fill(as_bytes(tensor).numpy().data)

@@ -26,6 +26,7 @@ from torch import Tensor
 
 from topokit_trainer.transport import encoding
 from topokit_trainer.transport.encoding import Encoded
+from topokit_trainer.transport.meter import READ_SIZE, Meter, Progress
 
 Address: TypeAlias = tuple[str, int]
 
@@ -201,26 +202,28 @@ def _response(address: Address, path: str, timeout: float) -> Iterator[HTTPRespo
             raise OSError(f"{path}: {response.reason}")
 
 
-def _fill(response: HTTPResponse, buffer: memoryview) -> None:
+def _fill(response: HTTPResponse, progress: Progress, buffer: memoryview) -> None:
     """Read into a buffer. The GIL is free meanwhile, so that heartbeats go on."""
     while len(buffer):
-        size = response.readinto(buffer[: encoding.PIECE])
+        size = response.readinto(buffer[:READ_SIZE])
         if not size:
             raise OSError("the transfer broke off")
+        progress.advance(size)
         buffer = buffer[size:]
 
 
-def fetch(address: Address, path: str, timeout: float) -> Encoded | None:
+def fetch(address: Address, path: str, timeout: float, meter: Meter | None = None) -> Encoded | None:
     """Return an item of a rank, or None if it does not arrive."""
-    with suppress(*FAILURES), _response(address, path, timeout) as response:
-        return encoding.read(partial(_fill, response))
+    with suppress(*FAILURES), _response(address, path, timeout) as response, (meter or Meter()).item() as progress:
+        return encoding.read(partial(_fill, response, progress), progress.expect)
     return None
 
 
 class Inflow:
     """Reads the stream of one peer in a thread, one expected message after the other."""
 
-    def __init__(self, address: Address, path: str, timeout: float) -> None:
+    def __init__(self, address: Address, path: str, timeout: float, meter: Meter | None = None) -> None:
+        self._meter = meter or Meter()
         self._expected: SimpleQueue[tuple[int, Future[Tensor | None]] | None] = SimpleQueue()
         Thread(target=self._read, args=(address, path, timeout), daemon=True).start()
 
@@ -238,14 +241,14 @@ class Inflow:
         expected = self._expected.get()
         with suppress(*FAILURES), _response(address, path, timeout) as response:
             while expected is not None:
-                expected[1].set_result(_next_message(response, expected[0]))
+                expected[1].set_result(_next_message(response, expected[0], self._meter))
                 expected = self._expected.get()
         while expected is not None:
             expected[1].set_exception(OSError("the stream broke off"))
             expected = self._expected.get()
 
 
-def _next_message(response: HTTPResponse, size: int) -> Tensor | None:
+def _next_message(response: HTTPResponse, size: int, meter: Meter) -> Tensor | None:
     until = time.monotonic() + PATIENCE
     marker = ALIVE
     while marker == ALIVE and time.monotonic() < until:
@@ -255,5 +258,6 @@ def _next_message(response: HTTPResponse, size: int) -> Tensor | None:
     if marker != FOLLOWS:
         raise OSError("the stream broke off")
     message = torch.empty(size, dtype=torch.uint8)
-    _fill(response, message.numpy().data)
+    with meter.message() as progress:  # only now: until the marker came, the sender was computing
+        _fill(response, progress, message.numpy().data)
     return message

@@ -1,0 +1,93 @@
+"""What a site measures between two reports: its loss, where its time went, and what arrived from each peer."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from numbers import Real
+from typing import Any, Literal, TypeAlias
+
+from torch import Tensor
+
+from topokit.errors import InputError
+from topokit_trainer.elastic.quorum import Transfer
+from topokit_trainer.elastic.site import SiteRanks
+from topokit_trainer.transport.meter import Meter
+
+Phase: TypeAlias = Literal["joining", "steps", "quorum", "exchange"]
+PHASES: tuple[Phase, ...] = ("joining", "steps", "quorum", "exchange")
+
+
+class Activity:
+    """The measurements of one rank. They are only reported, and no arithmetic of a round reads them directly.
+
+    meters: by peer; the connections fill this mapping
+    """
+
+    def __init__(self, ranks: SiteRanks, meters: Mapping[str, Meter]) -> None:
+        self._ranks = ranks
+        self._meters = meters
+        self._phase: Phase = "steps"
+        self._since = time.monotonic()
+        self._seconds = dict.fromkeys(PHASES, 0.0)
+        self._loss_sum: Tensor | float = 0.0
+        self._losses = 0
+
+    def add_loss(self, loss: Tensor | float) -> None:
+        """Add the loss of a step, without waiting for its device."""
+        if isinstance(loss, Tensor) and loss.numel() == 1 and not loss.is_complex():
+            self._loss_sum = self._loss_sum + loss.detach().float().reshape(())
+        elif isinstance(loss, Real):
+            self._loss_sum = self._loss_sum + float(loss)
+        else:
+            found = f"a {loss.dtype} tensor of shape {list(loss.shape)}" if isinstance(loss, Tensor) else repr(loss)
+            raise InputError(f"the loss must be a real number or a tensor with one element; got {found:.80}")
+        self._losses += 1
+
+    @contextmanager
+    def during(self, phase: Phase) -> Iterator[None]:
+        """Count the time inside towards a phase. While a site is joining, no other phase begins."""
+        before = self._phase
+        self._enter("joining" if before == "joining" else phase)
+        try:
+            yield
+        finally:
+            self._enter(before)
+
+    def _enter(self, phase: Phase) -> None:
+        now = time.monotonic()
+        self._seconds[self._phase] += now - self._since
+        self._phase = phase
+        self._since = now
+
+    def take(self) -> dict[str, Any]:
+        """Return the site's measurements as fields of `SiteReport`, and reset them. All ranks call this together."""
+        self._enter(self._phase)
+        seconds = self._seconds
+        if self._phase == "joining":  # the time before `with` was not spent on steps
+            seconds = dict.fromkeys(PHASES, 0.0)
+        received = {peer: Transfer(*meter.take()) for peer, meter in self._meters.items()}
+        by_rank = self._ranks.gather((float(self._loss_sum), self._losses, received))
+        loss_sums, counts, transfers = zip(*by_rank, strict=True)
+        self._seconds = dict.fromkeys(PHASES, 0.0)
+        self._loss_sum = 0.0
+        self._losses = 0
+        return {
+            "loss": float(f"{sum(loss_sums) / sum(counts):.6g}") if sum(counts) else None,
+            "step_seconds": round(seconds["steps"], 6),
+            "quorum_seconds": round(seconds["quorum"], 3),
+            "exchange_seconds": round(seconds["exchange"], 3),
+            "received": _of_site(transfers),
+        }
+
+
+def _of_site(by_rank: Sequence[Mapping[str, Transfer]]) -> dict[str, Transfer]:
+    """Combine the transfers of a site's ranks, which run at the same time."""
+    combined = {}
+    for peer in sorted(set[str]().union(*by_rank)):
+        transfers = [received[peer] for received in by_rank if peer in received]
+        size = sum(transfer.size for transfer in transfers)
+        if size:
+            combined[peer] = Transfer(size, round(max(transfer.seconds for transfer in transfers), 6))
+    return combined
