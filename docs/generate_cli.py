@@ -12,21 +12,21 @@ HEAD = """# The command line
 
 <!-- Written by docs/generate_cli.py from the help texts; change those. -->
 
-Every command explains itself with `--help`. `topokit train --help` shows the everyday options, `--help-all` all.
+This page lists every option. `topokit COMMAND --help` prints the same; for `train`, use `--help-all`.
 """
 
 TAIL = """## JSON
 
-`--json` writes these keys. Numbers that do not exist or were left out are null.
+`--json` writes these keys. Values that do not exist or were not computed are null.
 
-- `design`: `name`, `kind`, `nodes`, `period`, `provenance`, `claims`, `hash`, `file`; of a ranking also `best`, `why`, `all_reduce_seconds`, `ranking`; with `--step-time` only `best`, `why`, `compute_seconds`, `plans`. With `-o -` the schedule takes their place.
-- `analyze`, a line for each file: `name`, `nodes`, `kind`, `copies`, `mixing`, `period`, `hash`, `symmetric`, `doubly_stochastic`, `nonnegative`, `connected`, `slem`, `spectral_gap`, `beta`, `spectrum`, `fiedler_value`, `contraction`, `contraction_per_round`, `gap_per_round`, `exact_averaging`, `exact_after`, `windows`, `expected_contraction`, `expectation_method`, `expectation_interval`, `expectation_confidence`, `effective_neighbours`, `mixing_time`, `transient`, `resistance`, `acid`, `push_pull`, `perron`, `optimality`, `trees`, `in_degree`, `out_degree`, `messages`, `rounds_to_shrink`, `faults`, `notes` (why a number is null), `rounds`, `eigenvalues` (complex ones as [re, im]).
-- `compare`, an array: the keys of `analyze`, on a network also `prediction`; all-reduces, several numbers of nodes or seeds, and `--columns` have the columns of `--csv`.
-- `active-nodes`, an array: `inner`, `nodes`, `iterations`, `active`, `bound`, `closed_form`, `growth`, `rate`, `search` (together, alone, candidate); of all compared numbers `counts`, `bounds`, `mixing_times`, `left_out`.
-- `measure`: `nodes`, `hosts`, `links`, `fabric`, `overhead`, `seconds`, `notes`, `step_seconds`, `model_bytes`. Rates are bytes a second; null is unlimited.
-- `train`: the last evaluation, as in [`metrics.jsonl`](training.md#what-is-reported); with `--search-active` `nodes`, `inner`, `best`, `candidates`; of several runs an array, with `run`, `schedule`, `algorithm`, `seed`, `chosen` (whether its learning rate is the best).
+- `design`: `name`, `kind`, `nodes`, `period`, `provenance`, `claims`, `hash`, `file`; for a ranking also `best`, `why`, `all_reduce_seconds`, `ranking`; with `--step-time` only `best`, `why`, `compute_seconds`, `plans`. With `-o -` the schedule is printed instead.
+- `analyze`, one line per file: `name`, `nodes`, `kind`, `copies`, `mixing`, `period`, `hash`, `symmetric`, `doubly_stochastic`, `nonnegative`, `connected`, `slem`, `spectral_gap`, `beta`, `spectrum`, `fiedler_value`, `contraction`, `contraction_per_round`, `gap_per_round`, `exact_averaging`, `exact_after`, `windows`, `expected_contraction`, `expectation_method`, `expectation_interval`, `expectation_confidence`, `effective_neighbours`, `mixing_time`, `transient`, `resistance`, `acid`, `push_pull`, `perron`, `optimality`, `trees`, `in_degree`, `out_degree`, `messages`, `rounds_to_shrink`, `faults`, `notes` (why a number is null), `rounds`, `eigenvalues` (complex ones as [re, im]).
+- `compare`, an array: the keys of `analyze`, on a network also `prediction`; all-reduces, several node counts or seeds, and `--columns` use the columns of `--csv` as keys.
+- `active-nodes`, an array: `inner`, `nodes`, `iterations`, `active`, `bound`, `closed_form`, `growth`, `rate`, `search` (together, alone, candidate); for all compared node counts `counts`, `bounds`, `mixing_times`, `left_out`.
+- `measure`: `nodes`, `hosts`, `links`, `fabric`, `overhead`, `seconds`, `notes`, `step_seconds`, `model_bytes`. Rates are in bytes per second; null means unlimited.
+- `train`: the last evaluation, as in [`metrics.jsonl`](training.md#what-is-reported); with `--search-active` `nodes`, `inner`, `best`, `candidates`; for a sweep, an array, with `run`, `schedule`, `algorithm`, `seed`, `chosen` (whether its learning rate is the best).
 - `compare-runs`, an array: `run` and the keys of `train`.
-- `list`, an array: `name`, `summary`; of topologies `kind`, `sizes`, `degree`, `period`, `exact`, `directed`, `parameters`, `required`, `described`, `also`, `random`, `weights`, `source`; of weights `exact`, `source`; of algorithms `home`, `needs`, `kept`, `kept_for`, `memory`, `sent`, `traffic`, `options`, `source`; of compressors `written`, `contraction`, `bits`, `source`.
+- `list`, an array: `name`, `summary`; for topologies `kind`, `sizes`, `degree`, `period`, `exact`, `directed`, `parameters`, `required`, `described`, `also`, `random`, `weights`, `source`; for weights `exact`, `source`; for algorithms `home`, `needs`, `kept`, `kept_for`, `memory`, `sent`, `traffic`, `options`, `source`; for compressors `written`, `contraction`, `bits`, `source`.
 """  # noqa: E501
 
 
@@ -34,7 +34,8 @@ def page() -> str:
     """Return the text of the page: the options that several commands share, then each command with its own."""
     from typer.main import get_command
 
-    from topokit_cli.main import app
+    from topokit_cli.command import plain_record
+    from topokit_cli.main import CONVENTIONS, app
 
     group = get_command(app)
     top = group.make_context("topokit", [], resilient_parsing=True)
@@ -44,15 +45,15 @@ def page() -> str:
     shared = {record for record, commands_with_it in found.items() if commands_with_it > 1}
     formatter = top.make_formatter()
     with formatter.indentation():
-        formatter.write_dl(sorted(shared))
-    about = group.get_help(top).partition("  -h, --help")[0]
-    parts = [HEAD, _section("topokit", about), _section("Options of several commands", formatter.getvalue())]
+        formatter.write_dl(sorted(map(plain_record, shared)))
+    about = group.get_help(top).partition("  -h, --help")[0] + "\n" + CONVENTIONS.replace("\b\n", "")
+    parts = [HEAD, _section("topokit", about), _section("Options shared by several commands", formatter.getvalue())]
     for command, own in zip(commands, options, strict=True):
         others = [option for option in own if option.get_help_record(top) in shared]
         command.rare = ["help", "help_all", *(option.name for option in others)]
         context = command.make_context(command.name, [], parent=top, resilient_parsing=True)
         text = command.get_help(context).partition("\n\n")[2]  # without the line on usage
-        also = f"\n\nAlso: {', '.join(option.opts[0] for option in others)}" if others else ""
+        also = f"\n\nShared options: {', '.join(option.opts[0] for option in others)}" if others else ""
         parts.append(_section(f"topokit {command.name}", text.rstrip() + also))
     return "\n".join([*parts, TAIL])
 

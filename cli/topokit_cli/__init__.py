@@ -1,1 +1,1 @@
-"""The ``topokit`` command: one file per command, one output sink, one map from errors to messages."""
+"""The ``topokit`` command line, with one module per command."""

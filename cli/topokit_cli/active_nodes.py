@@ -1,4 +1,4 @@
-"""``topokit active-nodes``: how many nodes TELEPORTATION should have at once."""
+"""``topokit active-nodes``: choose the number of active nodes for TELEPORTATION."""
 
 from __future__ import annotations
 
@@ -12,21 +12,18 @@ INNER = ["ring", "torus", "exponential", "one-peer-exponential", "base-2", "comp
 
 def active_nodes(
     nodes: int = option(..., "--nodes -n", "Number of nodes.", "N", min=2),
-    iterations: int = option(..., "--iterations -T", "Length of the run.", "T", min=1),
+    iterations: int = option(..., "--iterations -T", "Number of training steps.", "T", min=1),
     inner: list[str] = option(INNER, "--inner", "Topology among the active nodes; may be repeated.", "NAME"),
-    smoothness: float = option(1.0, "--smoothness", "L of the loss.", "L"),
-    initial_gap: float = option(1.0, "--initial-gap", "Loss at the start above its minimum.", "R"),
-    noise: float = option(1.0, "--noise --sigma", "Standard deviation of a node's gradients.", "SIGMA"),
+    smoothness: float = option(1.0, "--smoothness", "Smoothness constant of the loss.", "L"),
+    initial_gap: float = option(1.0, "--initial-gap", "Initial loss minus the minimum loss.", "R"),
+    noise: float = option(1.0, "--noise --sigma", "Standard deviation of the gradient noise on a node.", "SIGMA"),
     heterogeneity: float = option(
-        1.0, "--heterogeneity --zeta", "Standard deviation of gradients between nodes.", "ZETA"
+        1.0, "--heterogeneity --zeta", "Standard deviation of the gradients across nodes.", "ZETA"
     ),
     seed: int = SEED,
     json: bool = JSON,
 ) -> None:
     """Find the best number of active nodes for TELEPORTATION.
-
-    The best number has the lowest bound on the gradient after T iterations; it is all nodes unless their bound is more
-    than 1.25 times that. "search" has the numbers that a search would try. The last line is the command to type.
 
     \b
     Examples:
@@ -34,8 +31,12 @@ def active_nodes(
       topokit active-nodes -n 256 -T 1000000 --inner ring --heterogeneity 3
       topokit active-nodes -n 25 -T 5000 --inner base-2 --json
 
-    L, R, SIGMA and ZETA are your guesses, and other constants of the bound are taken as 1. Where the run may be made
-    twice, `topokit train --search-active` finds the number without constants.
+    The best number minimizes the bound on the gradient after T iterations. Using all nodes is preferred if its bound is
+    at most 1.25 times the minimum. The column "search" lists the numbers that a search would try. The last line is the
+    command that creates the schedule.
+
+    L, R, SIGMA and ZETA are your estimates; the other constants of the bound are set to 1. If you can afford to train
+    twice, `topokit train --search-active` finds the number without any constants.
     """
     from topokit.topologies.active_nodes import EQUAL, best_of, conclusion, optimal_active_nodes
 
@@ -52,7 +53,10 @@ def active_nodes(
         search = ",".join(map(str, best.plan.together)) + then
         rows.append([best.inner, best.active, best.bound, best.growth, best.rate, search, best.candidate])
     out.table(columns, rows)
-    out.note(f"best: the lowest bound, but all {nodes} nodes unless their bound is more than {EQUAL} times that")
+    out.note(
+        f"best: the count with the lowest bound; all {nodes} nodes are preferred if their bound is at most {EQUAL} "
+        "times the lowest"
+    )
     for best in found:
         for label, text in best.lines():
             if label == "note":

@@ -1,4 +1,4 @@
-"""``topokit analyze``: everything that is known about a schedule, and checks that it meets what is asked of it."""
+"""``topokit analyze``: report the properties of a schedule, and check the required ones."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from topokit_cli.options import JSON, NODES, PLOT, SEED, SOURCES, WEIGHTS, optio
 from topokit_cli.output import out
 from topokit_cli.sources import check_figure, check_folder, labelled, resolve_all, write_figure
 
-LARGE = 20_000  # nodes from which on an analysis takes its time
+LARGE = 20_000  # above this many nodes, an analysis can take minutes
 
 
 class Property(StrEnum):
-    """What ``--require`` can ask for, by the names that reports have for it."""
+    """The properties that ``--require`` can check, named as in reports."""
 
     exact = "exact"
     symmetric = "symmetric"
@@ -28,38 +28,43 @@ def analyze(
     sources: list[str] = SOURCES,
     nodes: int | None = NODES,
     weights: str | None = WEIGHTS,
-    require: list[Property] = option([], "--require", "Fail unless this holds; may be repeated."),
+    require: list[Property] = option(
+        [], "--require", "Exit with status 3 unless this property holds; may be repeated."
+    ),
     min_gap: float | None = option(
-        None, "--min-gap", "Fail if 1 - contraction per round is smaller.", "X", min=0, max=1
+        None, "--min-gap", "Exit with status 3 if the gap per round is below X.", "X", min=0, max=1
     ),
     max_contraction: float | None = option(
-        None, "--max-contraction", "Fail if the contraction of a period is larger.", "X", min=0
+        None, "--max-contraction", "Exit with status 3 if the contraction per period is above X.", "X", min=0
     ),
     without: str | None = option(
-        None, "--without", "Analyse what is left when these nodes are lost (such as 3,5).", "NODES"
+        None, "--without", "Analyse the schedule after losing these nodes, such as 3,5.", "NODES"
     ),
     seed: int = SEED,
     plot: str | None = PLOT,
-    html: str | None = option(None, "--html", "Also write one self-contained page with pictures.", "FILE"),
+    html: str | None = option(None, "--html", "Also save a self-contained HTML report.", "FILE"),
     json: bool = JSON,
     network: NetworkOptions = ...,  # type: ignore[assignment]
 ) -> None:
-    """Analyse mixing schedules.
-
-    The analysis proves or refutes exact averaging, bounds the spectrum, and predicts how fast errors shrink and what
-    that means for training. With a network (--bandwidth or --links) it predicts seconds.
+    """Report how fast schedules mix, and check their properties.
 
     \b
     Examples:
       topokit analyze ring --nodes 16
-      topokit analyze schedule.json --require exact --require symmetric
-      topokit analyze *.json --min-gap 0.3 --max-contraction 0.1
       topokit analyze schedule.json --html report.html
-      topokit design --nodes 24 -o - | topokit analyze - --plot spectrum.png
+      topokit analyze schedule.json --require exact --require symmetric
 
-    --min-gap limits 1 - contraction per round: the spectral gap of one symmetric (or other normal) matrix, and for
-    random rounds 1 - the root of the expected square. If a check does not hold, the exit status is 3; the
-    analysis is printed all the same.
+    The analysis proves or refutes exact averaging, bounds the spectrum, and predicts how fast the consensus error
+    shrinks and how that affects training. With a network (--bandwidth or --links), it also predicts seconds.
+
+    The gap per round is 1 minus the contraction per round. For a single symmetric (or other normal) matrix, it equals
+    the spectral gap. For random rounds, the contraction is the square root of the expected squared contraction. If a
+    check fails, the analysis is still printed, and the exit status is 3.
+
+    \b
+    More examples:
+      topokit analyze *.json --min-gap 0.3 --max-contraction 0.1
+      topokit design --nodes 24 -o - | topokit analyze - --plot spectrum.png
     """
     from topokit.network import predict
     from topokit.pictures.style import require_matplotlib
@@ -76,7 +81,7 @@ def analyze(
     named = labelled(schedules, sources)
     networks = [network.read(schedule.nodes) for schedule in schedules]
     if network.model_size is not None and network.given is None:
-        refuse("--model-size", "give --bandwidth too, or a links file (--links)")
+        refuse("--model-size", "it requires a network: pass --bandwidth or --links")
     reports = []
     for (label, schedule), hosts in zip(named.items(), networks, strict=True):
         report = topokit.analyze(schedule, label, seed=seed)
@@ -105,7 +110,7 @@ def _survivors(schedule: topokit.Schedule, lost: str) -> topokit.Schedule:
     try:
         nodes = [int(word) for word in lost.split(",")]
     except ValueError:
-        raise InputError(f"--without takes numbers of nodes with commas between them, got {lost!r}") from None
+        raise InputError(f"--without expects comma-separated node numbers, got {lost!r}") from None
     if schedule.trees is not None:  # they are designed again for the nodes that are left
         from topokit.trees import trees_among
 
@@ -118,16 +123,16 @@ def _survivors(schedule: topokit.Schedule, lost: str) -> topokit.Schedule:
 def _unmet(
     report: topokit.Report, required: list[Property], min_gap: float | None, max_contraction: float | None
 ) -> list[str]:
-    """Name everything that was asked for and does not hold, with the number found."""
+    """Describe each requirement that is not met, with the value found."""
     found = [why for what in dict.fromkeys(required) if (why := _missing(report, what)) is not None]
     gap = report.gap_per_round
     if min_gap is not None and (gap is None or gap < min_gap):
         told = "not known" if gap is None else f"{gap:.4g}"
-        found.append(f"the gap per round is {told}, at least {min_gap:g} was asked for")
+        found.append(f"the gap per round is {told}, but at least {min_gap:g} is required")
     contraction = report.contraction if report.period else None
     if max_contraction is not None and (contraction is None or contraction > max_contraction):
         told = "not known" if contraction is None else f"{contraction:.4g}"
-        found.append(f"the contraction per period is {told}, at most {max_contraction:g} was asked for")
+        found.append(f"the contraction per period is {told}, but at most {max_contraction:g} is required")
     return found
 
 
@@ -135,7 +140,7 @@ def _missing(report: topokit.Report, what: Property) -> str | None:
     if what is not Property.exact:
         words = what.replace("-", " ")
         if (holds := getattr(report, what.name)) is None:
-            return f"whether it is {words} depends on the draw"
+            return f"whether it is {words} depends on the random draw"
         return None if holds else f"not {words}: {report.faults.get(what.name, 'by its rules')}"
     if report.exact_after is not None:
         return None

@@ -43,30 +43,35 @@ if TYPE_CHECKING:
     from topokit.schedule import Schedule
 
 PAGE = 8  # columns that fit a page
-NAMES = argument(
-    "Topologies, with parameters (random-regular:degree=6), learned, or schedule files.", "NAME|FILE...", []
-)
+NAMES = argument("Topology names (ring, random-regular:degree=6, learned) or schedule files.", "NAME|FILE...", [])
 
 
 def compare(
     names: list[str] = NAMES,
     nodes: list[str] = option(
-        [], "--nodes -n", "Number of nodes; several as 8,12,16, as powers of two (8:1024) or in steps (8:64:8).", "N"
+        [],
+        "--nodes -n",
+        "Number of nodes, a list (8,12,16), or a range: 8:1024 for powers of two, 8:64:8 for steps of 8.",
+        "N",
     ),
     graph: str | None = GRAPH,
     weights: str | None = option(
-        None, "--weights", "How edges are weighted, one or several (fmmc,fdla); see `topokit list weights`.", "NAME,..."
+        None, "--weights", "One or more weightings, such as fmmc,fdla; see `topokit list weights`.", "NAME,..."
     ),
     width: float | None = WIDTH,
     time_limit: float | None = TIME_LIMIT,
     seed: int = SEED,
-    seeds: int = option(1, "--seeds", "Number of seeds for each random topology.", "K", min=1),
-    sigma: float | None = option(None, "--sigma", "Standard deviation of a node's gradients (1).", "X"),
-    zeta: float | None = option(None, "--zeta", "Standard deviation of gradients between nodes (1).", "X"),
-    run: Path | None = option(None, "--from-run", "Measure sigma and zeta at the last model of a run.", "FOLDER"),
+    seeds: int = option(1, "--seeds", "Seeds per random topology.", "K", min=1),
+    sigma: float | None = option(
+        None, "--sigma", "Standard deviation of the gradient noise on a node; default: 1.", "X"
+    ),
+    zeta: float | None = option(None, "--zeta", "Standard deviation of the gradients across nodes; default: 1.", "X"),
+    run: Path | None = option(
+        None, "--from-run", "Measure sigma and zeta on the final model of this training run.", "FOLDER"
+    ),
     network: NetworkOptions = ...,  # type: ignore[assignment]
     columns: str | None = option(
-        None, "--columns", "Only these columns, by name or prefix: gap,worst.", "KEY,...", "Output"
+        None, "--columns", "Show only these columns, by name or prefix: gap,worst.", "KEY,...", "Output"
     ),
     labels: list[str] = LABELS,
     json: bool = JSON,
@@ -75,44 +80,52 @@ def compare(
     latex: bool = LATEX,
     plot: str | None = PLOT,
     figure_width: float | None = FIGURE_WIDTH,
-    band: Literal["range", "std", "ci95"] = option("range", "--band", "Spread over the seeds in the figure."),
+    band: Literal["range", "std", "ci95"] = option("range", "--band", "How the plot shows the spread over seeds."),
 ) -> None:
-    """Compare topologies and schedule files.
-
-    With a network (--bandwidth or --links) the table has predicted seconds, and the all-reduces that compete. --plot
-    draws consensus and spectra.
-
-    Over several numbers of nodes (--nodes 8:1024) or seeds, only the gap is computed, or what --columns asks for. The
-    table, --latex and the figure show the mean over the seeds, with the least and the most; --csv and --json have a row
-    for each seed.
+    """Compare topologies and schedule files in one table.
 
     \b
     Examples:
       topokit compare ring torus exponential one-peer-exponential --nodes 64
-      topokit compare ring base-2 --nodes 24 --model-size 100MB --bandwidth 1Gbit/s --latency 50us
-      topokit compare mine.json ring --nodes 12 --label ours --label "the ring" --plot comparison.pdf
-      topokit compare ring torus random-regular:degree=4 --nodes 8:64 --seeds 10 --plot gap.pdf
-      topokit compare --graph cluster.csv --weights metropolis-hastings,laplacian,fmmc,fdla
+      topokit compare ring random-regular:degree=4 -n 8:64 --seeds 10 --plot a.pdf
+      topokit compare ring base-2 -n 24 --model-size 100MB --bandwidth 1Gbit/s
+
+    With a network (--bandwidth or --links), the table shows predicted seconds, and adds all-reduce algorithms as
+    baselines. --plot draws the consensus error and the spectra.
+
+    With several node counts (--nodes 8:1024) or seeds, only the gap is computed, unless you pass --columns. The table,
+    --latex and the plot show the mean, minimum and maximum over the seeds. --csv and --json have one row per seed.
 
     \b
-    Columns, without those that are empty:
-      degree            maximum out-degree in a round
-      period            rounds of a period; none for random rounds
-      gap/round         1 - contraction per round: the spectral gap, for one normal matrix
-      contraction       factor on the worst consensus error over a period; of random rounds, root of the expected
-                        square in a round
-      exact             whether a period averages exactly, and whether that is proved
-      eff. neighbours   nodes whose noise averages out at a node while it is remembered for 100 rounds
-      1000x             rounds that shrink the consensus error 1000 times, at worst and simulated
-      messages, bytes   sent by a node in a round, in the mean; with 1000x: by the busiest node until then
-      s/round           predicted seconds of a round; 1000x in s: until every error has shrunk 1000 times
-      transient         iterations until the linear speed-up of D-SGD dominates, with i.i.d. and non-i.i.d.
-                        data; compare single rounds with single rounds, and periods with periods
+    Columns (empty ones are hidden):
+      degree           maximum out-degree in a round
+      period           rounds per period; empty for random schedules
+      gap/round        1 - contraction per round; for one normal matrix, this is
+                       the spectral gap
+      contraction      worst-case factor on the consensus error per period; for
+                       random schedules, the root-mean-square factor per round
+      exact            whether a period averages exactly, and if that is proved
+      eff. neighbours  number of nodes whose gradient noise a node effectively
+                       averages, if the noise persists for 100 rounds
+      1000x            rounds to reduce the consensus error 1000-fold, in the
+                       worst case and in a simulation
+      messages, bytes  mean per node and round; with 1000x, the total that the
+                       busiest node sends to reach that reduction
+      s/round          predicted seconds per round
+      1000x in s       predicted seconds to reduce the consensus error 1000-fold
+      transient        iterations until D-SGD reaches its linear speed-up, with
+                       i.i.d. and non-i.i.d. data; values of single rounds are
+                       not comparable with those of periods
+
+    \b
+    More examples:
+      topokit compare mine.json ring -n 12 --label ours --label ring --plot a.pdf
+      topokit compare --graph cluster.csv --weights laplacian,fmmc,fdla
     """
     if json + csv + latex > 1:
-        refuse("--csv", "give one of --json, --csv and --latex")
+        refuse("--csv", "pass only one of --json, --csv and --latex")
     if eigenvalues and not csv:
-        refuse("--eigenvalues", "belongs to --csv; --json always has them")
+        refuse("--eigenvalues", "it only applies with --csv; --json always includes the eigenvalues")
     check_figure(plot)
     sizes = parse_sizes(nodes)
     SWEEP.check(max(len(sizes), 1) * seeds)
@@ -158,10 +171,10 @@ def _items(names: list[str], graph: str | None, weights: str | None, sizes: list
         items.append(read_own_graph(graph, weights=weights))
         sizes = sizes or [items[-1].number_of_nodes()]
     if not items:
-        refuse("NAME|FILE...", "name topologies or schedule files, or give --graph")
+        refuse("NAME|FILE...", "pass topology names, schedule files or --graph")
     topologies = [item for item in items if isinstance(item, str)]
     if topologies and not sizes:
-        refuse("--nodes' / '-n", f"give the number of nodes for {topologies[0]}")
+        refuse("--nodes' / '-n", f"pass the number of nodes for {topologies[0]}")
     return items, sizes
 
 
@@ -202,7 +215,7 @@ def _print_csv(table: Comparison, eigenvalues: bool) -> None:
 def _print_latex(table: Comparison) -> None:
     out.data(table.to_latex())
     if len(table.columns) > PAGE:
-        out.note(f"{len(table.columns)} columns do not fit a page: choose some, for instance --columns gap,exact")
+        out.note(f"{len(table.columns)} columns do not fit on a page: select fewer, such as --columns gap,exact")
 
 
 def _print_text(table: Comparison, swept: bool) -> None:

@@ -1,4 +1,4 @@
-"""``topokit compare-runs``: one table and one picture over several training runs."""
+"""``topokit compare-runs``: compare training runs in a table and a plot."""
 
 from __future__ import annotations
 
@@ -16,40 +16,47 @@ if TYPE_CHECKING:
 
 
 def compare_runs(
-    runs: list[Path] = argument("Output folders of runs (--out).", "RUN..."),
+    runs: list[Path] = argument("Run folders, as written by `topokit train --out`.", "RUN..."),
     json: bool = JSON,
     latex: bool = LATEX,
-    labels: list[str] = option([], "--label", "Name of a row; once for each, in order.", "TEXT"),
+    labels: list[str] = option([], "--label", "Label of a row; pass it once per row, in order.", "TEXT"),
     plot: str | None = PLOT,
     figure_width: float | None = FIGURE_WIDTH,
-    metrics: list[str] = option([], "--metric", "What to draw, a key of metrics.csv; may be repeated.", "KEY"),
-    band: Literal["std", "ci95", "range"] = option("std", "--band", "Spread over the seeds in the figure."),
+    metrics: list[str] = option([], "--metric", "Column of metrics.csv to plot; may be repeated.", "KEY"),
+    band: Literal["std", "ci95", "range"] = option("std", "--band", "How the plot shows the spread over seeds."),
     against: Literal["step", "rounds", "bytes", "seconds", "predicted"] = option(
-        "step", "--against", "Draw over steps, rounds, megabytes that a node has sent, measured or predicted seconds."
+        "step",
+        "--against",
+        "The x-axis: steps, rounds, megabytes sent per node, measured seconds or predicted seconds.",
     ),
-    step_time: str | None = option(None, "--step-time", "Computation of a step: 10ms.", "TIME", "Predicted seconds"),
+    step_time: str | None = option(
+        None, "--step-time", "Compute time per step, such as 10ms.", "TIME", "Predicted seconds"
+    ),
     bandwidth: str | None = NetworkOptions.bandwidth,
     latency: str | None = NetworkOptions.latency,
     links: str | None = NetworkOptions.links,
 ) -> None:
-    """Show training runs side by side: their last evaluations, and with --plot their learning curves.
+    """Compare training runs by their latest metrics and learning curves.
 
     \b
     Examples:
       topokit compare-runs ring/ one-peer/ allreduce/
       topokit compare-runs runs --plot runs.pdf --figure-width 3.3
-      topokit compare-runs runs --plot time.pdf --against predicted --bandwidth 1Gbit/s --step-time 1ms
       topokit compare-runs dsgd/ squarm/ --plot bytes.png --against bytes
 
-    Runs that differ in their seed alone are one row and one line. Of several learning rates with --validate, the one
-    with the lowest validation loss is shown. Of an unfinished run, the table shows how many of its steps are done.
+    Runs that differ only in their seed share one row and one curve. If runs with --validate differ in their learning
+    rate, the one with the lowest validation loss is shown. For an unfinished run, the table shows how many steps are
+    done.
+
+    To plot against the time that a network would need, pass --against predicted, --step-time, and --bandwidth or
+    --links.
     """
     from topokit_trainer.record.runs import compare_runs as read
 
     if (against != "step" or metrics) and not plot:
-        refuse("--metric" if metrics else "--against", "it belongs to --plot")
+        refuse("--metric" if metrics else "--against", "it only applies with --plot")
     if json and latex:
-        refuse("--latex", "give one of --json and --latex")
+        refuse("--latex", "pass only one of --json and --latex")
     _check_prediction(against, step_time, bandwidth or links, latency)
     check_figure(plot)
     found = read(runs, labels)
@@ -73,10 +80,10 @@ def compare_runs(
 
 
 def _check_prediction(against: str, step_time: str | None, network: str | None, latency: str | None) -> None:
-    """Refuse options for predicted seconds that are incomplete."""
+    """Reject an incomplete set of options for predicted seconds."""
     needed = against == "predicted", step_time, network
     if (any(needed) or latency) and not all(needed):
-        refuse("--against", "give --against predicted, --step-time, and --bandwidth or --links together")
+        refuse("--against", "pass --against predicted, --step-time, and --bandwidth or --links together")
 
 
 def _network(runs: Runs, bandwidth: str | None, latency: str | None, links: str | None) -> Network | None:

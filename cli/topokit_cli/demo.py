@@ -1,8 +1,8 @@
-"""The demonstration of `make demo`: a ring and a one-peer exponential graph, designed, compared and trained with.
+"""`make demo`: design and compare a ring and a one-peer exponential graph, and train on both.
 
-Eight nodes with non-i.i.d. data learn to read digits, in one process, over both and by an exact all-reduce; and once
-more over the one-peer exponential graph, as 4 processes with 2 nodes each. Every step is a command that anyone can
-type; it is printed before it runs.
+Eight nodes with non-i.i.d. data learn to classify digits in one process: on each topology, and with an exact
+all-reduce. The one-peer run is then repeated as 4 processes with 2 nodes each. Each step is an ordinary command, which
+is printed before it runs.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from pathlib import Path
 from topokit_cli.main import main
 from topokit_cli.output import out
 
-# Threads would wait for each other longer than they compute: the model is small.
+# One thread: the model is so small that more threads would mostly wait for each other.
 TRAINING = (
     "--partition dirichlet --alpha 0.1 --momentum 0.9 --lr 0.05 --batch-size 16 --eval-every 20 --threads 1 --overwrite"
 )
@@ -23,7 +23,7 @@ RUNS = {"ring": "ring.json", "one-peer": "one-peer.json", "all-reduce": "ring.js
 
 
 def run_demo(folder: Path, steps: int = 300, processes: int = 4) -> int:
-    """Run the demonstration into a folder; give the exit status of the first command that fails, else 0."""
+    """Run the demo and write its files to `folder`. Return the status of the first failing command, or 0."""
     started = time.perf_counter()
     folder.mkdir(parents=True, exist_ok=True)
     both = f"{folder}/ring.json {folder}/one-peer.json"

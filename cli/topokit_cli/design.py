@@ -1,4 +1,4 @@
-"""``topokit design``: from a name, a graph or nothing but a number of nodes to a schedule."""
+"""``topokit design``: create a schedule from a topology name, a graph, or just a number of nodes."""
 
 from __future__ import annotations
 
@@ -23,25 +23,29 @@ if TYPE_CHECKING:
 
 
 def design(options: DesignOptions) -> None:
-    """Design a mixing schedule: a named topology, a graph of your own with weights, or the best for N nodes.
-
-    Without --topology and --graph, the topologies that fit N and the limits are ranked, and the best is taken. The
-    ranking counts the messages that the busiest node sends until every consensus error has shrunk 1000 times, or on a
-    network the predicted seconds until then. Nothing is written without -o.
-
-    With --learn, a search looks for the best graph within the limits, or with --period for a sequence of rounds. The
-    weights fdla, fmmc and auto are optimal, with a certificate that `topokit analyze` checks. Ctrl-C and --time-limit
-    keep the best so far.
-
-    With --step-time, plans of training are ranked by the time to a target: machines, algorithm and local steps.
+    """Create a mixing schedule, or plan a training run for your network.
 
     \b
     Examples:
       topokit design --nodes 16 -o schedule.json
-      topokit design --topology random-regular --nodes 64 -p degree=6 --seed 1 -o schedule.json
       topokit design --graph cluster.csv --weights fmmc -o schedule.json
+      topokit design -n 8 --model-size 100MB --bandwidth 1Gbit/s --step-time 200ms
+
+    Without --topology, --graph and --learn, the command ranks all topologies that fit N nodes and your limits, and
+    picks the best. It counts the messages that the busiest node sends to reduce the consensus error 1000-fold. With a
+    network, it predicts the seconds instead. No file is written unless you pass -o.
+
+    With --learn, it searches for the best graph within your limits, or with --period for a sequence of rounds. The
+    weights fdla, fmmc and auto are optimal, and come with a certificate that `topokit analyze` checks. After Ctrl-C or
+    --time-limit, the best result so far is kept.
+
+    With --step-time, it ranks training plans by their predicted time to a target loss. A plan says which machines to
+    use, which algorithm, and how many local steps.
+
+    \b
+    More examples:
+      topokit design -t random-regular -n 64 -p degree=6 --seed 1 -o schedule.json
       topokit design --learn --nodes 10 --max-degree 3 -o learned.json
-      topokit design --nodes 16 --model-size 100MB --bandwidth 1Gbit/s --step-time 200ms -o plan.json
     """
     options.check()
     from topokit.designer import was_interrupted  # after the checks, which need no NumPy
@@ -65,7 +69,7 @@ def design(options: DesignOptions) -> None:
     _check_limits(schedule, options)
     _report(schedule, options, ranking)
     if interrupted:
-        raise KeyboardInterrupt  # the best so far is written, and the exit status says that it could be better
+        raise KeyboardInterrupt  # the best result so far is saved; the exit status reports the interruption
 
 
 def _nodes_and_network(options: DesignOptions, graph: Graph | None) -> tuple[int, Network | None]:
@@ -79,7 +83,7 @@ def _nodes_and_network(options: DesignOptions, graph: Graph | None) -> tuple[int
     if network is not None:
         return network.nodes, network
     if nodes is None:
-        refuse("--nodes' / '-n", "give the number of nodes (or --graph FILE)")
+        refuse("--nodes' / '-n", "pass the number of nodes, or --graph FILE")
     return nodes, None
 
 
@@ -112,9 +116,9 @@ def _report(schedule: Schedule, options: DesignOptions, ranking: Recommendation 
     if options.out is not None:
         write_schedule(schedule, options.out)
         return
-    out.note("nothing is written: add -o FILE to keep the schedule")
+    out.note("no file was written: add -o FILE to save the schedule")
     if ranking is not None:
-        out.note(f"the best without the ranking: {_command(ranking.candidates[0])}")
+        out.note(f"to create the best schedule directly, run: {_command(ranking.candidates[0])}")
 
 
 def _made(nodes: int, options: DesignOptions, graph: Graph | None, network: Network | None) -> Schedule:
@@ -145,7 +149,7 @@ def _active(nodes: int, options: DesignOptions) -> list[str]:
     for label, text in best.lines():
         out.note(f"{label}: {text}")
     out.note(conclusion([best]))
-    out.note("`topokit active-nodes` takes your own constants, and other topologies among the active nodes")
+    out.note("to use your own constants, or other topologies among the active nodes, run `topokit active-nodes`")
     return [f"active={best.active}"]
 
 
@@ -154,9 +158,11 @@ def _ranked(nodes: int, options: DesignOptions, network: Network | None) -> Reco
     from topokit.recommender import recommend
 
     if options.out is None and network is None:
-        out.note("assumed: links of one speed; --step-time ranks plans of training by time on your network")
+        out.note(
+            "this ranking assumes that all links are equally fast; to plan training on your network, pass --step-time"
+        )
     elif options.out is None:
-        out.note("--step-time ranks plans of training by time, instead of averaging alone")
+        out.note("this ranking covers averaging only; to rank complete training plans by time, pass --step-time")
     found = recommend(
         nodes,
         max_degree=options.max_degree,
@@ -178,14 +184,14 @@ def _ranked(nodes: int, options: DesignOptions, network: Network | None) -> Reco
 
 
 def _note_best_gossip(ranking: Recommendation) -> None:
-    """Where trees win, say what they cannot do, and how to get the best gossip instead."""
+    """If trees rank first, note what they do not support, and how to get the best gossip schedule."""
     best, *others = (candidate for candidate in ranking.candidates if candidate.ranked)
     if best.schedule is None or best.schedule.trees is None:
         return
-    out.note("trees serve the mixers, local-sgd and outer steps; dsgd and export need gossip")
+    out.note("trees work with the mixers, local-sgd and outer steps, but not with dsgd or `topokit export`")
     gossip = next((candidate for candidate in others if candidate.schedule is not None), None)
     if gossip is not None:
-        out.note(f"the best gossip: {_command(gossip)}")
+        out.note(f"for the best gossip schedule, run: {_command(gossip)}")
 
 
 def _check_limits(schedule: Schedule, options: DesignOptions) -> None:
@@ -194,13 +200,13 @@ def _check_limits(schedule: Schedule, options: DesignOptions) -> None:
     most, limit = most_peers(schedule), options.max_degree
     if limit is not None and most > limit:
         raise InputError(
-            f"a node of {schedule.name} has {most} peers in a round, more than --max-degree {limit}: "
-            f"raise it to {most}, or leave the topology out to see what fits"
+            f"a node of {schedule.name} has {most} peers in a round, more than --max-degree {limit}: raise it to "
+            f"{most}, or omit --topology to see which topologies fit"
         )
     if options.undirected and not schedule.claims.symmetric:
         raise InputError(
-            f"{schedule.name} is not symmetric, and --undirected asks for exchanges only: "
-            "leave the topology out to see what fits"
+            f"{schedule.name} is not symmetric, but --undirected requires that: omit --topology to see which "
+            "topologies fit"
         )
 
 
@@ -234,7 +240,10 @@ def _describe(schedule: Schedule, say: Callable[[str], None]) -> None:
 
     say(schedule.sentence())
     if schedule.trees is not None and (packing := schedule.provenance.get("packing")):
-        say(f"predicted: {packing['seconds']:.4g} s; no trees take less than {packing['bound']:.4g} s on this network")
+        say(
+            f"predicted: {packing['seconds']:.4g} s; the lower bound for any trees on this network is "
+            f"{packing['bound']:.4g} s"
+        )
     proof = check_optimality(schedule)
     told = schedule.provenance.get("optimality", {}).get("summary") if proof is None else proof.sentence()
     if told:

@@ -1,4 +1,4 @@
-"""What `topokit design` can be asked for: its options, and whether they go together."""
+"""The options of `topokit design`, and the checks that they are compatible."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from topokit_cli.network_options import NetworkOptions
 from topokit_cli.options import GRAPH, JSON, SEED, TIME_LIMIT, WIDTH, option, refuse
 from topokit_cli.sources import topologies, weight_options
 
-SEARCH_SHARE = 0.8  # of the time, where optimal weights or places follow
-NEEDS = {  # options that serve one other alone
+SEARCH_SHARE = 0.8  # share of the time limit for the search, if optimal weights or a placement follow
+NEEDS = {  # options that require another option
     "learn": ("objective", "period", "edges", "min_edges", "host_edges", "workers"),
     "step_time": ("optimizer", "heterogeneity", "speeds", "noise_scale", "memory", "explain"),
 }
-NO_NETWORK = "seconds depend on a network: give --links FILE or --bandwidth, and --model-size"
+NO_NETWORK = "predicting seconds requires a network: pass --model-size, and --links FILE or --bandwidth"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -24,46 +24,56 @@ class DesignOptions:
     """The options, in the order of the help."""
 
     nodes: int | None = option(
-        None, "--nodes -n", "Number of nodes; default: those of --links.", "N", "Topology", min=2
+        None, "--nodes -n", "Number of nodes (default: all nodes in --links).", "N", "Topology", min=2
     )
     topology: str | None = option(None, "--topology -t", "A named topology; see `topokit list topologies`.", "NAME")
     param: list[str] = option(
-        [], "--param -p", "A parameter of the topology, for instance degree=4; may be repeated.", "NAME=VALUE"
+        [], "--param -p", "A parameter of the topology, such as degree=4; may be repeated.", "NAME=VALUE"
     )
     active: str | None = option(
-        None, "--active", "Of teleportation: active nodes, or auto for the best bound (with --iterations).", "K|auto"
+        None,
+        "--active",
+        "Number of active nodes for teleportation; auto minimizes the convergence bound and needs --iterations.",
+        "K|auto",
     )
     iterations: int | None = option(
-        None, "--iterations -T", "Length of the run, for --active auto; for --step-time, on one node.", "T", min=1
+        None,
+        "--iterations -T",
+        "Number of training steps, for --active auto. With --step-time, the steps that a single node would need.",
+        "T",
+        min=1,
     )
     graph: str | None = GRAPH
     directed: bool = option(
-        False, "--directed", "A .csv graph is directed, source to target; other formats say so themselves."
+        False,
+        "--directed",
+        "Read a .csv graph as directed, from source to target. Other formats store this themselves.",
     )
     seed: int = SEED
 
     max_degree: int | None = option(
-        None, "--max-degree", "Maximum in-degree and out-degree in a round.", "K", "Limits", min=1
+        None, "--max-degree", "Maximum number of peers per node and round.", "K", "Limits", min=1
     )
-    undirected: bool = option(False, "--undirected", "Every mixing matrix must be symmetric.")
+    undirected: bool = option(False, "--undirected", "Allow only symmetric mixing matrices.")
     fewest: Literal["rounds", "messages", "seconds"] | None = option(
-        None, "--fewest", "Rank by rounds, messages (the default) or seconds (on a network the default).", "WHAT"
+        None,
+        "--fewest",
+        "Rank by rounds, messages or seconds; default: seconds with a network, otherwise messages.",
+        "WHAT",
     )
 
-    weights: str | None = option(
-        None, "--weights", "How edges are weighted; see `topokit list weights`.", "NAME", "Weights"
-    )
+    weights: str | None = option(None, "--weights", "Edge weights; see `topokit list weights`.", "NAME", "Weights")
     method: str | None = option(
         None,
         "--method",
-        "Of optimal weights: auto, characters, closed-form, first-order, interior-point or sdp (cvxpy).",
+        "Solver for optimal weights: auto, characters, closed-form, first-order, interior-point or sdp (needs cvxpy).",
         "NAME",
     )
     width: float | None = WIDTH
     max_weight: float | None = option(
-        None, "--max-weight", "Of optimal weights: maximum weight of an edge.", "W", min=0
+        None, "--max-weight", "Upper limit on each edge's weight, for optimal weights.", "W", min=0
     )
-    no_self_loops: bool = option(False, "--no-self-loops", "Of optimal weights: the diagonal is zero.")
+    no_self_loops: bool = option(False, "--no-self-loops", "Force the diagonal to zero, for optimal weights.")
     time_limit: float | None = TIME_LIMIT
 
     learn: bool = option(
@@ -72,74 +82,92 @@ class DesignOptions:
     objective: str | None = option(
         None,
         "--objective",
-        "What to minimise, see `topokit list objectives`; default: SLEM, on a network seconds.",
+        "What to minimize; see `topokit list objectives`. Default: seconds with a network, otherwise the SLEM.",
         "NAME",
     )
     period: str | None = option(
-        None, "--period", "Rounds of a sequence, instead of one graph; auto: as few as average exactly.", "T|auto"
+        None,
+        "--period",
+        "Search for a sequence of T rounds instead of one graph; auto finds the shortest sequence that averages "
+        "exactly.",
+        "T|auto",
     )
     edges: int | None = option(None, "--edges", "Maximum number of edges.", "M", min=1)
     min_edges: int | None = option(None, "--min-edges", "Minimum number of edges.", "M", min=1)
     host_edges: int | None = option(
-        None, "--host-edges", "Maximum number of edges that leave a host (--nodes-per-host, --links).", "E", min=0
+        None,
+        "--host-edges",
+        "Maximum number of edges that leave a host; needs --nodes-per-host or --links.",
+        "E",
+        min=0,
     )
     workers: int | None = option(
-        None, "--workers", "Worker processes, without effect on the result; default: one a core.", "P", min=1
+        None,
+        "--workers",
+        "Number of worker processes, which does not affect the result; default: one per core.",
+        "P",
+        min=1,
     )
 
     network: NetworkOptions
-    place: bool = option(False, "--place", "Place nodes on hosts to minimise the time of a round.")
+    place: bool = option(False, "--place", "Assign nodes to hosts so that rounds take the least time.")
     keep: str | None = option(
         None,
         "--keep",
         "Renumber the nodes to reuse the links of this older schedule.",
         "FILE",
-        "A cluster that has changed",
+        "After a cluster has changed",
     )
     pin: list[str] = option(
-        [], "--pin", "With --keep or --place: this node (or host of --links) keeps its number; may be repeated.", "HOST"
+        [],
+        "--pin",
+        "With --keep or --place, do not renumber this node (or this host of --links); may be repeated.",
+        "HOST",
     )
 
     step_time: str | None = option(
         None,
         "--step-time",
-        "Compute time of a step, without communication: 120ms. Ranks plans of training by time to a target.",
+        "Plan training, given the compute time per step (120ms).",
         "TIME",
-        "Plans of training (--step-time)",
+        "Training plans (with --step-time)",
     )
     optimizer: Literal["sgd", "adamw"] = option("sgd", "--optimizer", "Optimizer: sgd or adamw.", "NAME")
     heterogeneity: float = option(
         0.0,
         "--heterogeneity",
-        "Data heterogeneity: 0 is i.i.d., 1 a class for each node.",
+        "Data heterogeneity, from 0 (i.i.d.) to 1 (one class per node).",
         "X",
         min=0,
         max=1,
     )
-    speeds: str = option("1", "--speeds", "Relative compute speeds: 1,3:0.5 has node 3 take twice as long.", "TEXT")
-    noise_scale: float | None = option(
-        None, "--noise-scale", "Gradient noise scale in batches, from topokit measure --model.", "B"
+    speeds: str = option(
+        "1",
+        "--speeds",
+        "Relative compute speeds: a default, then NODE:SPEED pairs. With 1,3:0.5, node 3 runs at half speed.",
+        "TEXT",
     )
-    memory: str | None = option(None, "--memory", "Memory of a node, without activations: 16GB.", "SIZE")
+    noise_scale: float | None = option(
+        None, "--noise-scale", "Gradient noise scale in batches, as reported by `topokit measure --model`.", "B"
+    )
+    memory: str | None = option(None, "--memory", "Memory per node, excluding activations, such as 16GB.", "SIZE")
     explain: bool = option(False, "--explain", "Show the formulas and their inputs.")
 
-    out: str | None = option(
-        None, "--out -o", "Schedule file to write (.json, .json.gz or .npz); - is standard output.", "FILE", "Output"
-    )
+    out: str | None = option(None, "--out -o", "File to write (.json, .json.gz, .npz); - for stdout.", "FILE", "Output")
     json: bool = JSON
 
     @property
     def ranks(self) -> bool:
-        """Whether topologies are ranked, because none is named, read from a file or searched for."""
+        """Whether topologies are ranked, which happens without --topology, --graph and --learn."""
         return self.topology is None and self.graph is None and not self.learn
 
     @property
     def packs_trees(self) -> bool:
-        """Whether the topology is the one that is designed for the network."""
+        """Whether the topology is tree-packing, which is designed for a network."""
         return self.topology == "tree-packing"
 
     def check(self) -> None:
-        """Refuse options that do not go together, before anything is read or computed."""
+        """Reject incompatible options before anything is read or computed."""
         self._check_size()
         self._check_plans()
         self._check_needs()
@@ -151,45 +179,45 @@ class DesignOptions:
 
     def _check_plans(self) -> None:
         if self.step_time and (not self.ranks or self.place or self.keep or self.fewest):
-            why = "it ranks whole plans: leave --topology, --graph, --learn, --place, --keep and --fewest out"
-            refuse("--step-time", why + ("; then give --keep with the --topology of the plan" if self.keep else ""))
+            why = "it ranks complete training plans, so omit --topology, --graph, --learn, --place, --keep and --fewest"
+            refuse("--step-time", why + ("; then pass --keep with the plan's --topology" if self.keep else ""))
 
     def _check_needs(self) -> None:
         declared: dict[str, Any] = {f.name: f.default for f in fields(self)}
         for needed, names in NEEDS.items():
             changed = [name for name in names if getattr(self, name) != declared[name].default]
             if changed and not getattr(self, needed):
-                refuse(_flag(changed[0]), f"it serves {_flag(needed)} alone: add {_flag(needed)}")
+                refuse(_flag(changed[0]), f"it only applies with {_flag(needed)}: add {_flag(needed)}")
 
     def _check_topology(self) -> None:
         if self.topology is None:
             if self.param:
-                refuse("--param", "parameters belong to a topology: give --topology")
+                refuse("--param", "parameters require a topology: pass --topology")
             return
         entry, _ = topologies().resolve(self.topology)
         if self.learn:
-            refuse("--learn", "a learned graph is no named topology: give one of the two")
+            refuse("--learn", "it cannot be combined with --topology: pass only one of them")
         if self.graph is not None and not entry.takes_graph:
             takers = ", ".join(other.name for other in topologies().values() if other.takes_graph)
-            refuse("--graph", f"only {takers} can be designed on a graph: give one of the two")
+            refuse("--graph", f"only {takers} can be designed on a graph: pass either --graph or --topology")
         if self.graph is not None and self.weights:
-            refuse("--weights", f"{self.topology} brings its own weights: leave them out")
+            refuse("--weights", f"{self.topology} defines its own weights: omit --weights")
 
     def _check_active(self) -> None:
         if self.active and self.topology != "teleportation":
             refuse("--active", "only teleportation has active nodes")
         if self.active == "auto" and not self.iterations:
-            refuse("--active", "the best number depends on --iterations T")
+            refuse("--active", "auto needs the length of the run: pass --iterations T")
         if self.iterations and self.active != "auto" and not self.step_time:
-            refuse("--iterations", "it serves --active auto alone, or --step-time")
+            refuse("--iterations", "it only applies with --active auto or --step-time")
 
     def _check_weights_and_output(self) -> None:
         if self.weights and self.ranks:
-            refuse("--weights", "weights belong to a topology: give --topology or --graph")
+            refuse("--weights", "weights require a graph: pass --topology or --graph")
         if self.directed and self.graph is None:
-            refuse("--directed", "it is about the edges of a graph: give --graph")
+            refuse("--directed", "it only applies to a graph file: pass --graph")
         if self.json and self.out == "-":
-            refuse("--json", "--json and -o - both write to standard output: give one")
+            refuse("--json", "--json and -o - both write to standard output: pass only one of them")
 
     def _check_network(self) -> None:
         network = self.network.given
@@ -197,11 +225,11 @@ class DesignOptions:
         if network and not (self.ranks or self.packs_trees or network_is_used):
             refuse(
                 network,
-                "a network decides about weights or places: add --weights fmmc or --place; "
-                "`topokit compare` predicts its seconds",
+                "the network would have no effect on this topology: add --weights fmmc or --place, or use `topokit "
+                "compare` to predict its seconds",
             )
         if self.fewest and not self.ranks:
-            refuse("--fewest", "it ranks topologies: leave --topology, --graph and --learn out")
+            refuse("--fewest", "it only applies when topologies are ranked: omit --topology, --graph and --learn")
         if network:
             return
         if self.fewest == "seconds":
@@ -209,22 +237,24 @@ class DesignOptions:
         if self.place:
             refuse("--place", NO_NETWORK)
         if self.network.model_size and not self.step_time:
-            refuse("--model-size", "give --bandwidth or --links")
+            refuse("--model-size", "it requires a network: pass --bandwidth or --links")
 
     def _check_places(self) -> None:
         if self.packs_trees and (self.keep or self.place):
-            refuse("--keep" if self.keep else "--place", "tree-packing chooses its links itself: leave it out")
+            refuse("--keep" if self.keep else "--place", "tree-packing chooses its own links: omit this option")
         if self.keep and self.place:
-            refuse("--keep", "--place chooses the nodes' places, too: give one of the two")
+            refuse("--keep", "--keep and --place both renumber the nodes: pass only one of them")
         if self.keep and self.learn and self.network.given:
-            refuse("--keep", "--learn chooses the nodes' places, too: give one of the two")
+            refuse(
+                "--keep", "on a network, --learn already assigns nodes to hosts: pass only one of --keep and --learn"
+            )
         if self.keep and self.graph is not None:
-            refuse("--keep", "a graph says itself which nodes are linked: give one of the two")
+            refuse("--keep", "--graph already fixes which nodes are linked: pass only one of --keep and --graph")
         if self.pin and not (self.keep or self.place):
-            refuse("--pin", "nodes keep their numbers: give --keep or --place")
+            refuse("--pin", "it only applies when nodes are renumbered: pass --keep or --place")
 
     def _check_size(self) -> None:
-        """Refuse too many nodes now: the library would only do so after a network of that size is built."""
+        """Reject too many nodes early: the library would first build a network of that size."""
         if self.step_time:
             limit = sizes.PLANS
         elif self.learn:
@@ -239,8 +269,8 @@ class DesignOptions:
 
     @cached_property
     def weight_options(self) -> dict[str, Any]:
-        """The options of optimal weights; empty where other weights are asked for."""
-        searched = self.learn or self.place  # which have a use for the time, too
+        """The solver options for optimal weights; empty for other weights."""
+        searched = self.learn or self.place  # these need a share of the time limit
         options = weight_options(
             self.weights,
             time_limit=None if searched else self.time_limit,
@@ -255,7 +285,7 @@ class DesignOptions:
 
     @property
     def shares(self) -> tuple[float | None, float | None]:
-        """The seconds for a search, and for a placement after it."""
+        """The time limits in seconds of the search and of the placement that follows it."""
         if self.time_limit is not None and self.place and (self.learn or self.weight_options):
             return SEARCH_SHARE * self.time_limit, (1 - SEARCH_SHARE) * self.time_limit
         return self.time_limit, self.time_limit

@@ -1,4 +1,4 @@
-"""From an exception to the exit status and the one or two lines that a user reads."""
+"""Convert exceptions to an exit status and a short message."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ CHECK_FAILED = 3
 INTERRUPTED = 130
 
 EXTRAS = {"cvxpy": "sdp", "matplotlib": "plot", "numba": "train", "sklearn": "train", "torch": "train"}
-# What pydantic says of an option's value, in the words of our other messages.
+# Replacements that make pydantic's messages about option values read like ours.
 REWORDED = {
     "Value error, ": "",
     "Input should be a valid integer.*": "expected a whole number, such as 16",
@@ -23,7 +23,7 @@ REWORDED = {
 
 
 def explain(error: BaseException) -> tuple[int, str] | None:
-    """Return the exit status and the message of an error that a user can mend, None for a bug."""
+    """Return the exit status and message for an error that the user can fix, or None for a bug."""
     if isinstance(error, CheckError):
         return CHECK_FAILED, str(error)
     if isinstance(error, TopokitError):
@@ -32,7 +32,7 @@ def explain(error: BaseException) -> tuple[int, str] | None:
         place = "" if error.filename is None else f"{error.filename}: "
         return BAD_INPUT, f"{place}{error.strerror or error}"
     if isinstance(error, MemoryError):
-        return BAD_INPUT, f"not enough memory{f': {error}' if str(error) else ''}; fewer nodes would do"
+        return BAD_INPUT, f"not enough memory{f': {error}' if str(error) else ''}; try fewer nodes"
     if isinstance(error, ModuleNotFoundError) and error.name:
         package = error.name.partition(".")[0]
         if package in EXTRAS:
@@ -41,8 +41,8 @@ def explain(error: BaseException) -> tuple[int, str] | None:
 
 
 def _explain_usage(error: BaseException) -> tuple[int, str] | None:
-    # Known by what it offers, not by its class: Typer exports no base class of its usage errors that all the versions
-    # in use share.
+    # Usage errors are recognized by this method: Typer exports no base class for them that all supported versions
+    # share.
     format_message = getattr(error, "format_message", None)
     if format_message is None:
         return None

@@ -1,4 +1,4 @@
-"""What ``topokit design --learn`` searches for: a graph within limits, or a sequence of rounds."""
+"""``topokit design --learn``: search for a graph within limits, or for a sequence of rounds."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ from topokit_cli.design_options import NO_NETWORK, SEARCH_SHARE, DesignOptions
 from topokit_cli.options import refuse
 from topokit_cli.output import Ticker, out
 
-FEW = 24  # nodes up to which a search is over before processes have started
-BRIEF = 10.0  # seconds; within shorter limits, processes would spend much of their time on starting
-SEQUENCE_SHARE = 0.5  # of the time, where a graph and a sequence are searched for
-SEQUENCE_WEIGHTS = ("fmmc", "fdla")  # none negative, any sign
+FEW = 24  # up to this many nodes, a search ends before worker processes would have started
+BRIEF = 10.0  # seconds; with a shorter time limit, starting worker processes does not pay off
+SEQUENCE_SHARE = 0.5  # share of the time limit for the sequence, if both a graph and a sequence are tried
+SEQUENCE_WEIGHTS = ("fmmc", "fdla")  # nonnegative weights, and weights of any sign
 NAMES = {"edges": "--edges", "allowed": "--graph"}
 
 
 def learned(nodes: int, options: DesignOptions, graph: Graph | None, network: Network | None) -> Schedule:
-    """Search, and make a schedule of what was found; `graph` has the edges that are allowed."""
+    """Run the search and return its result as a schedule. `graph`, if passed, holds the allowed edges."""
     options = replace(options, time_limit=options.shares[0])
     on_network = network is not None and options.objective in (None, "seconds")
     if on_network and options.max_degree == 1 and options.period is None:
@@ -40,14 +40,14 @@ def learned(nodes: int, options: DesignOptions, graph: Graph | None, network: Ne
     try:
         limits = _limits(nodes, options, graph, network)
         if options.weights == "uniform" and limits.regular is None:
-            raise InputError("uniform weights need a regular graph, which these limits do not promise")
+            raise InputError("uniform weights need a regular graph, which these limits do not guarantee")
         if options.period is not None:
             schedule = sequence_schedule(_sequence(limits, options, network, options.time_limit))
         elif on_network and network is not None:
             schedule = _on_network(limits, options, network)
         else:
             schedule = _one_graph(limits, options)
-    except (GraphError, InputError) as error:  # calls limits what the command line calls them
+    except (GraphError, InputError) as error:  # rename the limits in the message to their flags
         message = re.sub(r"\b(max|min|host)_(degree|edges)\b", r"--\1-\2", str(error))
         message = re.sub(r"\b(without|or) (edges|allowed)\b", lambda m: f"{m[1]} {NAMES[m[2]]}", message)
         raise type(error)(message) from None
@@ -64,29 +64,29 @@ def _check(options: DesignOptions, network: Network | None, one_graph: bool) -> 
         raise InputError(f"unknown objective {objective!r}; known: {', '.join(OBJECTIVES)}, seconds")
     of_graphs = ("objective", "edges", "min_edges", "host_edges", "workers")
     given = next((name for name in of_graphs if getattr(options, name) is not None), "")
-    alone = "it is for the smallest SLEM of one graph, not for --period or seconds on a network"
-    no_limits = "the search knows nothing of such limits: leave it out"
-    own_weights = "a sequence has weights of its own: fmmc for none negative (the default), fdla for any sign"
+    alone = "it only applies when minimizing the SLEM of one graph, not with --period or on a network"
+    no_limits = "--learn does not support this limit: omit it"
+    own_weights = "a sequence supports only fmmc (nonnegative weights, the default) and fdla (weights of any sign)"
     for wrong, option, why in (
         (objective == "seconds" and network is None, "--objective", NO_NETWORK),
-        (options.weights == "given", "--weights", "a learned graph carries no weights: name others"),
+        (options.weights == "given", "--weights", "a learned graph has no given weights: choose another weighting"),
         (options.width and not one_graph, "--width", alone),
         (options.method and not one_graph, "--method", alone),
         (options.max_weight is not None, "--max-weight", no_limits),
         (options.no_self_loops, "--no-self-loops", no_limits),
-        (period and given, f"--{given.replace('_', '-')}", "a sequence of rounds has no such option: leave it out"),
+        (period and given, f"--{given.replace('_', '-')}", "it does not apply to a sequence of rounds: omit it"),
         (period and options.weights not in (None, *SEQUENCE_WEIGHTS), "--weights", own_weights),
         (
             period not in (None, "auto") and not re.fullmatch("[1-9][0-9]{0,5}", period or ""),
             "--period",
-            f"it is a number of rounds or auto, got {period!r}",
+            f"expected a number of rounds or auto, got {period!r}",
         ),
-        (period not in (None, "auto") and network, "--period", "on a network the search chooses the period: give auto"),
-        (options.host_edges is not None and not (per_host or network), "--host-edges", "give --nodes-per-host too"),
+        (period not in (None, "auto") and network, "--period", "on a network the search chooses the period: pass auto"),
+        (options.host_edges is not None and not (per_host or network), "--host-edges", "also pass --nodes-per-host"),
         (
             per_host and options.host_edges is None and not network,
             "--nodes-per-host",
-            "give --host-edges too, or a network (--bandwidth)",
+            "also pass --host-edges, or a network (--bandwidth)",
         ),
     ):
         if wrong:
@@ -97,7 +97,7 @@ def _limits(nodes: int, options: DesignOptions, graph: Graph | None, network: Ne
     allowed = None
     if graph is not None:
         if graph.is_directed():
-            raise GraphError("a search is for exchanges, and this graph is directed: leave --directed out")
+            raise GraphError("--learn needs an undirected graph, but this one is directed: omit --directed")
         allowed = [(min(pair), max(pair)) for pair in graph.edges if pair[0] != pair[1]]
     given: dict[str, Any] = {
         "allowed": allowed,
@@ -111,7 +111,7 @@ def _limits(nodes: int, options: DesignOptions, graph: Graph | None, network: Ne
     else:
         per_host = options.network.nodes_per_host
         if per_host is not None and nodes % per_host:
-            raise InputError(f"{nodes} nodes do not fill hosts of {per_host}; expected a divisor of {nodes}")
+            raise InputError(f"{nodes} nodes cannot be split into hosts of {per_host}; expected a divisor of {nodes}")
         limits = Limits(nodes, hosts=None if per_host is None else np.arange(nodes) // per_host, **given)
     limits.require()
     return limits
@@ -158,18 +158,20 @@ def _sequence(
 
 
 def _on_network(limits: Limits, options: DesignOptions, network: Network) -> Schedule:
-    """Search for a sequence of rounds and for one graph, and take what agrees sooner."""
+    """Search for both a sequence of rounds and one graph, and return the one that reaches consensus sooner."""
     size, limit = options.network.model_size or "", options.time_limit
-    # What limits the edges of one graph means nothing to rounds that differ, nor do most weights.
+    # Edge limits and most weightings only apply to one graph, not to a sequence.
     fixed = any(value is not None for value in (options.edges, options.min_edges, options.host_edges))
     begin, sequence = time.monotonic(), None
     if fixed or options.weights not in (None, *SEQUENCE_WEIGHTS):
-        out.note("limits on edges and such weights are for one graph: no sequence of rounds is tried")
+        out.note(
+            "the edge limits or weights that you passed only apply to one graph, so no sequence of rounds is tried"
+        )
     else:
         try:
             sequence = _sequence(limits, options, network, None if limit is None else limit * SEQUENCE_SHARE)
         except InputError as error:
-            out.note(f"no sequence of rounds: {error}")
+            out.note(f"found no sequence of rounds: {error}")
     if sequence is not None and sequence.stopped == "interrupt":
         return sequence_schedule(sequence)
     left = None if limit is None else max(0.1, limit - (time.monotonic() - begin))
@@ -188,8 +190,11 @@ def _on_network(limits: Limits, options: DesignOptions, network: Network) -> Sch
     if graph.graph.stopped == "interrupt":
         sequence = replace(sequence, stopped="interrupt")
     seconds = consensus_seconds(one, network, size).worst_seconds or math.inf
-    told = f"to shrink errors 1000 times: one graph {seconds:.4g} s, a sequence of rounds {sequence.seconds:.4g} s"
-    with suppress(InputError):  # where links are missing, there is none
+    told = (
+        f"time to reduce the consensus error 1000-fold: one graph {seconds:.4g} s, a sequence of rounds "
+        f"{sequence.seconds:.4g} s"
+    )
+    with suppress(InputError):  # a ring all-reduce may be impossible if links are missing
         told += f", a ring all-reduce {allreduce_seconds(network, size):.4g} s"
     out.note(told)
     return sequence_schedule(sequence) if (sequence.seconds or 0) < seconds else one

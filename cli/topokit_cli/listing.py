@@ -1,4 +1,4 @@
-"""``topokit list``: the names that the other commands understand."""
+"""``topokit list``: show the names that other commands accept."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 OTHER_OBJECTIVES = {
     "fmmc": "the smallest SLEM of nonnegative symmetric weights on the graph",
     "fdla": "the smallest SLEM of all symmetric weights on the graph; weights may be negative",
-    "seconds": "predicted seconds until errors have shrunk 1000 times on a network; rounds may differ",
+    "seconds": "the predicted seconds to reduce the consensus error 1000-fold on a network; rounds may differ",
 }
 What = Literal["topologies", "weights", "objectives", "algorithms", "compressors", "datasets", "models"]
 ATTRIBUTES = ("name", "summary", "kind", "sizes", "degree", "period", "exact", "directed", "source")
@@ -36,38 +36,39 @@ LABELS = {
 
 
 def list_names(
-    what: What = argument("What to list."),
+    what: What = argument(
+        "One of topologies, weights, objectives, algorithms, compressors, datasets and models.", "WHAT"
+    ),
     name: str | None = argument("A topology to describe.", "[NAME]", None),
     json: bool = JSON,
 ) -> None:
-    """List what can be named.
-
-    Of topologies, exact says when a period averages exactly, and degree is the maximum degree in a round.
+    """List the available topologies, algorithms and other names.
 
     \b
     Examples:
       topokit list topologies
       topokit list topologies base
-      topokit list weights --json
-      topokit list algorithms
-      topokit list compressors
+      topokit list algorithms --json
 
-    Of algorithms, bytes are those of a message; `topokit analyze` counts the messages of a schedule. Of compressors,
-    omega is the contraction in E |x - C(x)|^2 <= (1 - omega) |x|^2, of d numbers.
+    For topologies, "exact" says when one period averages exactly, and "degree" is the maximum degree in a round.
+
+    For algorithms, "bytes" is the size of one message; `topokit analyze` counts the messages of a schedule.
+
+    For compressors, "omega" is the constant in E |x - C(x)|^2 <= (1 - omega) |x|^2, for a vector x of d numbers.
     """
     if name is not None and what != "topologies":
-        refuse("NAME", "only topologies are described one by one")
+        refuse("NAME", "only topologies can be described individually")
     entries = [_topology(topologies().resolve(name)[0])] if name is not None else _entries(what)
     if json:
         out.json(entries, indent=2)
     elif what == "topologies" and name is None:
         columns = {"name": "name", **COLUMNS, "source": "source"}
         out.table(list(columns.values()), [[entry[key] for key in columns] for entry in entries])
-        out.note("topokit list topologies NAME tells what it is and its parameters")
+        out.note("for a description and the parameters of one topology, run: topokit list topologies NAME")
     elif what in LABELS:
         out.text("\n\n".join(_description(entry, LABELS[what]) for entry in entries))
         if what == "algorithms":
-            out.note("memory is what a node keeps besides its parameters, its gradient and the state of its optimizer")
+            out.note("memory is what each node stores in addition to its parameters, gradient and optimizer state")
     else:
         width = max(len(entry["name"]) for entry in entries)
         for entry in entries:

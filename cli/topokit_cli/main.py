@@ -1,4 +1,4 @@
-"""The application: which commands there are, and what becomes of an exception."""
+"""The Typer application: registers the commands, and turns exceptions into messages and exit statuses."""
 
 from __future__ import annotations
 
@@ -42,10 +42,22 @@ COMMANDS: dict[str, Callable[..., None]] = {  # in the order of a user's journey
     "list": list_names,
 }
 SHORT = {
-    "measure": "Measure the network between ranks.",
-    "train": "Train along a mixing schedule.",
-    "compare-runs": "Show training runs side by side.",
+    "design": "Create a mixing schedule, or plan a training run.",
+    "measure": "Measure the network between the ranks.",
+    "train": "Train a model with a decentralized algorithm.",
+    "compare-runs": "Compare finished or running training runs.",
 }
+CONVENTIONS = """Results go to standard output and notes to standard error. The file name - means standard input or
+output, so that commands can be piped.
+
+\b
+Exit status:
+  0    success
+  1    invalid input, or another expected failure
+  2    invalid usage
+  3    a requested check failed
+  130  interrupted
+"""
 
 app = typer.Typer(
     name="topokit",
@@ -65,30 +77,19 @@ def _print_version(wanted: bool) -> None:
         raise typer.Exit
 
 
-@app.callback(invoke_without_command=True)
+@app.callback(invoke_without_command=True, epilog=CONVENTIONS)
 def root(
     context: typer.Context,
     quiet: bool = option(False, "--quiet -q", "Suppress notes on standard error."),
     version: bool = option(False, "--version", "Show the version and exit.", callback=_print_version, is_eager=True),
 ) -> None:
-    """Design, prove and analyse the communication topologies of decentralized deep learning, and train with them.
+    """Design and analyse gossip topologies for decentralized deep learning, and train with them.
 
     \b
     Examples:
       topokit design --nodes 16 -o schedule.json
       topokit analyze schedule.json --require exact
-      topokit compare ring torus one-peer-exponential --nodes 64
-      topokit design --topology hypercube --nodes 16 -o - | topokit analyze -
-
-    Results go to standard output, notes to standard error; - stands for standard input or output.
-
-    \b
-    Exit status:
-      0    done
-      1    bad input, or an expected failure
-      2    wrong usage
-      3    a check that was asked for does not hold
-      130  interrupted
+      topokit train schedule.json --steps 200 --out run
     """
     out.quiet = quiet
     if context.invoked_subcommand is None:
@@ -104,7 +105,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except KeyboardInterrupt:
         status = INTERRUPTED
     except BrokenPipeError:
-        status = BAD_INPUT  # the reader has left, as `head` does: nothing to say
+        status = BAD_INPUT  # the reader has closed the pipe, as `head` does; that needs no message
         _discard_output()
     except Exception as error:
         explanation = explain(error)
@@ -120,6 +121,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _discard_output() -> None:
-    """Leave nothing in the buffer that could not be written: the interpreter would try, and complain, at its exit."""
+    """Discard buffered output. Otherwise the interpreter would try to flush it at exit, and print an error."""
     with suppress(OSError, ValueError):
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

@@ -1,4 +1,4 @@
-"""Options, each declared once: in the signature of a command, or in a dataclass that stands there for its fields."""
+"""Helpers that declare each option once, in a command's signature or in a dataclass of shared options."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from topokit.sizes import SCHEDULE, SWEEP
 
 
 def argument(text: str, metavar: str | None = None, default: Any = ..., **more: Any) -> Any:
-    """Declare an argument: what the help says of it, and what it calls the value."""
+    """Declare a positional argument with its help text and the placeholder for its value."""
     return typer.Argument(default, help=text, metavar=metavar, show_default=False, **more)
 
 
 def option(
     default: Any, names: str, text: str, metavar: str | None = None, heading: str | None = None, **limits: Any
 ) -> Any:
-    """Declare an option: its spellings, what the help says of it, and what it calls the value.
+    """Declare an option with its flags, its help text and the placeholder for its value.
 
-    heading: in the help, for this option and those after it
+    heading: starts a group in the help, which holds this option and the following ones
     limits: ``min`` and ``max`` of a number
     """
     shown = limits.pop("show_default", default != [])
@@ -33,32 +33,44 @@ def option(
 
 
 SOURCES = argument(
-    "Topologies (random-regular:degree=6, learned) or schedule files; - is standard input.", "NAME|FILE..."
+    "Topology names (ring, random-regular:degree=6, learned) or schedule files; - reads standard input.", "NAME|FILE..."
 )
-NODES = option(None, "--nodes -n", "Number of nodes, for names of topologies.", "N", min=2)
-WEIGHTS = option(None, "--weights", "Weights for names of graphs; see `topokit list weights`.", "NAME")
+NODES = option(None, "--nodes -n", "Number of nodes; required with a topology name.", "N", min=2)
+WEIGHTS = option(None, "--weights", "Edge weights of a named graph; see `topokit list weights`.", "NAME")
 JSON = option(False, "--json", "Print JSON.")
-LATEX = option(False, "--latex", "Print results as a LaTeX table (package booktabs).")
-FIGURE_WIDTH = option(None, "--figure-width", "Width of the figure; 3.3 fits a column.", "INCHES", min=2, max=50)
-LABELS = option([], "--label", "Name of a schedule; once for each, in order.", "TEXT")
-PLOT = option(None, "--plot", "Also draw a figure (.png, .svg or .pdf).", "FILE")
+LATEX = option(False, "--latex", "Print a LaTeX table (needs the booktabs package).")
+FIGURE_WIDTH = option(None, "--figure-width", "Figure width; 3.3 fits one column of a paper.", "INCHES", min=2, max=50)
+LABELS = option([], "--label", "Label of a schedule; pass it once per schedule, in order.", "TEXT")
+PLOT = option(None, "--plot", "Also save a plot (.png, .svg or .pdf).", "FILE")
 SEED = option(0, "--seed", "Random seed.", "S", min=0)
 GRAPH = option(
-    None, "--graph", "Your own graph: edge list (.csv ...), .graphml, .gml, Pajek .net, .json, .npz or .mtx.", "FILE"
+    None,
+    "--graph",
+    "Your own graph: an edge list (such as .csv), .graphml, .gml, Pajek .net, .json, .npz or .mtx.",
+    "FILE",
 )
-WIDTH = option(None, "--width", "Tolerance of optimal weights, on (SLEM - lower bound)/(1 - SLEM); default: 1e-6.", "X")
+WIDTH = option(
+    None,
+    "--width",
+    "Tolerance of optimal weights: the solver stops when (SLEM - lower bound)/(1 - SLEM) is below X; default: 1e-6.",
+    "X",
+)
 TIME_LIMIT = option(
-    None, "--time-limit", "Stop optimal weights and searches then, with the best so far.", "SECONDS", min=0.001
+    None,
+    "--time-limit",
+    "Stop optimizing or searching after this time, and keep the best result so far.",
+    "SECONDS",
+    min=0.001,
 )
 
 
 def refuse(name: str, why: str) -> NoReturn:
-    """Refuse an option: say which it is, and what would be right."""
+    """Raise a usage error that names the option and explains how to fix it."""
     raise typer.BadParameter(why, param_hint=f"'{name}'")
 
 
 def parse_rounds(text: str | None) -> range | None:
-    """Read ``a:b``, rounds a to b-1, or ``a`` alone for one round."""
+    """Parse ``a:b`` as rounds a to b-1, and ``a`` as a single round."""
     if text is None:
         return None
     first, colon, last = text.partition(":")
@@ -68,12 +80,12 @@ def parse_rounds(text: str | None) -> range | None:
     except ValueError:
         rounds = range(0)
     if not rounds or rounds.start < 0:
-        raise InputError(f"--rounds is a:b with 0 <= a < b, for instance 0:4 for rounds 0 to 3; got {text!r}")
+        raise InputError(f"--rounds must be a:b with 0 <= a < b, such as 0:4 for rounds 0 to 3; got {text!r}")
     return rounds
 
 
 def parse_sizes(texts: list[str]) -> list[int]:
-    """Read numbers of nodes, each once."""
+    """Parse lists and ranges of node counts, and drop duplicates."""
     sizes: list[int] = []
     for text in ",".join(texts).split(",") if texts else ():
         match [int(part) if part.strip().isdecimal() else 0 for part in text.split(":")]:
@@ -88,7 +100,7 @@ def parse_sizes(texts: list[str]) -> list[int]:
             case _:
                 found = []
         if min(found, default=0) < 2:
-            expected = "expected a whole number from 2 on, or a range such as 8:1024 (powers of two) or 8:64:8"
+            expected = "expected a whole number of at least 2, or a range such as 8:1024 (powers of two) or 8:64:8"
             refuse("--nodes' / '-n", f"{expected}; got {text!r}")
         SCHEDULE.check(max(found))
         sizes += found
@@ -96,7 +108,7 @@ def parse_sizes(texts: list[str]) -> list[int]:
 
 
 def with_fields(command: Callable[..., None]) -> Callable[..., None]:
-    """Return a command that has an option for each field of the dataclasses among its parameters."""
+    """Wrap a command so that each field of its dataclass parameters becomes an option."""
     own = inspect.signature(command, eval_str=True).parameters.values()
     options = [option for p in own for option in _options(p)]
 

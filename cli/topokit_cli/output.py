@@ -1,4 +1,4 @@
-"""The one place that prints: results go to standard output, everything said about them to standard error."""
+"""All printing: results go to standard output; notes and errors go to standard error."""
 
 from __future__ import annotations
 
@@ -16,25 +16,25 @@ EVERY = 1.0  # seconds between two lines of progress
 
 
 class Output:
-    """The sink of all commands."""
+    """The printer that all commands share."""
 
     quiet = False  # whether notes are dropped; results and errors are always printed
 
     def text(self, text: str = "") -> None:
-        """Print lines of a result, for people."""
+        """Print a human-readable result."""
         self.data(f"{text}\n")
 
     def data(self, text: str) -> None:
-        """Write a result to standard output as it is."""
+        """Write a result to standard output unchanged."""
         _write(sys.stdout, text)
 
     def binary(self, data: bytes) -> None:
-        """Write a result that is no text to standard output."""
+        """Write a binary result to standard output."""
         sys.stdout.flush()
         sys.stdout.buffer.write(data)
 
     def json(self, value: Any, *, indent: int | None = None) -> None:
-        """Print a result as JSON, for machines: never coloured, never wrapped; one line unless indented."""
+        """Print a result as JSON without colour or wrapping, on one line unless `indent` is set."""
         self.text(json.dumps(value, indent=indent, allow_nan=False, default=lambda array: array.tolist()))
 
     def table(self, columns: Sequence[str], rows: Iterable[Sequence[object]], *, as_note: bool = False) -> None:
@@ -44,12 +44,12 @@ class Output:
             say(line)
 
     def note(self, text: str) -> None:
-        """Say something about what is done, on standard error."""
+        """Print a note to standard error, unless `quiet` is set."""
         if not self.quiet:
             _write(sys.stderr, f"{text}\n")
 
     def error(self, text: str) -> None:
-        """Say why the command failed, on standard error, whether quiet or not; further lines are indented."""
+        """Print an error to standard error, even if `quiet` is set. Lines after the first are indented."""
         _write(sys.stderr, "error: " + text.replace("\n", "\n  ") + "\n")
 
 
@@ -59,18 +59,18 @@ out = Output()
 def _write(stream: TextIO, text: str) -> None:
     try:
         stream.write(text)
-    except UnicodeEncodeError:  # a terminal that knows ASCII alone, and a file name that does not
+    except UnicodeEncodeError:  # for example, a non-ASCII file name on an ASCII terminal
         stream.write(text.encode(stream.encoding or "ascii", "backslashreplace").decode(stream.encoding or "ascii"))
 
 
 class Ticker:
-    """Say how far a search is, once a second; what takes less passes in silence."""
+    """Print the progress of a search once per second. Shorter searches print nothing."""
 
     def __init__(self) -> None:
         self.last = 0.0
 
     def __call__(self, progress: Progress) -> None:
-        """Say it, unless that was done a moment ago."""
+        """Print the progress, unless it was printed less than a second ago."""
         if progress.seconds < self.last:
             self.last = 0.0  # another search has begun
         if progress.seconds - self.last >= EVERY:

@@ -1,4 +1,4 @@
-"""Which node goes on which machine: on a network, and after a cluster has changed."""
+"""Assign nodes to machines: for speed on a network (--place), or after a cluster has changed (--keep)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def pinned_nodes(pins: Sequence[str], nodes: int, network: Network | None) -> list[int]:
-    """Return the numbers of the nodes to pin, which are called by number or by the name of their host."""
+    """Return the numbers of the pinned nodes. Each pin is a node number or a host name."""
     from topokit.network.names import node_names
 
     if not pins:
@@ -27,14 +27,14 @@ def pinned_nodes(pins: Sequence[str], nodes: int, network: Network | None) -> li
         named |= {name: [k] for k, name in enumerate(node_names(network))}
         named |= {host.name: host.nodes for host in network.hosts}
     if strange := [pin for pin in pins if pin not in named]:
-        refuse("--pin", f"there is no node {strange[0]}: give a number from 0 to {nodes - 1}, or a host of --links")
+        refuse("--pin", f"there is no node {strange[0]}: pass a number from 0 to {nodes - 1}, or a host of --links")
     return [node for pin in pins for node in named[pin]]
 
 
 def placed(
     schedule: Schedule, network: Network, options: DesignOptions, pinned: Sequence[int]
 ) -> tuple[Schedule, bool]:
-    """Return a schedule numbered such that its rounds take the least time, and whether Ctrl-C cut the search short."""
+    """Renumber the nodes so that rounds take the least time. Also return whether Ctrl-C stopped the search."""
     from topokit.learned import place
     from topokit.search import deadline_of
 
@@ -50,12 +50,15 @@ def placed(
     out.note(found.sentence())
     hosts, moved = {host.name for host in network.hosts}, found.permutation.tolist() != list(range(schedule.nodes))
     if moved and hosts == set(schedule.provenance.get("labels", ())):
-        out.note("machines have changed their roles: edges of the graph join others now; without --place they stay")
+        out.note(
+            "--place moved machines to other positions in the graph, so its edges now connect different machines; "
+            "omit --place to keep them"
+        )
     return found.relabelled(schedule), found.stopped == "interrupt"
 
 
 def on_machines(schedule: Schedule, network: Network | None, options: DesignOptions, pinned: Sequence[int]) -> Schedule:
-    """Return a schedule whose nodes have the names of their machines, and numbers that use old links again."""
+    """Label the nodes with their machines' names and, with --keep, renumber them to reuse old links."""
     from topokit.learned.placement.kept_links import machines_of
     from topokit.network.names import node_names
 
@@ -65,7 +68,7 @@ def on_machines(schedule: Schedule, network: Network | None, options: DesignOpti
         if schedule.labels is None:
             schedule = _named(schedule, node_names(network))
         if old is not None and machines_of(old) is None:
-            # It was numbered as the file with all its hosts is; what is beyond them is gone.
+            # The old schedule follows the order of the complete links file. Nodes beyond that file no longer exist.
             names = node_names(options.network.load_links() if avoid else network)
             old = _named(old, [*names, *range(len(names), old.nodes)][: old.nodes])
     return schedule if old is None else _kept(schedule, old, network, options, pinned)
@@ -78,7 +81,7 @@ def _named(schedule: Schedule, names: Sequence[int | str]) -> Schedule:
 def _kept(
     schedule: Schedule, old: Schedule, network: Network | None, options: DesignOptions, pinned: Sequence[int]
 ) -> Schedule:
-    """Return a schedule that uses links of an old one again, and say what that brings and costs."""
+    """Renumber a schedule to reuse the links of an old one, and note the benefit and the cost."""
     from topokit.learned import keep_links
     from topokit.network import round_seconds
 
@@ -88,10 +91,10 @@ def _kept(
         before, after = (round_seconds(x, network, options.network.model_size) for x in (schedule, found.schedule))
         if after.seconds > 1.01 * before.seconds:
             told += (
-                f"; a round takes {after.seconds:.3g} s then instead of {before.seconds:.3g} s, the time of "
-                f"{after.bottleneck}: give --pin for this host, which then keeps its number"
+                f"; a round now takes {after.seconds:.3g} s instead of {before.seconds:.3g} s, limited by "
+                f"{after.bottleneck}: pass --pin with this host to keep its number"
             )
     out.note(told)
     if old.trees is not None:
-        out.note(f"{options.keep} has trees, and --keep designs gossip; leave --keep out to design trees again")
+        out.note(f"{options.keep} uses trees, but --keep designs a gossip schedule; omit --keep to design trees again")
     return found.schedule

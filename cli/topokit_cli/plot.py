@@ -1,4 +1,4 @@
-"""``topokit plot``: figures of schedules."""
+"""``topokit plot``: plot schedules."""
 
 from __future__ import annotations
 
@@ -15,34 +15,38 @@ def plot(
     weights: str | None = WEIGHTS,
     what: Literal["graph", "spectrum", "consensus"] = option("graph", "--what -w", "What to draw."),
     spectra: bool = option(False, "--spectra", "The same as --what spectrum."),
-    output: str = option(..., "--out -o", "Figure to write (.png, .svg or .pdf).", "FILE"),
+    output: str = option(..., "--out -o", "File to write (.png, .svg or .pdf).", "FILE"),
     rounds: str | None = option(
-        None, "--rounds", "Rounds a to b-1, from 0 without end; default: a period, up to 24.", "A:B"
+        None, "--rounds", "Draw rounds A to B-1, counted from 0; default: one period, at most 24 rounds.", "A:B"
     ),
     layout: Literal["auto", "circle", "spring", "spectral"] = option(
-        "auto", "--layout", "Graph layout; auto chooses one by the structure of the topology."
+        "auto", "--layout", "Graph layout; auto chooses one that suits the topology."
     ),
     labels: list[str] = LABELS,
     figure_width: float | None = FIGURE_WIDTH,
     seed: int = SEED,
 ) -> None:
-    """Draw mixing schedules.
-
-    A figure has the rounds, the spectra of all schedules on one axis, or their consensus, simulated and predicted.
+    """Plot the rounds, spectra or consensus error of schedules.
 
     \b
     Examples:
       topokit plot one-peer-exponential --nodes 8 -o rounds.png
       topokit plot schedule.json --rounds 4:8 --layout circle -o rounds.svg
-      topokit plot mine.json ring.json --spectra --label "ours" --label "the ring" -o spectra.pdf
       topokit plot ring.json one-peer.json --what consensus -o consensus.pdf
+
+    --what graph draws the graph of each round. --what spectrum draws the eigenvalues of all schedules on one axis.
+    --what consensus draws the simulated and the predicted consensus error.
+
+    \b
+    More examples:
+      topokit plot mine.json ring.json --spectra --label a --label b -o a.pdf
       topokit design --nodes 16 -o - | topokit plot - -o rounds.png
     """
     check_figure(output)
     what = "spectrum" if spectra else what
     chosen = parse_rounds(rounds)
     if what != "graph" and (chosen is not None or layout != "auto"):
-        refuse("--layout" if chosen is None else "--rounds", f"belongs to --what graph, not to --what {what}")
+        refuse("--layout" if chosen is None else "--rounds", f"it only applies to --what graph, not to --what {what}")
     schedules = labelled(resolve_all(sources, nodes, weights, seed), sources, labels)
     if what == "graph":
         figure = topokit.plot_graph(schedules, rounds=chosen, layout=layout, width=figure_width)

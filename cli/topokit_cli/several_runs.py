@@ -1,4 +1,4 @@
-"""Several training runs in one command: all are checked, and then those that are missing are trained."""
+"""Run a sweep: check all runs first, then train those that have not finished yet."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Evaluations = Sequence[dict[str, Any]]
 
 
 def check_all(runs: Sequence[Run], check: Callable[[Run], None]) -> None:
-    """Refuse the command if any run cannot start; the message has each reason once."""
+    """Raise an error if any run cannot start. The message lists each reason once."""
     faults: dict[str, str] = {}  # by reason, the first run that has it
     checked: set[str] = set()
     for run in runs:
@@ -59,16 +59,16 @@ def _check_folder(run: Run) -> None:
 
 
 def train_missing(runs: Sequence[Run], train: Callable[[Run], Evaluations]) -> dict[Run, Evaluations]:
-    """Train one run after the other, and return the evaluations of each that came to its end.
+    """Train the runs in order, and return the evaluations of each run that finished.
 
-    What has ended before is not trained again. Of a run that fails, the reason is said, and the others go on.
+    Runs that finished earlier are not repeated. If a run fails, its error is printed and the other runs continue.
     """
     found = {}
     for number, run in enumerate(runs, 1):
         out.note(f"{run.name} ({number} of {len(runs)})")
         try:
             found[run] = _finished(run) or train(run)
-        except typer.Exit as error:  # of ranks that have said why
+        except typer.Exit as error:  # the ranks have already printed the reason
             if error.exit_code == INTERRUPTED:
                 raise
         except Exception as error:

@@ -1,4 +1,4 @@
-"""Where schedules come from and go to: names, files, standard input and output, and graphs of a user's own."""
+"""Read and write schedules, graphs and plots: by name, as files, or on standard input and output."""
 
 from __future__ import annotations
 
@@ -40,13 +40,15 @@ def weightings() -> Mapping[str, Weighting]:
 
 
 def weight_options(weights: str | None, **options: Any) -> dict[str, Any]:
-    """Return the options of an optimisation that are not None; refuse them for weights that are no optimum."""
+    """Return the solver options that are set. Raise a usage error if the weighting has no solver."""
     given = {name: value for name, value in options.items() if value is not None}
     if weights is not None and weightings()[weights].optimise is not None:
         return {"progress": Ticker(), **given}
     for name in given:
-        searches = ", or `topokit design` with --learn or --place" if name == "time_limit" else ""
-        refuse(FLAGS.get(name, f"--{name}"), f"it is for optimal weights: --weights fdla, fmmc or auto{searches}")
+        searches = ", or to `topokit design` with --learn or --place" if name == "time_limit" else ""
+        refuse(
+            FLAGS.get(name, f"--{name}"), f"it only applies to optimal weights (--weights fdla, fmmc or auto){searches}"
+        )
     return {}
 
 
@@ -58,7 +60,7 @@ def read_schedule(source: str) -> topokit.Schedule:
 
 
 def is_name(source: str) -> bool:
-    """Say whether a source names a topology; a file of the same name wins."""
+    """Return whether a source is a topology name. An existing file of the same name has priority."""
     if source == "-" or Path(source).is_file():
         return False
     if Path(source).is_dir() and not topologies().knows(source):
@@ -67,7 +69,7 @@ def is_name(source: str) -> bool:
 
 
 def takes_weights(source: str) -> bool:
-    """Say whether a source names a graph, whose weights are left to ``--weights``."""
+    """Return whether a source names a graph whose weights ``--weights`` can choose."""
     if not is_name(source):
         return False
     from topokit.names import Name
@@ -76,16 +78,16 @@ def takes_weights(source: str) -> bool:
 
 
 def resolve(source: str, nodes: int | None = None, weights: str | None = None, seed: int = 0) -> topokit.Schedule:
-    """Return the schedule that a name, a file or ``-`` stands for."""
+    """Return the schedule for a topology name, a file or ``-``."""
     if is_name(source):
         from topokit.names import Name
 
         name = Name.read(source)
         if nodes is None:
-            refuse("--nodes' / '-n", f"give the number of nodes for {source}")
+            refuse("--nodes' / '-n", f"pass the number of nodes for {source}")
         return name.schedule(nodes, seed, weights, weight_options(weights) or None)
     if weights is not None:
-        refuse("--weights", f"it is for names of graphs, such as ring; {source} has its weights already")
+        refuse("--weights", f"it only applies to named graphs, such as ring; {source} already has weights")
     schedule = read_schedule(source)
     if nodes is not None and schedule.nodes != nodes:
         raise InputError(f"{source} has {schedule.nodes} nodes, but --nodes asks for {nodes}")
@@ -93,48 +95,49 @@ def resolve(source: str, nodes: int | None = None, weights: str | None = None, s
 
 
 def resolve_all(sources: Sequence[str], nodes: int | None, weights: str | None, seed: int) -> list[topokit.Schedule]:
-    """Resolve several sources. The weights go to those that are graphs; without any, `resolve` decides."""
+    """Resolve several sources. `weights` applies to the named graphs; if there are none, `resolve` rejects it."""
     if sources.count("-") > 1:
-        raise InputError("standard input (-) can be read once, but is given more than once")
+        raise InputError("standard input (-) can be read only once, but was passed more than once")
     weighted = [source for source in sources if takes_weights(source)] or sources
     return [resolve(source, nodes, weights if source in weighted else None, seed) for source in sources]
 
 
 def name_or_file(name: str) -> str | Path | topokit.Schedule:
-    """Tell names of topologies from files."""
+    """Return a topology name unchanged, a file as a path, and ``-`` as the schedule on standard input."""
     topology, colon, _ = name.partition(":")
     if topology == "learned" or topologies().knows(topology):
         return name
     if re.fullmatch(r"[0-9.,]*[0-9](e-?[0-9]+)?,?", name) and not Path(name).is_file():
         raise InputError(
-            f"{name} is no topology or file; several values of an option take commas, as in 0.1,0.3 or 8,16"
+            f"{name} is neither a topology nor a file; separate several values of an option with commas, as in "
+            "0.1,0.3 or 8,16"
         )
     if name != "-" and "/" not in topology and not Path(topology).suffix and not Path(topology).is_file():
-        topologies().resolve(topology)  # says what may have been meant
+        topologies().resolve(topology)  # raises an error that suggests similar names
     if colon:
-        raise InputError(f"{topology} is a file, which takes no parameters; leave {name[len(topology) :]} out")
+        raise InputError(f"{topology} is a file, and files have no parameters; remove {name[len(topology) :]}")
     return read_schedule(name) if name == "-" else Path(name)
 
 
 def read_own_graph(path: str, nodes: int | None = None, directed: bool = False, weights: str | None = None) -> Graph:
-    """Read a user's graph, and say what could have been meant otherwise; `weights` are those that it will get."""
+    """Read a user's graph, and print notes on anything ambiguous. `weights` is the weighting it will get."""
     graph = topokit.read_graph(path, directed=directed or None)
     graph.name = Path(path.removesuffix(".gz")).stem
     for note in graph.graph["notes"]:
         out.note(f"{path}: {note}")
     if "given" not in (weights or "") and any(data.get("weight", 1) != 1 for _, _, data in graph.edges(data=True)):
         out.note(
-            f"{path}: the numbers of its edges were not used; --weights given takes them for mixing weights, "
-            "and --links takes latencies and bandwidths"
+            f"{path}: the values on its edges were ignored; pass --weights given to use them as mixing weights, or "
+            "--links if they are latencies or bandwidths"
         )
     found = graph.number_of_nodes()
     if nodes is not None and nodes != found:
-        raise GraphError(f"{path} has {found} nodes, but --nodes asks for {nodes}: leave --nodes out, or give {found}")
+        raise GraphError(f"{path} has {found} nodes, but --nodes asks for {nodes}: omit --nodes, or pass {found}")
     return graph
 
 
 def check_schedule(target: str | None) -> None:
-    """Refuse a schedule file that cannot be written, before time is spent on the schedule."""
+    """Check that the schedule file can be written, before any time is spent on computing it."""
     from topokit.schedule.files import check_suffix
 
     if target is not None and target != "-":
@@ -152,13 +155,13 @@ def write_schedule(schedule: topokit.Schedule, target: str) -> None:
 
 
 def check_folder(target: str | None) -> None:
-    """Refuse a file to write whose folder does not exist, before time is spent on what it is to hold."""
+    """Check that the output file's folder exists, before any time is spent on computing its content."""
     if target is not None and not Path(target).parent.is_dir():
         raise InputError(f"cannot write {target}: the folder {Path(target).parent} does not exist")
 
 
 def check_figure(target: str | None) -> None:
-    """Refuse a figure that cannot be drawn or written, before time is spent on what it is to show."""
+    """Check that the figure can be drawn and saved, before any time is spent on computing it."""
     from topokit.pictures.style import check_suffix
 
     if target is not None:
@@ -167,7 +170,7 @@ def check_figure(target: str | None) -> None:
 
 
 def write_figure(figure: Figure, target: str) -> None:
-    """Write a figure, and say its caption."""
+    """Save a figure and print its caption."""
     from topokit.pictures import caption, save_figure
 
     save_figure(figure, target)
@@ -177,16 +180,16 @@ def write_figure(figure: Figure, target: str) -> None:
 
 
 def check_labels(labels: Sequence[str], schedules: int) -> None:
-    """Refuse labels that are not one for each schedule."""
+    """Raise an error unless there is one label per schedule, or none at all."""
     if labels and len(labels) != schedules:
         given = f"--label is given {count(len(labels), 'time')} for {count(schedules, 'schedule')}"
-        raise InputError(f"{given}; give it once for each, or not at all")
+        raise InputError(f"{given}; pass it once per schedule, or not at all")
 
 
 def labelled(
     schedules: Sequence[topokit.Schedule], sources: Sequence[str], labels: Sequence[str] = ()
 ) -> dict[str, topokit.Schedule]:
-    """Name each schedule by its label or by what it is, and by its source where that is not enough."""
+    """Key each schedule by its label or name. Duplicate keys are told apart by their source."""
     check_labels(labels, len(schedules))
     names = list(labels) or [schedule.name for schedule in schedules]
     return dict(zip(distinct(names, [Path(source).name for source in sources]), schedules, strict=True))

@@ -1,4 +1,4 @@
-"""From options with several values to runs: every combination, with each option where it has a meaning."""
+"""Expand options with several values into runs: one per combination, with only the options that apply."""
 
 from __future__ import annotations
 
@@ -40,26 +40,26 @@ class Run:
 
 @dataclass(frozen=True)
 class Method:
-    """The values of each option, for a ``[methods.LABEL]`` of a file of settings or for a whole command."""
+    """The values of each option, for one ``[methods.LABEL]`` table of a settings file or for a whole command."""
 
     label: str
     values: dict[str, list[Any]]
     own: Collection[str] = ()  # the options that other methods do not share
 
     def combinations(self) -> Iterator[dict[str, Any]]:
-        """Yield one value of each option at a time."""
+        """Yield every combination of the options' values."""
         between = [name for name in self.values if name not in FIRST + LAST]
         names = [name for name in (*FIRST, *between, *LAST) if name in self.values]
         for chosen in product(*(self.values[name] for name in names)):
             yield dict(zip(names, chosen, strict=True))
 
     def varies(self, name: str) -> bool:
-        """Say whether an option has several values."""
+        """Return whether an option has several values."""
         return len(self.values.get(name, ())) > 1
 
 
 def methods_of(file: Mapping[str, Any], given: Mapping[str, Any]) -> list[Method]:
-    """Join a file of settings and the command line, which wins; a method's table wins over the rest of the file."""
+    """Merge the settings. The command line overrides a method's table, which overrides the rest of the file."""
     shared = {name: value for name, value in file.items() if name != "methods"}
     methods = []
     for label, own in (file.get("methods") or {"": {}}).items():
@@ -86,7 +86,7 @@ class Schedules:
         self._made: dict[tuple[str, int | None, str | None, bool], Schedule] = {}
 
     def of(self, options: Mapping[str, Any]) -> Schedule:
-        """Return the schedule of a run; an asynchronous algorithm gets the edges of a named graph as its pairs."""
+        """Return the schedule of a run. Asynchronous algorithms use the edges of a named graph as their pairs."""
         source = options["schedule"]
         nodes = options.get("nodes")
         weights = options.get("weights")
@@ -112,7 +112,7 @@ def _in_pairs(source: str, schedule: Schedule) -> Schedule:
     matrix = schedule.round(0)
     links = {(i, j) for i, j in zip(matrix.source.tolist(), matrix.target.tolist(), strict=True) if i != j}
     if any((j, i) not in links for i, j in links):
-        raise InputError(f"{source} is directed, and pairs need an undirected graph")
+        raise InputError(f"{source} is directed, but pairwise averaging needs an undirected graph")
     graph: Graph = nx.Graph(name=source)
     graph.add_nodes_from(range(schedule.nodes))
     graph.add_edges_from(sorted(links))
@@ -143,9 +143,9 @@ Combination = tuple[Method, dict[str, Any]]
 
 
 def _distributed(combinations: Sequence[Combination], schedules: Schedules) -> list[Combination]:
-    """Take from each combination the options that it would ignore.
+    """Remove from each combination the options that it would ignore.
 
-    An option that all would ignore stays, so that it is refused as it is in a single run.
+    An option that every combination would ignore is kept, so that it raises the same error as in a single run.
     """
 
     def scope(method: Method, name: str) -> tuple[str | None, str]:
@@ -161,7 +161,7 @@ def _distributed(combinations: Sequence[Combination], schedules: Schedules) -> l
         dropped = [name for name in options if name in names and scope(method, name) in used]
         kept = {name: value for name, value in options.items() if name not in dropped}
         if "alpha" in names and "alpha" in kept and method.varies("alpha"):
-            raise InputError("--alpha belongs to --partition dirichlet; other partitions would ignore it")
+            raise InputError("--alpha only applies to --partition dirichlet; other partitions would ignore it")
         for name in dropped:
             if options[name] != getattr(TrainConfig, name, None):
                 left_out.setdefault(name, {})[_row(method, kept)] = None
@@ -236,5 +236,5 @@ def _in_folders(runs: list[Run]) -> list[Run]:
     if folder is None or len(runs) == 1:
         return runs
     if (folder / "metrics.jsonl").exists():
-        raise InputError(f"{folder} holds a run of its own; give several runs another --out")
+        raise InputError(f"{folder} already holds a single run; pass a different --out for a sweep")
     return [replace(run, config=replace(run.config, out=folder / run.name)) for run in runs]

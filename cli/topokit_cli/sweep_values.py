@@ -1,4 +1,4 @@
-"""The values of an option of ``topokit train``: one, or several that a sweep tries."""
+"""Parse the values of a ``topokit train`` option: a single value, or several for a sweep."""
 
 from __future__ import annotations
 
@@ -47,4 +47,4 @@ def _value(name: str, word: Any, given: Any) -> Any:
     try:
         return kind(word)
     except ValueError:
-        refuse(flag(name), f"it is {NUMBERS[kind]}; got {given!r}")
+        refuse(flag(name), f"expected {NUMBERS[kind]}; got {given!r}")

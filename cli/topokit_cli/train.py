@@ -1,4 +1,4 @@
-"""``topokit train``: train along a schedule, in one process or several."""
+"""``topokit train``: train with a schedule, in one process or several."""
 
 from __future__ import annotations
 
@@ -26,7 +26,6 @@ from topokit_trainer.config_file import COMMAND, SINGLE, read_settings, require_
 if TYPE_CHECKING:
     from topokit_trainer.record.runs import Runs
 
-SEVERAL = {"seed": "; several: 0,1,2", "algorithm": "; several: dsgd,allreduce", "lr": "; the best of: 0.03,0.1"}
 SWITCHES = [name for name, kind in TYPES.items() if kind is bool and name not in SINGLE]
 QUALITIES = ("loss", "accuracy", "perplexity")
 METRICS = (
@@ -44,7 +43,7 @@ def settings_options(only: Collection[str] = ()) -> type:
     for f in fields(TrainConfig):
         if only and f.name not in only:
             continue
-        text = help_of(f) + ("" if only else SEVERAL.get(f.name, ""))
+        text = help_of(f)
         text = f"{text[0].upper()}{text[1:]}."
         heading = f.metadata["group"] or None
         if only:
@@ -63,35 +62,33 @@ Settings: Any = settings_options()
 
 @dataclass(frozen=True)
 class Launch:
-    """Which processes a run gets."""
+    """The options that control how a run's processes are started."""
 
     survive: bool = option(
         False,
         "--survive",
-        "Go on when a rank dies: each is a process of its own, and the ranks meet in this command. For asynchronous "
-        "algorithms with a real clock, and for dsgd with --on-failure reweight.",
+        "Keep training when a rank dies. Each rank runs as its own process, and this command hosts the rendezvous. "
+        "Works with asynchronous algorithms on a real clock, and with dsgd and --on-failure reweight.",
         heading="Failures",
     )
     restarts: int | None = option(
         None,
         "--restarts",
-        "With --survive, how often each rank that dies is started again (default: 3 in asynchronous runs, never in "
-        "synchronous ones).",
+        "With --survive, the maximum number of restarts per rank; default: 3 in asynchronous runs. Synchronous runs "
+        "never restart a rank.",
         "N",
         min=0,
     )
-    processes: int = option(
-        1, "--processes -p", "Ranks to start here (-p of `topokit design` is --param).", "P", "Machine", min=1
-    )
+    processes: int = option(1, "--processes -p", "Number of local processes (ranks).", "P", "Machine", min=1)
 
     def check(self, run: Run) -> None:
-        """Refuse a run that cannot start."""
+        """Raise an error if the run cannot start."""
         from topokit_trainer.launch.dry_run import check_run
 
         check_run(run.schedule, run.config, self.processes, self.survive, self.restarts)
 
     def train(self, run: Run) -> Evaluations:
-        """Train, and return the evaluations, or as their only one what a search for active nodes has found."""
+        """Train and return the evaluations. With --search-active, the only entry is the result of the search."""
         from topokit_trainer.launch.command import run_schedule
         from topokit_trainer.launch.forked import start_server
         from topokit_trainer.record.telemetry import read_metrics
@@ -102,7 +99,7 @@ class Launch:
         if here and not config.search_active:
             return run_schedule(run.schedule, config, say)
         with TemporaryDirectory() as scratch:
-            # Ranks hand their results over in a folder; without --out it is gone afterwards, and so are checkpoints.
+            # Ranks return their results through a folder. Without --out, it is temporary and holds no checkpoints.
             folder = config.out or Path(scratch, "run")
             config = config if config.out else replace(config, out=folder, checkpoint_every=0)
             if here:
@@ -121,26 +118,26 @@ class Launch:
 
 @dataclass(frozen=True)
 class Curves:
-    """The figure of the runs; `topokit compare-runs` can draw more."""
+    """The options for plotting learning curves. `topokit compare-runs` offers more."""
 
-    plot: str | None = option(None, "--plot", "Also draw the learning curves (.png, .svg or .pdf).", "FILE", "Output")
-    metric: list[str] = option([], "--metric", "What to draw, a key of metrics.csv; may be repeated.", "KEY")
+    plot: str | None = option(None, "--plot", "Also plot the learning curves (.png, .svg or .pdf).", "FILE", "Output")
+    metric: list[str] = option([], "--metric", "Column of metrics.csv to plot; may be repeated.", "KEY")
     against: Literal["step", "rounds", "bytes", "seconds"] = option(
-        "step", "--against", "Draw over steps, rounds, megabytes that a node has sent, or seconds."
+        "step", "--against", "The x-axis: steps, rounds, megabytes sent per node, or seconds."
     )
     figure_width: float | None = FIGURE_WIDTH
 
     def check(self) -> None:
-        """Refuse a file that cannot be written and a misspelt metric, before time is spent on the runs."""
+        """Reject an unwritable file or a misspelt metric before training starts."""
         check_figure(self.plot)
         for key in self.metric:
-            # Algorithms may add metrics of their own, so that other names are judged when the figure is drawn.
+            # Algorithms may add their own metrics, so other names are only checked when the figure is drawn.
             near = get_close_matches(key, METRICS, n=1, cutoff=0.8)
             if near and key not in METRICS:
                 raise InputError(f"there is no metric {key!r}; did you mean {near[0]!r}?")
 
     def draw(self, table: Runs) -> None:
-        """Write the figure, if one is asked for."""
+        """Save the figure, if --plot was passed."""
         from topokit_trainer.record.plots import plot_runs
 
         if self.plot is not None and table.records:
@@ -148,7 +145,7 @@ class Curves:
 
 
 class TrainCommand(Command):
-    """The command with its many options, of which ``--help`` shows those of every day."""
+    """The train command, whose ``--help`` hides the rarely used options."""
 
     rare = (
         *("config_file", "weights", "vary", "survive", "restarts"),
@@ -158,14 +155,14 @@ class TrainCommand(Command):
 
 
 def _read_run(context: typer.Context, sources: list[str]) -> list[str]:
-    """Read a file of settings that stands in the place of schedules; return the schedules."""
+    """Read the settings file, if one was passed instead of schedules. Return the arguments unchanged."""
     file = next((source for source in sources if source.endswith(".toml")), None)
     if file is None or context.resilient_parsing:
         return sources
     if FILE in context.meta:
-        refuse("--config", f"{file} is a second file of settings: give a schedule")
+        refuse("--config", f"{file} is a second settings file: with --config, pass a schedule instead")
     if len(sources) > 1:
-        refuse("NAME|FILE...", f"give {file} as --config beside several schedules")
+        refuse("NAME|FILE...", f"to combine {file} with other schedules, pass it as --config")
     _read_settings(context, file)
     require_schedule(file, context.meta[FILE])
     return sources
@@ -185,18 +182,22 @@ def _read_settings(context: typer.Context, file: str | None) -> None:
 def train(
     context: typer.Context,
     schedules: list[str] = argument(
-        "Topologies, schedule files, or a file of settings (.toml) that names them.",
+        "Topology names, schedule files, or a settings file (.toml).",
         "NAME|FILE...",
         callback=_read_run,
         is_eager=True,
     ),
-    nodes: str | None = option(None, "--nodes -n", "Number of nodes, for names; several: 8,16.", "N", "Run"),
-    weights: str | None = option(None, "--weights", "Weights for names of graphs; see `topokit list weights`.", "NAME"),
-    vary: list[str] = option([], "--vary", "Run without and with a switch, such as acid; may be repeated.", "SWITCH"),
+    nodes: str | None = option(None, "--nodes -n", "Number of nodes; required with a topology name.", "N", "Run"),
+    weights: str | None = option(
+        None, "--weights", "Edge weights of a named graph; see `topokit list weights`.", "NAME"
+    ),
+    vary: list[str] = option(
+        [], "--vary", "Run once without and once with this flag, such as acid; may be repeated.", "SWITCH"
+    ),
     config_file: str | None = option(
         None,
         "--config",
-        "File of settings (.toml), for another schedule than it names. Options given here win.",
+        "Settings file (.toml) to use with the schedules on the command line. Command-line options override it.",
         "FILE",
         "Run",
         callback=_read_settings,
@@ -210,28 +211,31 @@ def train(
     ),
     json: bool = JSON,
 ) -> None:
-    """Train along a mixing schedule: all nodes in this process, or spread over several.
+    """Train a model with a decentralized algorithm, in one process or several.
 
     \b
     Examples:
-      topokit train schedule.json --steps 200 --out run
+      topokit train ring --nodes 8 --steps 200 --out run
+      topokit train schedule.json --processes 4 --out run
+      topokit train ring base-2 -n 8,16 --lr 0.03,0.1 --seed 0,1,2 --plot runs.pdf
+
+    To resume an interrupted run, repeat the command, or pass the run.toml in the run's folder.
+
+    To run a sweep, pass several schedules, or comma-separated values for any option. Each combination is one run, in
+    its own folder under --out. An option only applies to the algorithms that support it. All runs are checked before
+    the first one starts. The table shows the mean ± the sample standard deviation over the seeds. With several learning
+    rates, each method uses the one with the lowest loss on validation data, which is held out from the training data.
+
+    \b
+    More examples:
       topokit train run.toml --lr 0.05
-      topokit train ring base-2 --nodes 8,16 --lr 0.03,0.1,0.3 --seed 0,1,2 --plot runs.pdf
-      topokit train schedule.json --processes 4 --order awc --out run
       torchrun --nproc-per-node 4 -m topokit_trainer schedule.json --out run
-
-    A run that was interrupted goes on when the same command is given again, or the run.toml in its folder.
-
-    Several schedules, or several values of any option with commas between them, are a sweep: one run for each
-    combination, in a folder of its own below --out. An option goes to the algorithms that have it. All runs are checked
-    before the first one starts. The table has the mean ± the sample standard deviation over the seeds. Each method gets
-    the rate with the lowest loss on validation data, which is held out from the training data.
     """
     if launch.restarts is not None and not launch.survive:
-        raise InputError("--restarts belongs to --survive: without it the death of a rank ends the run")
+        raise InputError("--restarts requires --survive: otherwise the run ends when a rank dies")
     for name in ("metric", "against", "figure_width"):
         if curves.plot is None and _was_typed(context, name):
-            refuse(flag(name), "it belongs to --plot")
+            refuse(flag(name), "it only applies with --plot")
     curves.check()
     options = {"nodes": nodes, "weights": weights, **vars(settings)}
     given = {name: value for name, value in options.items() if _was_typed(context, name)}
@@ -240,7 +244,7 @@ def train(
         given["schedule"] = schedules
     runs = plan(methods_of(context.meta.get(FILE, {}), given))
     if any(run.config.search_active for run in runs) and (len(runs) > 1 or curves.plot):
-        refuse("--search-active", "it takes one schedule and one seed, and no --plot")
+        refuse("--search-active", "it needs exactly one schedule and one seed, and does not support --plot")
     if len(runs) == 1:
         _train_one(runs[0], launch, curves, json)
     else:
@@ -256,7 +260,7 @@ def _switch(word: str) -> str:
     name = word.lstrip("-").replace("-", "_")
     if name not in SWITCHES:
         known = ", ".join(flag(name)[2:] for name in SWITCHES)
-        refuse("--vary", f"it is for the switches {known}; other options accept several values, as in --lr 0.1,0.3")
+        refuse("--vary", f"it only accepts the flags {known}; other options accept several values, as in --lr 0.1,0.3")
     return name
 
 
@@ -311,6 +315,9 @@ def _show_search(found: dict[str, Any], folder: Path | None) -> None:
         for c in found["candidates"]
     ]
     out.table(("active nodes", "accuracy", "loss", "consensus"), rows)
-    out.note(f"* least loss: {best} of {found['nodes']} nodes active, mixing by {found['inner']}")
+    out.note(f"* lowest loss: {best} of {found['nodes']} nodes active, mixing by {found['inner']}")
     if folder:
-        out.note(f"{folder / 'schedule.json'} is the schedule with {best}; averaged-model.pt beside it is its model")
+        out.note(
+            f"{folder / 'schedule.json'} is the schedule with {best} active nodes; its model is averaged-model.pt in "
+            "the same folder"
+        )

@@ -128,7 +128,7 @@ def test_design_writes_where_it_is_told(run, tmp_path, target):
         assert Schedule.load(tmp_path / target).content_hash == expected.content_hash
     else:
         assert outcome.stdout.startswith("random-regular-12: 1 round, a node sends at most 3 messages in each")
-        assert "nothing is written" in outcome.stderr
+        assert "no file was written" in outcome.stderr
         assert not list(tmp_path.iterdir())
 
 
@@ -140,7 +140,7 @@ def test_design_takes_a_graph_from_a_file(run, tmp_path):
     (tmp_path / "g.csv").write_text("source,target,weight\n0,1,7.1\n1,2,1\n2,0,1\n0,2,1\n")
     outcome = run("design", "--graph", "g.csv", "--directed", "-o", "one-way.json")
     assert Schedule.load(tmp_path / "one-way.json").provenance["weights"] == "balanced"
-    assert "the numbers of its edges were not used" in outcome.stderr
+    assert "the values on its edges were ignored" in outcome.stderr
 
 
 def test_the_number_of_active_nodes_is_found(run, tmp_path):

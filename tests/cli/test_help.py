@@ -13,6 +13,7 @@ from quick_commands import leave_unpainted, once
 from typer.main import get_command
 
 from topokit.designer import design
+from topokit_cli.command import COMMON
 from topokit_cli.main import app, root
 from topokit_trainer.config import TrainConfig, flag
 
@@ -25,8 +26,8 @@ ELSEWHERE = {"train", "compare-runs", "measure", "lighthouse", "sites", "replay"
 
 def examples(name):
     text = inspect.getdoc(COMMANDS[name] if name else root)
-    block = re.search(r"Examples:\n((?:  .*\n)+)", text)
-    return [line.strip() for line in block.group(1).splitlines()] if block else []
+    blocks = re.findall(r"(?:Examples|More examples):\n((?:  .*\n?)+)", text)
+    return [line.strip() for block in blocks for line in block.splitlines()]
 
 
 @pytest.mark.parametrize("name", ["", *COMMANDS])
@@ -47,6 +48,16 @@ def test_every_option_and_argument_is_explained(name):
     group = once(get_command)(app)
     for parameter in (group.commands[name] if name else group).params:
         assert (parameter.help or "").endswith("."), f"{name} {parameter.name}"
+
+
+@pytest.mark.parametrize("name", COMMON)
+def test_the_first_screen_has_three_examples_and_the_common_options(run, monkeypatch, name):
+    monkeypatch.setenv("COLUMNS", "80")
+    screen = re.match(r".*?Common options:\n.*?\n\n", run(name, "--help").stdout, re.DOTALL)[0].rstrip().splitlines()
+    assert len(screen) <= 26
+    assert max(map(len, screen)) <= 80
+    assert sum(line.startswith("    topokit ") for line in screen) == 3
+    assert sum(line.startswith("  -") for line in screen) == len(COMMON[name])
 
 
 def test_training_shows_few_options_first_and_all_when_asked(run):

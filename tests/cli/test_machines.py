@@ -50,7 +50,7 @@ def test_seconds_that_old_links_cost_are_said(run):
     """The centre of a star sends most, and the old one was the slow machine."""
     renumbered(design("star", 8), [6, 1, 2, 3, 4, 5, 0, 7]).save("old.json")
     common = ["design", "-t", "star", "-n", 8, *NETWORK, "--keep", "old.json", "-o", "new.json"]
-    cost = "a round takes 5.6 s then instead of 0.8 s, the time of what g sends"
+    cost = "a round now takes 5.6 s instead of 0.8 s, limited by what g sends"
     assert f"keeps 7 of the 7 links of old.json; {cost}" in run(*common).stderr
     assert "keeps 1 of the 7 links of old.json\n" in run(*common, "--pin", "g").stderr
     assert "g" not in set.intersection(*map(set, named_links("new.json")))
@@ -78,10 +78,10 @@ def test_the_next_steps_say_what_trees_cannot_do(run):
     assert run(*words).status == 0
     assert Schedule.load(words[-1]).trees is None
 
-    assert "and not its trees" in run("export", "trees.json", "--to", "sendrecv", "-o", "lists.json").stderr
+    assert "vectors, not its trees" in run("export", "trees.json", "--to", "sendrecv", "-o", "lists.json").stderr
 
     edges = {frozenset(edge) for tree in trees for edge in enumerate(tree.parents) if -1 not in edge}
     assert len(edges) < 28
     said = run("design", "-t", "ring", *NETWORK, "--keep", "trees.json").stderr
     assert f"of the {len(edges)} links of trees.json" in said
-    assert "leave --keep out to design trees again" in said
+    assert "omit --keep to design trees again" in said

@@ -24,7 +24,7 @@ REFUSED = """
 1 | design -t teleportation -n 8 --active x | active must be a whole number, got 'x'
 1 | design -t ring -n 8 -p degree=3 | ring has no parameter 'degree'; its parameters: none
 1 | design -t ring -n 8 --max-degree 1 | 2 peers in a round, more than --max-degree 1
-1 | design -t exponential -n 8 --undirected | not symmetric, and --undirected asks for exchanges
+1 | design -t exponential -n 8 --undirected | not symmetric, but --undirected requires that
 1 | design -t ring -n 8 -o s.txt | must end in .json, .json.gz or .npz
 1 | design -t ring -n 8 -o no/s.json | cannot write no/s.json: the folder no does not exist
 1 | design -t ring -n 8 --weights fdla --no-self-loops | as it is bipartite
@@ -37,45 +37,45 @@ REFUSED = """
 1 | design -t ring -n 8 --avoid c $HOSTS | has 7 nodes without c, and 8 are wanted; give 7
 1 | design -t ring -n 8 --avoid x $HOSTS | there is no host x in the network; its hosts are a, b,
 1 | design -n 8 --step-time soon | the time of a step is 'soon'
-2 | design | give the number of nodes (or --graph FILE)
+2 | design | pass the number of nodes, or --graph FILE
 2 | design -n 1 | expected at least 2
 2 | design -t ring --graph g.csv | only matcha, pairwise can be designed on a graph
-2 | design -t matcha --graph g.csv --weights laplacian | brings its own weights
-2 | design -n 8 -p degree=3 | give --topology
-2 | design -n 8 --weights uniform | give --topology or --graph
+2 | design -t matcha --graph g.csv --weights laplacian | defines its own weights
+2 | design -n 8 -p degree=3 | pass --topology
+2 | design -n 8 --weights uniform | pass --topology or --graph
 2 | design -n 8 --json -o - | both write to standard output
-2 | design -n 8 --fewest seconds | seconds depend on a network
-2 | design -n 8 -t ring --fewest rounds | it ranks topologies
-2 | design -n 8 --place | seconds depend on a network
+2 | design -n 8 --fewest seconds | predicting seconds requires a network
+2 | design -n 8 -t ring --fewest rounds | it only applies when topologies are ranked
+2 | design -n 8 --place | predicting seconds requires a network
 2 | design -n 8 -t ring $NET | add --weights fmmc or --place
 2 | design -n 8 -t ring --active 4 | only teleportation has active
 2 | design -n 8 -t teleportation --active auto | --iterations T
-2 | design -n 8 -t ring --iterations 9 | serves --active auto alone
-2 | design -n 8 -t ring --time-limit 3 | it is for optimal weights: --weights fdla, fmmc or auto, or
-2 | design -n 8 -t ring --keep ring.json --place $HOSTS | give one of the two
-2 | design -n 8 -t ring --pin 2 | nodes keep their numbers: give --keep or --place
-2 | design -n 10 -t ring --keep ring.json --pin x | there is no node x: give a number from 0 to 9, or a host
+2 | design -n 8 -t ring --iterations 9 | only applies with --active auto
+2 | design -n 8 -t ring --time-limit 3 | only applies to optimal weights (--weights fdla, fmmc or auto), or
+2 | design -n 8 -t ring --keep ring.json --place $HOSTS | pass only one of them
+2 | design -n 8 -t ring --pin 2 | when nodes are renumbered: pass --keep or --place
+2 | design -n 10 -t ring --keep ring.json --pin x | there is no node x: pass a number from 0 to 9, or a host
 2 | design -n 8 -t ring --avoid c | hosts are known from a links file: give --links FILE
-2 | design -n 8 --edges 9 | it serves --learn alone: add --learn
-2 | design -n 8 --explain | it serves --step-time alone: add --step-time
-2 | design -n 8 --step-time 1s -t ring | it ranks whole plans
-2 | design -n 8 --step-time 1s --keep ring.json | then give --keep with the --topology of the plan
+2 | design -n 8 --edges 9 | it only applies with --learn: add --learn
+2 | design -n 8 --explain | it only applies with --step-time: add --step-time
+2 | design -n 8 --step-time 1s -t ring | it ranks complete training plans
+2 | design -n 8 --step-time 1s --keep ring.json | then pass --keep with the plan's --topology
 2 | design --step-time 1s | give the number of nodes
 2 | design -n 8 --step-time 1s --speeds 9:0.5 | there is no node 9
-2 | design -n 8 --learn -t ring | give one of the two
+2 | design -n 8 --learn -t ring | pass only one of them
 1 | design -n 8 --learn --objective speed | unknown objective 'speed'; known: laplacian,
-2 | design -n 8 --learn --objective seconds | seconds depend on a network
-2 | design -n 8 --learn --weights given | a learned graph carries no weights
+2 | design -n 8 --learn --objective seconds | predicting seconds requires a network
+2 | design -n 8 --learn --weights given | a learned graph has no given weights
 1 | design -n 8 --learn --weights uniform --edges 9 | uniform weights need a regular graph
-2 | design -n 8 --learn --period auto --weights fmmc --width 0.3 | for the smallest SLEM of one graph
-2 | design -n 8 --learn $NET --weights fdla --no-self-loops | the search knows nothing of such limits
-2 | design -n 8 --learn --period auto --workers 2 | a sequence of rounds has no such option
-2 | design -n 8 --learn --period auto --weights laplacian | a sequence has weights of its own
+2 | design -n 8 --learn --period auto --weights fmmc --width 0.3 | minimizing the SLEM of one graph
+2 | design -n 8 --learn $NET --weights fdla --no-self-loops | --learn does not support this limit
+2 | design -n 8 --learn --period auto --workers 2 | it does not apply to a sequence of rounds
+2 | design -n 8 --learn --period auto --weights laplacian | a sequence supports only fmmc
 2 | design -n 8 --learn --period 0 | a number of rounds or auto, got '0'
 2 | design -n 8 --learn $NET --period 3 | on a network the search chooses the period
-2 | design -n 8 --learn --host-edges 2 | give --nodes-per-host too
-2 | design -n 8 --learn --nodes-per-host 4 | give --host-edges too
-1 | design -n 8 --learn --nodes-per-host 3 --host-edges 2 | 8 nodes do not fill hosts of 3
+2 | design -n 8 --learn --host-edges 2 | also pass --nodes-per-host
+2 | design -n 8 --learn --nodes-per-host 4 | also pass --host-edges
+1 | design -n 8 --learn --nodes-per-host 3 --host-edges 2 | 8 nodes cannot be split into hosts of 3
 1 | design -n 8 --learn --edges 6 | at most 6 edges cannot connect 8 nodes: allow 7 or more
 1 | design -n 8 --learn --max-degree 3 --min-edges 20 | --min-edges asks for 20 edges
 1 | design --learn --graph two.csv | the allowed edges never connect node 2 with node 0
@@ -83,35 +83,35 @@ REFUSED = """
 1 | analyze . | cannot read .: it is a folder
 1 | analyze petersen.graphml | petersen.graphml: expected a schedule
 1 | analyze lie.json | lie.json: claims exact_averaging = true; found false: in a period's product
-1 | analyze - - | standard input (-) can be read once
+1 | analyze - - | standard input (-) can be read only once
 1 | analyze - | standard input: the file is empty
-1 | analyze ring.json --without x | takes numbers of nodes with commas between them, got 'x'
+1 | analyze ring.json --without x | expects comma-separated node numbers, got 'x'
 2 | analyze | Missing argument 'NAME|FILE...'
 2 | analyze ring.json --require exakt | not one of 'exact', 'symmetric'
 2 | analyze ring.json --min-gap 1.5 | expected at most 1
-2 | analyze ring | give the number of nodes for ring
+2 | analyze ring | pass the number of nodes for ring
 1 | analyze rign -n 4 | 'ring'
 1 | analyze ring.json -n 4 | ring.json has 10 nodes, but --nodes asks for 4
-2 | analyze ring.json --weights laplacian | ring.json has its weights already
+2 | analyze ring.json --weights laplacian | ring.json already has weights
 1 | analyze base-2 -n 4 --weights laplacian | takes no weights
-2 | plot ring -o ring.png | give the number of nodes for ring
+2 | plot ring -o ring.png | pass the number of nodes for ring
 2 | analyze ring.json --jsn | No such option: --jsn
 3 | analyze drawn.json --require exact | exact averaging is not known: random rounds have no period
 1 | compare ring.json -n 9 | ring.json has 10 nodes, but --nodes asks for 9
 1 | compare rings -n 9 | did you mean 'ring'?
-1 | compare ring.json:degree=3 | ring.json is a file, which takes no parameters
-2 | compare | name topologies or schedule files, or give --graph
-2 | compare ring | give the number of nodes for ring
-2 | compare ring -n 9:15 | expected a whole number from 2 on, or a range
+1 | compare ring.json:degree=3 | ring.json is a file, and files have no parameters
+2 | compare | pass topology names, schedule files or --graph
+2 | compare ring | pass the number of nodes for ring
+2 | compare ring -n 9:15 | expected a whole number of at least 2, or a range
 2 | compare ring -n 8 --json --csv | one of --json, --csv and --latex
-2 | compare ring.json --eigenvalues | belongs to --csv
-1 | compare ring.json --label a --label b | --label is given 2 times for 1 schedule; give it once for each
+2 | compare ring.json --eigenvalues | only applies with --csv
+1 | compare ring.json --label a --label b | --label is given 2 times for 1 schedule; pass it once per schedule
 2 | compare ring -n 8 --bandwidth 1Gbit/s | give --model-size too
 2 | compare ring -n 8 --latency 1ms | give --bandwidth too, or a links
 2 | compare ring -n 8 --links l.csv --duplex half | says it all
 1 | plot ring.json -o ring.bmp | the name must end in .png, .svg or .pdf
-1 | plot ring.json -o x.png --rounds 3:3 | --rounds is a:b with 0 <= a < b, for instance 0:4
-2 | plot ring.json -o x.png --rounds 0:2 --what consensus | belongs to --what graph, not to --what consensus
+1 | plot ring.json -o x.png --rounds 3:3 | --rounds must be a:b with 0 <= a < b, such as 0:4
+2 | plot ring.json -o x.png --rounds 0:2 --what consensus | only applies to --what graph, not to --what consensus
 2 | plot ring.json -o x.png --layout star | 'star' is not one of
 2 | plot ring.json -o x.png --figure-width 3.3in | expected a number without a unit
 2 | plot ring.json | Missing option '--out' / '-o'
@@ -119,30 +119,30 @@ REFUSED = """
 1 | export ring.json --to sendrecv -o x --rounds :1000000 | at most 100000
 1 | export ring.json --to npz -o - --rounds 0:2 | --rounds 0:1
 1 | active-nodes -n 8 -T 9 --inner rings | did you mean 'ring'?
-2 | compare-runs run --against bytes | it belongs to --plot
+2 | compare-runs run --against bytes | it only applies with --plot
 2 | list topology | not one of 'topologies', 'weights'
-2 | list weights uniform | only topologies are described
+2 | list weights uniform | only topologies can be described
 2 | measure --batch-size 3 | it is of a training step: give --model
-2 | train ring.json --seed 0,x | it is a whole number, or several such as 0,1,2; got '0,x'
+2 | train ring.json --seed 0,x | expected a whole number, or several such as 0,1,2; got '0,x'
 1 | train ring.json ring.json | two of the runs would have the same name
-2 | train ring.json run.toml | give run.toml as --config beside several schedules
-2 | train ring.json --seed 0,1 --search-active | it takes one schedule and one seed
-1 | train ring.json drawn.json --out one | one holds a run of its own; give several runs another --out
-1 | train ring.json --search-active --algorithm dsgd | --search-active belongs to teleportation; dsgd would ignore it
-1 | train ring.json --restarts 2 | --restarts belongs to --survive
-2 | train ring | give the number of nodes for ring
+2 | train ring.json run.toml | to combine run.toml with other schedules, pass it as --config
+2 | train ring.json --seed 0,1 --search-active | it needs exactly one schedule and one seed
+1 | train ring.json drawn.json --out one | one already holds a single run; pass a different --out for a sweep
+1 | train ring.json --search-active --algorithm dsgd | --search-active only applies to teleportation; dsgd would ignore
+1 | train ring.json --restarts 2 | --restarts requires --survive
+2 | train ring | pass the number of nodes for ring
 1 | train ring.json -n 5 | has 10 nodes, but --nodes asks for 5
 2 | train ring.json --lr 0.1,x | several such as 0.03,0.1,0.3
-1 | train ring.json --lr 0.1 0.3 | 0.3 is no topology or file; several values of an option take commas
+1 | train ring.json --lr 0.1 0.3 | 0.3 is neither a topology nor a file; separate several values of an option with
 1 | train ring.json --algorithm dsdg | did you mean 'dsgd'?
-1 | train ring.json --algorithm dsgd,allreduce --compressor sign | --compressor belongs to choco-sgd
-1 | train ring.json --alpha 0.1,1 | --alpha belongs to --partition dirichlet
-2 | train ring.json --weights laplacian,fmmc | ring.json has its weights already
+1 | train ring.json --algorithm dsgd,allreduce --compressor sign | --compressor only applies to choco-sgd
+1 | train ring.json --alpha 0.1,1 | --alpha only applies to --partition dirichlet
+2 | train ring.json --weights laplacian,fmmc | ring.json already has weights
 2 | train ring -n 4 --algorithm ad-psgd --weights laplacian | ad-psgd averages in pairs
 1 | train ring.json -n 10,12 | has 10 nodes, but --nodes asks for 12
 2 | train ring.json --order atc,tca | 'tca' is not one of 'atc', 'awc', 'cta'
-2 | train ring.json --vary lr | it is for the switches
-2 | train ring.json --against bytes | it belongs to --plot
+2 | train ring.json --vary lr | it only accepts the flags
+2 | train ring.json --against bytes | it only applies with --plot
 1 | train ring.json --plot runs.bmp | the name must end in .png, .svg or .pdf
 1 | train ring -n 2:6000:1 --seed 0,1 | 11,998 combinations; one command runs at most 10,000
 1 | analyze learned:edges=9,degree=3 -n 8 | a learned graph has one limit

@@ -149,17 +149,17 @@ def test_other_entries_of_a_command_line_are_left_alone():
         ({"optimizer": "lbfgs"}, "--optimizer must be one of sgd, adam, adamw, muon; got 'lbfgs'"),
         ({"data": None}, "--data must be text, got None"),
         ({"data": "mnist"}, "--data mnist needs --data-path"),
-        ({"optimizer": "adam", "momentum": 0.9}, "--momentum belongs to sgd; adam would ignore it"),
-        ({"nesterov": True}, "--nesterov is a kind of momentum: give --momentum too"),
+        ({"optimizer": "adam", "momentum": 0.9}, "--momentum only applies to sgd; adam would ignore it"),
+        ({"nesterov": True}, "--nesterov needs momentum: also pass --momentum"),
         ({"algorithm": "squarm-sgd", "optimizer": "adam"}, "squarm-sgd is SGD with Nesterov momentum; with adam take"),
         ({"algorithm": "allreduce", "order": "awc"}, "--order belongs to dsgd; allreduce would ignore it"),
         ({"compressor": "zip"}, "--compressor must be one of identity, .*; got 'zip'"),
         ({"consensus_step": True}, "--consensus-step must be text, got True"),
         ({"outer_every": 500}, "--outer-every 500 is more than the 200 --steps of the run"),
-        ({"outer_lr": 0.5}, "there are none without --outer-every"),
+        ({"outer_lr": 0.5}, "only applies to outer steps: pass --outer-every"),
         ({"algorithm": "diloco", "outer_lr": 0}, "--outer-lr of diloco must be above 0"),
         ({"algorithm": "diloco", "outer_lr": 1, "outer_step": "1,0"}, "sets the learning rate and the momentum"),
-        ({"algorithm": "diloco", "outer_every": 4, "local_steps": 5}, "--outer-every says 4: pass one of the two"),
+        ({"algorithm": "diloco", "outer_every": 4, "local_steps": 5}, "5 and --outer-every 4 both set the interval"),
     ],
 )
 def test_values_that_cannot_be_used_are_named(values, message):
@@ -181,10 +181,10 @@ def test_values_that_cannot_be_used_are_named(values, message):
         ('out = ["a", "b"]', "'out' must be text in quotes, got ['a', 'b']"),
         ("methods = 3", "each method is a table"),
         ("[methods.a]\nstepz = 3", "method 'a': unknown key 'stepz'"),
-        ('[methods.a]\nout = "a"', "method 'a': 'out' holds for all methods"),
+        ('[methods.a]\nout = "a"', "method 'a': 'out' applies to all methods"),
         ('[methods.a]\nschedule = "ring"\n[methods.b]', "names no schedule"),
-        ('schedule = "ring"\nlr = [0.1, 0.2]', "describes several runs, by 'lr': start it with `topokit train`"),
-        ("steps = ", "is not TOML: Invalid value (at end of document)"),
+        ('schedule = "ring"\nlr = [0.1, 0.2]', "describes several runs, because of 'lr': start it with `topokit train`"),
+        ("steps = ", "is not valid TOML: Invalid value (at end of document)"),
         ("steps = 3", 'names no schedule: add a line such as schedule = "schedule.json"'),
     ],
 )
@@ -216,7 +216,7 @@ def test_a_run_from_a_file(tmp_path, monkeypatch, capsys):
     assert main(["train", "one/run.toml"]) == 0
     assert "the run is finished already, with 2 steps" in capsys.readouterr().err
     assert main(["train", "one/run.toml", "--config", "short.toml"]) == 2
-    assert "one/run.toml is a second file of settings: give a schedule" in capsys.readouterr().err
+    assert "one/run.toml is a second settings file: with --config, pass a schedule" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("name", DILOCO_KIND)

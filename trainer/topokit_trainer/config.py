@@ -1,4 +1,4 @@
-"""What a training run is asked to do: one frozen dataclass, read by the command line, `torchrun` and Python alike.
+"""The settings of a training run: one frozen dataclass, shared by the command line, `torchrun` and Python.
 
 Importing this module loads no PyTorch, so that `--help` and validation stay quick.
 """
@@ -32,11 +32,11 @@ __all__ = ["ASYNCHRONOUS", "TrainConfig", "add_arguments", "config_from_argument
 ASYNCHRONOUS = tuple(name for name, facts in ALGORITHMS.items() if "clock" in facts.options)
 DILOCO_KIND = tuple(name for name, facts in ALGORITHMS.items() if "outer_step" in facts.options)
 SLOWMO = {"outer_lr": 1.0, "outer_momentum": 0.5}  # the defaults of the outer steps that --outer-every adds
-FEW = 5  # algorithms that the help names; `topokit list algorithms` tells the options of each
+FEW = 5  # the help names the algorithms that use an option if there are at most this many
 
 
 def listed(names: Sequence[str]) -> str:
-    """Write names as in a sentence."""
+    """Join names as in a sentence: "a, b and c"."""
     return " and ".join(filter(None, (", ".join(names[:-1]), names[-1])))
 
 
@@ -54,16 +54,16 @@ def option(
     group: str = "",
     everyday: bool = False,
 ) -> Any:
-    """Declare a setting with everything that belongs to it.
+    """Declare a setting with its default, help text and validation rules.
 
-    text: what every command line says of it, after the algorithms that declare it where they are few
-    at_least, above, below: bounds of a number
-    known: the names that it can have
-    own: the form of what a user can give instead of a known name, which has a colon
-    read: reads its words, and refuses those that mean nothing
-    changeable: whether a run can resume with another value, since the trajectory does not depend on it
-    group: heading in the help that it begins; default: it stands under that of the setting before it
-    everyday: whether `topokit train --help` shows it; `--help-all` shows all
+    text: the help text; if only a few algorithms use the setting, their names are put before it
+    at_least, above, below: bounds for a number
+    known: the accepted names
+    own: the form of a user-defined value, such as ``package.module:function``, which contains a colon
+    read: parses a text value, and raises an error if it is invalid
+    changeable: whether a run can resume with a different value, because the trajectory does not depend on it
+    group: starts a group with this heading in the help; by default the setting joins the previous group
+    everyday: whether `topokit train --help` shows the setting; `--help-all` shows all of them
     """
     rules = {"at_least": at_least, "above": above, "below": below, "known": known, "own": own, "read": read}
     shown = {"help": text, "group": group, "everyday": everyday}
@@ -89,22 +89,23 @@ class TrainConfig:
     topokit.errors.InputError: --lr must be at least 0, got -1.0
     """
 
-    steps: int = option(200, "gradient steps of each node", at_least=1, group="Run", everyday=True)
-    seed: int = option(0, "seed of initial model, partition, batches and noise", at_least=0, everyday=True)
-    out: Path | None = option(
-        None, "folder of the run: configuration, metrics, checkpoints, plot", changeable=True, everyday=True
-    )
-    overwrite: bool = option(False, "replace what --out holds instead of resuming it", changeable=True, everyday=True)
-    tensorboard: bool = option(False, "write evaluations as TensorBoard events into --out, too", changeable=True)
-    eval_every: int = option(50, "steps between two evaluations", at_least=1, changeable=True)
+    steps: int = option(200, "gradient steps per node", at_least=1, group="Run", everyday=True)
+    seed: int = option(0, "seed for the initial model, data split, batches and noise", at_least=0, everyday=True)
+    out: Path | None = option(None, "folder for metrics, checkpoints and the model", changeable=True, everyday=True)
+    overwrite: bool = option(False, "replace the run in --out instead of resuming it", changeable=True, everyday=True)
+    tensorboard: bool = option(False, "also write the metrics to --out as TensorBoard events", changeable=True)
+    eval_every: int = option(50, "evaluation interval in steps", at_least=1, changeable=True)
     average_only: bool = option(
-        False, "evaluate the averaged model alone; each node's own takes as long again", changeable=True
+        False, "evaluate only the averaged model, not each node's model; this makes evaluation faster", changeable=True
     )
-    checkpoint_every: int = option(50, "steps between two checkpoints; 0 writes none", at_least=0, changeable=True)
-    keep_checkpoints: int = option(2, "how many of the newest checkpoints stay on disk", at_least=1, changeable=True)
+    checkpoint_every: int = option(
+        50, "checkpoint interval in steps; 0 disables checkpoints", at_least=0, changeable=True
+    )
+    keep_checkpoints: int = option(2, "number of recent checkpoints to keep", at_least=1, changeable=True)
     data: str = option(
         "digits",
-        "data set: digits (embedded), mnist, text (64 characters a sample, or text:LENGTH) or package.module:function",
+        "dataset: digits (built in), mnist, text, text:LENGTH (characters per sample; 64 by default) or "
+        "package.module:function",
         known=DATASETS,
         own="package.module:function",
         group="Data and model",
@@ -112,23 +113,28 @@ class TrainConfig:
     )
     data_path: Path | None = option(None, "folder with files in MNIST format, or with text files", everyday=True)
     partition: Literal["iid", "dirichlet", "sorted"] = option(
-        "iid", "split of the training data: i.i.d., by Dirichlet draws, or sorted by label", everyday=True
+        "iid",
+        "how the training data is split across nodes: i.i.d., by Dirichlet draws, or sorted by label",
+        everyday=True,
     )
-    alpha: float = option(0.1, "Dirichlet concentration: small is heterogeneous", above=0, everyday=True)
-    validate: bool = option(False, "hold out a tenth of the training data, and report validation_loss on it")
+    alpha: float = option(
+        0.1, "Dirichlet concentration; smaller values make the data more heterogeneous", above=0, everyday=True
+    )
+    validate: bool = option(False, "hold out 10 percent of the training data, and report validation_loss on it")
     model: str = option(
         "mlp",
-        "model: mlp, cnn, gpt (for text), or package.module:function that returns a torch module",
+        "model: mlp, cnn, gpt (for text), or a package.module:function that returns a torch module",
         known=MODELS,
         own="package.module:function",
         everyday=True,
     )
-    batch_size: int = option(32, "samples of each node in a step", at_least=1, everyday=True)
-    perturb: float = option(0.0, "standard deviation of noise on each node's initial model", at_least=0)
+    batch_size: int = option(32, "samples per node and step", at_least=1, everyday=True)
+    perturb: float = option(0.0, "standard deviation of the noise added to each node's initial model", at_least=0)
     dtype: Literal["float32", "float64", "bfloat16"] = option("float32", "dtype of the parameters")
     optimizer: str = option(
         "sgd",
-        "optimizer: sgd, adam, adamw, or muon (adamw for vectors and embeddings); Python takes others, too",
+        "optimizer: sgd, adam, adamw, or muon (which uses adamw for vectors and embeddings); the Python API accepts "
+        "any optimizer",
         known=OPTIMIZERS,
         group="Optimizer",
         everyday=True,
@@ -137,127 +143,157 @@ class TrainConfig:
     momentum: float = option(0.0, "momentum of sgd", at_least=0, everyday=True)
     lr_schedule: Literal["constant", "cosine", "step"] = option(
         "constant",
-        "learning rate over the run; step takes a tenth after 1/2 and after 3/4, cosine ends at zero",
+        "learning rate schedule; step divides the rate by 10 after 1/2 and after 3/4 of the run, and cosine decays "
+        "it to zero",
         everyday=True,
     )
-    nesterov: bool = option(False, "Nesterov momentum (squarm-sgd always has it)")
-    beta2: float = option(0.999, "decay of the second moment of adam and adamw", at_least=0, below=1)
-    scale_beta2: bool = option(False, "take beta2^(1/n) on n nodes, which share the batch that --beta2 was tuned for")
+    nesterov: bool = option(False, "use Nesterov momentum (always on for squarm-sgd)")
+    beta2: float = option(0.999, "decay rate of the second moment in adam and adamw", at_least=0, below=1)
+    scale_beta2: bool = option(
+        False, "use beta2^(1/N) on N nodes, for a --beta2 that was tuned on the total batch of all nodes"
+    )
     weight_decay: float = option(0.0, "weight decay", at_least=0)
-    clip: float | None = option(None, "largest norm of a node's gradient", above=0)
+    clip: float | None = option(None, "clip each node's gradient to this norm", above=0)
     algorithm: str = option(
         "auto",
-        "one of `topokit list algorithms`, or package.module:Class; auto takes what the schedule asks for",
+        "see `topokit list algorithms`, or pass package.module:Class; auto chooses one for the schedule",
         known=("auto", *ALGORITHMS),
         own="package.module:Class",
         read=parse_algorithm,
         group="Algorithm",
         everyday=True,
     )
-    local_steps: int = option(1, "gradient steps of each node between two rounds of mixing", at_least=1, everyday=True)
+    local_steps: int = option(1, "gradient steps per node between two mixing rounds", at_least=1, everyday=True)
     order: Literal["atc", "awc", "cta"] = option(
         "atc",
-        "atc mixes after the step, cta before it; awc mixes the values before the step while the gradient is computed",
+        "atc mixes after the optimizer step and cta before it; awc mixes the previous parameters while the gradient "
+        "is computed",
     )
     momentum_mixing: Literal["local", "mixed", "quasi-global"] = option(
         "local",
-        "momentum is each node's own (local), averaged like the parameters (mixed), or for dsgd that of the change "
-        "after mixing (quasi-global)",
+        "local keeps each node's own momentum; mixed averages it like the parameters; quasi-global (dsgd only) "
+        "builds it from the parameter change after mixing",
     )
     outer_step: str = option(
         "auto",
-        "--outer-lr and --outer-momentum in one, such as 0.7,0.9, for diloco and its kind; auto uses the method's",
+        "sets --outer-lr and --outer-momentum together, such as 0.7,0.9, for diloco and related algorithms; auto "
+        "uses the algorithm's defaults",
         read=parse_outer_step,
     )
-    fragments: int = option(1, "parts of the model, exchanged in turn, each once in --local-steps", at_least=1)
-    outer_overlap: int = option(0, "local steps during an exchange; large models need --fragments with it", at_least=0)
+    fragments: int = option(
+        1,
+        "split the model into this many fragments, which take turns to synchronize, each once per --local-steps",
+        at_least=1,
+    )
+    outer_overlap: int = option(
+        0, "number of local steps that overlap with an exchange; for large models, also pass --fragments", at_least=0
+    )
     outer_every: int = option(
         0,
-        "steps between two outer steps: for diloco and its kind the same as --local-steps; adds SlowMo's exact average "
-        "to dsgd and push-sum, where 0 is never",
+        "interval of the outer steps. For diloco and related algorithms, this is the same as --local-steps. For dsgd "
+        "and push-sum, it adds SlowMo's exact average; 0 disables it",
         at_least=0,
     )
     outer_momentum: float | None = option(
-        None, "momentum of the outer steps; default: the method's (diloco 0.9, SlowMo 0.5)", at_least=0, below=1
+        None,
+        "momentum of the outer steps; the default depends on the algorithm (diloco 0.9, SlowMo 0.5)",
+        at_least=0,
+        below=1,
     )
     outer_lr: float | None = option(
-        None, "learning rate of the outer steps; default: the method's (diloco 0.7, SlowMo 1)", at_least=0
+        None,
+        "learning rate of the outer steps; the default depends on the algorithm (diloco 0.7, SlowMo 1)",
+        at_least=0,
     )
     handover: Literal["travel", "reset"] = option(
-        "travel", "the optimizer's state travels with the model, or starts anew at each holder"
+        "travel", "when a model moves to another node, travel sends the optimizer state along, and reset clears it"
     )
     search_active: bool = option(
         False,
-        "search for the number of active nodes; the schedule names the topology among them (a teleport schedule its "
-        "inner one)",
+        "search for the best number of active nodes. The schedule sets the topology among them; a teleportation "
+        "schedule supplies its inner topology",
     )
     compressor: str = option(
-        "top-k:0.1+sign", "one of `topokit list compressors`", read=parse_compressor, group="Compression"
+        "top-k:0.1+sign",
+        "compressor for the messages; see `topokit list compressors`",
+        read=parse_compressor,
+        group="Compression",
     )
     compress_by: Literal["tensor", "model"] = option(
-        "tensor", "compress each parameter tensor, or the whole model as one"
+        "tensor", "compress each parameter tensor separately, or the whole model as one vector"
     )
     consensus_step: str = option(
         "tuned",
-        "consensus step size: a number; tuned finds it by a short run of gossip, theory takes the one of the proof "
-        "(small)",
+        "consensus step size: a number, tuned (found by a short gossip simulation) or theory (the small value from "
+        "the convergence proof)",
         read=parse_consensus_step,
     )
     trigger: str = option(
         "none",
-        "event trigger; a node sends when its squared change is above c lr^2: constant:C, "
-        "step:C,INCREMENT,EVERY[,UNTIL] or power:C,EXPONENT (C t^EXPONENT)",
+        "event trigger: a node only sends when its squared parameter change exceeds c lr^2. Set the threshold c with "
+        "constant:C, step:C,INCREMENT,EVERY[,UNTIL] or power:C,EXPONENT (c = C t^EXPONENT)",
         read=parse_trigger,
     )
     outer_compressor: str = option(
         "none",
-        "compressor, such as int:4; gossip of weights needs a symmetric schedule for all but bf16",
+        "compressor for outer steps, such as int:4; algorithms that gossip their weights need a symmetric schedule, "
+        "except with bf16",
         read=lambda text: None if text == "none" else parse_compressor(text, "--outer-compressor"),
     )
-    low_rank: int = option(1, "rank of the differences between neighbours in one power iteration", at_least=1)
-    power_iterations: int = option(1, "power iterations in a round (half steps, one message each)", at_least=1)
+    low_rank: int = option(
+        1, "rank of the approximation to the difference between two neighbours, per power iteration", at_least=1
+    )
+    power_iterations: int = option(
+        1, "power iterations per round; each is a half step that sends one message", at_least=1
+    )
     acid: bool = option(
         False,
-        "A2CiD2, each node mixing with a second copy of its parameters; constants from the schedule",
+        "use A2CiD2 acceleration: each node also mixes with a second copy of its parameters, at rates computed from "
+        "the schedule",
         group="Asynchronous runs and slow nodes",
     )
     clock: Literal["auto", "simulated", "real"] = option(
         "auto",
-        "simulated draws the times of gradients and averagings, alike on any number of ranks; real lets every rank go "
-        "at its own pace; auto is simulated in one process, else real",
+        "simulated draws the times of gradient steps and averagings at random, with the same result on any number of "
+        "ranks; real lets each rank run at its own speed; auto is simulated in one process and real in several",
     )
     speeds: str = option(
         "1",
-        "speeds, to try stragglers: a number for all, then NODE:SPEED for some (1,3:0.1 slows node 3 down ten times)",
+        "relative node speeds, to simulate stragglers: a default, then NODE:SPEED pairs. With 1,3:0.1, node 3 is ten "
+        "times slower",
         read=parse_speeds,
     )
     slow_by: Literal["sleep", "burn"] = option(
-        "sleep", "how a node of speed below 1 loses time: asleep, or computing", changeable=True
+        "sleep",
+        "how a node with a speed below 1 is slowed down: sleep idles, and burn keeps the CPU busy",
+        changeable=True,
     )
     on_failure: Literal["stop", "reweight"] = option(
         "stop",
-        "stop ends the run when a rank is lost; reweight goes on without its nodes, with weights that keep the mean of "
-        "the others",
+        "what to do when a rank is lost: stop ends the run; reweight continues without that rank's nodes, using "
+        "weights that preserve the mean of the remaining nodes",
         changeable=True,
         group="Failures",
     )
-    lost_after: float = option(3.0, "seconds without a heartbeat until a rank counts as lost", above=0, changeable=True)
+    lost_after: float = option(
+        3.0, "seconds without a heartbeat after which a rank is considered lost", above=0, changeable=True
+    )
     timeout: float = option(
-        60.0, "seconds a rank waits for another before the run ends with an error", above=0, changeable=True
+        60.0, "seconds that a rank waits for another rank before the run fails", above=0, changeable=True
     )
     device: str = option(
-        "auto", "device: cpu, cuda, cuda:1 ...; auto takes a GPU where there is one", group="Machine", everyday=True
+        "auto", "device: cpu, cuda, cuda:1, ...; auto uses a GPU if one is available", group="Machine", everyday=True
     )
     backend: Literal["auto", "gloo", "nccl"] = option("auto", "backend of torch.distributed", changeable=True)
     gradients: Literal["auto", "vmap", "loop", "compiled"] = option(
         "auto",
-        "how several nodes on one rank compute gradients; auto times vmap and loop; compiled is vmap with "
-        "torch.compile, for long runs",
+        "how a rank computes the gradients of several nodes; auto times vmap and loop and uses the faster; compiled "
+        "is vmap with torch.compile, which pays off in long runs",
     )
-    threads: int | None = option(None, "threads of each process; default: PyTorch's choice", above=0, changeable=True)
+    threads: int | None = option(None, "threads per process; default: chosen by PyTorch", above=0, changeable=True)
 
     def __post_init__(self) -> None:
-        """Refuse values that cannot be used."""
+        """Validate the values, and normalize those that have several spellings."""
         if isinstance(self.consensus_step, Real) and not isinstance(self.consensus_step, bool):
             self._set(consensus_step=repr(float(self.consensus_step)))
         self._set(**{f.name: _checked(f, getattr(self, f.name)) for f in fields(self)})
@@ -267,7 +303,7 @@ class TrainConfig:
             self._settle_diloco()
         else:
             self._settle_slowmo()
-        if self.algorithm in ALGORITHMS:  # a class of the user's own says itself what it reads
+        if self.algorithm in ALGORITHMS:  # a user-defined algorithm declares its own options
             self.refuse_ignored(ALGORITHMS[self.algorithm].options)
 
     def _set(self, **values: Any) -> None:
@@ -282,28 +318,28 @@ class TrainConfig:
 
     def _check_optimizer(self) -> None:
         if self.momentum and self.optimizer != "sgd":
-            raise InputError(f"--momentum belongs to sgd; {self.optimizer} would ignore it")
+            raise InputError(f"--momentum only applies to sgd; {self.optimizer} would ignore it")
         if self.optimizer == "sgd" and (self.scale_beta2 or self.beta2 != TrainConfig.beta2):
-            raise InputError("--beta2 and --scale-beta2 belong to adam, adamw and muon; sgd would ignore them")
+            raise InputError("--beta2 and --scale-beta2 only apply to adam, adamw and muon; sgd would ignore them")
         if self.nesterov and not self.momentum:
-            raise InputError("--nesterov is a kind of momentum: give --momentum too")
+            raise InputError("--nesterov needs momentum: also pass --momentum")
         if self.algorithm == "squarm-sgd" and self.optimizer != "sgd":
-            raise InputError(f"squarm-sgd is SGD with Nesterov momentum; with {self.optimizer} take sparq-sgd")
+            raise InputError(f"squarm-sgd is SGD with Nesterov momentum; with {self.optimizer}, use sparq-sgd")
 
     def _settle_diloco(self) -> None:
-        """Bring the two spellings of an outer step into one, so that equal runs have equal settings."""
+        """Normalize the two spellings of the outer step's options, so that equal runs have equal settings."""
         if self.outer_every:
             if self.local_steps not in (1, self.outer_every):
                 raise InputError(
-                    f"{self.algorithm} takes an outer step after every --local-steps {self.local_steps}, and "
-                    f"--outer-every says {self.outer_every}: pass one of the two"
+                    f"--local-steps {self.local_steps} and --outer-every {self.outer_every} both set the interval of "
+                    f"the outer steps of {self.algorithm}: pass only one of them"
                 )
             self._set(local_steps=self.outer_every, outer_every=0)
         for name in SLOWMO:
             if getattr(self, name) is not None and self.outer_step != "auto":
                 raise InputError(
-                    f"--outer-step {self.outer_step} sets the learning rate and the momentum already: change it, or "
-                    f"pass --outer-step auto beside {flag(name)}"
+                    f"--outer-step {self.outer_step} already sets the learning rate and the momentum: change it, or "
+                    f"pass --outer-step auto together with {flag(name)}"
                 )
         if self.outer_lr == 0:
             raise InputError(f"--outer-lr of {self.algorithm} must be above 0, got 0")
@@ -322,31 +358,30 @@ class TrainConfig:
                 self._set(**{name: None})
             else:
                 raise InputError(
-                    f"{flag(name)} belongs to outer steps, and there are none without --outer-every or an --algorithm "
-                    "such as diloco"
+                    f"{flag(name)} only applies to outer steps: pass --outer-every, or an --algorithm such as diloco"
                 )
 
     def outer_constants(self) -> tuple[float | None, float | None]:
-        """Return the learning rate and the momentum of the outer steps; None stands for the method's default."""
+        """Return the learning rate and the momentum of the outer steps. None means the algorithm's default."""
         if self.outer_step == "auto":
             return self.outer_lr, self.outer_momentum
         return parse_outer_step(self.outer_step)
 
     def refuse_ignored(self, read: Collection[str]) -> None:
-        """Refuse settings of other algorithms, where the algorithm of this run reads only some."""
+        """Raise an error for a non-default setting that only other algorithms use; `read` lists this one's."""
         for f in fields(self):
             if f.name not in read and getattr(self, f.name) != f.default and readers(f.name):
                 outer = f.name == "compressor" and "outer_compressor" in read
-                instead = ", and takes --outer-compressor" if outer else ""
+                instead = "; use --outer-compressor instead" if outer else ""
                 owners = listed(readers(f.name))
-                raise InputError(f"{flag(f.name)} belongs to {owners}; {self.algorithm} would ignore it{instead}")
+                raise InputError(f"{flag(f.name)} only applies to {owners}; {self.algorithm} would ignore it{instead}")
 
     def to_dict(self) -> dict[str, Any]:
         """Return the settings as plain JSON values."""
         return {name: str(v) if isinstance(v, Path) else v for name, v in asdict(self).items()}
 
     def trajectory(self) -> dict[str, Any]:
-        """Return the settings that decide the trajectory: a run resumes only where these are unchanged."""
+        """Return the settings that determine the trajectory. A run can only resume if they are unchanged."""
         values = self.to_dict()
         return {f.name: values[f.name] for f in fields(self) if not f.metadata["changeable"]}
 
@@ -357,7 +392,7 @@ TYPES = {name: str if name in CHOICES else (get_args(hint) or (hint,))[0] for na
 
 
 def _checked(setting: Field[Any], value: Any) -> Any:
-    """Return the value of a setting as it is kept."""
+    """Validate the value of a setting, and return it in its stored form."""
     name = flag(setting.name)
     rules = setting.metadata
     kind = TYPES[setting.name]
@@ -396,7 +431,7 @@ def _text(name: str, value: Any, rules: Mapping[str, Any]) -> str:
 
 
 def _number(name: str, whole: bool, value: Any) -> float:
-    """Return a plain number for what may have come from NumPy: it is to be written as JSON."""
+    """Convert a number, possibly from NumPy, to a Python number that can be written as JSON."""
     try:
         number = operator.index(value) if whole else float(value)
     except (TypeError, ValueError):
@@ -418,12 +453,12 @@ def stored_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def readers(option: str) -> list[str]:
-    """Return the algorithms that declare a setting; none where it is not a matter of the algorithm."""
+    """Return the algorithms that use a setting, or an empty list if the setting is common to all."""
     return [name for name, facts in ALGORITHMS.items() if option in facts.options]
 
 
 def help_of(setting: Field[Any]) -> str:
-    """Return what every command line says of a setting."""
+    """Return the help text of a setting."""
     owners = readers(setting.name)
     return f"for {listed(owners)}: {setting.metadata['help']}" if 0 < len(owners) <= FEW else setting.metadata["help"]
 
@@ -447,13 +482,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def config_from_arguments(values: Mapping[str, Any] | argparse.Namespace) -> TrainConfig:
-    """Build the configuration from parsed options; other entries are left alone."""
+    """Build the configuration from parsed options, ignoring entries that are not settings."""
     entries = vars(values) if isinstance(values, argparse.Namespace) else values
     return TrainConfig(**{f.name: entries[f.name] for f in fields(TrainConfig) if f.name in entries})
 
 
 def arguments_from_config(config: TrainConfig) -> Sequence[str]:
-    """Return the command-line options that lead to this configuration (for starting ranks)."""
+    """Return the command-line options that reproduce this configuration, for starting ranks."""
     words: list[str] = []
     for f in fields(config):
         value = getattr(config, f.name)

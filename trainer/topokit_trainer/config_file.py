@@ -1,4 +1,4 @@
-"""The settings of a run as a TOML file: `topokit train run.toml` reads it, and every run leaves one in its folder."""
+"""Read and write settings as TOML. `topokit train run.toml` reads such a file, and every run saves one."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from topokit.files import read_bytes, write_bytes
 from topokit_trainer.config import TYPES, TrainConfig, flag, stored_settings
 
 SCHEDULE = {"schedule": str, "nodes": int, "weights": str}
-# These belong to the whole command, which hands them to no run.
+# These settings apply to the whole command, and are not passed to individual runs.
 COMMAND = {"processes": int, "survive": bool, "restarts": int}
 COMMAND |= {"plot": str, "metric": str, "against": str, "figure_width": float}
 SINGLE = ("out", "overwrite", *COMMAND)  # what a sweep cannot vary; `metric` is a list of its own
@@ -31,7 +31,7 @@ def read_settings(path: str | Path) -> dict[str, Any]:
     try:
         entries = tomllib.loads(content.decode("utf-8-sig"))
     except ValueError as error:
-        raise InputError(f"{path} is not TOML: {error}") from None
+        raise InputError(f"{path} is not valid TOML: {error}") from None
     methods = entries.pop("methods", {})
     if not isinstance(methods, dict) or not all(isinstance(table, dict) for table in methods.values()):
         raise InputError(f'{path}: each method is a table, which begins with a line such as [methods."D-SGD"]')
@@ -46,7 +46,7 @@ def _method(entries: dict[str, Any], where: str) -> dict[str, Any]:
     settings = _table(entries, where)
     for name in SINGLE:
         if name in settings:
-            raise InputError(f"{where}: {flag(name)[2:]!r} holds for all methods; move it above the first table")
+            raise InputError(f"{where}: {flag(name)[2:]!r} applies to all methods; move it above the first table")
     return settings
 
 
@@ -91,24 +91,26 @@ def _check_type(name: str, value: Any, where: str) -> None:
 
 
 def require_schedule(path: str | Path, settings: dict[str, Any]) -> None:
-    """Refuse a file that leaves a run without a schedule."""
+    """Raise an error unless the file names a schedule for every run."""
     tables = settings.get("methods", {"": {}}).values()
     if "schedule" not in settings and not all("schedule" in table for table in tables):
         raise InputError(f'{path} names no schedule: add a line such as schedule = "schedule.json"')
 
 
 def read_run(path: str | Path) -> tuple[str, dict[str, Any]]:
-    """Return the schedule that the file of a single run names, and all its settings."""
+    """Read the settings file of a single run, and return its schedule and all its settings."""
     settings = read_settings(path)
     require_schedule(path, settings)
     for name, value in settings.items():
         if name not in COMMAND and (isinstance(value, list | dict) or _is_sweep_in_text(name, value)):
-            raise InputError(f"{path} describes several runs, by {flag(name)[2:]!r}: start it with `topokit train`")
+            raise InputError(
+                f"{path} describes several runs, because of {flag(name)[2:]!r}: start it with `topokit train`"
+            )
     return settings["schedule"], settings
 
 
 def write_run(path: Path, config: TrainConfig, schedule: Path, processes: int) -> None:
-    """Write the file that leads back to a run: given again, the run resumes, so that ``overwrite`` is left out."""
+    """Write the settings file of a run. It omits ``overwrite``, so that passing the file resumes the run."""
     lines = [_line("schedule", str(schedule)), _line("processes", processes)]
     if processes > 1 and config.on_failure == "reweight":
         lines.append(_line("survive", True))

@@ -205,7 +205,7 @@ def test_runs_that_cannot_survive_a_rank_are_refused(algorithm, options, process
     ("options", "message"),
     [
         (["--survive", "--on-failure", "reweight", "--processes", "3"], "which 3 ranks cannot share evenly"),
-        (["--restarts", "2"], "--restarts belongs to --survive"),
+        (["--restarts", "2"], "--restarts requires --survive"),
         (["--survive", "--search-active", "--algorithm", "teleportation"], "--search-active is several"),
     ],
 )

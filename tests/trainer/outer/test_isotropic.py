@@ -85,7 +85,7 @@ def test_an_all_reduce_with_rand_k_gives_the_mean_at_the_places_drawn():
         ({"schedule": design("ring", 6), "outer_compressor": "none"}, "bit-identical mean, and ring-6 has none"),
         ({"schedule": design("base-2", 7)}, "none for 7 nodes; use hyper-cuboid"),
         ({"fragments": 4, "outer_overlap": 0}, "the model has 2; use at most 2 fragments, not 4"),
-        ({"scale_beta2": True}, "belong to adam, adamw and muon"),
+        ({"scale_beta2": True}, "only apply to adam, adamw and muon"),
     ],
 )
 def test_what_would_go_wrong_is_refused(changes, message):
