@@ -64,8 +64,8 @@ def test_what_is_exact_passes_and_what_is_not_has_a_witness(run):
     ("check", "message"),
     [
         (["--min-gap", "0.32", "--max-contraction", "0.21"], None),
-        (["--min-gap", "0.33"], "the gap per round is 0.3238, at least 0.33 was asked for"),
-        (["--max-contraction", "0.2"], "the contraction per period is 0.2091, at most 0.2 was asked for"),
+        (["--min-gap", "0.33"], "the gap per round is 0.3238, but at least 0.33 is required"),
+        (["--max-contraction", "0.2"], "the contraction per period is 0.2091, but at most 0.2 is required"),
         (["--require", "doubly-stochastic", "--require", "nonnegative", "--require", "connected"], None),
         (["--require", "symmetric"], "not symmetric: in round 0 W[0, 1] is 1/2 and W[1, 0] is 0"),
     ],

@@ -73,8 +73,8 @@ def test_round_trips_take_their_bandwidth_from_the_option(run, tmp_path):
 def test_the_next_steps_say_what_trees_cannot_do(run):
     designed = run("design", *NETWORK, "-o", "trees.json")
     trees = Schedule.load("trees.json").trees
-    command = next(line for line in designed.stderr.splitlines() if line.startswith("the best gossip: "))
-    words = shlex.split(command.removeprefix("the best gossip: topokit "))
+    command = next(line for line in designed.stderr.splitlines() if line.startswith("for the best gossip"))
+    words = shlex.split(command.removeprefix("for the best gossip schedule, run: topokit "))
     assert run(*words).status == 0
     assert Schedule.load(words[-1]).trees is None
 

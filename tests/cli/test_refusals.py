@@ -185,7 +185,7 @@ def test_the_message_is_short_and_says_what_would_be_right(run, tmp_path, case):
         command = command.replace(name, options)
     outcome = run(*shlex.split(command))
     assert (outcome.status, words in " ".join(outcome.stderr.split())) == (int(status), True), outcome.stderr
-    lines = [line for line in outcome.stderr.splitlines() if not line.startswith(("assumed: ", "--step-time "))]
+    lines = [line for line in outcome.stderr.splitlines() if not line.startswith(("assumed: ", "this ranking "))]
     assert lines[0].startswith("error: ")
     assert lines[1:] == [] if status != "2" else lines[1].startswith("  see: topokit")
     assert set(tmp_path.iterdir()) == before

@@ -166,7 +166,7 @@ def test_the_command_line_wins_over_a_method_and_a_method_over_the_file(planned,
     assert settings("two.toml") == {"plain": (7, 0.1), "my own": (9, 0.5)}
     assert settings("two.toml --steps 200") == {"plain": (200, 0.1), "my own": (200, 0.5)}  # 200 is also the default
     (tmp_path / "two.toml").write_text(text + 'acid = true\n[methods.pairs]\nschedule = "pairwise"\nacid = true\n')
-    assert "my own: --acid belongs to" in run("train", "two.toml").stderr
+    assert "my own: --acid only applies to" in run("train", "two.toml").stderr
 
 
 ROWS = {"acid": 3, "exponential": 4, "learned": 3, "squarm": 3, "teleportation": 3}

@@ -72,7 +72,7 @@ def test_the_search_for_active_nodes_marks_the_best_and_leaves_its_model(run, tm
     rows = [line.split() for line in outcome.stdout.splitlines()[1:]]
     assert [row[0] for row in rows] == ["1", "2", "6"]
     (best,) = (row[0] for row in rows if row[1] == "*")
-    assert f"* least loss: {best} of 6 nodes active, mixing by ring" in outcome.stderr
+    assert f"* lowest loss: {best} of 6 nodes active, mixing by ring" in outcome.stderr
     folder = tmp_path / "search"
     assert Schedule.load(folder / "schedule.json").rule.active == int(best)
     assert {"averaged-model.pt", "search.json", "together", "everyone"} <= {path.name for path in folder.iterdir()}

@@ -257,6 +257,6 @@ def test_options_belong_to_algorithms_and_are_refused_by_others(option):
             assert getattr(settings(algorithm=name, **{**outer, **needed, option: value}), option) == value
         else:
             first = "outer-every" if outer else option.replace("_", "-")
-            with pytest.raises(InputError, match=f"--{first} belongs to .*{name} would ignore it"):
+            with pytest.raises(InputError, match=f"--{first} only applies to .*{name} would ignore it"):
                 settings(algorithm=name, **{**outer, **needed, option: value})
     assert field.default != value

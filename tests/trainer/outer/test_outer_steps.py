@@ -134,5 +134,5 @@ def test_a_loaded_state_drops_the_exchange_under_way():
 
 def test_settings_name_the_step():
     assert OuterStep("gossip-diloco") == OuterStep("gossip-diloco", 1.0, 0.7)
-    with pytest.raises(InputError, match="--outer-step belongs to"):
+    with pytest.raises(InputError, match="--outer-step only applies to"):
         TrainConfig(algorithm="dsgd", outer_step="0.7,0.9")
