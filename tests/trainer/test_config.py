@@ -183,7 +183,10 @@ def test_values_that_cannot_be_used_are_named(values, message):
         ("[methods.a]\nstepz = 3", "method 'a': unknown key 'stepz'"),
         ('[methods.a]\nout = "a"', "method 'a': 'out' applies to all methods"),
         ('[methods.a]\nschedule = "ring"\n[methods.b]', "names no schedule"),
-        ('schedule = "ring"\nlr = [0.1, 0.2]', "describes several runs, because of 'lr': start it with `topokit train`"),
+        (
+            'schedule = "ring"\nlr = [0.1, 0.2]',
+            "describes several runs, because of 'lr': start it with `topokit train`",
+        ),
         ("steps = ", "is not valid TOML: Invalid value (at end of document)"),
         ("steps = 3", 'names no schedule: add a line such as schedule = "schedule.json"'),
     ],

@@ -81,7 +81,10 @@ def test_it_goes_on_from_a_checkpoint(tmp_path):
         ({"algorithm": "damped:Damped,local_steps=2"}, "has no setting 'local_steps'; its settings are: beta$"),
         ({"algorithm": "damped:Needy,smooth=no"}, "needs a value for 'warmup'; its settings are: warmup, smooth$"),
         ({"algorithm": "damped:Damped", "order": "cta"}, "--order only applies to dsgd; damped:Damped would ignore it"),
-        ({"algorithm": "damped:Needy,warmup=2", "local_steps": 2}, "--local-steps only applies to .*dsgd, .* ignore it"),
+        (
+            {"algorithm": "damped:Needy,warmup=2", "local_steps": 2},
+            "--local-steps only applies to .*dsgd, .* ignore it",
+        ),
     ],
 )
 def test_what_it_does_not_take_is_said_in_a_sentence(changes, message):
