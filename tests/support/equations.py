@@ -11,6 +11,7 @@ import torch
 from compressors import by_hand
 from problems import Softmax
 from scipy.linalg import block_diag
+from sparse_oracle import sparse_round
 from torch import nn
 from workers import final_parameters
 
@@ -326,6 +327,30 @@ def outer_steps(run: ByHand) -> np.ndarray:
     return X
 
 
+def sparse_steps(run: ByHand) -> np.ndarray:
+    """SparseLoCo, where each tensor is a fragment or all are one; `sparse_oracle` has the equations of a round."""
+    config, X = run.config, run.start.copy()
+    given = [] if config.outer_compressor == "none" else config.outer_compressor.partition(":")[2].split(",")
+    phi, error = X.mean(axis=0), np.zeros_like(X)
+    pace = config.local_steps // config.fragments
+    arrivals = {}  # by the step in which an exchange ends: its columns, and what it changes
+    for step in range(1, run.steps + 1):
+        X = run.descend(X, step - 1)
+        if step % pace == 0:
+            for slot in run.slots[(step // pace - 1) % config.fragments :: config.fragments]:
+                g = (phi - X)[:, slot.columns].reshape(-1, *slot.shape)
+                if config.algorithm == "sparse-isoloco" and len(slot.shape) == 2:
+                    g = iso(g)
+                mean, left = sparse_round(g, error[:, slot.columns].reshape(g.shape), *map(float, given))
+                error[:, slot.columns] = left.reshape(len(X), -1)
+                phi[slot.columns] -= (config.outer_lr or 1) * mean.ravel()
+                due = min(step + config.outer_overlap, run.steps)
+                arrivals.setdefault(due, []).append((slot.columns, (phi - X)[:, slot.columns]))
+        for columns, change in arrivals.pop(step, []):
+            X[:, columns] += change
+    return X
+
+
 def compressed(run: ByHand) -> np.ndarray:
     """CHOCO-SGD, SPARQ-SGD and SQuARM-SGD.
 
@@ -426,6 +451,8 @@ EQUATIONS: dict[str, Callable[[ByHand], np.ndarray]] = {
     "push-sum": push_sum,
     "relay-sgd": relay_sgd,
     "sparq-sgd": compressed,
+    "sparse-isoloco": sparse_steps,
+    "sparseloco": sparse_steps,
     "squarm-sgd": compressed,
     "teleportation": teleportation,
 }

@@ -51,6 +51,8 @@ def own_schedules(nodes: int, active: int) -> dict[str, Schedule]:
         "isoloco": design("ring", nodes),
         "outer-auto": design("ring", nodes),
         "average": design("ring", nodes),
+        "sparseloco": design("ring", nodes),
+        "sparse-isoloco": design("ring", nodes),
         "gossip-isoloco": design("hyper-cuboid", nodes),
         "gasloc": design("one-peer-exponential", nodes),
         "local-sgd": design("ring", nodes),

@@ -114,6 +114,12 @@ def test_bytes_are_what_the_catalogue_says(name):
     trainer = finished(name)
     facts, size = ALGORITHMS[name], trainer.nodes.stacks.bytes_per_node
     models = trainer.nodes.bytes_per_node * NODES / size
+    if name.startswith("sparse"):
+        # Per tensor: 4 levels in float64. The 1 or 2 positions and bins of this small model take a few bytes.
+        message = trainer.nodes.bytes_per_node / STEPS / (NODES - 1)
+        assert 2 * 4 * 8 < message <= 2 * 4 * 8 + 8
+        assert facts.traffic.startswith("n - 1 sparse messages")
+        return
     if facts.sent is None:
         assert models == pytest.approx(STEPS * 2 * (NODES - 1))
         assert facts.traffic.startswith("2 (n - 1)/n models ")

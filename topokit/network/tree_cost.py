@@ -94,6 +94,13 @@ class TreeCost(NamedTuple):
 
 def cost_of_trees(trees: Sequence[Tree], capacities: Capacities, size: float) -> TreeCost:
     """Check that trees fit a network, and predict their cost."""
+    check_trees_fit(trees, capacities)
+    parents = np.array([tree.parents for tree in trees])
+    return cost_of_shares(parents, np.array([float(tree.share) for tree in trees]), capacities, size)
+
+
+def check_trees_fit(trees: Sequence[Tree], capacities: Capacities) -> None:
+    """Refuse trees with another number of nodes than the network, or with an edge that it lacks."""
     nodes = check_trees(trees)
     if nodes != capacities.nodes:
         raise InputError(f"the trees have {nodes} nodes and the network {capacities.nodes}; expected the same number")
@@ -103,7 +110,6 @@ def cost_of_trees(trees: Sequence[Tree], capacities: Capacities, size: float) ->
         tree, child = np.argwhere(missing)[0]
         one, other = (name_of(capacities.network, int(node)) for node in (child, parents[tree, child]))
         raise LinkError(f"the network does not link {one} and {other} in both directions, which tree {tree} needs")
-    return cost_of_shares(parents, np.array([float(tree.share) for tree in trees]), capacities, size)
 
 
 def cost_of_shares(parents: IntArray, shares: FloatArray, capacities: Capacities, size: float) -> TreeCost:

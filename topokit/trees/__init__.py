@@ -3,6 +3,7 @@
 from topokit.kinds.trees import Tree, Trees, even_trees
 from topokit.trees.certificate import stored_design, trees_among
 from topokit.trees.cost import piece_count, tree_seconds
+from topokit.trees.gather import gather_seconds, sparse_message_bytes
 from topokit.trees.packing import Packing, balanced_stars, pack_trees
 from topokit.trees.proof import prove_trees
 
@@ -12,9 +13,11 @@ __all__ = [
     "Trees",
     "balanced_stars",
     "even_trees",
+    "gather_seconds",
     "pack_trees",
     "piece_count",
     "prove_trees",
+    "sparse_message_bytes",
     "stored_design",
     "tree_seconds",
     "trees_among",

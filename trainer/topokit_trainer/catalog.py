@@ -204,6 +204,26 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         traffic="one model a message, to each neighbour",
         source="Vogels et al. 2021",
     ),
+    "sparse-isoloco": AlgorithmFacts(
+        home="outer_steps:OuterGossip",
+        summary="sparseloco, where each node first makes the singular values of its outer gradient equal",
+        needs="any schedule: it gives the number of nodes, or the trees",
+        options=(*OUTER_OPTIONS, *EXCHANGE_OPTIONS),
+        kept=2,
+        memory="two models more: slow weights and error buffer; two fragments with --outer-overlap",
+        traffic="n - 1 sparse messages in and out every --local-steps, each 0.009 models by default",
+        source="SparseLoCo, arXiv:2508.15706, with the isotropy of IsoLoCo, arXiv:2607.03011",
+    ),
+    "sparseloco": AlgorithmFacts(
+        home="outer_steps:OuterGossip",
+        summary="many local steps, then nodes gather 3 % of each other's outer gradients, in 2 bits each",
+        needs="any schedule: it gives the number of nodes, or the trees",
+        options=(*OUTER_OPTIONS, *EXCHANGE_OPTIONS),
+        kept=2,
+        memory="two models more: slow weights and error buffer; two fragments with --outer-overlap",
+        traffic="n - 1 sparse messages in and out every --local-steps, each 0.009 models by default",
+        source="SparseLoCo, arXiv:2508.15706",
+    ),
     "sparq-sgd": AlgorithmFacts(
         home="compressed:CompressedGossip",
         summary="choco-sgd with local steps, and nodes that keep silent while they have changed little",
@@ -358,6 +378,13 @@ COMPRESSORS: dict[str, CompressorFacts] = {
         contraction="r / min(a, b) in expectation, of a x b matrices",
         bits="32 r (a + b)",
         source="Vogels et al. 2019 (PowerSGD)",
+    ),
+    "sparse": CompressorFacts(
+        summary="for sparseloco and sparse-isoloco only: the largest entries of each 64 x 64 tile, in B bits",
+        written="sparse:DENSITY, sparse:DENSITY,B or sparse:DENSITY,B,DECAY (default: sparse:0.03125,2,0.95)",
+        contraction="at most 1; no lower bound is claimed",
+        bits="k (B + 2 + log2(d/k)), and 32 2^B per tensor",
+        source="SparseLoCo, arXiv:2508.15706",
     ),
 }
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from math import inf, isfinite
 
 from topokit.errors import InputError
@@ -44,6 +44,11 @@ NUMBERS: Mapping[str, tuple[Number, ...]] = {
     "qsgd": (Number("a whole number of levels from 1 to 2^24", _whole), BUCKET),
     "int": (Number("a whole number of bits from 2 to 16", lambda value: value in range(2, 17)), BUCKET),
     "low-rank": (Number("a whole rank of at least 1", _whole),),
+    "sparse": (
+        Number("a density above 0, at most 1", FRACTION.fits),
+        Number("a whole number of bits from 2 to 8", lambda value: value in range(2, 9), optional=True),
+        Number("a decay from 0 to 1", lambda value: 0 <= value <= 1, optional=True),
+    ),
 }
 CHOOSING = ("top-k", "rand-k", "low-rank")  # what can be followed by a way to write the values
 WRITING = {"low-rank": ("bf16", "fp16")}  # where not every one makes sense
@@ -58,10 +63,59 @@ def parse_compressor(text: str, option: str = "--compressor") -> tuple[Stage, ..
         first, second = stages
         if first.name not in CHOOSING:
             raise InputError(f"{option} {text!r}: before the plus belongs one of {', '.join(CHOOSING)}")
-        writers = WRITING.get(first.name, tuple(name for name in COMPRESSORS if name not in (*CHOOSING, "identity")))
+        others = tuple(name for name in COMPRESSORS if name not in (*CHOOSING, "identity", "sparse"))
+        writers = WRITING.get(first.name, others)
         if second.name not in writers:
             raise InputError(f"{option} {text!r}: after {first.name} belongs one of {', '.join(writers)}")
     return stages
+
+
+def parse_dense_compressor(text: str, option: str = "--compressor") -> tuple[Stage, ...]:
+    """Read a compressor for any method but the sparse outer steps."""
+    stages = parse_compressor(text, option)
+    if stages[0].name == "sparse":
+        raise InputError(
+            f"{option} {text!r} works only with the outer steps sparseloco and sparse-isoloco; use one of them, or "
+            "another compressor such as int:4"
+        )
+    return stages
+
+
+@dataclass(frozen=True)
+class Sparsity:
+    """The settings of sparse outer steps, written as the compressor ``sparse:DENSITY,BITS,DECAY``.
+
+    density: the fraction of the entries of each tile that is sent
+    bits: per value
+    decay: the factor by which the error buffer shrinks in each round
+    """
+
+    density: float = 0.03125
+    bits: int = 2
+    decay: float = 0.95
+
+    def __str__(self) -> str:
+        return f"sparse:{self.density},{self.bits},{self.decay}"
+
+
+def parse_sparsity(text: str | None, option: str = "compressor") -> Sparsity:
+    """Read the compressor of sparse outer steps, and fill in the defaults.
+
+    Examples
+    --------
+    >>> parse_sparsity("sparse:0.01")
+    Sparsity(density=0.01, bits=2, decay=0.95)
+    """
+    if text is None:
+        return Sparsity()
+    stage = parse_compressor(text, option)[0]
+    if stage.name != "sparse":
+        raise InputError(
+            f"sparseloco and sparse-isoloco have their own compressor, and cannot use {text!r}; omit it, or pass "
+            f"sparse:DENSITY, sparse:DENSITY,BITS or sparse:DENSITY,BITS,DECAY (default: {Sparsity()})"
+        )
+    density, bits, decay = (*stage.numbers, *astuple(Sparsity())[len(stage.numbers) :])
+    return Sparsity(density, int(bits), decay)
 
 
 class Trigger(Stage):

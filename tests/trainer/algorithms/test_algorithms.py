@@ -144,7 +144,11 @@ def test_a_run_that_breaks_off_goes_on_to_the_same_bits(name, tmp_path):
 # What is conserved
 
 
-@pytest.mark.parametrize("name", thinned((n for n in CASES if "relay" not in n), "push-pull, several rounds"))
+# A mean over the senders of each entry is not the mean of all nodes.
+KEEPING_THE_MEAN = [name for name in CASES if "relay" not in name and "sparse" not in name]
+
+
+@pytest.mark.parametrize("name", thinned(KEEPING_THE_MEAN, "push-pull, several rounds"))
 def test_without_gradients_the_averaged_model_stays_and_nodes_approach_it(name):
     # An outer compressor would hold a part of the mean back.
     trainer = case_of(name, lr=0.0, perturb=1.0, steps=40, eval_every=40, outer_compressor="none")

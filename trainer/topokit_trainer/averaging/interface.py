@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Literal, Protocol
+from typing import Literal, Protocol, TypeAlias
 
 import torch
 from torch import Tensor
@@ -13,6 +13,8 @@ from torch import Tensor
 from topokit_trainer.parameters.layout import Fragment
 from topokit_trainer.ranks.world import World
 from topokit_trainer.transport.interface import Receive, Transport
+
+Results: TypeAlias = dict[tuple[int, int], list[Tensor | None]]  # recorded messages, by block and piece
 
 LEAST_LAG = 2  # pieces under way in each stage, so that a link does not idle while one is processed
 WINDOW = 8  # blocks that may always be under way at once

@@ -24,7 +24,7 @@ from torch import Tensor
 
 from topokit.kinds.trees import Tree
 from topokit.network.tree_cost import coupled_lag, piece_count
-from topokit_trainer.averaging.interface import LEAST_LAG, Averaging, Block, Membership
+from topokit_trainer.averaging.interface import LEAST_LAG, Averaging, Block, Membership, Results
 from topokit_trainer.averaging.tree_routes import Ascent, TreeRoute, route_of
 from topokit_trainer.compression import Codec, make_compressor
 from topokit_trainer.compression.codec import Key, Piece
@@ -35,7 +35,6 @@ from topokit_trainer.transport.interface import Receive, Send, Transport
 Post: TypeAlias = tuple[list[Send], list[Receive]]
 Stages: TypeAlias = Generator[Post, Sequence[Tensor | None], None]  # yields what to post, and is sent what arrived
 Cut: TypeAlias = tuple[TreeRoute, list[slice], Codec]  # the columns of each stack that travel along one tree
-Results: TypeAlias = dict[tuple[int, int], list[Tensor | None]]  # by block and piece, one message for each share
 
 SAMPLE = 1 << 16  # numbers for which the size of a message is looked up
 

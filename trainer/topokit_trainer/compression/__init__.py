@@ -13,14 +13,14 @@ from topokit_trainer.compression.low_rank import LowRank
 from topokit_trainer.compression.plain import Cast, ScaledHalf
 from topokit_trainer.compression.quantize import Integers, Quantize, Sign
 from topokit_trainer.compression.sparse import RandK, TopK
-from topokit_trainer.specs import Stage, parse_compressor
+from topokit_trainer.specs import Stage, parse_dense_compressor
 
 __all__ = ["Codec", "Compressor", "CompressorFactory", "make_compressor"]
 
 
 def make_compressor(text: str, option: str = "--compressor") -> CompressorFactory:
     """Return what makes the compressor of a tensor, by its specification."""
-    return partial(_made, parse_compressor(text, option))
+    return partial(_made, parse_dense_compressor(text, option))
 
 
 def _made(stages: Sequence[Stage], shape: Sequence[int], dtype: torch.dtype) -> Compressor:

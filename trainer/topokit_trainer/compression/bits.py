@@ -6,12 +6,12 @@ everywhere: by NumPy on the CPU (its packing is vectorised), by PyTorch's operat
 
 from __future__ import annotations
 
-from functools import lru_cache
-
 import numpy as np
 import torch
 from torch import Tensor
 
+from topokit.errors import TopokitError
+from topokit.trees.gather import position_coding
 from topokit_trainer.compression.compressor import on_cpu
 
 
@@ -94,16 +94,9 @@ def _integers(width: int) -> torch.dtype:
     return torch.uint8 if width <= 8 else torch.int64
 
 
-@lru_cache(maxsize=4096)
-def _coding(k: int, d: int) -> tuple[int, int | None]:
-    """Return the bits that k of d places take at least, and the low bits of each; None where all d have a bit."""
-    ways = [(k * (low + 1) + ((d - 1) >> low), low) for low in range(d.bit_length())]
-    return min(ways) if min(ways)[0] < d else (d, None)
-
-
 def places_bits(k: int, d: int) -> int:
     """Return the bits that k of d places take."""
-    return _coding(k, d)[0]
+    return position_coding(k, d)[0]
 
 
 def pack_places(places: Tensor, d: int) -> Tensor:
@@ -115,7 +108,7 @@ def pack_places(places: Tensor, d: int) -> Tensor:
     P. Elias, Efficient storage and retrieval by content and address of static files, Journal of the ACM 21, 1974.
     """
     (rows, k), device = places.shape, places.device
-    size, low = _coding(k, d)
+    size, low = position_coding(k, d)
     bits = torch.zeros((rows, size), dtype=torch.bool, device=device)
     if low is None:
         bits.scatter_(1, places, True)
@@ -127,7 +120,7 @@ def pack_places(places: Tensor, d: int) -> Tensor:
 
 def unpack_places(packed: Tensor, k: int, d: int) -> Tensor:
     """Return the places that `pack_places` packed, shape (rows, k)."""
-    size, low = _coding(k, d)
+    size, low = position_coding(k, d)
     bits = unpack_bits(packed, size)
     if low is None:
         return _ones(bits, k)
@@ -141,4 +134,6 @@ def _ones(bits: Tensor, k: int) -> Tensor:
     flat = bits.reshape(-1)
     # NumPy finds them several times as fast.
     places = torch.from_numpy(np.flatnonzero(flat.numpy())) if on_cpu(bits) else flat.nonzero().squeeze(1)
+    if len(places) != rows * k:
+        raise TopokitError(f"a compressed message is damaged: it has {len(places)} positions instead of {rows * k}")
     return places.view(rows, k) - torch.arange(rows, device=bits.device).unsqueeze(1) * columns

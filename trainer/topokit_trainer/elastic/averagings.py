@@ -10,13 +10,15 @@ from hashlib import sha256
 
 from topokit.network import Network
 from topokit.topologies.tree_packing import TREE_PACKING
-from topokit.trees import Tree
+from topokit.trees import Tree, sparse_message_bytes
+from topokit_trainer.averaging.gather import SparseGather
 from topokit_trainer.averaging.interface import Averaging
 from topokit_trainer.averaging.trees import TreeMean, bytes_per_number
 from topokit_trainer.elastic.joining import trees_as_lists, trees_of_lists
 from topokit_trainer.elastic.members import QuorumGossip, QuorumMembers
 from topokit_trainer.elastic.schedules import QuorumSchedules
 from topokit_trainer.outer import OuterStep
+from topokit_trainer.specs import parse_sparsity
 
 
 class QuorumAveragings:
@@ -32,7 +34,7 @@ class QuorumAveragings:
         self._step = step
         along_trees = topology.partition(":")[0] == TREE_PACKING
         self._exact = along_trees or step.kind.averaging != "round" or step.packs_weights(compressor)
-        size = round(numbers * bytes_per_number(compressor))
+        size = _message_bytes(step, compressor, numbers)
         self._schedules = QuorumSchedules("complete" if step.all_reduces else topology, network, max(size, 1))
         if not self._exact:
             self._schedules.prepare_gossip()
@@ -44,9 +46,14 @@ class QuorumAveragings:
         if not self._exact or members.quorum.leader.protocol == 1:
             turn = (round_number - 1) // self._step.fragments
             return QuorumGossip(members, self._schedules.all_weights(turn, steps), half=self.compressor == "bf16")
-        mean = TreeMean(members, self._trees(members), self.compressor)
+        trees = self._trees(members)
+        members.channel = sha256(repr(trees).encode()).hexdigest()[:16]
+        if self._step.is_sparse:
+            gather = SparseGather(members, trees, self.compressor)
+            gather.weights = [max(steps[site], 1) / max(1, *steps.values()) for site in members.sites]
+            return gather
+        mean = TreeMean(members, trees, self.compressor)
         mean.weight = len(steps) * max(steps[members.site], 1) / sum(max(count, 1) for count in steps.values())
-        members.channel = sha256(repr(mean.trees).encode()).hexdigest()[:16]
         return mean
 
     def _trees(self, members: QuorumMembers) -> tuple[Tree, ...]:
@@ -57,3 +64,10 @@ class QuorumAveragings:
             elif (trees := members.fetch("trees", members.sites[0])) is not None:
                 return trees_of_lists(trees)
         return self._schedules.trees(members.sites)
+
+
+def _message_bytes(step: OuterStep, compressor: str | None, numbers: int) -> int:
+    if step.is_sparse:
+        sparsity = parse_sparsity(compressor)
+        return sparse_message_bytes(max(numbers, 1), sparsity.density, sparsity.bits)
+    return round(numbers * bytes_per_number(compressor))

@@ -13,13 +13,14 @@ from __future__ import annotations
 import sys
 from concurrent.futures import FIRST_COMPLETED, wait
 from fractions import Fraction
-from typing import Any
+from typing import Any, TypeAlias
 
 import torch
 from torch import Tensor
 
 from topokit.errors import TopokitError
 from topokit.trees import Tree
+from topokit_trainer.averaging.gather import RecordedGather, SparseGather
 from topokit_trainer.averaging.trees import RecordedTreeMean, TreeMean
 from topokit_trainer.elastic.members import QuorumMembers
 from topokit_trainer.elastic.quorum import Download
@@ -29,6 +30,8 @@ from topokit_trainer.ranks.world import World
 from topokit_trainer.transport import encoding
 from topokit_trainer.transport.encoding import Encoded
 from topokit_trainer.transport.outbox import Address, fetch
+
+Recordable: TypeAlias = TreeMean | SparseGather  # the kinds of averaging whose rounds a follower can repeat
 
 SMALL = 1024  # numbers up to which a tensor of the user's state counts as a counter, and is sent again
 GRACE = 0.2  # share of the time-out for which the others wait for a download that is about to end
@@ -56,9 +59,23 @@ def has_followers(members: QuorumMembers) -> bool:
     return any(download is not None and download.donor == members.site for download in downloads)
 
 
-def offer_result(members: QuorumMembers, mean: TreeMean) -> None:
+def offer_result(members: QuorumMembers, mean: Recordable) -> None:
     """Publish the recorded result of an exact mean."""
-    members.ranks.publish("result", {"trees": trees_as_lists(mean.trees), "messages": mean.results})
+    setup = {"weights": mean.weights} if isinstance(mean, SparseGather) else {"trees": trees_as_lists(mean.trees)}
+    members.ranks.publish("result", {**setup, "messages": mean.results})
+
+
+def _recorded(result: dict[str, Any], members: QuorumMembers, compressor: str | None) -> Recordable:
+    """Return the averaging that repeats a round from what `offer_result` has published."""
+    mean: Recordable
+    if "weights" in result:
+        mean = RecordedGather(_Bystander(len(result["weights"]), members), None, compressor)
+        mean.weights = result["weights"]
+    else:
+        trees = trees_of_lists(result["trees"])
+        mean = RecordedTreeMean(_Bystander(len(trees[0].parents), members), trees, compressor)
+    mean.results = result["messages"]
+    return mean
 
 
 def trees_as_lists(trees: tuple[Tree, ...]) -> list[list[Any]]:
@@ -230,10 +247,7 @@ class Joining:
         stacks = state.stacks()
         outer.finish(stacks)
         for number, result in enumerate(self._results, state.position.rounds + 1):
-            trees = trees_of_lists(result["trees"])
-            mean = RecordedTreeMean(_Bystander(len(trees[0].parents), members), trees, self._compressor)
-            mean.results = result["messages"]
-            outer.averaging = mean
+            outer.averaging = _recorded(result, members, self._compressor)
             outer.after(number * outer.pace, stacks)
             outer.finish(stacks)
         for error in outer.errors:

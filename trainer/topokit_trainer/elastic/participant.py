@@ -17,7 +17,6 @@ import torch
 from torch import Tensor
 
 from topokit.errors import InputError, TopokitError
-from topokit_trainer.averaging.trees import TreeMean
 from topokit_trainer.elastic import joining
 from topokit_trainer.elastic.activity import Activity
 from topokit_trainer.elastic.averagings import QuorumAveragings
@@ -89,7 +88,7 @@ class Participant:
         self._repairs_in_a_row = 0
         self._random_states: list[Tensor] | None = None  # of a checkpoint whose local steps can be continued
         self._joining: Joining | None = None
-        self._recorded_mean: TreeMean | None = None  # whose result followers are waiting for
+        self._recorded_mean: joining.Recordable | None = None  # whose result followers are waiting for
 
     # Quorums
 
@@ -302,7 +301,7 @@ class Participant:
     def _begin_exchange(self) -> None:
         state = self._state
         averaging = self._averagings.of(self.members, state.position.rounds)
-        if isinstance(averaging, TreeMean) and joining.has_followers(self.members):
+        if isinstance(averaging, joining.Recordable) and joining.has_followers(self.members):
             averaging.results = {}
             self._recorded_mean = averaging
         state.outer.averaging = averaging

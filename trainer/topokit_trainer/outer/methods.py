@@ -24,12 +24,16 @@ auto is isoloco with eta = 1 and mu = 1 - 1/sqrt(n) for n nodes. Averaging n ind
 gradient by sqrt(n), and this momentum lengthens the step by the same factor, so that the inner learning rate keeps
 its meaning.
 
+sparseloco sends a few entries of g_i, with error feedback (`averaging.gather`), and steps by eta times their mean,
+without momentum. sparse-isoloco does the same with iso(g_i).
+
 References
 ----------
 A. Douillard et al., DiLoCo: distributed low-communication training of language models, arXiv:2311.08105.
 A. Douillard et al., Streaming DiLoCo with overlapping communication, arXiv:2501.18512 (fragments).
 J. Kolehmainen et al., NoLoCo: no-all-reduce low communication training method for large models, arXiv:2506.10911.
 GASLoC: arXiv:2606.11081.
+SparseLoCo: arXiv:2508.15706.
 """
 
 from __future__ import annotations
@@ -47,11 +51,13 @@ class OuterOptimizer(ABC):
     """An elementwise rule for the slow weights. Its state, `kept`, is one tensor of their shape.
 
     needs_sent: whether `result` reads the message that this node has sent
+    has_state: if False, `kept` has no columns
     """
 
     lr: float
     momentum: float
     needs_sent: ClassVar[bool] = False
+    has_state: ClassVar[bool] = True
 
     def reset_(self, slow: Tensor, kept: Tensor) -> None:
         """Set the state with which a run begins."""
@@ -86,6 +92,16 @@ class Nesterov(OuterOptimizer):
         """Take the step. No product is fused with a sum, so that all processors round alike."""
         momentum = (self.momentum * kept).add_(gradient)
         return (self.momentum * momentum).add_(gradient).mul_(-self.lr).add_(slow), momentum
+
+
+class Descent(Nesterov):
+    """SGD without momentum, which saves the memory of one model."""
+
+    has_state = False
+
+    def descend(self, slow: Tensor, gradient: Tensor, kept: Tensor) -> tuple[Tensor, Tensor]:
+        """Take the step."""
+        return (-self.lr * gradient).add_(slow), kept
 
 
 class NoLoCo(OuterOptimizer):
@@ -124,14 +140,14 @@ class Method:
     """What a name of `OuterStep` stands for.
 
     lr, momentum: the defaults; a momentum of None depends on the number of nodes, as in `momentum_for`
-    averaging: one round of the schedule, a whole period of it, or an all-reduce
+    averaging: one round of the schedule, a whole period of it, an all-reduce, or a gather of sparse messages
     isotropy: whether each node makes its own outer gradient isotropic, or the mean of all
     """
 
     optimizer: type[OuterOptimizer]
     lr: float
     momentum: float | None
-    averaging: Literal["round", "period", "all-reduce"] = "round"
+    averaging: Literal["round", "period", "all-reduce", "gather"] = "round"
     isotropy: Literal["none", "own", "mean"] = "none"
 
 
@@ -156,4 +172,6 @@ METHODS = {  # the defaults of diloco, noloco and gasloc are as published, the o
     "gossip-isoloco": Method(Nesterov, 1.7, 0.7, "period", "mean"),
     "average": Method(Nesterov, 1.0, 0.0, "all-reduce"),
     "auto": Method(Nesterov, 1.0, None, "all-reduce", "mean"),
+    "sparseloco": Method(Descent, 1.0, 0.0, "gather"),
+    "sparse-isoloco": Method(Descent, 1.0, 0.0, "gather", "own"),
 }

@@ -10,7 +10,7 @@ from typing import Any
 from topokit.errors import InputError
 from topokit_trainer.outer import OuterStep
 from topokit_trainer.parameters.rows import ParameterRows
-from topokit_trainer.specs import parse_compressor
+from topokit_trainer.specs import parse_compressor, parse_sparsity
 
 # With these changed, the saved tensors keep their meaning.
 ADJUSTABLE = frozenset({"every", "outer lr", "outer momentum", "overlap"})
@@ -33,6 +33,8 @@ def settings_of(
     }
     if outer is not None:
         assert outer.lr is not None
+        if outer.is_sparse:  # with the defaults filled in
+            settings["compressor"] = str(parse_sparsity(compressor))
         settings["outer lr"] = float(outer.lr)
         settings["outer momentum"] = None if outer.momentum is None else float(outer.momentum)
         settings["fragments"] = int(outer.fragments)

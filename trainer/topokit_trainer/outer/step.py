@@ -10,12 +10,14 @@ from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.averaging.all_reduce import AllReduce
 from topokit_trainer.averaging.engine import RoundEngine
+from topokit_trainer.averaging.gather import SparseGather
 from topokit_trainer.averaging.gossip import CompressedGossipRound, CompressedRound, GossipRound
 from topokit_trainer.averaging.interface import Averaging
 from topokit_trainer.averaging.period import PeriodMean
 from topokit_trainer.averaging.tree_routes import shallowest_trees
 from topokit_trainer.averaging.trees import TreeMean
 from topokit_trainer.outer.methods import METHODS, Method, Nesterov, OuterOptimizer, momentum_for
+from topokit_trainer.specs import parse_dense_compressor, parse_sparsity
 
 
 @dataclass(frozen=True)
@@ -27,11 +29,13 @@ class OuterStep:
     method : str
         ``"auto"`` needs no tuning: keep the learning rate that works with DDP. ``"average"`` is plain averaging. The
         others are ``"diloco"``, ``"isoloco"``, ``"gossip-diloco"``, ``"gossip-isoloco"``, ``"isotropic"``, ``"noloco"``
-        and ``"gasloc"``.
+        and ``"gasloc"``. ``"sparseloco"`` and ``"sparse-isoloco"`` send 3.125 % of the entries in 2 bits each; pass
+        ``compressor="sparse:DENSITY,BITS,DECAY"`` to the mixer to change that.
     lr, momentum : float, optional
         The settings of the outer optimizer. Defaults: 1 and 1 - 1/sqrt(n) on n nodes for auto, 1 and 0 for average,
         0.7 and 0.9 for diloco, 0.7 and 0.5 for noloco and gasloc. The others have a momentum of 0.7, and a learning
-        rate of 1 (gossip-diloco), 1.3 (isotropic) or 1.7 (isoloco, gossip-isoloco).
+        rate of 1 (gossip-diloco), 1.3 (isotropic) or 1.7 (isoloco, gossip-isoloco). The sparse methods have a learning
+        rate of 1, and cannot have momentum.
     fragments : int
         Parts of the model that are exchanged in turn.
     overlap : int
@@ -67,6 +71,11 @@ class OuterStep:
         if self.mix_momentum and self.method != "gossip-diloco":
             raise InputError(f"the momentum of {self.method} is not mixed: leave it out, or use gossip-diloco")
         momentum = self.momentum or 0.0
+        if momentum and self.is_sparse:
+            raise InputError(
+                f"{self.method} has no outer momentum, got {momentum:g}; its error buffer plays that role, and the "
+                "compressor sparse:DENSITY,BITS,DECAY sets the buffer's decay"
+            )
         if not (self.rate > 0 and 0 <= momentum < 1):
             raise InputError(
                 "an outer step needs a learning rate above 0 and a momentum from 0 to below 1; got "
@@ -100,13 +109,18 @@ class OuterStep:
 
     @property
     def all_reduces(self) -> bool:
-        """Whether an all-reduce replaces the schedule, unless the schedule consists of trees."""
-        return self.kind.averaging == "all-reduce"
+        """Whether an all-reduce or a gather replaces the schedule, unless the schedule consists of trees."""
+        return self.kind.averaging in ("all-reduce", "gather")
+
+    @property
+    def is_sparse(self) -> bool:
+        """Whether nodes gather sparse messages."""
+        return self.kind.averaging == "gather"
 
     @property
     def averages_gradients(self) -> bool:
         """Whether outer gradients are always sent instead of weights; all nodes then need the same slow weights."""
-        return self.kind.isotropy == "mean"
+        return self.kind.isotropy == "mean" or self.is_sparse
 
     @property
     def is_isotropic(self) -> bool:
@@ -124,8 +138,16 @@ class OuterStep:
                 f"an exchange can go on for 0 to {every // self.fragments - 1} local steps, until the next one begins; "
                 f"got {self.overlap}"
             )
+        self.check_compressor(compressor)
         if self.packs_weights(compressor, schedule):
             self.require_whole()
+
+    def check_compressor(self, compressor: str | None) -> None:
+        """Refuse the sparse compressor with a dense method, and any other compressor with a sparse method."""
+        if self.is_sparse:
+            parse_sparsity(compressor)
+        elif compressor is not None:
+            parse_dense_compressor(compressor, "compressor")
 
     def require_whole(self) -> None:
         """Refuse fragments, overlaps and mixed momentum, which compressed weights do not support."""
@@ -148,12 +170,14 @@ class OuterStep:
 
     def means(self, schedule: Schedule, engine: RoundEngine, compressor: str | None) -> Averaging | None:
         """Return the averaging that gives all nodes the mean outer gradient; None if the method averages weights."""
+        linked = None if engine.world.firewalled is None else engine.linked
+        if self.is_sparse:
+            return SparseGather(engine, schedule.trees, compressor, linked)
         if schedule.trees is not None:
             return TreeMean(engine, schedule.trees, compressor)
         if self.kind.averaging == "period":
             return PeriodMean(engine, schedule, compressor)
         if self.all_reduces and compressor is not None:
-            linked = None if engine.world.firewalled is None else engine.linked
             return TreeMean(engine, shallowest_trees(engine.living, linked), compressor)
         return AllReduce(engine, exact=True) if self.averages_gradients else None
 

@@ -15,6 +15,7 @@ from topokit.network import Network, allreduce_seconds, bytes_per_node, parse_se
 from topokit.pictures.bands import Band, band_title, draw_mean
 from topokit.pictures.figures import CAPTIONS, WIDE, add_legend, canvas, topology_styles
 from topokit.pictures.style import DASHES, line_styles, save_figure, styled
+from topokit.trees import gather_seconds
 from topokit_trainer.config import ASYNCHRONOUS
 from topokit_trainer.record.runs import Record, Runs
 from topokit_trainer.record.telemetry import Metrics, quality_of, read_metrics
@@ -29,6 +30,7 @@ ACROSS = {
     "seconds": "seconds",
     "predicted": "predicted seconds",
 }
+GATHERING = ("sparseloco", "sparse-isoloco")
 ALL_REDUCING = ("allreduce", "local-sgd", "diloco", "isoloco", "outer-auto", "average")
 
 
@@ -213,6 +215,8 @@ def _places(run: Record, rows: Sequence[Metrics], against: str, network: Network
     size, n = sent[-1] / max(rounds[-1], 1) / parts, network.nodes
     if not size:
         exchange = 0.0
+    elif config.algorithm in GATHERING:
+        exchange = gather_seconds(run.schedule.trees, network, size / (n - 1))
     elif config.algorithm in ALL_REDUCING:
         exchange = allreduce_seconds(network, size * n / (2 * (n - 1)))
     else:

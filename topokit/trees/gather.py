@@ -1,0 +1,241 @@
+"""Sparse messages are gathered, not added: their size, their routes, and the seconds that a gather takes.
+
+Every node needs the message of every other node, so each receives n - 1 messages on any route. The route only decides
+which nodes upload the n (n - 1) copies.
+
+- Along trees, each message is split by the trees' shares, and each part is flooded along its tree. An edge then carries
+  one part from each node behind it: a leaf uploads its own message once, and the single edge that leaves a site carries
+  each message of that site once.
+- Without trees, each node sends its message directly to all others, or along shortest paths where pairs are blocked.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from fractions import Fraction
+from functools import lru_cache
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+from scipy import sparse
+from scipy.sparse.csgraph import shortest_path
+
+from topokit.errors import InputError, LinkError
+from topokit.kinds.trees import Tree, check_trees
+from topokit.matrix import FloatArray, IntArray
+from topokit.network.capacities import Capacities
+from topokit.network.model import Network
+from topokit.network.quantities import parse_size
+from topokit.network.tree_cost import check_trees_fit
+
+DENSITY = 0.03125  # the default fraction of entries in a sparse message: 128 of 4,096
+BITS = 2  # the default for each value
+BLOCK_BYTES = 37_000  # the message of one block of the model, at these defaults; blocks are pipelined
+
+
+@lru_cache(maxsize=4096)
+def position_coding(count: int, length: int) -> tuple[int, int | None]:
+    """Choose the shortest Elias-Fano code for `count` of `length` positions.
+
+    Returns
+    -------
+    size : int
+        Bits of the whole code.
+    low_bits : int or None
+        Bits of each position that are stored verbatim; None if a plain bit mask is shorter.
+
+    Examples
+    --------
+    >>> position_coding(128, 4096), position_coding(2048, 4096)
+    ((895, 4), (4096, None))
+    """
+    size, low = min((count * (low + 1) + ((length - 1) >> low), low) for low in range(length.bit_length()))
+    return (size, low) if size < length else (length, None)
+
+
+def sparse_message_bytes(parameters: int, density: float = DENSITY, bits: int = BITS, tensors: int = 1) -> int:
+    """Estimate the size of one node's message in a sparse outer step.
+
+    Parameters
+    ----------
+    parameters : int
+        The number of trained parameters.
+    density : float
+        The fraction of them that is sent.
+    bits : int
+        Bits per value.
+    tensors : int
+        The number of trained tensors; each has a table of ``2**bits`` float32 values.
+
+    Examples
+    --------
+    >>> sparse_message_bytes(1_000_000)
+    35295
+    """
+    if parameters < 1 or not 0 < density <= 1:
+        raise InputError(f"expected at least 1 parameter and a density above 0, at most 1; got {parameters}, {density}")
+    count = math.ceil(density * parameters)
+    positions, _ = position_coding(count, int(parameters) + count)  # unused slots point behind the last parameter
+    return math.ceil((positions + bits * count) / 8) + 4 * (tensors << bits)
+
+
+class Flood(NamedTuple):
+    """The routes of one share of all messages.
+
+    Attributes
+    ----------
+    share : Fraction
+        The part of each message that uses these routes.
+    senders : ndarray of int, shape (n, n)
+        ``senders[i, j]`` passes node i's message to node j. The diagonal is not used.
+    hops : ndarray of int, shape (n, n)
+        The length of the route from node i to node j.
+    """
+
+    share: Fraction
+    senders: IntArray
+    hops: IntArray
+
+
+def gather_routes(nodes: int, trees: Sequence[Tree] | None, linked: NDArray[np.bool_] | None = None) -> list[Flood]:
+    """Return the routes by which every node gets every message.
+
+    Parameters
+    ----------
+    nodes : int
+    trees : sequence of Tree or None
+        Without trees, messages use shortest paths.
+    linked : ndarray of bool, shape (n, n), optional
+        The pairs that these paths may use. Default: all.
+
+    Examples
+    --------
+    >>> (flood,) = gather_routes(3, [Tree(Fraction(1), (1, -1, 1))])
+    >>> int(flood.senders[0, 2]), int(flood.hops[0, 2])
+    (1, 2)
+    """
+    if trees is None:
+        return [_direct(nodes) if linked is None else _along_shortest_paths(linked)]
+    if _is_all_to_all(trees):  # direct messages put the same load on every link, and need one hop instead of two
+        return [_direct(nodes)]
+    return [_along_tree(tree) for tree in trees]
+
+
+def _is_all_to_all(trees: Sequence[Tree]) -> bool:
+    nodes = check_trees(trees)
+    are_equal_stars = all(tree.depth == 1 and tree.share == Fraction(1, nodes) for tree in trees)
+    return are_equal_stars and len({tree.root for tree in trees}) == nodes
+
+
+def _direct(nodes: int) -> Flood:
+    senders = np.broadcast_to(np.arange(nodes)[:, None], (nodes, nodes))
+    return Flood(Fraction(1), senders, 1 - np.eye(nodes, dtype=np.int64))
+
+
+def _along_tree(tree: Tree) -> Flood:
+    parents = np.array(tree.parents)
+    children = np.flatnonzero(parents >= 0)
+    edges = np.zeros((len(parents), len(parents)), dtype=np.bool_)
+    edges[children, parents[children]] = True
+    hops, senders = shortest_path(sparse.csr_array(edges), directed=False, unweighted=True, return_predecessors=True)
+    return Flood(tree.share, senders.astype(np.int64), hops.astype(np.int64))
+
+
+def _along_shortest_paths(linked: NDArray[np.bool_]) -> Flood:
+    nodes = len(linked)
+    if (linked | np.eye(nodes, dtype=np.bool_)).all():
+        return _direct(nodes)
+    hops = shortest_path(sparse.csr_array(linked), directed=False, unweighted=True)
+    if not np.isfinite(hops).all():
+        one, other = np.argwhere(np.isinf(hops))[0]
+        raise LinkError(f"no path leads from node {one} to node {other}; a gather needs a connected network")
+    senders = np.empty((nodes, nodes), dtype=np.int64)
+    for origin, distance in enumerate(hops):
+        is_nearer = linked & (distance[None, :] == distance[:, None] - 1)
+        # Among equally short paths, use the first relay after the origin, which spreads the load over the relays.
+        order = np.roll(np.arange(nodes), -origin)
+        senders[origin] = order[is_nearer[:, order].argmax(axis=1)]
+    return Flood(Fraction(1), senders, hops.astype(np.int64))
+
+
+def gather_uploads(floods: Sequence[Flood]) -> FloatArray:
+    """Return how many messages each node uploads in a gather, copies included; each node downloads n - 1.
+
+    Examples
+    --------
+    >>> gather_uploads(gather_routes(4, None)).tolist()
+    [3.0, 3.0, 3.0, 3.0]
+    >>> gather_uploads(gather_routes(4, [Tree(Fraction(1), (-1, 0, 0, 0))])).tolist()
+    [9.0, 1.0, 1.0, 1.0]
+    """
+    uploads = np.zeros(len(floods[0].hops))
+    for flood in floods:
+        uploads += float(flood.share) * np.bincount(flood.senders[flood.hops > 0], minlength=len(uploads))
+    return uploads
+
+
+def gather_seconds(trees: Sequence[Tree] | None, network: Network, message_bytes: str | float) -> float:
+    """Predict the seconds in which every node gets the message of every other node.
+
+    The time to compress and to decode the messages is not included.
+
+    Parameters
+    ----------
+    trees : sequence of Tree or None
+        Node i runs as node i of the network. Without trees, messages use shortest paths.
+    network : Network
+    message_bytes : str or float
+        The size of one node's message: "1MB", or bytes. See `sparse_message_bytes`.
+
+    Raises
+    ------
+    InputError
+        If the network has another number of nodes, or lacks a link that a tree needs.
+
+    Examples
+    --------
+    >>> round(gather_seconds(None, Network.uniform(8, "100Mbit/s", "10ms"), "1MB"), 2)
+    0.57
+    """
+    size = parse_size(message_bytes, "the size of a message")
+    capacities = Capacities(network)
+    if trees is not None:
+        check_trees_fit(trees, capacities)
+    if network.nodes == 1:
+        return 0.0
+    floods = gather_routes(network.nodes, trees, capacities.linked)
+    loads = size * _stage_loads(floods, capacities)
+    blocks = max(1.0, size / BLOCK_BYTES)
+    # The busiest limit carries all blocks but one, and that one passes through the stages in turn.
+    steady = loads.sum(axis=0).max() * (1 - 1 / blocks)
+    filling = loads.max(axis=1).sum() / blocks
+    return float(steady + filling + _stage_latencies(floods, capacities).sum())
+
+
+def _stage_loads(floods: Sequence[Flood], capacities: Capacities) -> FloatArray:
+    """Return the seconds per byte of a message for which each stage keeps each limit busy, shape (stages, limits)."""
+    limits = len(capacities.limits)
+    loads = np.zeros(max(int(flood.hops.max()) for flood in floods) * limits)
+    for flood in floods:
+        stage, sender, receiver = _transfers(flood)
+        used = capacities.used[:, sender, receiver]
+        seconds = capacities.byte_seconds[used] * float(flood.share)
+        loads += np.bincount((stage * limits + used).ravel(), seconds.ravel(), len(loads))
+    return loads.reshape(-1, limits)
+
+
+def _stage_latencies(floods: Sequence[Flood], capacities: Capacities) -> FloatArray:
+    """Return the longest latency in each stage: a node forwards only after all messages of a stage have arrived."""
+    latencies = np.zeros(max(int(flood.hops.max()) for flood in floods))
+    for flood in floods:
+        stage, sender, receiver = _transfers(flood)
+        np.maximum.at(latencies, stage, capacities.latency[sender, receiver])
+    return latencies
+
+
+def _transfers(flood: Flood) -> tuple[IntArray, IntArray, IntArray]:
+    """Return the stage, the sender and the receiver of each copy."""
+    origin, receiver = np.nonzero(flood.hops)
+    return flood.hops[origin, receiver] - 1, flood.senders[origin, receiver], receiver
