@@ -1,4 +1,7 @@
-"""One site of an elastic run: python elastic.py, or with DDP inside the site torchrun --nproc-per-node 2 elastic.py."""
+"""One site of an elastic run.
+
+Start it with `python elastic.py`. To use DDP inside the site, run `torchrun --nproc-per-node 2 elastic.py` instead.
+"""
 
 import os
 import sys

@@ -1,7 +1,8 @@
-"""Train a small GPT on text files, and write some text with it.
+"""Train a small GPT on text files, and generate a sample of text.
 
-On one process: python language_model.py FOLDER. On several, with DiLoCo's outer steps by gossip, or with DDP:
+With several ranks, it uses outer steps with 4-bit messages, or DDP if you pass --ddp:
 
+    python language_model.py FOLDER
     torchrun --nproc-per-node 4 language_model.py FOLDER [--ddp]
 """
 
@@ -47,7 +48,7 @@ class GPT(nn.Module):
 
 
 def batch_of(text, size, generator):
-    """Some pieces of the text, and the same pieces one character later."""
+    """Return random windows of the text as inputs, and the same windows shifted by one character as targets."""
     starts = torch.randint(len(text) - CONTEXT, (size, 1), generator=generator)
     pieces = text[starts + torch.arange(CONTEXT + 1)]
     return pieces[:, :-1], pieces[:, 1:]
@@ -76,7 +77,7 @@ def main():
     parser.add_argument("folder", type=Path, help="folder with .txt or .md files")
     parser.add_argument("--steps", type=int, default=600)
     parser.add_argument("--every", type=int, default=30, help="local steps between two outer steps")
-    parser.add_argument("--ddp", action="store_true", help="average gradients at every step instead")
+    parser.add_argument("--ddp", action="store_true", help="use DDP instead of outer steps")
     options = parser.parse_args()
 
     files = sorted(path for path in options.folder.rglob("*") if path.suffix in (".txt", ".md"))
@@ -96,11 +97,11 @@ def main():
         step_model = DistributedDataParallel(model)
     else:
         step_model = model
-        mixer = GossipMixer(model, "hyper-cuboid", every=options.every, outer="gossip-isoloco", compressor="int:8")
+        mixer = GossipMixer(model, "tree-packing", every=options.every, outer="auto", compressor="int:4")
     optimizer = torch.optim.AdamW(model.parameters(), lr=LR, betas=(0.9, 0.95), weight_decay=0.1)
     warm_up = max(options.steps // 20, 1)
 
-    def rate(step):
+    def rate(step):  # linear warm-up, then cosine decay to a tenth
         return min((step + 1) / warm_up, 0.55 + 0.45 * math.cos(math.pi * step / options.steps))
 
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, rate)
@@ -113,6 +114,7 @@ def main():
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
         scheduler.step()
+        # DDP does not report its traffic, so count the bytes of a ring all-reduce.
         sent += 2 * (ranks - 1) / ranks * size if options.ddp else mixer.mix().bytes_sent
         if step % (2 * options.every) == 0 or step == options.steps:
             if options.ddp:

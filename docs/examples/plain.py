@@ -1,4 +1,4 @@
-"""Train a small network on scikit-learn's digits, print its accuracy on others, and save it as model.pt."""
+"""Train a small network on scikit-learn's digits, print its test accuracy, and save it as model.pt."""
 
 import torch
 from sklearn.datasets import load_digits
