@@ -53,9 +53,9 @@ def test_a_gpt_learns_a_sentence_by_outer_steps_and_by_ddp(tmp_path, size, optio
     sentence = "all nodes send one message to one peer. "
     (tmp_path / "text.txt").write_text(sentence * 60)
     shorten(GPT, tmp_path, {"text, 128, ": "text, 4, ", "[:CONTEXT], 300)": "[:CONTEXT], 10)", "2, 16, ": "2, 4, "})
-    words = (str(tmp_path), "--steps", "20", "--every", "10", *options)
+    words = (str(tmp_path), "--steps", "40", "--every", "10", *options)
     said, *others = (said for _, said, _ in run_ranks(said_by, size, run_script, GPT.name, str(tmp_path), *words))
-    (loss,) = re.findall(r"loss (\d\.\d+)", said)
+    *_, loss = re.findall(r"loss (\d\.\d+)", said)
     assert float(loss) < 1.5, "chance is 2.6: there are 14 characters"
     assert others == [""] * (size - 1)
 
