@@ -276,7 +276,7 @@ def test_the_order_of_calls_is_checked():
     mixer = ElasticMixer(torch.nn.Linear(1, 1), "ring", state=[], site="a")
     with pytest.raises(InputError, match="inside 'with"):
         mixer.mix()
-    with mixer, pytest.raises(InputError, match="once after each batch"):
+    with pytest.raises(InputError, match="once after each batch"), mixer:
         list(mixer.batches(4, 2, steps=2))
 
 

@@ -42,9 +42,11 @@ def test_every_batch_counts_once_whoever_comes_and_goes(seed):
         counted += [batch for site in heard if heard[site] for batch in held.pop(site)]
         there = [site for site in "abcde" if site == "a" or calm or random.random() < 0.7]
         steps = {site: 4 if calm else int(random.integers(1, 5)) for site in there if site in shares.dealt}
-        held = {site: held.get(site, []) + shares.dealt[site][:count] for site, count in steps.items()}
+        held = {
+            site: held.get(site, []) + [shares.batch(site, k) for k in range(count)] for site, count in steps.items()
+        }
         current = [report(site, steps=count, fetched={"message": heard}) for site, count in steps.items()]
-        shares.deal(Quorum(current + [report(site, head=site, quorums=0) for site in there if site not in steps]), 4)
+        shares.deal(Quorum(current + [report(site, head=site, quorums=0) for site in there if site not in steps]))
     counted += [batch for batches in held.values() for batch in batches]
     assert len(counted) > 300
     assert sorted(counted) == list(range(len(counted)))

@@ -8,7 +8,7 @@ import socket
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import asdict
 from numbers import Integral
 from pathlib import Path
@@ -18,20 +18,21 @@ from uuid import uuid4
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.utils.data import DataLoader
 
 from topokit.errors import InputError, count
 from topokit.network import Network
 from topokit_trainer.elastic.averagings import QuorumAveragings
+from topokit_trainer.elastic.batches import BatchQueue, IndexBatches
 from topokit_trainer.elastic.lighthouse import PATIENCE, Lighthouse, host_and_port
+from topokit_trainer.elastic.loaders import source_of
 from topokit_trainer.elastic.log import LogFile
 from topokit_trainer.elastic.members import QuorumMembers
 from topokit_trainer.elastic.participant import Participant, short_digest
 from topokit_trainer.elastic.quorum import NAME, PROTOCOL, Quorum, SiteReport
 from topokit_trainer.elastic.replay import REPLAY, Replay
-from topokit_trainer.elastic.shares import samples_of
 from topokit_trainer.elastic.site import SiteRanks
 from topokit_trainer.elastic.state import RunState
-from topokit_trainer.gossip.mixer import LOCAL_STEPS, Round
 from topokit_trainer.outer import OuterStep
 from topokit_trainer.outer.saved_settings import settings_of
 from topokit_trainer.parameters.loaded_weights import LoadedWeights
@@ -40,6 +41,7 @@ from topokit_trainer.parameters.model_tensors import ModelTensors
 from topokit_trainer.parameters.rows import mixing_device
 from topokit_trainer.parameters.state_dicts import full_state_dict, write_state_dict
 from topokit_trainer.ranks.interfaces import own_host
+from topokit_trainer.rounds import LOCAL_STEPS, Round
 from topokit_trainer.transport import encoding
 from topokit_trainer.transport.outbox import Outbox
 
@@ -166,6 +168,8 @@ class ElasticMixer:
             announce=bool(self._address) and not self._ranks.rank,
         )
         self._undone = UndoneRounds([slot.parameter for slot in self._state.rows.slots], every_step=every == 1)
+        self._queue = BatchQueue(self._state, self.site, self._ranks)
+        self._indices: IndexBatches | None = None
         self._training = False
         self._reported_bytes = 0
 
@@ -219,6 +223,8 @@ class ElasticMixer:
             if error is None:
                 self._share_last_steps()
                 self._participant.leave()
+                if self._indices is not None:
+                    self._indices.require_mixed()
             elif isinstance(error, Exception) and self._address:  # this rank alone: the others may be in a collective
                 reason = f"{type(error).__name__}: {error}"[:300]
                 print(f"{self.site} leaves at the next quorum: {reason}", file=sys.stderr)
@@ -245,17 +251,21 @@ class ElasticMixer:
             self._lighthouse.close()
             self._lighthouse = None
 
-    def batches(self, samples: int, batch_size: int, *, steps: int) -> Iterator[list[int]]:
-        """Yield this rank's sample indices for each step, until the run has taken `steps` steps.
+    def batches(self, samples: int, batch_size: int, *, steps: int, accumulation: int = 1) -> Iterator[list[int]]:
+        """Yield this rank's sample indices for each batch, until the run has reached step `steps`.
+
+        The result can be the ``batch_sampler`` of a DataLoader, with or without workers.
 
         Parameters
         ----------
         samples : int
-            Length of the data set, which all sites have.
+            Length of the dataset, which must be the same on all sites.
         batch_size : int
-            Samples in a step of one site; its ranks share them.
+            Samples per batch of one site. Its ranks split each batch.
         steps : int
-            The last one ends with a round.
+            The last step of the run. It ends with a round.
+        accumulation : int
+            Batches per call of `mix`, for gradient accumulation.
         """
         self._require_training()
         if samples < 1 or batch_size < 1 or batch_size % self._ranks.size:
@@ -263,26 +273,51 @@ class ElasticMixer:
                 f"batches needs at least 1 sample, and a positive multiple of the site's "
                 f"{count(self._ranks.size, 'rank')} as batch size; got {samples} and {batch_size}"
             )
-        data = self._state.position.data
-        if data not in ([], [samples, batch_size]):
-            raise InputError(f"samples and batch size are {[samples, batch_size]}, and must be the run's: {data}")
-        self._state.position.data = [samples, batch_size]
+        if not isinstance(accumulation, Integral) or accumulation < 1:
+            raise InputError(f"accumulation is {accumulation!r}; it is a number of batches per step, at least 1")
+        self._queue.restart([samples, batch_size])
         self._participant.last_step = steps
-        while self.step < steps:
-            before = self._place()
-            batch = self._state.shares.dealt[self.site][self._state.position.local_steps]
-            yield samples_of(batch, batch_size, samples)[self._ranks.rank :: self._ranks.size]
-            if before == self._place():
-                raise InputError("call mix() once after each batch: the next one depends on it, and is not prefetched")
+        self._indices = IndexBatches(self._queue, accumulation, steps)
+        yield from self._indices.indices(samples, batch_size)
 
-    def _place(self) -> tuple[str, int]:
-        return self._participant.head, self._state.position.local_steps
+    def loader(self, loader: DataLoader[Any], *, steps: int) -> Iterator[Any]:
+        """Yield this rank's share of a DataLoader's batches, until the run has reached step `steps`.
+
+        The loop may use any number of batches per call of `mix`. Each rank of a site gets whole batches.
+
+        Parameters
+        ----------
+        loader : DataLoader
+            With the same dataset and batch size on all sites, and no custom sampler. An iterable dataset must yield
+            the same order on all sites: each site reads all of it, and skips the batches of the others.
+        steps : int
+            The last step of the run. It ends with a round.
+
+        Examples
+        --------
+        >>> model = nn.Linear(4, 1)
+        >>> with ElasticMixer(model, "tree-packing", state=[], every=5) as mixer:
+        ...     for x in mixer.loader(DataLoader(torch.ones(100, 4), batch_size=8), steps=10):
+        ...         done = mixer.mix()
+        >>> mixer.step
+        10
+        """
+        self._require_training()
+        self._participant.last_step = steps
+        self._indices = None
+        with closing(source_of(loader).batches(self._queue)) as batches:
+            while self.step < steps:
+                yield next(batches)
 
     def mix(self) -> Round:
         """Count a step, and average if a round is due; call it after the steps of the optimizer and the scheduler."""
         self._require_training()
         began = time.monotonic()
         self._undone.after_step()
+        if self._indices is not None:
+            if self._indices.undo_surplus_step():
+                return Round(self.rounds)
+            self._indices.end_step()
         self._follow_loaded_weights()
         self._state.position.local_steps += 1
         is_due = self._is_due() or self.step == self._participant.last_step
@@ -321,6 +356,8 @@ class ElasticMixer:
         if self._state.rows is not rows:  # a layer was unfrozen
             self._loaded = LoadedWeights(self._state.rows, self.model)
         self._loaded.take()
+        if self._indices is not None:
+            self._indices.after_round()
 
     def _follow_loaded_weights(self) -> None:
         """Restart the slow weights from weights that the script has loaded, which are no gradient."""

@@ -164,6 +164,8 @@ class Participant:
             "quorums": len(state.history),
             "head": self.head,
             "steps": state.position.local_steps,
+            "used_batches": state.position.used_batches,
+            "prefetched_batches": max(self._ranks.gather(len(state.prefetched))),
             "fetched": members.fetched,
             "lost_at": members.lost_at,
             "fingerprint": short_digest(self._ranks.gather([fingerprint(x) for x in state.stacks()])),
@@ -285,6 +287,7 @@ class Participant:
         state.advance_schedulers(quorum.steps - position.local_steps)
         position.earlier_steps += quorum.steps
         position.local_steps = 0
+        position.used_batches = 0
         if state.outer.averaging.exact and quorum.leader.protocol > 1:
             repair(self.members, state.outer, state.stacks())
             state.write_back()
@@ -296,7 +299,7 @@ class Participant:
         if quorum.closing or position.step == self.last_step:
             self.finish_exchange()
         self._record(quorum)
-        state.shares.deal(quorum, state.outer.pace)
+        state.shares.deal(quorum)
 
     def _begin_exchange(self) -> None:
         state = self._state

@@ -17,7 +17,7 @@ from topokit.errors import InputError
 from topokit.files import read_bytes
 
 FINISHED = "finished"
-PROTOCOL = 2  # sites with different ones cannot exchange messages
+PROTOCOL = 3  # sites with different ones cannot exchange messages
 NAME = r"^[A-Za-z0-9][A-Za-z0-9_.-]*$"  # of a site, and of its log
 
 
@@ -55,6 +55,8 @@ class SiteReport(BaseModel):
     quorums: int = 0  # that its state has gone through
     head: str = ""  # the digest of the last of them
     steps: int = 0  # local steps since then
+    used_batches: int | None = None  # of its share of the data since then; None in older logs, for one per step
+    prefetched_batches: int = 0  # that it has loaded ahead, and keeps for the next round
     fetched: dict[str, dict[str, bool]] = {}  # since then: what, from which site, and whether it arrived
     lost_at: dict[str, int] = {}  # for each site whose message broke off, the first transfer that was lost
     fingerprint: str = ""  # of its parameters

@@ -14,7 +14,7 @@ from topokit.network import Network, without_hosts
 from topokit.registry import TOPOLOGIES
 from topokit.schedule import Schedule
 from topokit.trees import Tree, even_trees, pack_trees
-from topokit_trainer.gossip.ranks import schedule_for
+from topokit_trainer.rounds import schedule_for
 
 PREPARED = 16  # sites up to which schedules are designed in advance
 

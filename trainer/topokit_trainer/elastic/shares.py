@@ -1,4 +1,9 @@
-"""Shares of the data: batches are numbered through all epochs, and dealt to the members of each quorum."""
+"""Shares of the data: batches are numbered through all epochs, and each site has its own queue of them.
+
+Between two quorums, the unused batches are dealt like cards: with n sites, each gets every n-th. A site's queue
+therefore has no end, and a DataLoader can prefetch from it without asking anyone. At the next quorum, each site reports
+how many batches it has used and prefetched. It keeps the prefetched ones, and the rest is dealt again.
+"""
 
 from __future__ import annotations
 
@@ -15,41 +20,68 @@ from topokit_trainer.elastic.quorum import Quorum
 class Shares:
     """Which site has which batches; every site keeps the same account."""
 
-    dealt: dict[str, list[int]] = field(default_factory=dict)  # for the present round
+    dealt: dict[str, list[int]] = field(default_factory=dict)  # the start of each queue, in the order of dealing
     unshared: dict[str, list[int]] = field(default_factory=dict)  # trained on, but no peer has the result yet
-    returned: list[int] = field(default_factory=list)
-    fresh: int = 0  # the first batch that was never dealt
+    returned: list[int] = field(default_factory=list)  # unused batches before `fresh`
+    fresh: int = 0  # the first batch after all that were used or prefetched
 
-    def deal(self, quorum: Quorum, each: int) -> None:
-        """Take back batches that were not used, or whose result is lost; deal them first."""
+    def batch(self, site: str, place: int) -> int:
+        """Return the number of the batch at a place in a site's queue."""
+        start = self.dealt[site]
+        if place < len(start):
+            return start[place]
+        card = (place - len(start)) * len(self.dealt) + list(self.dealt).index(site)
+        if card < len(self.returned):
+            return self.returned[card]
+        return self.fresh + card - len(self.returned)
+
+    def deal(self, quorum: Quorum) -> None:
+        """Begin new queues. Batches that were not used, or whose result is lost, come first."""
+        self._forget_shared(quorum)
+        free = {*self.returned}.union(*self.dealt.values())
+        claimed: set[int] = set()
+        prefetched = {}
+        for site in self.dealt:
+            report = quorum.current.get(site)
+            if report is None:
+                free.update(self.unshared.pop(site, []))
+                continue
+            used = report.steps if report.used_batches is None else report.used_batches
+            batches = [self.batch(site, place) for place in range(used + report.prefetched_batches)]
+            self.unshared.setdefault(site, []).extend(batches[:used])
+            prefetched[site] = batches[used:]
+            claimed.update(batches)
+        fresh = max(self.fresh, max(claimed, default=-1) + 1)
+        free.update(range(self.fresh, fresh))
+        self.dealt = {site: prefetched.get(site, []) for site in sorted(quorum.members)}
+        self.returned = sorted(free - claimed)
+        self.fresh = fresh
+
+    def _forget_shared(self, quorum: Quorum) -> None:
         for report in quorum.current.values():
             for what in ("message", "state"):
                 for peer, arrived in report.fetched.get(what, {}).items():
                     if arrived:
                         self.unshared.pop(peer, None)
-        for site, batches in self.dealt.items():
-            if site in quorum.current:
-                used = quorum.current[site].steps
-                self.unshared.setdefault(site, []).extend(batches[:used])
-                self.returned += batches[used:]
-            else:
-                self.returned += self.unshared.pop(site, []) + batches
-        sites = sorted(quorum.members)
-        needed = each * len(sites)
-        more = range(self.fresh, self.fresh + needed - len(self.returned))
-        pile = [*sorted(self.returned), *more]
-        self.dealt = {site: pile[k : needed : len(sites)] for k, site in enumerate(sites)}
-        self.returned, self.fresh = pile[needed:], self.fresh + len(more)
+
+    def may_return(self, site: str) -> set[int]:
+        """Return the batches before `fresh` that a site may still get."""
+        of_others = [batches for name, batches in self.unshared.items() if name != site]
+        return {*self.returned}.union(*self.dealt.values(), *of_others)
 
     def swap(self, one: str, other: str) -> None:
-        """Exchange the batches of two sites, so that one can take the other's place."""
-        for held in (self.dealt, self.unshared):
-            held[one], held[other] = held.get(other, []), held.get(one, [])
+        """Exchange the batches of two sites, so that one can replace the other."""
+        names = {one: other, other: one}
+        self.dealt = {names.get(site, site): batches for site, batches in self.dealt.items()}
+        self.unshared = {names.get(site, site): batches for site, batches in self.unshared.items()}
 
 
-def samples_of(batch: int, size: int, samples: int) -> list[int]:
-    """Return the samples of a batch; one at the end of an epoch is filled from the next."""
-    return [int(_order(k // samples, samples)[k % samples]) for k in range(batch * size, (batch + 1) * size)]
+def samples_of(batch: int, size: int, samples: int, *, shuffle: bool = True) -> list[int]:
+    """Return the sample indices of a batch. The last batch of an epoch is filled from the next epoch."""
+    places = range(batch * size, (batch + 1) * size)
+    if not shuffle:
+        return [place % samples for place in places]
+    return [int(_order(place // samples, samples)[place % samples]) for place in places]
 
 
 @lru_cache(maxsize=2)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from copy import deepcopy
-from dataclasses import asdict, astuple, dataclass, field
+from dataclasses import asdict, astuple, dataclass, field, fields
 from typing import Any
 
 import torch
@@ -34,19 +34,44 @@ class Position:
     earlier_steps: steps of the run until the last quorum, counting the fastest site in each round
     local_steps: of this site since then
     seed: of the site that began the run
-    data: the number of samples and the batch size, once `ElasticMixer.batches` was called
+    data: the number of samples and the batch size, once the site has asked for batches
+    used_batches: of this site's share of the data since the last quorum
     """
 
     rounds: int = 0
     earlier_steps: int = 0
     local_steps: int = 0
     seed: int = field(default_factory=torch.initial_seed)
-    data: list[int] = field(default_factory=list)
+    data: list[int | str] = field(default_factory=list)
+    used_batches: int = 0
 
     @property
     def step(self) -> int:
         """The step of the run."""
         return self.earlier_steps + self.local_steps
+
+
+@dataclass
+class PeriodicScheduler:
+    """A scheduler in ``state`` that steps once per `period` steps, such as once per epoch; 0 if that is unknown."""
+
+    scheduler: Any
+    period: int
+
+    def state_dict(self) -> Any:
+        """Return the scheduler's state."""
+        return self.scheduler.state_dict()
+
+    def load_state_dict(self, state: Any) -> None:
+        """Load the scheduler's state."""
+        self.scheduler.load_state_dict(state)
+
+
+def _step_scheduler(scheduler: Any, steps: int) -> None:
+    if isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau):
+        torch_private.mark_as_stepped(scheduler.optimizer)  # a joiner's optimizer has stepped at its donor
+        for _ in range(steps):
+            scheduler.step()
 
 
 class RunState:
@@ -55,6 +80,7 @@ class RunState:
     objects: whatever the user has passed as ``state``
     history: one line of the log for each quorum
     unfrozen: indices of the parameters that were frozen at the start, and are averaged now
+    prefetched: the numbers of the batches that this process has drawn and not used yet; they are not saved
     """
 
     def __init__(
@@ -72,6 +98,7 @@ class RunState:
         self.shares = Shares()
         self.history: list[str] = []
         self.unfrozen: list[int] = []
+        self.prefetched: list[int] = []
         self._masters = masters
         self._every = every
         self._frozen = {k: p for k, p in enumerate(tensors.parameters) if not p.requires_grad}
@@ -172,11 +199,12 @@ class RunState:
 
     def advance_schedulers(self, steps: int) -> None:
         """Step the learning-rate schedulers, so that they catch up with a faster site."""
+        now = self.position.step
         for one in self.objects:
-            if isinstance(one, LRScheduler) and not isinstance(one, ReduceLROnPlateau):
-                torch_private.mark_as_stepped(one.optimizer)  # a joiner's optimizer has stepped at its donor
-                for _ in range(steps):
-                    one.step()
+            if not isinstance(one, PeriodicScheduler):
+                _step_scheduler(one, steps)
+            elif one.period:
+                _step_scheduler(one.scheduler, (now + steps) // one.period - now // one.period)
 
     def reset_optimizers(self) -> None:
         """Clear the state of optimizers: what made the parameters infinite is in their momentum, too."""
@@ -200,6 +228,8 @@ class RunState:
         data = self.position.data
         self.position = Position(*saved["position"])
         self.position.data = self.position.data or data
+        if len(saved["position"]) < len(fields(Position)):  # older checkpoints have one batch per step
+            self.position.used_batches = self.position.local_steps
         self.shares = Shares(**deepcopy(saved["shares"]))
         self.history = list(saved["history"])
 

@@ -6,7 +6,7 @@ import warnings
 import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -29,34 +29,9 @@ from topokit_trainer.parameters.master_weights import UndoneRounds
 from topokit_trainer.parameters.model_tensors import ModelTensors
 from topokit_trainer.parameters.rows import Masters, ParameterRows
 from topokit_trainer.ranks.world import World
+from topokit_trainer.rounds import Round
 from topokit_trainer.torch_private import version_of
 from topokit_trainer.transport.exchange import CROWDED
-
-
-@dataclass(frozen=True)
-class Round:
-    """What a call of the mixer did.
-
-    Attributes
-    ----------
-    number : int
-        Rounds that are done.
-    waited : float
-        Seconds spent waiting for peers. With NCCL the GPU waits, and nobody waits for the GPU: this is what it has
-        waited in rounds that it has finished since the last call.
-    bytes_sent : int
-        Of this rank, to all of its peers.
-    consensus_distance : float or None
-        Root mean square distance of the ranks' parameters from their mean, after the round, where it was asked for.
-    replaced : bool
-        Whether this rank's parameters were not finite, and have taken values of its peers.
-    """
-
-    number: int
-    waited: float = 0.0
-    bytes_sent: int = 0
-    consensus_distance: float | None = None
-    replaced: bool = field(default=False, repr=False)
 
 
 @dataclass

@@ -21,7 +21,7 @@ from torch.distributed.device_mesh import DeviceMesh
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit_trainer.gossip.member import Member, Progress, Round
+from topokit_trainer.gossip.member import Member, Progress
 from topokit_trainer.gossip.memory import Options
 from topokit_trainer.gossip.ranks import ranks_of, schedule_on
 from topokit_trainer.outer import OuterStep
@@ -29,10 +29,9 @@ from topokit_trainer.outer.saved_settings import check_settings, settings_of
 from topokit_trainer.parameters.master_weights import MasterWeights, masters_of
 from topokit_trainer.parameters.model_tensors import ModelTensors
 from topokit_trainer.parameters.state_dicts import full_state_dict, write_state_dict
+from topokit_trainer.rounds import LOCAL_STEPS, Round
 
 __all__ = ["LOCAL_STEPS", "GossipMixer", "Round"]
-
-LOCAL_STEPS = 30  # between two outer steps
 
 
 class GossipMixer:

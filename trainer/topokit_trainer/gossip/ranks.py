@@ -11,10 +11,8 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 
-from topokit.designer import design
 from topokit.errors import InputError
 from topokit.kinds.trees import Trees
-from topokit.registry import TOPOLOGIES
 from topokit.schedule import Schedule
 from topokit.topologies.tree_packing import TREE_PACKING
 from topokit_trainer.averaging.tree_routes import shallowest_trees
@@ -24,6 +22,7 @@ from topokit_trainer.ranks.error_file import record_errors
 from topokit_trainer.ranks.process_group import backends_of, count_ranks, make_group
 from topokit_trainer.ranks.routed_group import reachability_of
 from topokit_trainer.ranks.world import World
+from topokit_trainer.rounds import is_file, schedule_for
 
 TIMEOUTS = {"cpu": 1800.0, "cuda": 600.0}  # seconds, as PyTorch has them for gloo and NCCL
 
@@ -124,7 +123,7 @@ def require_whole(world: World, parameters: Sequence[nn.Parameter]) -> None:
 def schedule_on(world: World, schedule: str | Path | Schedule) -> Schedule | None:
     """Return `schedule_for` the ranks of a world; trees that are given by name keep to the links that exist."""
     found = schedule_for(schedule, world.size)
-    by_name = isinstance(schedule, str) and found is not None and found.trees is not None and not _is_file(schedule)
+    by_name = isinstance(schedule, str) and found is not None and found.trees is not None and not is_file(schedule)
     if by_name and world.firewalled is not None:
         return Schedule.of(Trees(shallowest_trees(world.size, world.linked)), provenance={"topology": TREE_PACKING})
     return found
@@ -158,30 +157,3 @@ def _pairs_of(schedule: Schedule) -> list[tuple[int, int]] | None:
         targets, sources, _ = off_diagonal(matrix)
         pairs += zip(targets.tolist(), sources.tolist(), strict=True)
     return pairs
-
-
-def _is_file(schedule: str) -> bool:
-    return bool({".", "/", "\\"} & set(schedule))
-
-
-def schedule_for(schedule: str | Path | Schedule, size: int) -> Schedule | None:
-    """Return the schedule that a name, a file or a schedule means for so many ranks; None for a single one."""
-    if isinstance(schedule, Path) or (isinstance(schedule, str) and _is_file(schedule)):
-        schedule = Schedule.load(schedule)
-    if isinstance(schedule, str):
-        TOPOLOGIES.resolve(schedule)
-    if size == 1:
-        return None
-    if isinstance(schedule, str):
-        schedule = design(schedule, size)
-    if schedule.nodes != size:
-        raise InputError(
-            f"{schedule.name} has {schedule.nodes} nodes, and {size} ranks gossip; start {schedule.nodes} ranks, or "
-            f"take a schedule of {size} nodes"
-        )
-    if schedule.kind in ("teleport", "pairwise") or schedule.copies != 1 or schedule.mixing != "doubly-stochastic":
-        raise InputError(
-            f"{schedule.name} ({schedule.kind}, {schedule.mixing}) needs an algorithm of its own, which topokit train "
-            "has; a mixer takes schedules of rounds that keep the mean, such as one-peer-exponential"
-        )
-    return schedule

@@ -1,0 +1,124 @@
+"""A site's queue of batch numbers, and the batch sampler that `ElasticMixer.batches` returns."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Iterator
+
+from torch import Tensor
+
+from topokit.errors import InputError
+from topokit_trainer.elastic.shares import Shares, samples_of
+from topokit_trainer.elastic.site import SiteRanks
+from topokit_trainer.elastic.state import RunState
+
+MOST_PREFETCHED = 1024  # steps; a loop that is further ahead does not call mix()
+ADVICE = (
+    "call mix() once after each batch. With gradient accumulation, pass accumulation= to batches(), or use "
+    "mixer.loader(), which works with any number of batches per step"
+)
+
+
+class BatchQueue:
+    """The batches of this site. A batch is first drawn, which reserves it, and then used."""
+
+    def __init__(self, state: RunState, site: str, ranks: SiteRanks) -> None:
+        self.state = state
+        self.site = site
+        self.ranks = ranks
+
+    @property
+    def shares(self) -> Shares:
+        """The account of all sites' batches."""
+        return self.state.shares
+
+    def restart(self, data: list[int | str]) -> None:
+        """Release the batches that were drawn and not used, and check that this site has the data of the run."""
+        known = self.state.position.data
+        if known and known != data:
+            raise InputError(f"samples and batch size are {data}, and must be the run's: {known}")
+        self.state.position.data = data
+        self.state.prefetched.clear()
+
+    def draw(self) -> int:
+        """Return the number of the next batch."""
+        number = self._number(len(self.state.prefetched))
+        self.state.prefetched.append(number)
+        return number
+
+    def use(self, batches: int) -> None:
+        """Count the first batches of the queue as trained on."""
+        self.state.position.used_batches += batches
+        del self.state.prefetched[:batches]
+
+    def is_outdated(self) -> bool:
+        """Return whether the drawn batches now belong to others, because this site has left the run and rejoined."""
+        return any(number != self._number(place) for place, number in enumerate(self.state.prefetched))
+
+    def _number(self, place: int) -> int:
+        return self.shares.batch(self.site, self.state.position.used_batches + place)
+
+
+class IndexBatches:
+    """Yields sample indices for a consumer that may prefetch, and cannot give batches back.
+
+    Batches count as used when the step ends, as the consumer does not say when it uses them.
+    """
+
+    def __init__(self, queue: BatchQueue, accumulation: int, steps: int) -> None:
+        self._queue = queue
+        self._state = queue.state
+        self._accumulation = accumulation
+        self._steps = steps
+        self._depth: int | None = None  # batches that were drawn at the end of the first step
+        self._exhausted = False
+        self._final_model: list[Tensor] | None = None
+
+    def indices(self, samples: int, batch_size: int) -> Iterator[list[int]]:
+        """Yield this rank's part of each batch."""
+        state = self._state
+        ranks = self._queue.ranks
+        while len(state.prefetched) < (self._steps - state.position.step) * self._accumulation:
+            if len(state.prefetched) >= MOST_PREFETCHED * self._accumulation:
+                raise InputError(f"the batches of {MOST_PREFETCHED} steps were requested at once; {ADVICE}")
+            yield samples_of(self._queue.draw(), batch_size, samples)[ranks.rank :: ranks.size]
+        self._exhausted = True
+
+    def end_step(self) -> None:
+        """Count the batches of a step as used."""
+        drawn = len(self._state.prefetched)
+        if self._depth is None:
+            self._depth = drawn
+        if drawn > self._depth or 0 < drawn < self._accumulation:
+            raise InputError(f"the batches per step do not match accumulation={self._accumulation}; {ADVICE}")
+        self._queue.use(self._accumulation)
+
+    def after_round(self) -> None:
+        """Deal with prefetched batches that the round has made wrong or surplus."""
+        state = self._state
+        if self._queue.is_outdated():
+            outdated = len(state.prefetched)
+            state.prefetched.clear()
+            for _ in range(outdated):
+                self._queue.draw()
+            warnings.warn(
+                f"{self._queue.site} has rejoined the run, and its DataLoader still holds {outdated} prefetched "
+                "batches. They are trained twice, and as many others are skipped; use mixer.loader() to avoid that",
+                RuntimeWarning,
+                stacklevel=4,
+            )
+        if state.prefetched and state.position.step >= self._steps:
+            self._final_model = [x.clone() for x in (*state.stacks(), *state.buffers())]
+
+    def undo_surplus_step(self) -> bool:
+        """Undo a step on a batch that was prefetched before a faster site ended the run; return whether it was one."""
+        if self._final_model is None or not self._state.prefetched:
+            return False
+        self._state.put(self._final_model)
+        del self._state.prefetched[-self._accumulation :]
+        return True
+
+    def require_mixed(self) -> None:
+        """Raise InputError if the loop has run through all batches without calling `ElasticMixer.mix`."""
+        if self._exhausted and self._depth is None and self._state.prefetched:
+            raise InputError(f"the loop has ended without a step; {ADVICE}")

@@ -1,0 +1,211 @@
+"""A site's share of the batches of a user's DataLoader, for map-style and for iterable datasets."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterator, Mapping
+from copy import deepcopy
+from hashlib import sha256
+from typing import Any, TypeAlias
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    DistributedSampler,
+    IterableDataset,
+    RandomSampler,
+    SequentialSampler,
+)
+
+from topokit.errors import InputError
+from topokit_trainer.elastic.batches import BatchQueue
+from topokit_trainer.elastic.shares import samples_of
+from topokit_trainer.parameters.fingerprints import digest
+
+OWN_DATA = "If each site has its own data, pass own_data=True to the callback, or loop while mixer.step < steps"
+
+
+class IndexedSource:
+    """The batches of a map-style dataset. A new DataLoader with the user's settings loads only this rank's.
+
+    data: the description of the data, which all sites must have in common
+    """
+
+    def __init__(self, loader: DataLoader[Any]) -> None:
+        self.loader = loader
+        self._shuffle = _shuffles(loader)
+        self._samples = len(loader.dataset)  # type: ignore[arg-type]
+        if not self._samples:
+            raise InputError("the training dataset is empty")
+        assert loader.batch_size is not None
+        self._batch_size = loader.batch_size
+        self.data: list[int | str] = [self._samples, self._batch_size]
+        if not self._shuffle:
+            self.data.append("not shuffled")
+
+    def batches(self, queue: BatchQueue) -> Generator[Any]:
+        """Yield this rank's batches without end."""
+        while True:
+            queue.restart(self.data)
+            for batch in self._loader_of(queue):
+                if queue.is_outdated():
+                    break
+                queue.use(queue.ranks.size)
+                yield batch
+
+    def _loader_of(self, queue: BatchQueue) -> DataLoader[Any]:
+        loader = self.loader
+        return DataLoader(
+            loader.dataset,
+            batch_sampler=self._indices(queue),
+            num_workers=loader.num_workers,
+            collate_fn=loader.collate_fn,
+            pin_memory=loader.pin_memory,
+            timeout=loader.timeout,
+            worker_init_fn=loader.worker_init_fn,
+            multiprocessing_context=loader.multiprocessing_context,
+            prefetch_factor=loader.prefetch_factor,
+            # The workers' seeds differ between sites, and drawing them does not change the dropout of a resumed run.
+            generator=torch.Generator().manual_seed(torch.initial_seed()),
+        )
+
+    def _indices(self, queue: BatchQueue) -> Iterator[list[int]]:
+        while True:
+            yield samples_of(_draw_for_rank(queue), self._batch_size, self._samples, shuffle=self._shuffle)
+
+
+class StreamSource:
+    """The batches of an iterable dataset, numbered by their position. Every rank reads all, and yields its own.
+
+    A stream that ends is read again. Skipped batches stay in memory for as long as this site may still get them.
+
+    data: as in `IndexedSource`
+    """
+
+    def __init__(self, loader: DataLoader[Any]) -> None:
+        if not getattr(loader, "in_order", True):
+            raise InputError("sites can share a stream only in a fixed order; pass in_order=True to the DataLoader")
+        self.loader = loader
+        self._rewind()
+        first = self._read()
+        self._skipped = {0: first}
+        # Each worker reads its own part of a stream, so their number decides the order.
+        workers = max(loader.num_workers, 1)
+        stream = f"a stream with {workers} readers whose first batch has the hash {_hash_of(first)}"
+        self.data: list[int | str] = [stream, loader.batch_size or 1]
+
+    def batches(self, queue: BatchQueue) -> Generator[Any]:
+        """Yield this rank's batches without end."""
+        if any(data != self.data for data in queue.ranks.gather(self.data)):
+            raise InputError(
+                f"the ranks of {queue.site} read different streams; seed the shuffling, and do not split the stream "
+                f"by rank. {OWN_DATA}"
+            )
+        queue.restart(self.data)
+        while True:
+            number = _draw_for_rank(queue)
+            queue.use(queue.ranks.size)
+            yield self._batch(number, queue)
+
+    def _batch(self, number: int, queue: BatchQueue) -> Any:
+        if number in self._skipped:
+            return self._skipped.pop(number)
+        may_return = queue.shares.may_return(queue.site)
+
+        def is_open(other: int) -> bool:
+            return other >= queue.shares.fresh or other in may_return
+
+        self._skipped = {other: batch for other, batch in self._skipped.items() if is_open(other)}
+        if number < self._position:  # its own batch, after this site has lost its steps and rejoined
+            self._rewind()
+        while self._position < number:
+            other = self._position
+            batch = self._read()
+            if is_open(other):
+                self._skipped[other] = deepcopy(batch)  # a worker's tensors each hold a file descriptor
+        return self._read()
+
+    def _rewind(self) -> None:
+        self._stream = self._passes()
+        self._position = 0
+        self._random_state = torch.Generator().manual_seed(0).get_state()
+
+    def _read(self) -> Any:
+        """Return the next batch. The stream has its own random numbers, as those of PyTorch differ between sites."""
+        outside = torch.get_rng_state()
+        torch.set_rng_state(self._random_state)
+        try:
+            self._position += 1
+            return next(self._stream)
+        finally:
+            self._random_state = torch.get_rng_state()
+            torch.set_rng_state(outside)
+
+    def _passes(self) -> Iterator[Any]:
+        epoch = 0
+        while True:
+            if hasattr(self.loader.dataset, "set_epoch"):
+                self.loader.dataset.set_epoch(epoch)
+            is_empty = True
+            for batch in self.loader:
+                is_empty = False
+                yield batch
+            if is_empty:
+                raise InputError(
+                    f"the training stream has no batch in pass {epoch + 1}; its __iter__ must start from the beginning"
+                )
+            epoch += 1
+
+
+Source: TypeAlias = IndexedSource | StreamSource
+
+
+def source_of(loader: Any) -> Source:
+    """Return the source for a user's DataLoader; raise InputError if sites cannot share it."""
+    if not isinstance(loader, DataLoader):
+        raise InputError(f"sites can share the batches of one DataLoader, not of a {type(loader).__name__}. {OWN_DATA}")
+    if isinstance(loader.dataset, IterableDataset):
+        return StreamSource(loader)
+    return IndexedSource(loader)
+
+
+def _draw_for_rank(queue: BatchQueue) -> int:
+    """Draw a batch for each rank of the site, and return the number of this rank's."""
+    numbers = [queue.draw() for _ in range(queue.ranks.size)]
+    return numbers[queue.ranks.rank]
+
+
+def _shuffles(loader: DataLoader[Any]) -> bool:
+    """Return whether a DataLoader shuffles. Refuse samplers whose effect would be lost."""
+    sampler = loader.sampler
+    if loader.batch_size is not None and type(loader.batch_sampler) is BatchSampler:
+        if type(sampler) is SequentialSampler:
+            return False
+        if type(sampler) is DistributedSampler:
+            return sampler.shuffle
+        if type(sampler) is RandomSampler and len(sampler) == len(sampler.data_source):
+            return True
+    custom = sampler if loader.batch_size is not None else loader.batch_sampler
+    raise InputError(
+        f"the run decides which site gets which samples, so it cannot use the sampler {type(custom).__name__}; create "
+        f"the DataLoader with batch_size= and shuffle= only. {OWN_DATA}"
+    )
+
+
+def _hash_of(batch: Any) -> str:
+    return sha256(repr(_contents(batch)).encode()).hexdigest()[:8]
+
+
+def _contents(value: Any) -> Any:
+    """Return the contents of a batch in a form whose ``repr`` is complete, and the same in every process."""
+    if isinstance(value, Tensor):
+        return digest(value)
+    if isinstance(value, np.ndarray):
+        return _contents(value.tolist())
+    if isinstance(value, Mapping):
+        return [_contents(value[key]) for key in sorted(value, key=str)]
+    if isinstance(value, list | tuple):
+        return [_contents(item) for item in value]
+    return value if isinstance(value, str | bytes | int | float) else type(value).__name__
