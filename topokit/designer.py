@@ -83,11 +83,11 @@ def design(
     try:
         size = operator.index(nodes)
     except TypeError:
-        raise InputError(f"the number of nodes must be a whole number, got {nodes!r}") from None
+        raise InputError(f"the number of nodes must be an integer, got {nodes!r}") from None
     if twice := sorted(set(preset) & set(parameters)):
         raise InputError(
-            f"the name {topology} says {twice[0]} = {preset[twice[0]]} already: leave the parameter out, or take "
-            f"the topology {entry.name}"
+            f"the name {topology} already sets {twice[0]} = {preset[twice[0]]}: omit the parameter, or use the "
+            f"topology {entry.name}"
         )
     arguments = entry.arguments({**preset, **parameters}, seed)  # the file says what was used, defaults too
     entry.require(size, **arguments)
@@ -111,18 +111,20 @@ def _reweighted(
     kind: Kind, topology: str, rule: Weighting, options: Mapping[str, Any] | None, provenance: dict[str, Any]
 ) -> Cyclic:
     """Optimise the weights of a period's rounds, where that makes sense; their edges stay what they are."""
-    refusal = f"{topology} takes no weights (asked for: {rule.name}): its rounds and their weights are one construction"
+    refusal = f"{topology} does not accept weights (got {rule.name}): its construction fixes the weights"
     if isinstance(kind, Trees) or not isinstance(kind, Cyclic) or kind.copies > 1 or kind.mixing != "doubly-stochastic":
         raise InputError(refusal)
     if rule.optimise is None:
-        raise InputError(f"{refusal}; the optimal ones, fmmc and fdla, keep the edges and optimise the whole period")
+        raise InputError(
+            f"{refusal}; only fmmc and fdla can be used, which keep the edges and optimise the whole period"
+        )
     wanted = dict(options or {})
     refuse_unknown_options(wanted, {"time_limit", "progress"}, f"the weights of a period such as {topology}")
     found = period_weights(
         kind.rounds,
         nonnegative=rule.name != "fdla",
         time_limit=wanted.get("time_limit"),
-        progress=in_words(wanted.get("progress"), "the period shrinks errors to {:.6g}"),
+        progress=in_words(wanted.get("progress"), "contraction per period {:.6g}"),
     )
     provenance["weights"] = rule.name
     provenance["optimality"] = found.provenance()
@@ -174,7 +176,9 @@ def _weighted(
     if not rule.sparse and not isinstance(graph, nx.Graph):
         graph = nx.from_scipy_sparse_array(graph, create_using=nx.DiGraph if _is_directed(graph) else nx.Graph)
     if rule.optimise is None and options:
-        raise InputError(f"{next(iter(options))} is for optimal weights (fdla, fmmc, auto), not for {rule.name}")
+        raise InputError(
+            f"{next(iter(options))} applies only to optimal weights (fdla, fmmc, auto), not to {rule.name}"
+        )
     try:
         if rule.optimise is None:
             matrix = rule.build(graph)
@@ -187,8 +191,9 @@ def _weighted(
     schedule = Schedule.cyclic([matrix], mixing=rule.mixing, provenance=_signed(provenance))
     if schedule.claims.symmetric and (schedule.claims.period_contraction or 0) > 1 + 1e-9:
         raise GraphError(
-            f"with the weights {rule.name}, every round multiplies errors by {schedule.claims.period_contraction:.4g}; "
-            "mixing weights are shares of 1, and latencies and bandwidths go into a links file (--links)"
+            f"with the weights {rule.name}, every round multiplies errors by "
+            f"{schedule.claims.period_contraction:.4g}; mixing weights must be fractions of 1; latencies and "
+            "bandwidths belong in a links file (--links)"
         )
     return schedule
 

@@ -57,7 +57,7 @@ def as_text(data: bytes) -> str:
             with suppress(UnicodeDecodeError):
                 text = data.decode(encoding).replace("\r\n", "\n").replace("\r", "\n")
                 return unicodedata.normalize("NFC", text)
-    raise InputError("it is not text; a spreadsheet saves it as CSV")
+    raise InputError("it is not text; if it is a spreadsheet, save it as CSV")
 
 
 def read_json(text: str, *, finite: bool = True) -> Any:
@@ -120,7 +120,10 @@ def read_table(text: str) -> Table:
         raise InputError(f"line {begin}: it is not CSV: {error}") from None
     doubts = [k for k in comments if separator in lines[k].strip() and not lines[k].lstrip().startswith("# ")]
     notes = [
-        f"line {k + 1} begins with # and was left out: {lines[k].strip()[:60]!r}; put the name in quotes if it is one"
+        (
+            f"line {k + 1} begins with # and was skipped as a comment: {lines[k].strip()[:60]!r}; if it begins with a "
+            "name, put the name in quotes"
+        )
         for k in doubts[:3]
     ]
     return Table(rows, separator, notes)
@@ -164,7 +167,7 @@ def replacing(path: str | Path) -> Iterator[BinaryIO]:
     try:
         final = Path(os.path.realpath(path))
         if final.is_dir():
-            raise InputError(f"cannot write {path}: it is a folder; give the name of a file")
+            raise InputError(f"cannot write {path}: it is a folder; specify a file name")
         if final.exists() and not final.is_file():
             with final.open("wb") as device:
                 yield device

@@ -41,7 +41,7 @@ class Name:
             edges = text.removeprefix(f"{LEARNED}:edges=")
             if not edges.isdecimal():
                 raise InputError(
-                    f"a learned graph has one limit, as in learned:degree=3 or learned:edges=44; got {text}"
+                    f"a learned graph needs exactly one limit, as in learned:degree=3 or learned:edges=44; got {text}"
                 )
             return cls("random-regular", {"edges": int(edges)}, learned)
         topology, parameters = TOPOLOGIES.read(text.replace(LEARNED, "random-regular", 1) if learned else text)
@@ -100,5 +100,5 @@ def as_schedule(what: ScheduleLike, nodes: int | None = None) -> Schedule:
         return Schedule.load(what)
     name = Name.read(what)
     if nodes is None:
-        raise InputError(f"{what} is a topology: say for how many nodes, for instance nodes=8")
+        raise InputError(f"{what} is a topology: specify the number of nodes, for instance nodes=8")
     return name.schedule(nodes)

@@ -127,44 +127,39 @@ class Recommendation:
         return next((c for c in self.candidates if c.ranked), None)
 
     def sentence(self) -> str:
-        """Say what to take and why.
+        """Return one sentence that names the best topology and its cost.
 
         Examples
         --------
-        >>> print(recommend(24).sentence())  # doctest: +ELLIPSIS
-        base-3 needs the fewest messages ...; next: null-cascade with 5 too, but its messages go one way
+        >>> print(recommend(24).sentence())
+        base-3 reduces the consensus error 1000-fold with the fewest messages: at most 5 per node
         """
-        ranked = [c for c in self.candidates if c.ranked]
-        if not ranked:
-            return f"nothing fits: {self._way_out()}"
-        best, amounts = ranked[0], [_amount(c, self.fewest) for c in ranked]
-        aside = " of all but all-to-all exchanges" if min(amounts) < amounts[0] else ""
-        what = "the least time" if self.fewest == "seconds" else f"the fewest {self.fewest}"
-        rounds, per_round = count(best.rounds or 0, "round"), (best.seconds or 0) / (best.rounds or 1)
-        at_most = "" if best.score == (best.max_degree or 0) * (best.rounds or 0) else "at most "
+        best = self.best
+        if best is None:
+            return f"no topology fits: {self._way_out()}"
+        amount = _amount(best, self.fewest)
+        # All-to-all exchanges are ranked last even if they are cheaper.
+        beaten = any(_amount(other, self.fewest) < amount for other in self.candidates if other.ranked)
+        aside = " (excluding all-to-all)" if beaten else ""
         cost = {
-            "rounds": f"{rounds} ({best.score:.4g} messages from the busiest node)",
-            "messages": f"{best.score:.4g} from the busiest node ({at_most}{best.max_degree} a round, {rounds})",
-            "seconds": f"{best.seconds or 0:.4g} s ({rounds} of {per_round:.4g} s)",
+            "rounds": f"in the fewest rounds{aside}: {best.rounds}",
+            "messages": f"with the fewest messages{aside}: at most {amount:.4g} per node",
+            "seconds": f"in the least time{aside}: {amount:.4g} s",
         }
-        text = f"{best.label} needs {what}{aside} until every error has shrunk {FACTOR} times: {cost[self.fewest]}"
-        if best.exact:
-            text += f"; it is exact after {count(best.period or 0, 'round')}"
-        if len(ranked) > 1:
-            unit = " s" if self.fewest == "seconds" else ""
-            text += f"; next: {ranked[1].name} with {amounts[1]:.4g}{unit}"
-            text += _drawback(best, ranked[1]) if amounts[0] == amounts[1] else ""
+        text = f"{best.label} reduces the consensus error {FACTOR}-fold {cost[self.fewest]}"
+        if best.period is None:
+            text += " in expectation"
         if self.all_reduce is None:
             return text
-        step = f"a step then waits {per_round:.4g} s for a round, or {self.all_reduce:.4g} s for a ring all-reduce"
-        return f"{text}; training needs one round a step: {step}"
+        per_round = (best.seconds or 0) / (best.rounds or 1)
+        return f"{text} (one round: {per_round:.4g} s; ring all-reduce: {self.all_reduce:.4g} s)"
 
     def __str__(self) -> str:
         return self.sentence()
 
     def table(self) -> tuple[list[str], list[list[Any]]]:
         """Return headings, and a row for each candidate that begins with its rank or ``"out"``."""
-        columns = {"topology": "label", "sends a round": "max_degree", "rounds": "rounds", "messages": "score"}
+        columns = {"topology": "label", "peers per round": "max_degree", "rounds": "rounds", "messages": "score"}
         columns |= {"seconds": "seconds"} if any(c.seconds is not None for c in self.candidates) else {}
         columns |= {"symmetric": "symmetric", "why": "why"}
         return ["", *columns], [
@@ -180,14 +175,15 @@ class Recommendation:
         unlinked = [c for c in self.candidates if c.score is not None]  # in the ranking, but for the network
         if unlinked:
             return (
-                f"each needs links that the network does not have ({unlinked[0].name}: {unlinked[0].why}); a row of a "
-                "links file holds in one direction; `topokit design --learn` keeps to those it has in both directions"
+                f"every topology needs links that the network does not have ({unlinked[0].name}: "
+                f"{unlinked[0].why}); each row of a links file describes one direction only; `topokit design "
+                "--learn` uses only links that exist in both directions"
             )
         degrees = [(c.max_degree, c.name) for c in self.candidates if c.max_degree is not None]
         if not degrees:
             return "; ".join(f"{c.name} {c.why}" for c in self.candidates)
         degree, name = min(degrees, key=lambda pair: pair[0])
-        return f"the smallest degree among what exists for {count(self.nodes, 'node')} is {degree} ({name})"
+        return f"the smallest degree of any topology for {count(self.nodes, 'node')} is {degree} ({name})"
 
 
 def recommend(
@@ -238,14 +234,16 @@ def recommend(
     if nodes < 2:
         raise InputError(f"a topology needs at least 2 nodes, got {nodes}")
     if max_degree is not None and max_degree < 1:
-        raise InputError(f"max_degree must be at least 1, got {max_degree}: a node that sends nothing never agrees")
+        raise InputError(
+            f"max_degree must be at least 1, got {max_degree}: a node that sends nothing cannot reach consensus"
+        )
     if (network is None) != (message_bytes is None):
-        raise InputError("seconds need both, a network and the size of a message")
+        raise InputError("predicting seconds requires both a network and a message size")
     by: Fewest = fewest or ("messages" if network is None else "seconds")
     if by not in get_args(Fewest):
         raise InputError(f"fewest is {by!r}; expected one of {', '.join(get_args(Fewest))}")
     if by == "seconds" and network is None:
-        raise InputError("seconds depend on a network, and none is given: rank by messages or rounds")
+        raise InputError("ranking by seconds requires a network: pass one, or rank by messages or rounds")
     RANKING.check(nodes)
     asked = _Request(nodes, max_degree, undirected, seed, by)
     families: list[Iterable[Candidate]] = [asked.of_family(entry) for entry in TOPOLOGIES.values() if entry.ranked]
@@ -373,10 +371,10 @@ class _Request(NamedTuple):
         shown = {key: value for key, value in parameters.items() if key not in fixed}
         if (obstacle := entry.obstacle(self.nodes, **parameters)) is not None:
             near = " or ".join(map(str, entry.nearest(self.nodes, **parameters)))
-            return Candidate(name, shown, False, f"{obstacle}: {near} would do" if near else obstacle)
+            return Candidate(name, shown, False, f"{obstacle}: use {near} nodes" if near else obstacle)
         promise = None if entry.promise is None else entry.promise(self.nodes, **parameters)
         if promise is not None and promise.period is not None and promise.period > MAX_PERIOD:
-            return Candidate(name, shown, False, f"its period has {promise.period} rounds")
+            return Candidate(name, shown, False, f"its period of {promise.period} rounds is too long")
         if entry.name == "complete" and self.nodes > MAX_COMPLETE:
             most = self.nodes - 1  # all is known without building its n(n - 1) messages
             known = Candidate(name, shown, True, "", period=1, max_degree=most, rounds=1, score=most)
@@ -395,12 +393,12 @@ class _Request(NamedTuple):
             what = f"keeps {schedule.copies} copies of the model" if schedule.copies > 1 else f"is {schedule.mixing}"
             against = f"{what}, which plain D-SGD cannot use"
         elif self.max_degree is not None and most > self.max_degree:
-            against = f"a node sends {count(most, 'message')} a round, more than {self.max_degree}"
+            against = f"a node sends {count(most, 'message')} per round, more than {self.max_degree}"
         elif self.undirected and not found.symmetric:
-            against = "its messages go one way, and exchanges were asked for"
+            against = "it is directed, but an undirected topology was requested"
         elif found.rounds is None:
             known = found.period is not None or schedule is None or schedule.claims.expected_contraction is not None
-            against = "does not shrink every error" if known else "its expected contraction is not known"
+            against = "does not converge from every start" if known else "its expected contraction is not known"
         if against is not None:
             return replace(found, ranked=False, why=against, score=None)
         return replace(found, why=self.why(found))
@@ -409,20 +407,20 @@ class _Request(NamedTuple):
         """Say how soon errors are gone."""
         rounds, after = count(found.rounds or 0, "round"), count(found.period or 0, "round")
         if found.period is None:
-            return f"on average {rounds} shrink errors {FACTOR} times (drawn at random)"
+            return f"random: reduces the error {FACTOR}-fold in {rounds}, in expectation"
         if self.all_to_all(found) and found.exact:
             share = 2 * (self.nodes - 1) / self.nodes
-            return f"exact after 1 round, but an all-reduce is too, with {share:.3g} messages a node"
+            return f"exact after 1 round, but an all-reduce needs only {share:.3g} messages per node"
         if found.schedule is not None and found.schedule.trees is not None:
             return f"exact after 1 round, along {count(len(found.schedule.trees), 'tree')} designed for this network"
         if found.exact:
             return f"exact after {after}"
         if found.contraction is None or found.contraction > 1 - 1e-9:
-            return f"{rounds} shrink every error {FACTOR} times"
-        left = f"leaves {found.contraction:.4g} of the worst error"
+            return f"reduces the error {FACTOR}-fold in {rounds}"
+        left = f"multiplies the error by at most {found.contraction:.4g}"
         if found.contraction > 0.9999:
-            left = f"takes {1 - found.contraction:.2g} off the worst error"
-        return f"a round {left}" if found.period == 1 else f"a period of {after} {left}"
+            left = f"multiplies the error by at most 1 - {1 - found.contraction:.2g}"
+        return f"each round {left}" if found.period == 1 else f"each period of {after} {left}"
 
 
 def _measured(name: str, parameters: Mapping[str, Any], schedule: Schedule) -> Candidate:
@@ -444,13 +442,3 @@ def most_peers(schedule: Schedule) -> int:
     """Return the most peers that a node sends to, or receives from, in a round; where they are drawn, in the first."""
     flows = [schedule.rule.traffic(t) for t in range(schedule.period or DRAWN)]
     return max(int(max(flow.in_degree.max(), flow.out_degree.max())) for flow in flows)
-
-
-def _drawback(best: Candidate, second: Candidate) -> str:
-    if second.rounds != best.rounds:
-        return f" too, but in {count(second.rounds or 0, 'round')}"
-    if best.exact and not second.exact:
-        return " too, but not exact"
-    if best.symmetric and not second.symmetric:
-        return " too, but its messages go one way"
-    return " too"

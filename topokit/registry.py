@@ -196,7 +196,9 @@ class Topology:
         [[0, 1, 0], [1, 0, 1], [0, 1, 0]]
         """
         if not self.leaves_weights:
-            raise InputError(f"{self.name} is no graph without weights: build gives its rounds")
+            raise InputError(
+                f"{self.name} defines its own weights, so it has no adjacency matrix: call build to get its rounds"
+            )
         if self.edges is None:
             edges = np.array(self.build(nodes, **parameters).edges, dtype=np.int64).reshape(-1, 2)
         else:
@@ -243,7 +245,7 @@ class Topology:
     def _alternatives(self, nodes: int, parameters: Mapping[str, Any]) -> str:
         """Name the nearest sizes at which the family exists, and other families that exist for this size."""
         near = self.nearest(nodes, **parameters)
-        hint = f": {' or '.join(map(str, near))} would do" if near else ""
+        hint = f": use {' or '.join(map(str, near))} nodes" if near else ""
         others = [name for name in self.instead if TOPOLOGIES.exists(name, nodes)] if nodes >= 2 else []
         if others:
             hint += f"{';' if near else ':'} {' and '.join(others)} exist{'s' if len(others) == 1 else ''} for {nodes}"
@@ -322,9 +324,9 @@ class TopologyRegistry(Registry[Topology]):
             key, equals, text = (part.strip() for part in pair.partition("="))
             key = key.replace("-", "_")
             if not equals or not key:
-                raise InputError(f"a parameter is given as name=value, for instance degree=4; got {pair!r}")
+                raise InputError(f"a parameter must have the form name=value, for instance degree=4; got {pair!r}")
             if key == "seed":
-                raise InputError("give the seed by --seed, in Python by seed=")
+                raise InputError("pass the seed with --seed, or with seed= in Python")
             if key not in entry.parameters:
                 known = ", ".join(known for known in entry.parameters if known != "seed") or "none"
                 raise InputError(f"{name} has no parameter {key!r}; its parameters: {known}")
@@ -348,7 +350,7 @@ def _read(name: str, text: str, annotation: str) -> Any:
         if text.lower() not in ("true", "false"):
             raise InputError(f"the parameter {name} must be true or false, got {text!r}")
         return text.lower() == "true"
-    for kind, noun in ((int, "a whole number"), (float, "a number")):
+    for kind, noun in ((int, "an integer"), (float, "a number")):
         if kind.__name__ in kinds:
             try:
                 return kind(text)

@@ -17,7 +17,7 @@ Tell: TypeAlias = "Callable[[Progress], None]"
 TellValue: TypeAlias = Callable[[float, float], None]  # takes a better value, and the seconds since the start
 T = TypeVar("T")
 
-ENDINGS = {"time": "; stopped when time was up", "interrupt": "; interrupted"}
+ENDINGS = {"time": "; stopped at the time limit", "interrupt": "; interrupted"}
 
 
 class Progress(Protocol):

@@ -84,7 +84,7 @@ def test_analyze_takes_several_files_a_seed_and_a_network(run):
     assert (one["name"], other["name"], one["rounds_to_shrink"]["seed"]) == ("ring-8 (a.json)", "ring-8 (b.json)", 3)
     assert one["prediction"]["round"]["seconds"] == pytest.approx(2.001)
     text = run("analyze", "a.json", *NETWORK).stdout
-    assert f"seconds                 2.001 a round, {2.001 * one['rounds_to_shrink']['worst_case']:.4g} until" in text
+    assert f"seconds                 2.001 per round, {2.001 * one['rounds_to_shrink']['worst_case']:.4g} to" in text
     outcome = run("analyze", "a.json", "b.json", "--require", "exact", "--min-gap", "0.3")
     named = [line.split(":")[0].strip() for line in outcome.stderr.splitlines()]
     assert named == ["error", "ring-8 (a.json)", "ring-8 (b.json)", "ring-8 (b.json)"]
@@ -103,7 +103,7 @@ def test_design_ranks_takes_the_best_and_says_its_command(run, nodes):
     outcome = run("design", "--nodes", nodes)
     command = outcome.stderr.splitlines()[-1].partition(": topokit ")[2].split()
     assert len(outcome.stdout.splitlines()) == 2 + sum(entry.ranked for entry in TOPOLOGIES.values()) + (nodes < 11)
-    assert "needs the fewest messages" in outcome.stdout
+    assert "with the fewest messages" in outcome.stdout
     assert run(*command).status == 0
     run("design", "--nodes", nodes, "-o", "best.json")
     assert Schedule.load(command[-1]).content_hash == Schedule.load("best.json").content_hash
@@ -111,9 +111,9 @@ def test_design_ranks_takes_the_best_and_says_its_command(run, nodes):
 
 def test_design_ranks_by_what_is_asked_for(run):
     rounds = run("design", "--nodes", 12, "--fewest", "rounds", "--max-degree", 1).stdout
-    assert "euclid needs the fewest rounds until every error has shrunk 1000 times: 4 rounds (4 messages" in rounds
+    assert "euclid reduces the consensus error 1000-fold in the fewest rounds: 4\n" in rounds
     on_network = run("design", "--nodes", 4, *NETWORK).stdout
-    assert "s for a ring all-reduce" in on_network
+    assert "; ring all-reduce: " in on_network
     assert on_network.split("\n")[0].split()[6] == "seconds"
 
 
@@ -127,7 +127,7 @@ def test_design_writes_where_it_is_told(run, tmp_path, target):
     elif target:
         assert Schedule.load(tmp_path / target).content_hash == expected.content_hash
     else:
-        assert outcome.stdout.startswith("random-regular-12: 1 round, a node sends at most 3 messages in each")
+        assert outcome.stdout.startswith("random-regular-12: 1 round, at most 3 messages per node per round")
         assert "no file was written" in outcome.stderr
         assert not list(tmp_path.iterdir())
 
@@ -147,7 +147,7 @@ def test_the_number_of_active_nodes_is_found(run, tmp_path):
     best = optimal_active_nodes(25, "ring", iterations=10_000)
     outcome = run("active-nodes", "--nodes", 25, "--iterations", 10_000, "--inner", "ring", "--inner", "complete")
     _, ring, _, conclusion, command = outcome.stdout.splitlines()
-    assert conclusion.startswith(f"TELEPORTATION pays here: {best.active} of 25 nodes active on ring are best")
+    assert conclusion.startswith(f"TELEPORTATION helps here: {best.active} of 25 nodes active on ring are best")
     assert ring.split()[:3] == ["ring", str(best.active), f"{best.bound:.4g}"]
     assert run(*command.split()[1:]).status == 0
     assert Schedule.load("schedule.json").rule.active == best.active

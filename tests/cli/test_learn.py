@@ -43,7 +43,7 @@ def test_the_best_graph_of_five_nodes_with_two_neighbours_each_is_the_ring(run):
     assert schedule.provenance["search"]["stopped"] == "bound"
     assert "learned: laplacian 0.447214 by " in outcome.stdout
     shown = run("analyze", "learned.json").stdout
-    assert f"learned, as the file says: {schedule.provenance['search']['summary']}" in shown
+    assert f"learned, according to the file: {schedule.provenance['search']['summary']}" in shown
     assert run("compare", "learned.json", "ring", "-n", 5).status == 0
 
 
@@ -137,7 +137,7 @@ def test_a_ring_across_hosts_gets_its_seconds_back(run, tmp_path):
     run("design", "--graph", "shuffled.graphml", "-o", "before.json")
     outcome = run("design", "--graph", "shuffled.graphml", *HOSTS, "--place", "-o", "placed.json")
     assert outcome.status == 0
-    assert "placed: 0.16 s a round, 0.64 s as numbered" in outcome.stderr
+    assert "placed: 0.16 s per round (before: 0.64 s;" in outcome.stderr
     before, placed = Schedule.load("before.json"), Schedule.load("placed.json")
     assert round_seconds(placed.round(0), NETWORK, "10MB").seconds == pytest.approx(0.16)
     assert [place.host for place in placed.placement] == ["host0"] * 4 + ["host1"] * 4
@@ -160,7 +160,7 @@ def test_json_progress_and_pipes(run, monkeypatch):
     assert (search["objective"], search["stopped"]) == ("laplacian", "bound")
     lines = [line for line in outcome.stderr.splitlines() if line.startswith("search ")]
     assert lines
-    assert all(": laplacian 0." in line and "no regular graph beyond 0.447214" in line for line in lines)
+    assert all(": laplacian 0." in line and "no regular graph is better than 0.447214" in line for line in lines)
     piped = run("design", "--learn", "-n", 5, "--max-degree", 2, "-o", "-")
     assert "learned: laplacian 0.447214 by " in piped.stderr
     assert json.loads(run("analyze", "-", "--json", stdin=piped.stdout).stdout)["slem"] == pytest.approx(5**-0.5)

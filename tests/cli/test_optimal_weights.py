@@ -51,7 +51,7 @@ def test_progress_tells_the_value_and_the_bound_on_standard_error(run, karate, m
     outcome = run("design", *KARATE, "--weights", "fdla", "--json")
     lines = [line for line in outcome.stderr.splitlines() if line.startswith("interior-point ")]
     assert len(lines) > 5
-    assert all(" SLEM 0." in line and "no weights below 0" in line for line in lines)
+    assert all(" SLEM 0." in line and "lower bound 0" in line for line in lines)
     json.loads(outcome.stdout)
 
 
@@ -121,7 +121,7 @@ def test_compare_takes_the_options_of_optimal_weights(run, monkeypatch):
     monkeypatch.setattr(topokit_cli.output, "EVERY", 0.0)
     outcome = run("compare", "grid", "ring", "--nodes", 16, "--weights", "fmmc", "--width", "0.01")
     assert outcome.status == 0
-    assert "no weights below" in outcome.stderr
+    assert "lower bound" in outcome.stderr
 
     def interrupt(self, progress):
         os.kill(os.getpid(), signal.SIGINT)

@@ -15,19 +15,19 @@ from topokit_cli.main import main
 
 # The exit status, the command, and what it is to say; $NET and $HOSTS stand for networks.
 REFUSED = """
-1 | design -t hypercube -n 12 | hypercube needs a power of two, got 12: 8 or 16 would do; base-2 exists for 12
+1 | design -t hypercube -n 12 | hypercube needs a power of two, got 12: use 8 or 16 nodes; base-2 exists for 12
 1 | design -t hipercube -n 8 | unknown topology 'hipercube'; did you mean 'hypercube'?
 1 | design -t base2 -n 8 | unknown topology 'base2'; did you mean 'base-2'?
 1 | design -t ring -n 8 --weights unifrom | did you mean 'uniform'?
 1 | design -t random-regular -n 8 -p degree | name=value, for instance degree=4; got 'degree'
-1 | design -t random-regular -n 8 -p degree=x | degree must be a whole number, got 'x'
-1 | design -t teleportation -n 8 --active x | active must be a whole number, got 'x'
+1 | design -t random-regular -n 8 -p degree=x | degree must be an integer, got 'x'
+1 | design -t teleportation -n 8 --active x | active must be an integer, got 'x'
 1 | design -t ring -n 8 -p degree=3 | ring has no parameter 'degree'; its parameters: none
 1 | design -t ring -n 8 --max-degree 1 | 2 peers in a round, more than --max-degree 1
 1 | design -t exponential -n 8 --undirected | not symmetric, but --undirected requires that
 1 | design -t ring -n 8 -o s.txt | must end in .json, .json.gz or .npz
 1 | design -t ring -n 8 -o no/s.json | cannot write no/s.json: the folder no does not exist
-1 | design -t ring -n 8 --weights fdla --no-self-loops | as it is bipartite
+1 | design -t ring -n 8 --weights fdla --no-self-loops | because it is bipartite
 1 | design -t ring -n 8 --weights fdla --width 2 | between 0 and 1
 1 | design -t ring -n 8 --weights fdla --method SDP | unknown method 'SDP' of optimal weights; known: auto
 1 | design --graph no.csv | cannot read no.csv: there is no such file
@@ -93,7 +93,7 @@ REFUSED = """
 1 | analyze rign -n 4 | 'ring'
 1 | analyze ring.json -n 4 | ring.json has 10 nodes, but --nodes asks for 4
 2 | analyze ring.json --weights laplacian | ring.json already has weights
-1 | analyze base-2 -n 4 --weights laplacian | takes no weights
+1 | analyze base-2 -n 4 --weights laplacian | does not accept weights
 2 | plot ring -o ring.png | pass the number of nodes for ring
 2 | analyze ring.json --jsn | No such option: --jsn
 3 | analyze drawn.json --require exact | exact averaging is not known: random rounds have no period
@@ -115,7 +115,7 @@ REFUSED = """
 2 | plot ring.json -o x.png --layout star | 'star' is not one of
 2 | plot ring.json -o x.png --figure-width 3.3in | expected a number without a unit
 2 | plot ring.json | Missing option '--out' / '-o'
-1 | export drawn.json --to npz -o x | has random rounds (sampled) and no period; name the rounds wanted
+1 | export drawn.json --to npz -o x | has random rounds (sampled) and no period; specify the rounds
 1 | export ring.json --to sendrecv -o x --rounds :1000000 | at most 100000
 1 | export ring.json --to npz -o - --rounds 0:2 | --rounds 0:1
 1 | active-nodes -n 8 -T 9 --inner rings | did you mean 'ring'?
@@ -145,7 +145,7 @@ REFUSED = """
 2 | train ring.json --against bytes | it only applies with --plot
 1 | train ring.json --plot runs.bmp | the name must end in .png, .svg or .pdf
 1 | train ring -n 2:6000:1 --seed 0,1 | 11,998 combinations; one command runs at most 10,000
-1 | analyze learned:edges=9,degree=3 -n 8 | a learned graph has one limit
+1 | analyze learned:edges=9,degree=3 -n 8 | a learned graph needs exactly one limit
 2 | train ring --nodes abc | expected a whole number
 2 | anlyze | No such command 'anlyze'. Did you mean 'analyze'?
 """

@@ -77,9 +77,9 @@ def test_seed_decides_what_is_drawn():
 def test_refusals():
     with pytest.raises(InputError, match="ring has no parameter 'degree'"):
         design("ring", 8, degree=3)
-    with pytest.raises(InputError, match="one-peer-exponential takes no weights"):
+    with pytest.raises(InputError, match="one-peer-exponential does not accept weights"):
         design("one-peer-exponential", 8, weights="uniform")
-    with pytest.raises(InputError, match=r"the number of nodes must be a whole number, got 8\.0"):
+    with pytest.raises(InputError, match=r"the number of nodes must be an integer, got 8\.0"):
         design("ring", 8.0)
     with pytest.raises(GraphError, match="uniform weights need a regular graph"):
         design("star", 8, weights="uniform")

@@ -99,7 +99,7 @@ def test_what_to_rank_by_can_be_chosen(periodic):
     found = recommend(12, fewest="rounds")
     ranked = [c.rounds for c in found.candidates if c.ranked and c.name != "complete"]
     assert ranked == sorted(ranked)
-    assert "needs the fewest rounds" in found.sentence()
+    assert "in the fewest rounds" in found.sentence()
     assert recommend(12).best.rounds > found.best.rounds
     known = {"network": Network.uniform(2, "1Gbit/s"), "message_bytes": "100MB"}
     assert recommend(2, fewest="messages", **known).fewest == "messages"
@@ -110,7 +110,7 @@ def test_what_to_rank_by_can_be_chosen(periodic):
     [
         ({"nodes": 1}, "at least 2 nodes, got 1"),
         ({"nodes": 8, "max_degree": 0}, "max_degree must be at least 1, got 0"),
-        ({"nodes": 8, "fewest": "seconds"}, "seconds depend on a network"),
+        ({"nodes": 8, "fewest": "seconds"}, "ranking by seconds requires a network"),
         ({"nodes": 8, "fewest": "bytes"}, "expected one of rounds, messages, seconds"),
     ],
 )
@@ -163,8 +163,8 @@ def test_where_nothing_fits_it_says_what_would():
     )
     recommendation = Recommendation(12, out)
     assert recommendation.best is None
-    assert recommendation.sentence() == "nothing fits: the smallest degree among what exists for 12 nodes is 2 (ring)"
-    assert Recommendation(12, out[2:]).sentence() == "nothing fits: petersen has 10 nodes"
+    assert recommendation.sentence() == "no topology fits: the smallest degree of any topology for 12 nodes is 2 (ring)"
+    assert Recommendation(12, out[2:]).sentence() == "no topology fits: petersen has 10 nodes"
 
 
 def test_the_complete_graph_is_not_built_where_it_is_large(periodic, monkeypatch):
@@ -187,8 +187,8 @@ def test_a_network_with_shared_cards_prefers_messages_inside_hosts(periodic):
     seconds = [c.seconds for c in found.candidates if c.ranked and c.name != "complete"]
     assert seconds == sorted(seconds)
     assert found.all_reduce == allreduce_seconds(network, "100MB")
-    assert "needs the least time" in found.sentence()
-    assert f"or {found.all_reduce:.4g} s for a ring all-reduce" in found.sentence()
+    assert "in the least time" in found.sentence()
+    assert f"ring all-reduce: {found.all_reduce:.4g} s" in found.sentence()
 
 
 def test_what_a_network_cannot_carry_is_out(periodic):
@@ -201,11 +201,14 @@ def test_what_a_network_cannot_carry_is_out(periodic):
     assert why["complete"] == "the network has no link from h2 to h0, which a message needs"
     table = compare("ring", 4, network=ring, message_bytes="100MB")
     assert [row["name"] for row in table.rows] == ["ring-4", "all-reduce (ring)", "all-reduce (tree-packing)"]
-    assert table.left_out == ("all-reduce (tree) left out: the network has no link that it needs",)
+    assert table.left_out == ("all-reduce (tree) left out: it needs a link that the network does not have",)
     with pytest.raises(InputError, match="the network has no link from h2 to h0"):
         compare("complete", 4, network=ring, message_bytes="100MB")
     one_way = Network(hosts, (Link(0, 1, 1e8), Link(1, 2, 1e8), Link(2, 3, 1e8)))
-    assert "keeps to those it has" in recommend(4, network=one_way, message_bytes="100MB").sentence()
+    assert (
+        "uses only links that exist in both directions"
+        in recommend(4, network=one_way, message_bytes="100MB").sentence()
+    )
 
 
 SLOW_ROUNDS = [pytest.param(*case, marks=pytest.mark.slow) for case in ((35, None), (36, 5), (42, 4))]

@@ -200,13 +200,13 @@ def test_names_with_numbers_and_parameters():
     for name in ("ring-3", "base-x", "bass-3"):
         with pytest.raises(InputError, match="unknown topology"):
             TOPOLOGIES.resolve(name)
-    with pytest.raises(InputError, match="says peers = 2 already"):
+    with pytest.raises(InputError, match="already sets peers = 2"):
         design("base-3", 25, peers=2)
     assert TOPOLOGIES.read("circulant:offsets=1,4,directed=true")[1] == {"offsets": (1, 4), "directed": True}
     for text, message in (
         ("ring:size=4", "ring has no parameter 'size'"),
-        ("grid:rows", "given as name=value"),
-        ("grid:rows=two", "the parameter rows must be a whole number, got 'two'"),
+        ("grid:rows", "must have the form name=value"),
+        ("grid:rows=two", "the parameter rows must be an integer, got 'two'"),
         ("grid:rows=2,rows=3", "given twice"),
         ("circulant:directed=yes", "must be true or false"),
         ("erdos-renyi:seed=4", "--seed"),
@@ -274,7 +274,7 @@ PAIR = np.ones((2, 2)) - np.eye(2)
         (nx.Graph([(1, 2), (2, 3)]), "numbered 0 to 2, found 3"),
         (nx.Graph([("a", "b")]), "numbered 0 to 1, found 'a'"),
         (nx.MultiGraph([(0, 1), (0, 1)]), "nodes 0 and 1 are joined more than once"),
-        (sparse.csr_array((2, 3)), r"^an adjacency matrix is square, got shape \(2, 3\)$"),
+        (sparse.csr_array((2, 3)), r"^an adjacency matrix must be square, got shape \(2, 3\)$"),
     ],
 )
 def test_graphs_that_cannot_mix_are_refused(graph, message):

@@ -65,11 +65,13 @@ def analyze(
         trees = prove_trees(what)
     figures = Report.of(what.rule, name=name, seed=seed, hash=digest, optimality=optimality, trees=trees).figures()
     if what.unchecked:
-        figures["notes"] += (f"claims that would take too long to check: {', '.join(what.unchecked)}",)
+        figures["notes"] += (
+            f"these claims were not checked, because that would take too long: {', '.join(what.unchecked)}",
+        )
     for part, told in (("optimality", "weights"), ("search", "learned")):
         found = what.provenance.get(part)
         if isinstance(found, Mapping) and "summary" in found and not (part == "optimality" and optimality):
-            figures["notes"] += (f"{told}, as the file says: {found['summary']}",)
+            figures["notes"] += (f"{told}, according to the file: {found['summary']}",)
     return Report(**figures)  # without the rounds, which a lazy report holds
 
 
@@ -99,7 +101,9 @@ def spectral_gap(matrix: MatrixLike | ScheduleLike, nodes: int | None = None) ->
         return gap_of_matrix(matrix)
     schedule = as_schedule(matrix, nodes)
     if not isinstance(schedule.rule, Cyclic):
-        raise InputError(f"{schedule.name} has random rounds: it has no spectral gap, but an expected contraction")
+        raise InputError(
+            f"{schedule.name} has random rounds, so it has no spectral gap; use its expected contraction instead"
+        )
     if schedule.period == schedule.copies == 1:
         return gap_of_matrix(schedule.rounds[0])
     measured = Report.of(schedule.rule)

@@ -34,8 +34,8 @@ from topokit.topologies.tree_packing import TREE_PACKING
 from topokit.trees import pack_trees
 
 UNLIKE = (
-    "transient iterations of {} have a looser bound, over several rounds at once: compare only their growth with n "
-    "to the other rows"
+    "the transient iterations of {} come from a looser bound that spans several rounds: only their growth with n "
+    "is comparable with the other rows"
 )
 
 Comparable: TypeAlias = "str | Path | Schedule | Graph | sparse.sparray"
@@ -186,7 +186,7 @@ def _labelled(what: Any) -> list[tuple[str | None, Comparable]]:
 def _check_constants(chosen: Sequence[Column], sigma: float, zeta: float) -> None:
     """Refuse constants that are bad or have no effect, before the work begins."""
     if chosen and not any(map(is_transient, chosen)) and (sigma, zeta) != (1, 1):
-        raise InputError("sigma and zeta change only transient iterations: add the column transient_non_iid")
+        raise InputError("sigma and zeta affect only the transient iterations: add the column transient_non_iid")
     transient_iterations(1, 1, noise=sigma, heterogeneity=zeta)
 
 
@@ -261,7 +261,7 @@ def _competitors(
     rows = []
     for cells in _all_reduces(network, size, sigma, zeta):
         if cells["seconds_per_round"] is None:
-            left_out.append(f"{cells['name']} left out: the network has no link that it needs")
+            left_out.append(f"{cells['name']} left out: it needs a link that the network does not have")
         else:
             rows.append(Compared(str(cells["name"]), cells))
     if all(schedule.trees is None for schedule in schedules):
@@ -321,7 +321,7 @@ def _family(
         return _Family(label, name, lambda *_, **how: _finished(design_graph(item, **how)), [(0, r, 0) for r in rules])
     named = Name.read(item)
     if not sizes:
-        raise InputError(f"{item} is a topology: say for how many nodes")
+        raise InputError(f"{item} is a topology: specify the number of nodes")
     if named.topology == TREE_PACKING:
         named = replace(named, parameters={**on_network, **named.parameters})
     drawn = "seed" in named.entry.parameters and not named.learned

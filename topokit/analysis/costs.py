@@ -36,7 +36,7 @@ class Costs(Rates):
     @property
     @figure("trees")
     def _trees_text(self) -> str | None:
-        """Spanning trees that each sum a share of the vector at their root, and return the sum to all nodes."""
+        """Each spanning tree sums one share of the vector at its root, and sends the sum back to all nodes."""
         return None if self.trees is None else self.trees.sentence()
 
     @property
@@ -46,19 +46,19 @@ class Costs(Rates):
     @property
     @figure("lower bound")
     def _tree_bound_text(self) -> str | None:
-        """Seconds on the network that the trees were designed for, and the bound that the stored prices prove."""
+        """Predicted time on the network that the trees were designed for, and the lower bound that the file proves."""
         return None if self._tree_bounds is None else self._tree_bounds.sentence()
 
     @property
     @figure("bound from cuts")
     def _cut_text(self) -> str | None:
-        """Seconds in which one vector crosses the narrowest cut of the network that was found."""
+        """Time that one vector needs to cross the narrowest network cut that was found."""
         return None if self._tree_bounds is None else self._tree_bounds.cut_sentence()
 
     @property
     @figure("bottleneck")
     def _bottleneck_text(self) -> str | None:
-        """The part of the network that limits the trees, and what new trees would save if it were twice as fast."""
+        """The part of the network that limits the trees, and the time that doubling its bandwidth would save."""
         return None if self._tree_bounds is None else self._tree_bounds.bottleneck.sentence()
 
     @cached_property
@@ -67,9 +67,9 @@ class Costs(Rates):
         Column("effective_neighbours", "eff. neighbours", "$n_W(0.99)$", "effective_neighbours.value"),
     )
     def effective_neighbours(self) -> EffectiveNeighbours | None:
-        """How many nodes' gradient noise averages out at a node, older noise counting less.
+        """The number of nodes over which gradient noise is effectively averaged. Older noise counts less.
 
-        It goes from 1, a node alone, to n, exact averaging in every round.
+        It ranges from 1 (an isolated node) to n (exact averaging in every round).
         """
         if not self._plain:
             return None
@@ -81,9 +81,9 @@ class Costs(Rates):
     @cached_property
     @figure("effective mixing time", say=lambda found: found.sentence().removeprefix("effective mixing time "))
     def mixing_time(self) -> MixingTime | None:
-        """Rounds divided by one minus the factor by which they shrink squared disagreement, τ/p.
+        """The ratio τ/p, where τ rounds multiply the squared consensus error by at most 1 - p.
 
-        Bounds of convergence judge a schedule by it.
+        This is how the schedule enters the convergence bounds of decentralized SGD.
         """
         if not self._plain or self.contraction is None:
             return None
@@ -96,11 +96,13 @@ class Costs(Rates):
         if not self._averages:
             return None
         if self.copies > 1 and self.nodes > MAX_NODES_SEARCH:
-            self._note(f"the worst case of two copies is not computed above {MAX_NODES_SEARCH} nodes")
+            self._note(f"the worst case of a schedule with two copies is not computed above {MAX_NODES_SEARCH} nodes")
             return None
         worst = self._attempt("the worst case", worst_case_rounds, self._cycle, FACTOR, copies=self.copies)
         if worst is None:
-            self._note(f"no number of rounds that was tried shrinks every error {FACTOR} times")
+            self._note(
+                f"the worst-case consensus error did not drop {FACTOR}-fold in any number of rounds that was tried"
+            )
         return worst
 
     @cached_property
@@ -109,7 +111,10 @@ class Costs(Rates):
         if not (self._averages or self._random):
             return None
         if self.kind == "teleport":
-            self._note("messages include hand-overs; consensus is simulated among the tokens of the first team")
+            self._note(
+                "message counts include the hand-overs of models; consensus is simulated among the models of the "
+                "first team"
+            )
         if self._cycle and self._too_long_to_simulate():
             self._note("consensus is not simulated: it would take too many rounds at this size")
             return None
@@ -132,11 +137,14 @@ class Costs(Rates):
         Column("simulated_rounds", "1000x, simulated", "rounds, simulated"),
     )
     def _shrink_text(self) -> str | None:
-        """Rounds that shrink disagreement 1000 times: from any start (at worst), and from a random one (simulated)."""
+        """Rounds needed to reduce the consensus error 1000-fold.
+
+        The worst case holds for all initial values; the simulation starts from random values.
+        """
         worst, simulated = self.worst_case_rounds, self.simulated_rounds
         if worst is None and simulated is None:
             return None
-        counts = [] if self.period is None else [f"{'unknown' if worst is None else worst} at worst"]
+        counts = [] if self.period is None else [f"{'unknown' if worst is None else worst} in the worst case"]
         return ", ".join(counts + ([] if simulated is None else [f"{simulated} simulated"]))
 
     @cached_property
@@ -170,11 +178,11 @@ class Costs(Rates):
         Column("bytes_per_node", "bytes/node", "bytes", of_row=True),
     )
     def _messages_text(self) -> str:
-        """Parameter vectors sent from one node to another."""
-        text = f"{self.messages_per_round:.6g} a round, {self.messages_per_node_and_round:.4g} per node and round"
+        """Number of parameter vectors sent from one node to another."""
+        text = f"{self.messages_per_round:.6g} per round, {self.messages_per_node_and_round:.4g} per node per round"
         if self.messages_to_shrink is None:
             return text
-        return f"{text}; {self.messages_to_shrink:.6g} from the busiest node until errors have shrunk {FACTOR}x"
+        return f"{text}; the busiest node sends {self.messages_to_shrink:.6g} to reduce the error {FACTOR}-fold"
 
     @property
     @figure(
@@ -183,12 +191,12 @@ class Costs(Rates):
         Column("seconds_to_shrink", "1000x in s", "s to consensus", "prediction.consensus.seconds"),
     )
     def _seconds_text(self) -> str | None:
-        """Predicted from the links of the network, for exchanges alone: a round, and until errors have shrunk 1000x."""
+        """Communication time predicted from the network's links: per round, and to reduce the error 1000-fold."""
         if self.prediction is None:
             return None
         until = self.prediction.consensus.seconds
-        more = "" if until is None else f", {until:.4g} until errors have shrunk {FACTOR}x"
-        return f"{self.prediction.round.seconds:.4g} a round{more}"
+        more = "" if until is None else f", {until:.4g} to reduce the error {FACTOR}-fold"
+        return f"{self.prediction.round.seconds:.4g} per round{more}"
 
     @cached_property
     @figure(
@@ -197,10 +205,10 @@ class Costs(Rates):
         Column("transient_non_iid", "non-i.i.d.", r"$T_\mathrm{non-iid}$", "transient.non_iid"),
     )
     def transient(self) -> Transient | None:
-        """Iterations of decentralized SGD after which the topology no longer slows it down.
+        """Number of iterations of decentralized SGD after which the topology no longer slows convergence.
 
-        This is a bound for given constants, 1 by default, and no forecast. It is looser where it takes several rounds
-        at once (τ > 1): compare such schedules only with each other.
+        This is a theoretical bound with given constants (1 by default), not a prediction. The bound is looser for
+        schedules that are analysed over several rounds (τ > 1), so compare such schedules only with each other.
         """
         if self.kind == "pairwise" or self.mixing_time is None:
             return None  # the bound is about rounds, of which the events of pairwise averaging are none
@@ -220,8 +228,8 @@ class Costs(Rates):
     @property
     @figure("Fiedler value")
     def _fiedler_text(self) -> str | None:
-        """Second smallest eigenvalue of the Laplacian of all rounds' graph: the larger, the better it is connected."""
-        union = "" if self.period == 1 else " (all rounds together)"
+        """Second smallest Laplacian eigenvalue of the union of all rounds' graphs. Larger means better connected."""
+        union = "" if self.period == 1 else " (union of all rounds)"
         return None if self.fiedler_value is None else f"{self.fiedler_value:.4g}{union}"
 
     @cached_property
@@ -238,7 +246,7 @@ class Costs(Rates):
     @cached_property
     @figure("resistance", say=lambda found: found.sentence)
     def resistance(self) -> Resistances | None:
-        """Effective resistance between the two ends of an edge where each edge is a unit resistor: 1 for a bridge."""
+        """Effective resistance between the two ends of an edge, with every edge a unit resistor. A bridge has 1."""
         if not self._one_graph:
             return None
         nodes, edges, _ = natural_rates(self._rule)
@@ -247,5 +255,5 @@ class Costs(Rates):
     @cached_property
     @figure("A2CiD2")
     def acid(self) -> AcidConstants | None:
-        """Constants chi1 and chi2 of the graph, and the parameters of the asynchronous A²CiD² that follow from them."""
+        """The graph's constants chi1 and chi2, and the resulting parameters of the asynchronous algorithm A²CiD²."""
         return self._attempt("the constants of A2CiD2", acid_constants_of, self._rule) if self._one_graph else None

@@ -95,7 +95,7 @@ class Rates:
         plain = r.copies == 1 and r.doubly_stochastic is True
         vars(r).update(_plain=plain, _averages=plain or (r.copies == 2 and averages(rule)))
         if not r._averages and r.mixing != "push-pull":
-            r._note("some row or column does not sum to 1: rates of plain averaging do not apply")
+            r._note("a row or column does not sum to 1, so the convergence rates of plain averaging do not apply")
         return r
 
     def _note(self, text: str) -> None:
@@ -130,9 +130,9 @@ class Rates:
     @property
     @figure("weights", Column("symmetric", "symmetric", "symmetric", last=True))
     def _weights_text(self) -> str:
-        """W[i, j] is the weight of what node i receives from node j. Symmetric: W[i, j] = W[j, i].
+        """W[i, j] is the weight that node i gives to the value from node j. Symmetric means W[i, j] = W[j, i].
 
-        Doubly stochastic: all rows and columns of W sum to one, so that the average of the nodes never changes.
+        Doubly stochastic means that all rows and columns of W sum to one, so mixing preserves the average of the nodes.
         """
         sums = self.doubly_stochastic if self.mixing == "doubly-stochastic" else True
         facts = {self.mixing.replace("-stochastic", " stochastic"): sums, "nonnegative": self.nonnegative}
@@ -142,13 +142,13 @@ class Rates:
     @property
     @figure("copies")
     def _copies_text(self) -> str | None:
-        """Number of states that every node keeps and mixes; the first is the result."""
-        return f"{self.copies} states a node" if self.copies > 1 else None
+        """Number of state vectors that every node keeps and mixes. The first one holds the result."""
+        return f"{self.copies} states per node" if self.copies > 1 else None
 
     @cached_property
     def _flows(self) -> list[Traffic]:
         if self._random:
-            self._note(f"peers and messages are those of rounds 0 to {DRAWN - 1}")
+            self._note(f"peers and messages are counted in rounds 0 to {DRAWN - 1}")
         return [self._rule.traffic(t) for t in range(self.period or DRAWN)]
 
     @cached_property
@@ -162,7 +162,7 @@ class Rates:
         return _degrees([flow.out_degree for flow in self._flows])
 
     @property
-    @figure("peers of a node", Column("max_degree", "degree", "degree", "out_degree.max"))
+    @figure("peers per node", Column("max_degree", "degree", "degree", "out_degree.max"))
     def _peers_text(self) -> str:
         """Largest in-degree and out-degree in a round, without self-loops."""
         return f"at most {_most(self.in_degree)} in, {_most(self.out_degree)} out"
@@ -203,7 +203,9 @@ class Rates:
         """SLEM and beta with their bounds."""
         found = self._spectra[0] if len(self._cycle) == 1 else None
         if found is not None and found.slem is None:
-            self._note("the matrix is not normal: its eigenvalues cannot be computed reliably, so no SLEM")
+            self._note(
+                "the SLEM is not reported: the matrix is not normal, so its eigenvalues cannot be computed reliably"
+            )
         return found
 
     @cached_property
@@ -221,9 +223,10 @@ class Rates:
     @property
     @figure("spectral gap", Column("gap_per_round", "gap/round", "gap"))
     def _gap_text(self) -> str | None:
-        """1 - SLEM. The SLEM is the second largest eigenvalue modulus of W, the factor per round after many rounds.
+        """1 - SLEM, where the SLEM is the second largest eigenvalue modulus of W.
 
-        beta = ||W - J|| is the factor on the worst disagreement in one round. They are equal for normal W.
+        The SLEM is the asymptotic factor by which each round multiplies the consensus error, and beta = ||W - J|| is
+        the worst-case factor of a single round. The two are equal if W is normal.
         """
         if self.slem is None or self.beta is None:
             return None
@@ -232,7 +235,7 @@ class Rates:
     @property
     @figure("beta")
     def _beta_text(self) -> str | None:
-        """||W - J||, the factor on the worst disagreement in one round."""
+        """||W - J||, the worst-case factor by which one round multiplies the consensus error."""
         if self.beta is None or self.slem is not None:
             return None
         return f"{factor(self.beta)} (not normal: no reliable SLEM)"
@@ -243,7 +246,7 @@ class Rates:
         return tuple(map(_round_report, self._flows, self._spectra, map(self._rule.messages, range(self.period or 0))))
 
     @property
-    @figure("beta of the rounds")
+    @figure("beta of each round")
     def _betas_text(self) -> str | None:
         """||W - J|| of each round of a period."""
         values = [factor(each.beta) for each in self.rounds if each.beta is not None]
@@ -257,7 +260,7 @@ class Rates:
     @property
     @figure("optimal weights")
     def _certificate(self) -> Optimality | None:
-        """What the certificate in the file proves about its weights, checked anew."""
+        """What the certificate in the file proves about the weights. The certificate is verified again here."""
         return self.optimality
 
     @property
@@ -276,7 +279,7 @@ class Rates:
         if found is None and self._cycle and self._plain:
             found = run_contraction(self._cycle)
             if found is None:
-                self._note("the contraction of the period is not known: its norm takes too long")
+                self._note("the contraction of the period is not known: computing its norm would take too long")
         return found
 
     @cached_property
@@ -302,9 +305,9 @@ class Rates:
     @property
     @figure("contraction", Column("contraction", "contraction", "contraction"))
     def _contraction_text(self) -> str | None:
-        """Factor by which the worst disagreement shrinks: 0 is the exact average, 1 no progress.
+        """Worst-case factor by which the consensus error is multiplied: 0 means exact averaging, 1 means no progress.
 
-        It is the norm ||W(τ-1) ... W(0) - J|| of a period, and its τ-th root per round.
+        Per period, it is the norm ||W(τ-1) ... W(0) - J||. Per round, it is the τ-th root of that norm.
         """
         if self.period is None or self.contraction is None or self.contraction_per_round is None:
             return None
@@ -314,7 +317,10 @@ class Rates:
     @cached_property
     @figure("expected contraction")
     def expectation(self) -> Expectation | None:
-        """Largest eigenvalue of E[WᵀW] - J: a random round shrinks the expected squared disagreement at least so."""
+        """Largest eigenvalue of E[WᵀW] - J.
+
+        A random round multiplies the expected squared consensus error by at most this factor.
+        """
         found = expectation_or_reason(self._rule) if self._random else None
         if isinstance(found, str):
             self._note(f"the expected contraction {found}")
@@ -343,10 +349,10 @@ class Rates:
     @property
     @figure("exact averaging", Column("exact_averaging", "exact", "exact", "_exactness"))
     def _exact_text(self) -> str | None:
-        """Whether the product of the rounds of one period is J, the matrix of all 1/n.
+        """Whether the product of the rounds of one period is J, the matrix whose entries are all 1/n.
 
-        Then every node holds the exact average after each period. Proved means in exact arithmetic; a refutation names
-        an entry.
+        If so, every node holds the exact average after each period. "Proved" means verified in exact arithmetic. If the
+        product is not J, the report names an entry that differs.
         """
         if (proof := self.exact_averaging) is None:
             return None
@@ -362,30 +368,30 @@ class Rates:
         return None if proof is None else proof.status
 
     @cached_property
-    @figure("started elsewhere")
+    @figure("from any start round")
     def windows(self) -> Windows | None:
-        """What as many rounds as a period do if they begin at another round than the first."""
+        """How well the schedule averages if it starts at any round of the period, not only at round 0."""
         if len(self._cycle) < 2 or self.exact_averaging is None:
             return None
-        return self._attempt("the worst start", worst_window, self._cycle, copies=self.copies)
+        return self._attempt("the worst start round", worst_window, self._cycle, copies=self.copies)
 
     @cached_property
     @figure("push-pull")
     def push_pull(self) -> PushPullProof | None:
-        """After how many rounds parameters are exact on their way down a tree (pull), and gradients up (push)."""
+        """Rounds until parameters have spread down the tree (pull) and gradients are summed at its root (push)."""
         return prove_push_pull(self._cycle) if self._cycle and self.mixing == "push-pull" else None
 
     @cached_property
     @figure(
-        "push-sum weights", say=lambda ends: "{:.4g} to {:.4g} in the end (n times the Perron vector)".format(*ends)
+        "push-sum weights", say=lambda ends: "{:.4g} to {:.4g} in the limit (n times the Perron vector)".format(*ends)
     )
     def perron(self) -> tuple[float, float] | None:
-        """Range of the weights that push-sum divides by in the end; they differ where rows of W do not sum to one."""
+        """Range of the limiting weights that push-sum divides by. They differ if the rows of W do not sum to one."""
         if self.mixing != "column-stochastic" or len(self._cycle) != 1 or not self.nonnegative:
             return None
         (W,) = self._cycle
         if not (W.weight[W.target == W.source] > 0).any():
-            self._note("no node has a self-loop, so the weights of push-sum may not converge")
+            self._note("no node has a self-loop, so the push-sum weights may not converge")
             return None
         weights = self._attempt("the Perron vector", perron_vector, W)
         return None if weights is None else (float(self.nodes * weights.min()), float(self.nodes * weights.max()))

@@ -189,7 +189,7 @@ class Report(Costs):
 
 def verdict(r: Report) -> str:
     """Say in a sentence or two how well a schedule averages, and at what price."""
-    return f"{_quality(r)} A node sends to at most {count(r.out_degree.max, 'other')} a round."
+    return f"{_quality(r)} Each node sends to at most {count(r.out_degree.max, 'peer')} per round."
 
 
 def _quality(r: Report) -> str:
@@ -198,21 +198,23 @@ def _quality(r: Report) -> str:
         return f"Exact up to rounding: after {count(proof.period, 'round')} every node holds the average."
     proved = proof.period if proof is not None and proof.status == "proved" else None
     if (rounds := r.exact_after or proved) is not None:
-        return f"Exact: after {count(rounds, 'round')} every node holds the average, proved."
+        return f"Exact: every node provably holds the average after {count(rounds, 'round')}."
     if r.push_pull is not None:
         return f"For push-pull methods: {r.push_pull.sentence()}."
     if r.period is not None and r.contraction_per_round is not None:
-        rate = f"Not exact: disagreement shrinks by the factor {r.contraction_per_round:.4g} a round"
+        rate = f"Not exact: the consensus error is multiplied by {r.contraction_per_round:.4g} per round"
         worst = r.worst_case_rounds
-        return rate + (f", 1000 times in {count(worst, 'round')} at worst." if worst is not None else ".")
+        return rate + (
+            f", and drops 1000-fold within {count(worst, 'round')} in the worst case." if worst is not None else "."
+        )
     if r.expected_contraction is not None:
         return (
-            "Rounds are random: the expected squared disagreement shrinks at least by the factor "
-            f"{r.expected_contraction:.4g} a round."
+            "Rounds are random: each round multiplies the expected squared consensus error by at most "
+            f"{r.expected_contraction:.4g}."
         )
     if r.period is None:
         return "Rounds are random."
-    return "Rates of plain averaging do not apply to these weights."
+    return "The convergence rates of plain averaging do not apply to these weights."
 
 
 def key_figures(r: Report) -> dict[str, str]:

@@ -75,7 +75,10 @@ def effective_resistances(graph: sparse.csr_array) -> Resistances:
         green = np.fft.ifftn(inverse.reshape(shape)).real.ravel()
         return exact(2 * float((green[0] - green[graph[[0]].indices]).max()), n * inverse.sum(), "Fourier")
     if n > MAX_DENSE:
-        text = f"largest effective resistance of an edge from {mean:.6g} to {alone.max():.6g}, as the graph is large"
+        text = (
+            f"largest effective resistance of an edge from {mean:.6g} to {alone.max():.6g}, bounds only, because the "
+            "graph is large"
+        )
         return Resistances((mean, float(alone.max())), mean, None, "bounds", text)
     # The inverse without node 0, of which LAPACK gives the lower half.
     factor, failed = lapack.dpotrf(laplacian_of(graph)[1:, 1:].toarray(), lower=True)
@@ -137,14 +140,14 @@ class AcidConstants:
         Examples
         --------
         >>> acid_constants(3, [(0, 1), (1, 2)], [1, 1]).sentence()
-        'chi1 1, chi2 0.5: eta 0.707107, alpha 1/2, alpha~ 0.707107; promised to be 1.414 times faster at averaging'
+        'chi1 1, chi2 0.5: eta 0.707107, alpha 1/2, alpha~ 0.707107; averaging is 1.414 times faster in theory'
         """
         text = f"chi1 {self.chi1:.6g}, chi2 {self.chi2:.6g}"
         if not self.exact:
-            text += f" (at most; at least {self.chi2_bounds[0]:.6g})"
-        gain = f"promised to be {self.acceleration:.4g} times faster at averaging"
+            text += f" (an upper bound; the lower bound is {self.chi2_bounds[0]:.6g})"
+        gain = f"averaging is {self.acceleration:.4g} times faster in theory"
         if self.acceleration > TRAINING_GAIN:
-            gain += f" alone, in training about {TRAINING_GAIN} times"
+            gain += f", training about {TRAINING_GAIN} times"
         return f"{text}: eta {self.eta:.6g}, alpha 1/2, alpha~ {self.alpha_tilde:.6g}; {gain}"
 
 
@@ -241,12 +244,14 @@ def natural_rates(
     ([[0, 1], [1, 2]], [0.75, 0.75])
     """
     if rate is not None and not 0 < rate < np.inf:
-        raise InputError(f"rate must be a positive number, the averagings of a node for each gradient, got {rate!r}")
+        raise InputError(
+            f"rate (the averaging events of a node per gradient step) must be a positive number, got {rate!r}"
+        )
     if isinstance(source, nx.Graph):
         if source.is_directed() or source.is_multigraph():
             raise GraphError(
-                f"the constants of A²CiD² need an undirected simple graph, this one is a {type(source).__name__}; "
-                "nx.Graph(graph) makes one"
+                "the constants of A²CiD² need an undirected simple graph, but this one is a "
+                f"{type(source).__name__}; nx.Graph(graph) converts it"
             )
         if len(source) < 2:
             raise InputError(f"the constants of A²CiD² need at least 2 nodes, got {len(source)}")
@@ -258,10 +263,10 @@ def natural_rates(
     kind = Cyclic([source]) if isinstance(source, MixingMatrix) else getattr(source, "rule", source)
     if isinstance(kind, Pairwise):
         if rate is not None:
-            raise InputError("a pairwise schedule has rates of its own; leave the rate out")
+            raise InputError("a pairwise schedule has its own rates; omit the rate")
         return kind.nodes, kind.edges, _floats(kind.rates)
     if not isinstance(kind, Kind) or kind.copies > 1 or kind.mixing != "doubly-stochastic":
-        raise InputError("the constants of A²CiD² need a graph, or rounds that average one value a node")
+        raise InputError("the constants of A²CiD² need a graph, or rounds that average one value per node")
     edges, weights = _edge_use(kind)
     return kind.nodes, edges, weights * (kind.nodes * (rate or 1.0) / 2 / weights.sum())
 
@@ -271,13 +276,13 @@ def _edge_use(kind: Kind) -> tuple[IntArray, FloatArray]:
     if isinstance(kind, Matchings):
         return kind.edges[kind.chances > 0], kind.chances[kind.chances > 0]
     if not isinstance(kind, Cyclic | Sampled):
-        raise InputError(f"a {kind.name} schedule has too many possible rounds to list; take its graph instead")
+        raise InputError(f"a {kind.name} schedule has too many possible rounds to list; use its graph instead")
     shares = kind.probabilities if isinstance(kind, Sampled) else [1] * kind.period
     matrix: Any = sum(float(share) * W.to_csr() for share, W in zip(shares, kind.rounds, strict=True))
     both = sparse.coo_array(sparse.triu(matrix + matrix.T, 1))
     both.eliminate_zeros()
     if (both.data < 0).any():
-        raise InputError("an edge has a negative weight, but the rate of an averaging is positive")
+        raise InputError("an edge has a negative weight, but averaging rates must be positive")
     return np.stack(both.coords, axis=1).astype(np.int64), np.asarray(both.data, dtype=np.float64)
 
 

@@ -112,8 +112,8 @@ class AveragingProof:
 def contraction_words(contraction: float) -> str:
     """Say what a period does to errors at worst; a growing error must not read like a success."""
     if contraction > 1 + 1e-9:
-        return f"the period can multiply errors by {contraction:.4g}, so the values diverge"
-    return f"the period contracts errors to {factor(contraction)}"
+        return f"a period can multiply the error by {contraction:.4g}, so the values diverge"
+    return f"each period multiplies the error by at most {factor(contraction)}"
 
 
 def prove_exact_averaging(

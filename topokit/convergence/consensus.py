@@ -189,7 +189,7 @@ def _modes(period: Rounds, X: FloatArray) -> tuple[FloatArray, FloatArray] | Non
 
 def _require_factor(factor: float) -> None:
     if not factor > 1:
-        raise InputError(f"the factor by which to shrink must be above 1, got {factor}")
+        raise InputError(f"the error reduction factor must be above 1, got {factor}")
 
 
 def _require_sums(rounds: Rounds) -> None:

@@ -48,8 +48,8 @@ class Expectation:
 
     def sentence(self) -> str:
         """Say the value and where it comes from."""
-        how = "by a closed form" if self.method == "closed form" else "by enumeration"
-        return f"a round shrinks the expected squared distance from the mean to {self.value:.6g} of it or less, {how}"
+        how = "in closed form" if self.method == "closed form" else "by enumeration"
+        return f"each round multiplies the expected squared consensus error by at most {self.value:.6g}, computed {how}"
 
 
 def expected_contraction(kind: Kind) -> Expectation | None:
@@ -61,11 +61,11 @@ def expected_contraction(kind: Kind) -> Expectation | None:
 def expectation_or_reason(kind: Kind) -> Expectation | str:
     """Compute the expected contraction, or say why there is none, as the rest of a sentence."""
     if isinstance(kind, Cyclic):
-        return "is not defined: nothing is random, and the norm of the period says what rounds do"
+        return "is not defined: the rounds are not random; use the contraction of the period instead"
     if isinstance(kind, Teleport):
-        return "is not defined: values travel with the tokens, which mix by the fixed rounds of their team"
+        return "is not defined: the models move between nodes, and mix with the fixed rounds of their team"
     if kind.mixing != "doubly-stochastic" or kind.copies != 1:
-        return f"is not defined: its rounds are {kind.mixing}, and the mean moves"
+        return f"is not defined: its rounds are {kind.mixing}, so they do not preserve the mean"
     if (squares := expected_squares(kind)) is not None:
         return Expectation(float(squares.max()), "enumeration")
     if isinstance(kind, Drawn):

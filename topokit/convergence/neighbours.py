@@ -66,14 +66,14 @@ class EffectiveNeighbours:
         Examples
         --------
         >>> EffectiveNeighbours(13.0647, 0.99, "Fourier").sentence()
-        'noise of the last 100 rounds averages out as over 13.06 nodes (by Fourier transform)'
+        'noise from the last 100 rounds is effectively averaged over 13.06 nodes (by Fourier transform)'
         """
         longer = {"closed form": "a closed form", "Fourier": "Fourier transform", "Lyapunov": "the Lyapunov equation"}
         rounds = f"the last {1 / (1 - self.decay):.4g} rounds" if self.decay else "one round"
         how = longer.get(self.method, self.method)
         if self.interval is not None:
             how += f"; {self.interval[0]:.4g} to {self.interval[1]:.4g} with confidence {self.confidence:g}"
-        return f"noise of {rounds} averages out as over {self.value:.4g} nodes (by {how})"
+        return f"noise from {rounds} is effectively averaged over {self.value:.4g} nodes (by {how})"
 
 
 def effective_neighbours(
@@ -119,11 +119,11 @@ def effective_neighbours(
     'closed form'
     """
     if not 0 <= decay < 1:
-        raise InputError(f"a decay is a number from 0 to below 1, got {decay}")
+        raise InputError(f"decay must be at least 0 and below 1, got {decay}")
     if probes < 2:
         raise InputError(f"an interval needs at least 2 probes, got {probes}")
     if not 0 < confidence < 1:
-        raise InputError(f"the confidence of an interval is between 0 and 1, got {confidence}")
+        raise InputError(f"confidence must be between 0 and 1, got {confidence}")
     kind = _kind(what)
     only = _symmetric_round(kind)
     if only is not None and kind.nodes > MAX_EXACT and squared_symbols([only]) is None:
@@ -161,7 +161,7 @@ def _kind(what: HasRule | Kind | MatrixLike) -> Kind:
     kind = rule if isinstance(rule, Kind) else Cyclic([rule])
     why = None
     if isinstance(kind, Teleport):
-        why = "values travel with the tokens; ask for Cyclic(team.rounds) of one of its teams"
+        why = "the models move between nodes; pass Cyclic(team.rounds) of one team instead"
     elif kind.copies != 1:
         why = "every node keeps two values, and only the first ones are averaged"
     elif kind.mixing not in ("doubly-stochastic", "row-stochastic"):
@@ -183,7 +183,7 @@ def _excess(kind: Kind, decay: float) -> tuple[Method, float]:
         return "closed form", (kind.nodes - 1) * factor.value / (1 - decay * factor.value)
     rounds = _expected_rounds(kind)
     if kind.nodes > (most := MAX_SIMULATED if rounds is None else MAX_EXACT):
-        raise ConvergenceError(f"for such rounds it is computed up to {most} nodes, these have {kind.nodes}")
+        raise ConvergenceError(f"for these rounds it is computed only up to {most} nodes, got {kind.nodes}")
     if (only := _symmetric_round(kind)) is not None:
         # The eigenvalue 1 of the constant vector goes, and leaves a 0 that adds nothing.
         values = np.linalg.eigvalsh(only.to_dense() - 1 / kind.nodes)
@@ -234,7 +234,7 @@ def _require_stationary(stationary: bool, decay: float) -> None:
     """Refuse rounds that enlarge differences faster than the decay shrinks them."""
     if not stationary:
         raise InputError(
-            f"the walk with decay {decay:g} has no stationary variance: the rounds enlarge differences between nodes"
+            f"the walk with decay {decay:g} has no stationary variance: the rounds amplify differences between nodes"
         )
 
 

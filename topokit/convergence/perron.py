@@ -35,7 +35,7 @@ def perron_vector(matrix: MatrixLike) -> FloatArray:
         pi = _factored(forward)
     if not (np.abs(forward @ pi - pi) < RESIDUAL * pi).all():
         raise ConvergenceError(
-            f"the Perron vector is not known: node {int(pi.argmin())} holds too little for double precision"
+            f"the Perron vector is not known: the entry of node {int(pi.argmin())} is too small for double precision"
         )
     return pi
 

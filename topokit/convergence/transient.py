@@ -125,8 +125,8 @@ def effective_mixing_time(source: HasRule | Kind | MixingMatrix, *, contraction:
             "topokit.topologies.active_nodes has its bound"
         )
     if kind.copies > 1 or kind.mixing != "doubly-stochastic":
-        what = f"{kind.copies} states a node" if kind.copies > 1 else f"{kind.mixing} rounds"
-        raise InputError(f"an effective mixing time needs doubly stochastic rounds and one state a node, not {what}")
+        what = f"{kind.copies} states per node" if kind.copies > 1 else f"{kind.mixing} rounds"
+        raise InputError(f"an effective mixing time needs doubly stochastic rounds and one state per node, not {what}")
     if contraction is not None and not 0 <= contraction < inf:
         raise InputError(f"a contraction must be a nonnegative number, got {contraction}")
     if not isinstance(kind, Cyclic):
@@ -190,7 +190,7 @@ def transient_iterations(
     if nodes < 1:
         raise InputError(f"the number of nodes must be at least 1, got {nodes}")
     if not h >= 1:
-        raise InputError(f"an effective mixing time is at least 1, got {h}")
+        raise InputError(f"an effective mixing time must be at least 1, got {h}")
     for name, value in (("smoothness", smoothness), ("initial_gap", initial_gap), ("noise", noise)):
         if not (value > 0 and isfinite(value)):
             raise InputError(f"{name} must be a positive number, got {value}")

@@ -49,7 +49,7 @@ def pattern_of(graph: sparse.sparray | sparse.spmatrix) -> sparse.csr_array:
     """Return a graph's adjacency matrix with sorted entries, ones where it is not 0."""
     entries: Any = graph
     if len(entries.shape) != 2 or entries.shape[0] != entries.shape[1]:
-        raise GraphError(f"an adjacency matrix is square, got shape {entries.shape}")
+        raise GraphError(f"an adjacency matrix must be square, got shape {entries.shape}")
     matrix: Any = sparse.csr_array(entries, copy=True)
     return sparse.csr_array(matrix != 0, dtype=np.int64)
 
@@ -62,7 +62,7 @@ def as_csr(matrix: MatrixLike) -> sparse.csr_array:
         entries: Any = matrix if sparse.issparse(matrix) else np.asarray(matrix)
         if entries.dtype.kind not in "buif" or entries.ndim != 2 or not entries.shape[0]:
             raise InputError(
-                f"a mixing matrix is a square array of real numbers, got shape {entries.shape} of {entries.dtype}"
+                f"a mixing matrix must be a square array of real numbers, got shape {entries.shape} of {entries.dtype}"
             )
         W = sparse.csr_array(entries, dtype=np.float64, copy=True)
         if W.shape[0] != W.shape[1] or not np.isfinite(W.data).all():

@@ -72,9 +72,11 @@ def read_graph(path: str | Path, *, directed: bool | None = None) -> Graph:
     """
     suffix = Path(Path(path).name.lower().removesuffix(".gz")).suffix
     if suffix not in READERS:
-        raise GraphError(f"{path}: the name of a graph file ends in {', '.join(READERS)}, not {suffix or 'nothing'!r}")
+        raise GraphError(
+            f"{path}: the name of a graph file must end in {', '.join(READERS)}, not {suffix or 'nothing'!r}"
+        )
     if directed is not None and READERS[suffix] is not _read_table:
-        raise GraphError(f"{path}: a {suffix} file says itself whether it is directed; leave the option out")
+        raise GraphError(f"{path}: a {suffix} file already specifies whether it is directed; omit the option")
     draft = _Draft(asked=directed, directed=bool(directed))
     try:
         data = read_bytes(path)
@@ -127,10 +129,10 @@ class _Draft:
     def add_matrix(self, matrix: Any, names: Sequence[Hashable] | None = None) -> None:
         """Add the edges of an adjacency matrix, dense or sparse."""
         if matrix.ndim != 2 or matrix.shape[0] != matrix.shape[1]:
-            raise GraphError(f"an adjacency matrix is square, this one has shape {matrix.shape}")
+            raise GraphError(f"an adjacency matrix must be square, got shape {matrix.shape}")
         SCHEDULE.check(matrix.shape[0])
         if matrix.dtype.kind not in "bifu":
-            raise GraphError(f"an adjacency matrix holds real numbers, this one {matrix.dtype}")
+            raise GraphError(f"an adjacency matrix must contain real numbers, got {matrix.dtype}")
         csr = sparse.csr_array(matrix).astype(np.float64)
         sources, targets, weights = sparse.find(csr)
         self.directed, weighted = bool((csr - csr.T).count_nonzero()), bool((weights != 1).any())
@@ -144,12 +146,12 @@ class _Draft:
     def finish(self) -> Graph:
         """Make the graph."""
         if not self.edges:
-            raise GraphError("there are no edges in it")
+            raise GraphError("the file contains no edges")
         names = self._typed_names()
         graph = self._graph(names)
         self._note_spellings(names.values())
         if what := " and ".join(sorted(self.measured)):
-            self.notes.append(f"the {what} of its edges went unused; --links takes latencies and bandwidths")
+            self.notes.append(f"the {what} of its edges was ignored; pass latencies and bandwidths with --links")
         result = relabel(graph)
         numbered = all(isinstance(name, int) for name in graph)
         called = [_name_of(graph.nodes[name]) for name in (sorted(graph) if numbered else graph)]
@@ -180,9 +182,12 @@ class _Draft:
         place = next((place for u, v, place, _ in self.edges if stray in (u, v)), "a node")
         if missing:
             raise GraphError(
-                f"{place}: {stray!r} is no node, where the others are numbers; complete or delete the edge"
+                f"{place}: {stray!r} looks like a missing value, because the other nodes are numbers; complete or "
+                "delete the edge"
             )
-        self.notes.append(f"{place}: {stray!r} is no number, unlike most nodes: all are read as names and renumbered")
+        self.notes.append(
+            f"{place}: {stray!r} is not a number, unlike most nodes: all nodes are read as names and renumbered"
+        )
 
     def _graph(self, names: Mapping[Hashable, Any]) -> Graph:
         """Add the nodes and edges to a graph; an edge that is given several times is one."""
@@ -202,14 +207,16 @@ class _Draft:
                 raise GraphError(f"{place}: the edge {one} - {other} was given with another weight before, in {before}")
             again.append(f"{one} - {other}" + (f", in {before} and {place}" if before != place else ""))
         if again:
-            self.notes.append(f"{count(len(again), 'edge')} given more than once, the first {again[0]}: taken as one")
+            self.notes.append(
+                f"{count(len(again), 'edge')} given more than once, the first {again[0]}: duplicates were merged"
+            )
         return graph
 
     def _note_spellings(self, names: Iterable[Any]) -> None:
         spelt: dict[str, str] = {}
         for name in names:
             if isinstance(name, str) and (other := spelt.setdefault(name.casefold(), name)) != name:
-                self.notes.append(f"{other} and {name} differ in case alone: taken as two nodes")
+                self.notes.append(f"{other} and {name} differ only in case: treated as two nodes")
 
 
 def _name_of(attributes: dict[str, Any]) -> str | None:
@@ -258,7 +265,7 @@ def _numbers(rows: list[Row]) -> FloatArray:
     for k, (line, (name, *cells)) in enumerate(rows):
         if len(cells) > len(rows) or not all(NUMBER.fullmatch(cell) for cell in cells if cell):
             raise GraphError(
-                f"line {line}: an adjacency matrix has {len(rows)} numbers beside {name}, not {', '.join(cells)}"
+                f"line {line}: an adjacency matrix must have {len(rows)} numbers beside {name}, not {', '.join(cells)}"
             )
         matrix[k, : len(cells)] = [_weight(cell, f"line {line}") if cell else 0 for cell in cells]
     return matrix
@@ -279,13 +286,18 @@ def _read_edges(draft: _Draft, table: Table) -> None:
             try:
                 named = dict(ast.literal_eval(text))
             except (ValueError, TypeError, SyntaxError, MemoryError, RecursionError):
-                raise GraphError(f"{place}: {text!r} are no attributes of an edge, such as {{'weight': 0.5}}") from None
+                raise GraphError(
+                    f"{place}: {text!r} cannot be read as edge attributes such as {{'weight': 0.5}}"
+                ) from None
         if kind is not None:
             directed = {"directed": True, "undirected": False}.get(kind.lower())
             if directed is None:
-                raise GraphError(f"{place}: the type of an edge is Directed or Undirected, not {kind!r}")
+                raise GraphError(f"{place}: the type of an edge must be Directed or Undirected, not {kind!r}")
             if draft.asked not in (None, directed):
-                raise GraphError(f"{place}: the edge is {kind!r}, unlike those before or what was asked for")
+                raise GraphError(
+                    f"{place}: the edge is {kind!r}, which conflicts with an earlier edge or with the requested "
+                    "direction"
+                )
             draft.asked = draft.directed = directed
         draft.add_edge(source, target, place, named)
 
@@ -297,7 +309,7 @@ def _columns(draft: _Draft, table: Table) -> tuple[int, list[str]]:
         ends = [next((name for name in names if name in known), "") for known in (SOURCE_NAMES, TARGET_NAMES)]
         if all(ends):
             if row:
-                draft.notes.append(f"what stands above the header in line {line} was left out")
+                draft.notes.append(f"the lines above the header in line {line} were skipped")
             names[names.index(ends[0])], names[names.index(ends[1])] = "source", "target"
             return row + 1, [name if names.index(name) == k else "" for k, name in enumerate(names)]
     return _unnamed_columns(draft, table)
@@ -310,17 +322,17 @@ def _unnamed_columns(draft: _Draft, table: Table) -> tuple[int, list[str]]:
     if nodes and len(cells) > 1 and nodes.isdisjoint(cells[:2]) and not any(map(NUMBER.fullmatch, cells)):
         if len(cells) > 2:
             raise GraphError(
-                f"line {line}: the columns are {', '.join(cells)}; call those of an edge's ends source and target"
+                f"line {line}: the columns are {', '.join(cells)}; name the two node columns source and target"
             )
         if tuple(cell.lower() for cell in cells) in HEADERS:
             return 1, ["source", "target"]
         draft.notes.append(
-            f"line {line}: if {' and '.join(cells)} are no nodes but a header, call them source and target"
+            f"line {line}: if {' and '.join(cells)} are column headers and not nodes, rename them to source and target"
         )
     if table.separator == "|":  # a relation between networks and its origin, as CAIDA writes them, are no weight
         return 0, ["source", "target"]
     if len(cells) > 3 and not cells[2].startswith("{"):
-        raise GraphError(f"line {line}: {len(cells)} columns without a header; an edge is source,target[,weight]")
+        raise GraphError(f"line {line}: {len(cells)} columns without a header; expected source,target[,weight]")
     return 0, ["source", "target", "weight"]
 
 
@@ -329,7 +341,9 @@ def _read_by_networkx(draft: _Draft, what: str, read: Callable[[], Graph]) -> No
         graph = read()
     except (nx.NetworkXError, LookupError, ValueError, TypeError, AttributeError, SyntaxError) as error:
         told = isinstance(error, (nx.NetworkXError, ValueError, SyntaxError)) and str(error)
-        reason = f"{error} is missing" if isinstance(error, KeyError) else told or "its parts are of other types"
+        reason = (
+            f"{error} is missing" if isinstance(error, KeyError) else told or "some of its fields have the wrong type"
+        )
         raise GraphError(f"it is not a {what} graph that can be used: {reason}") from None
     draft.directed = graph.is_directed()
     draft.nodes.update((node, dict(attributes)) for node, attributes in graph.nodes(data=True))
@@ -388,7 +402,7 @@ class _Pajek:
             weight = {}
             if not self.section.endswith("list"):
                 if not targets:
-                    raise GraphError(f"{place}: an edge joins two vertices, found {line.strip()!r}")
+                    raise GraphError(f"{place}: an edge must join two vertices, found {line.strip()!r}")
                 if targets[1:] and NUMBER.fullmatch(targets[1]):
                     weight = {"weight": targets[1]}
                 targets = targets[:1]
@@ -396,7 +410,7 @@ class _Pajek:
 
     def _declare(self, number: str, place: str) -> None:
         if not number.isdecimal() or len(number) > 30:
-            raise GraphError(f"{place}: *Vertices is followed by their number, as in *Vertices 4")
+            raise GraphError(f"{place}: *Vertices must be followed by the number of vertices, as in *Vertices 4")
         SCHEDULE.check(int(number))
         self.labels = {str(k): str(k) for k in range(1, int(number) + 1)}
 
@@ -426,11 +440,11 @@ def _read_json(draft: _Draft, data: bytes) -> None:
     document = read_json(as_text(data), finite=False)
     lists = [key for key in ("edges", "links") if isinstance(document, dict) and isinstance(document.get(key), list)]
     if not lists or not isinstance(document.get("nodes"), list):
-        raise GraphError("node-link data is an object with a list 'nodes' and a list 'edges'")
+        raise GraphError("node-link data must be an object with a list 'nodes' and a list 'edges'")
     if len(lists) > 1:
         raise GraphError("it has both 'edges' and 'links'; keep one")
     if not isinstance(directed := document.get("directed", False), bool):
-        raise GraphError(f"'directed' is true or false, not {directed!r}")
+        raise GraphError(f"'directed' must be true or false, not {directed!r}")
     counted = lists == ["links"] and document.get("graph") == []  # by old versions of networkx: links join positions
 
     def read() -> Graph:

@@ -95,8 +95,9 @@ def messages_of(
         raise GraphError("the graph has no nodes")
     if one_way and not directed:
         raise GraphError(
-            f"{rule} weights need an undirected graph, this one is directed{where}; balanced (doubly stochastic) and "
-            f"push-sum (column-stochastic) weights serve directed graphs, and {remedy} makes every edge an exchange"
+            f"{rule} weights need an undirected graph, but this one is directed{where}; balanced (doubly "
+            f"stochastic) and push-sum (column-stochastic) weights support directed graphs, and {remedy} makes "
+            "the graph undirected"
         )
     target = pattern.indices.astype(np.int64)
     source = np.arange(nodes).repeat(np.diff(pattern.indptr))

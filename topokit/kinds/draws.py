@@ -40,7 +40,7 @@ def check_seed(seed: Any) -> int:
     except TypeError:
         value = -1
     if isinstance(seed, bool) or not 0 <= value <= MAX_SEED:
-        raise InputError(f"the seed of a random schedule must be a whole number from 0 to 2^64 - 1: {seed!r}")
+        raise InputError(f"the seed of a random schedule must be an integer from 0 to 2^64 - 1: {seed!r}")
     return value
 
 
@@ -90,7 +90,7 @@ class Words:
         Words from floor(2^64 / bound) bound on are rejected; the first word below gives its remainder modulo bound.
         """
         if not 1 <= bound <= WORD:
-            raise InputError(f"a whole number is drawn below a bound from 1 to 2^64, got {bound}")
+            raise InputError(f"the bound of a random integer must be from 1 to 2^64, got {bound}")
         limit = WORD - WORD % bound
         word = self.word()
         while word >= limit:
@@ -120,7 +120,7 @@ class Words:
         """
         wanted = count if first is None else first
         if not 0 <= wanted <= count:
-            raise InputError(f"an order of {count} has 0 to {count} places, got {wanted}")
+            raise InputError(f"a permutation of {count} items has 0 to {count} positions, got {wanted}")
         # Only places that were swapped are kept, so that a few of a million cost a few.
         moved: dict[int, int] = {}
         drawn = []

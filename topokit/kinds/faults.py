@@ -121,5 +121,5 @@ def check_connected(rounds: Sequence[MixingMatrix], copies: int = 1) -> None:
     try:
         require_connected(sends)
     except GraphError as error:
-        over = "" if len(rounds) == 1 else f", in none of {len(rounds)} rounds"
+        over = "" if len(rounds) == 1 else f" in any of the {len(rounds)} rounds"
         raise ScheduleError(f"{error}{over}") from None

@@ -176,7 +176,7 @@ def one_each(**lists: Sequence[Any]) -> None:
     lengths = {len(values) for values in lists.values()}
     if len(lengths) > 1 or 0 in lengths:
         found = " and ".join(f"{len(values)} {name}" for name, values in lists.items())
-        raise ScheduleError(f"there are {found}; expected one each, and one at least")
+        raise ScheduleError(f"there are {found}; expected equally many, and at least one")
 
 
 def number_content(value: Number) -> str | float:

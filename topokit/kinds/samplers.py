@@ -72,7 +72,7 @@ def decimal(value: Any) -> Fraction:
 
 def _whole(name: str, value: Any, low: int, high: int, nodes: int) -> None:
     if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high:
-        wanted = f"{low}" if low == high else f"a whole number from {low} to {high}"
+        wanted = f"{low}" if low == high else f"an integer from {low} to {high}"
         raise ScheduleError(f"{name} is {found_value(value)}; expected {wanted}, for {nodes} nodes")
 
 
@@ -98,9 +98,7 @@ def _check_shift(nodes: int, eta: Any, shifts: Any) -> None:
     if shifts is None:
         return
     if not isinstance(shifts, list) or not shifts:
-        raise ScheduleError(
-            f"shifts is {found_value(shifts)}; expected a list of whole numbers, or none for all shifts"
-        )
+        raise ScheduleError(f"shifts is {found_value(shifts)}; expected a list of integers, or none for all shifts")
     for k, shift in enumerate(shifts):
         _whole(f"shifts[{k}]", shift, 1, nodes - 1, nodes)
 

@@ -185,5 +185,5 @@ class Drawn(Kind):
         common = gcd(self.nodes, *(self.parameters.get("shifts") or [1]))
         if common > 1:
             raise ScheduleError(
-                f"the graph is disconnected: the shifts join only nodes that are multiples of {common} apart"
+                f"the graph is disconnected: the shifts join only nodes that are a multiple of {common} apart"
             )

@@ -95,7 +95,7 @@ class LearnedGraph:
             return f"{text}; no {rival} is better ({self.bound_name})"
         if self.bound_name != "trivial":
             side = "above" if self.objective == "fiedler" else "below"
-            text += f"; no {rival} goes {side} {self.bound:.6g} ({self.bound_name})"
+            text += f"; no {rival} has a value {side} {self.bound:.6g} ({self.bound_name})"
         return text + ENDINGS.get(self.stopped, "")
 
     def provenance(self) -> dict[str, Any]:
@@ -172,7 +172,7 @@ def learn(
     (0.428571, 'bound')
     """
     if not isinstance(limits, Limits):
-        raise InputError(f"limits are topokit.learned.Limits, such as Limits(16, max_degree=4); got {limits!r}")
+        raise InputError(f"limits must be a topokit.learned.Limits, such as Limits(16, max_degree=4); got {limits!r}")
     kind = objective_of(objective)
     for what, given in (("workers", workers), ("searches", searches)):
         if given is not None and given < 1:
@@ -185,14 +185,14 @@ def learn(
     if limits.nodes > MOST:
         if not symmetric or not kind.fixed:
             raise InputError(
-                f"above {MOST:,} nodes only regular graphs with symmetry are searched, by the ends of their spectra: "
-                f"give one limit on all degrees (times the nodes an even number), and no optimal weights"
+                f"above {MOST:,} nodes, only regular graphs with symmetry can be searched: set one degree limit "
+                "for all nodes (degree times nodes must be even), and do not use optimal weights as the objective"
             )
         number = 1
     bound = lower_bound(kind, limits, time_limit or math.inf)
     at_most = bound.cost + 2e-6 * max(1e-3, abs(bound.cost))  # relative: how near to a bound counts as meeting it
     of_degree = "regular " if limits.regular else ""
-    limit = "" if bound.name == "trivial" else f", no {of_degree}graph beyond {kind.value(bound.cost):.6g}"
+    limit = "" if bound.name == "trivial" else f", no {of_degree}graph is better than {kind.value(bound.cost):.6g}"
 
     def report(found: Found) -> None:
         value, seconds = kind.value(found.cost), time.monotonic() - begin

@@ -69,7 +69,7 @@ class Limits:
             if value is not None and int(_whole(value, what, ())) < 1:
                 raise InputError(f"{what} must be at least 1, got {value}")
         if self.hosts is None and self.host_edges is not None:
-            raise InputError("host_edges needs the host of each node: give hosts too")
+            raise InputError("host_edges needs the host of each node: pass hosts too")
         if self.degrees.min() < 1:
             node = int(self.degrees.argmin())
             raise InputError(f"max_degree of node {node} is {self.degrees[node]}; expected at least 1")
@@ -183,22 +183,22 @@ class Limits:
         ends = int(np.minimum(self.degrees, self.partners).sum())
         if ends < 2 * (n - 1):
             raise GraphError(
-                f"the limits on degrees leave {ends // 2} edges for {n} nodes, and to connect them takes {n - 1}: "
-                f"raise max_degree"
+                f"the degree limits allow only {ends // 2} edges, but connecting {n} nodes takes {n - 1}: raise "
+                "max_degree"
             )
         if self.fewest_edges > self.most_edges:
             raise GraphError(
-                f"min_edges asks for {self.fewest_edges} edges, but the other limits leave {self.most_edges} at most"
+                f"min_edges asks for {self.fewest_edges} edges, but the other limits allow at most {self.most_edges}"
             )
         if self.host_of is None or (used := np.unique(self.host_of)).size == 1:
             return
         most = self.leaving[used]
         if most.min() < 1:
-            raise GraphError(f"no edge may leave host {used[most.argmin()]}, so that it stays alone: raise host_edges")
+            raise GraphError(f"no edge may leave host {used[most.argmin()]}, so it is isolated: raise host_edges")
         if most.sum() < 2 * (used.size - 1):
             raise GraphError(
-                f"host_edges leaves {int(most.sum()) // 2} edges between {used.size} hosts, and to connect them takes "
-                f"{used.size - 1}: raise host_edges"
+                f"host_edges allows only {int(most.sum()) // 2} edges between {used.size} hosts, but connecting "
+                f"them takes {used.size - 1}: raise host_edges"
             )
 
     def relaxed(self) -> list[tuple[str, Limits]]:
@@ -217,7 +217,7 @@ class Limits:
         """Say which limit the edges, shape (m, 2), break; None if they keep all and are connected and simple."""
         n, (u, v) = self.nodes, edges.T
         if (u == v).any() or len(np.unique(np.sort(edges, axis=1), axis=0)) < len(edges):
-            return "the graph has a self-loop or an edge twice"
+            return "the graph has a self-loop or a duplicate edge"
         if other := reached_from(adjacency_of_edges(n, edges), 0).argmin():
             return f"the graph is not connected: no path joins nodes 0 and {other}"
         degree = np.bincount(edges.ravel(), minlength=n)
@@ -225,7 +225,7 @@ class Limits:
             node = int((degree - self.degrees).argmax())
             return f"node {node} has {degree[node]} neighbours, at most {self.degrees[node]} are allowed"
         if not self.fewest_edges <= len(edges) <= self.most_edges:
-            return f"the graph has {len(edges)} edges, allowed are {self.fewest_edges} to {self.most_edges}"
+            return f"the graph has {len(edges)} edges; the limits allow {self.fewest_edges} to {self.most_edges}"
         if self.allowed is not None and not self.pairs[u, v].all():
             i, j = edges[~self.pairs[u, v]][0]
             return f"nodes {i} and {j} are joined, which is not allowed"
@@ -251,14 +251,14 @@ def _array(given: Any, what: str) -> NDArray[Any]:
     try:
         return np.asarray(given)
     except ValueError as error:
-        raise InputError(f"{what} is no array: its rows differ in length") from error
+        raise InputError(f"{what} is not an array: its rows differ in length") from error
 
 
 def _whole(given: Any, what: str, shape: tuple[int, ...] | None = None) -> IntArray:
     """Return whole numbers, and refuse all else: 2.5 neighbours are not 2."""
     array = _array(given, what)
     if array.dtype.kind not in "iu" or shape not in (None, array.shape):
-        raise InputError(f"{what} must be {'a whole number' if shape == () else 'whole numbers'}, got {given!r}")
+        raise InputError(f"{what} must be {'an integer' if shape == () else 'integers'}, got {given!r}")
     return array.astype(np.int64)
 
 

@@ -79,7 +79,7 @@ SPECTRAL = {
             "laplacian", "SLEM with Laplacian weights, the best constant", lambda low, high: (high - low) / (high + low)
         ),
         Objective("metropolis-hastings", "SLEM with Metropolis-Hastings weights", _slem, "metropolis-hastings"),
-        Objective("fiedler", "Fiedler value, to be as large as can be", lambda low, high: -low),
+        Objective("fiedler", "Fiedler value (maximised)", lambda low, high: -low),
         Objective(
             "eigenratio",
             "largest eigenvalue of the Laplacian over the Fiedler value",

@@ -53,8 +53,8 @@ class NetworkGraph:
     def sentence(self) -> str:
         """Say it in a line."""
         return (
-            f"{self.seconds:.4g} s to shrink errors {FACTOR} times: {self.seconds / self.round_seconds:.4g} rounds of "
-            f"{self.round_seconds:.4g} s on {len(self.graph.edges)} edges, SLEM {self.slem:.6g} "
+            f"{self.seconds:.4g} s to reduce the error {FACTOR}-fold: {self.seconds / self.round_seconds:.4g} "
+            f"rounds of {self.round_seconds:.4g} s on {len(self.graph.edges)} edges, SLEM {self.slem:.6g} "
             f"({self.weights} weights)"
         )
 
@@ -114,12 +114,12 @@ def learn_on_network(
     own = Limits(network.nodes) if limits is None else limits
     require_nodes(own.nodes, network)
     if own.host_of is not None and own.host_edges is not None and not np.array_equal(own.host_of, network.host_of):
-        raise InputError("the limits put nodes on other hosts than the network: leave hosts and host_edges out")
+        raise InputError("the limits assign nodes to other hosts than the network does: omit hosts and host_edges")
     alone = exchange_seconds(network, size)
     levels = list(_levels(network, alone, size, own))
     if not levels:
         replace(own, allowed=own.pairs & np.isfinite(alone)).require()
-        raise GraphError("no connected graph meets the limits on any round: relax them")
+        raise GraphError("no connected graph meets the limits on this network: relax them")
     with search.running(network.nodes):
         for k, level in enumerate(levels):
             share = None if search.time_left is None else search.time_left / (len(levels) - k)
@@ -129,7 +129,7 @@ def learn_on_network(
                 continue
             found = _weighed(graph, network, size, own)
             search.offer(found, found.seconds)
-            search.say(f"one graph: {search.cost:.4g} s until errors shrank 1000 times")
+            search.say(f"static graph: {search.cost:.4g} s to reduce the error 1000-fold")
             if graph.stopped == "interrupt":
                 raise KeyboardInterrupt
             if search.timed_out:

@@ -23,8 +23,8 @@ def random_start(limits: Limits, rng: np.random.Generator) -> State:
     culprits = [name for name, other in limits.relaxed() if _attempt(other, rng) is not None]
     named = " or ".join(culprits) or "several limits at once"
     raise GraphError(
-        f"no connected graph of {limits.nodes} nodes was found within the limits ({TRIES} attempts); without "
-        f"{named} there is one: relax {'that' if len(culprits) == 1 else 'one of them' if culprits else 'them'}"
+        f"no connected graph of {limits.nodes} nodes was found within the limits ({TRIES} attempts); there is one "
+        f"without {named}: relax {'that limit' if len(culprits) == 1 else 'one of them' if culprits else 'them'}"
     )
 
 

@@ -54,5 +54,5 @@ def fewest_factors(number: int, largest: int) -> tuple[int, ...]:
         if products:
             best[divisor] = min(products, key=lambda factors: (len(factors), sum(factors), factors))
     if number not in best:
-        raise InputError(f"{number} has a prime factor above {largest}: it is no product of factors up to {largest}")
+        raise InputError(f"{number} has a prime factor above {largest}: it is not a product of factors up to {largest}")
     return best[number]

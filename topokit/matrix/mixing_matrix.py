@@ -113,7 +113,7 @@ class MixingMatrix:
         vals = np.asarray(weight, dtype=np.float64).ravel()
         if not rows.size == cols.size == vals.size:
             raise InputError(
-                f"target, source and weight must be of one length, got {rows.size}, {cols.size} and {vals.size}"
+                f"target, source and weight must have the same length, got {rows.size}, {cols.size} and {vals.size}"
             )
         for name, ids in (("target", rows), ("source", cols)):
             bad = np.flatnonzero((ids < 0) | (ids >= nodes))
@@ -128,7 +128,7 @@ class MixingMatrix:
         twice = np.flatnonzero((np.diff(rows) == 0) & (np.diff(cols) == 0))
         if twice.size:
             k = int(twice[0])
-            raise InputError(f"the entry (target {rows[k]}, source {cols[k]}) is given twice; give each edge once")
+            raise InputError(f"the entry (target {rows[k]}, source {cols[k]}) is given twice; list each edge once")
         num = den = None
         if numerator is not None and denominator is not None:
             num, den = (np.asarray(part, dtype=np.int64).ravel()[order] for part in (numerator, denominator))
@@ -209,7 +209,7 @@ class MixingMatrix:
         entries: Any = matrix
         coo = sparse.coo_array(entries)
         if coo.ndim != 2 or coo.shape[0] != coo.shape[1]:
-            raise InputError(f"a mixing matrix is square, got shape {coo.shape}")
+            raise InputError(f"a mixing matrix must be square, got shape {coo.shape}")
         # Through CSR, which adds up what is given twice without sorting.
         entries = (coo.data.astype(np.float64), coo.coords)
         coo = sparse.csr_array(entries, shape=coo.shape).tocoo()

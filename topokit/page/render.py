@@ -36,10 +36,12 @@ MAX_ROUNDS_LISTED = 500
 MAX_TEXT = 600  # characters of one value
 WIDTH = 4.3  # inches: letters of 10 points are 10 pixels high on a phone
 VECTORS = 400_000  # characters of a picture, above which pixels are shorter
-COLUMNS = {"slem": "SLEM", "beta": "beta", "max_in_degree": "most peers in", "max_out_degree": "most peers out"}
+COLUMNS = {"slem": "SLEM", "beta": "beta", "max_in_degree": "max in-degree", "max_out_degree": "max out-degree"}
 TERMS = {  # words of pictures and tables, for the glossary
-    "SLEM": "Second largest eigenvalue modulus of the W of a round; none where W is not normal, because its "
-    "eigenvalues cannot be computed reliably.",
+    "SLEM": (
+        "Second largest eigenvalue modulus of a round's mixing matrix W. It is not reported if W is not normal, "
+        "because the eigenvalues then cannot be computed reliably."
+    ),
     "consensus distance": "Root mean square distance of the nodes' values from their average.",
 }
 
@@ -71,9 +73,9 @@ def render_page(entries: Sequence[PageEntry], *, title: str | None = None) -> st
     (True, False)
     """
     if not entries:
-        raise InputError("there is nothing to put on the page: no schedule was given")
+        raise InputError("there is nothing to put on the page: no schedule was passed")
     if len(entries) > MAX_ENTRIES:
-        raise InputError(f"{len(entries)} schedules do not fit one page; give at most {MAX_ENTRIES}")
+        raise InputError(f"{len(entries)} schedules do not fit on one page; pass at most {MAX_ENTRIES}")
     names = distinct([entry.report.name for entry in entries], [str(k + 1) for k in range(len(entries))])
     alone = len(entries) == 1
     heading = title or (names[0] if alone else count(len(entries), "schedule"))
@@ -110,7 +112,7 @@ def _overview(entries: Mapping[str, PageEntry]) -> str:
     draw = partial(plot_consensus, mixing, seed=next(iter(entries.values())).report.seed, width=WIDTH)
     return (
         '<section aria-labelledby="overview"><h2 id="overview">Side by side</h2>\n'
-        f"{table(['schedule', *map(text, columns)], rows, 'Key figures of all schedules')}\n"
+        f"{table(['schedule', *map(text, columns)], rows, 'Key metrics of all schedules')}\n"
         f"{_picture(draw, 'Consensus distance by round of all schedules')}</section>"
     )
 
@@ -176,22 +178,22 @@ def _rounds(report: Report) -> str:
     more = "" if len(shown) == len(rounds) else f"<p>The first {len(shown)} of {len(rounds)} rounds.</p>"
     content = table(["round", *map(text, names)], rows, f"Rounds of {report.name}") + more
     opened = " open" if len(rounds) <= OPEN_ROUNDS else ""  # on paper it always is
-    return f"<details{opened}><summary>The {count(len(rounds), 'round')} one by one</summary>{content}</details>"
+    return f"<details{opened}><summary>Details of the {count(len(rounds), 'round')}</summary>{content}</details>"
 
 
 def _origin(schedule: Schedule, report: Report) -> str:
     claims, provenance = schedule.claims.to_dict(), summary(schedule.provenance)
-    parts = [mapping_table(claims, "What it claims, checked")] if claims else []
+    parts = [mapping_table(claims, "Verified claims")] if claims else []
     if schedule.unchecked:
         parts.append(f"<p>Not checked, because it would take too long: {text(', '.join(schedule.unchecked))}.</p>")
     if provenance:
-        parts.append(mapping_table(provenance, "Where it comes from"))
+        parts.append(mapping_table(provenance, "Provenance"))
     if report.hash is not None:
         parts.append(f'<p>Content hash: <code class="hash">{text(report.hash)}</code></p>')
     if (command := design_command(schedule)) is not None:
         page = ["topokit", "analyze", f"{schedule.name}.json", "--seed", str(report.seed), "--html", "report.html"]
         parts.append(
-            "<p>To make it again, as the file says of itself, and this page of it:</p>"
+            "<p>These commands reproduce the schedule and this page, according to the file's provenance:</p>"
             f"<pre><code>{text(command)}\n{text(shlex.join(page))}</code></pre>"
         )
     return "".join(parts)

@@ -74,7 +74,7 @@ def draw_consensus(
     for label, schedule in named.items():
         if schedule.mixing == "push-pull":
             raise InputError(
-                f"{label} is a pair of push and pull parts: mixing alone does not average; its rounds can be plotted"
+                f"{label} is a push-pull schedule, whose mixing alone does not average; plot its rounds instead"
             )
     measured = {label: Report.of(schedule.rule) for label, schedule in named.items()}
     horizon = rounds if rounds is not None else _horizon(named, measured)
@@ -105,7 +105,7 @@ def draw_consensus(
     axes.set_xlim(0, horizon * 1.01)
     axes.xaxis.set_major_locator(MaxNLocator(nbins="auto", steps=[1, 2, 5, 10], integer=True))
     axes.set(xlabel="round", ylabel="consensus distance")
-    CAPTIONS[axes] = "Simulated consensus distance, relative to its start."
+    CAPTIONS[axes] = "Simulated consensus distance, relative to its initial value."
     if dashed:
         lines.setdefault("worst case", Line2D([], [], color=MUTED, **PREDICTED))
         random = any(schedule.period is None for schedule in named.values())

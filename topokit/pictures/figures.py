@@ -93,13 +93,13 @@ def _preferred(topology: str, repeated: bool, count: int) -> list[int]:
 def require_few(count: int, what: str) -> None:
     """Refuse more than a figure can hold."""
     if count > MAX_PANELS:
-        raise InputError(f"{count} {what} do not fit one figure; draw at most {MAX_PANELS} together")
+        raise InputError(f"{count} {what} do not fit in one figure; draw at most {MAX_PANELS} together")
 
 
 def require_nodes(label: str, nodes: int, what: str) -> None:
     """Refuse what would take minutes, and show nothing."""
     if nodes > MAX_NODES:
-        raise InputError(f"{label} has {nodes} nodes; {what} are drawn up to {MAX_NODES}")
+        raise InputError(f"{label} has {nodes} nodes; {what} can be drawn for at most {MAX_NODES}")
 
 
 @contextmanager

@@ -167,12 +167,12 @@ def _prepare(label: str, schedule: Schedule, rounds: range | None, layout: str, 
     if not len(rounds) or min(rounds) < 0:
         raise InputError(f"there is no round to draw from {rounds.start} to {rounds.stop}; expected 0 <= a < b")
     if len(rounds) > MAX_ROUNDS_ASKED:
-        raise InputError(f"{len(rounds)} rounds do not fit one figure; draw at most {MAX_ROUNDS_ASKED}")
+        raise InputError(f"{len(rounds)} rounds do not fit in one figure; draw at most {MAX_ROUNDS_ASKED}")
     edges = tuple(edges_of(schedule.round(t), schedule.copies) for t in rounds)
     weights = np.abs(np.concatenate([each.weight for each in edges]))
     if weights.size > MAX_EDGES:
         drawn = f"{weights.size} edges in {count(len(rounds), 'round')}"
-        raise InputError(f"{label} has {drawn}; graphs are drawn up to {MAX_EDGES}")
+        raise InputError(f"{label} has {drawn}; at most {MAX_EDGES} edges can be drawn")
     on_graph = isinstance(schedule.rule, (Matchings, Pairwise))
     possible = union_edges(schedule) if on_graph else np.zeros((0, 2), dtype=np.int64)
     drawing = Drawing(lay_out(schedule, layout), rounds, edges, float(weights.max(initial=0)), possible)
@@ -194,9 +194,9 @@ def _caption(drawings: Sequence[Drawing]) -> str:
     occurs = {
         "arrows go from sender to receiver": not mutual.all(),
         "lines are exchanges both ways": mutual.any(),
-        "wider means more weight": weights.size and np.ptp(np.abs(weights)) > 1e-9,
-        "dashed means negative weight": (weights < 0).any(),
-        "grey are edges that other rounds use": any(len(drawing.possible) for drawing in drawings),
+        "wider lines have more weight": weights.size and np.ptp(np.abs(weights)) > 1e-9,
+        "dashed lines have negative weight": (weights < 0).any(),
+        "grey edges are used in other rounds": any(len(drawing.possible) for drawing in drawings),
         "dark nodes are active": any(drawing.active for drawing in drawings),
         "orange arrows hand a model over before the mixing": any(
             len(pairs) for drawing in drawings for pairs in drawing.handovers

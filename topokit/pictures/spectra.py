@@ -71,11 +71,11 @@ def plot_spectra(schedules: Schedules, *, width: float = 7.2, nodes: int | None 
 def no_spectrum(schedule: Schedule) -> str | None:
     """Say why a schedule has no spectrum that could be drawn; None where it has one."""
     if schedule.period is None:
-        return "has random rounds: it has no one spectrum; its consensus can be plotted"
+        return "has random rounds: there is no single spectrum; plot its consensus instead"
     if schedule.copies > 1:
-        return "keeps two copies: it has no one spectrum; its rounds can be plotted"
+        return "keeps two copies: there is no single spectrum; plot its rounds instead"
     if schedule.mixing != "doubly-stochastic":
-        return f"is {schedule.mixing}: no rate of averaging can be read from its spectrum; its rounds can be plotted"
+        return f"is {schedule.mixing}: its spectrum does not give a rate of averaging; plot its rounds instead"
     return None
 
 
@@ -165,11 +165,11 @@ def _caption(shown: list[SpectrumOfPeriod]) -> str:
     """Explain the kinds of marks that occur."""
     if not shown:
         return ""
-    words = ["W is one round, or the product of several. The SLEM is the largest modulus without the 1 of the mean."]
+    words = ["W is one round, or the product of a period. The SLEM is the largest modulus, excluding the eigenvalue 1."]
     if any(each.normal and not np.iscomplexobj(each.values) for each in shown):
-        words.append("Ticks are eigenvalues of W, longer where more are equal.")
+        words.append("Ticks are eigenvalues of W; longer ticks have higher multiplicity.")
     if any(np.iscomplexobj(each.values) for each in shown):
         words.append("Dots are complex eigenvalues in the unit disc, drawn flat: their height is the imaginary part.")
     if not all(each.normal for each in shown):
-        words.append("Dotted ticks are singular values of W - J, where W is not normal.")
+        words.append("Dotted ticks are singular values of W - J, shown if W is not normal.")
     return " ".join(words)

@@ -67,7 +67,7 @@ def decode(data: bytes) -> tuple[ScheduleFile, Stored]:
         arrays.pop("allow_pickle", None)  # topokit 0.1.0 wrote it with NumPy before 2.2
     except Exception as error:  # any: zipfile, its decompressors and NumPy's reader fail in many ways on damaged bytes
         reason = shortened(" ".join(str(error).split())) or type(error).__name__
-        raise ScheduleError(f"the .npz archive is damaged, or none of a schedule: {reason}") from None
+        raise ScheduleError(f"the .npz archive is damaged, or is not a schedule: {reason}") from None
     document = read_json(header)
     rounds = _rounds_of(document)
     for entries in rounds:
@@ -106,11 +106,11 @@ def _check_arrays(arrays: dict[str, NDArray[Any]], rounds: int) -> None:
     if "denominator" in arrays and (arrays["denominator"] < 0).any():
         raise ScheduleError("a denominator is negative; expected at least 1, or 0 where only a weight is given")
     for name, array in arrays.items():
-        kind, wanted = ("i", "whole numbers") if name in INTEGERS else ("f", "floating-point numbers")
+        kind, wanted = ("i", "integers") if name in INTEGERS else ("f", "floating-point numbers")
         size = rounds + 1 if name == "offsets" else arrays["target"].size
         if array.dtype.kind != kind or array.shape != (size,):
             raise ScheduleError(
-                f"{name} has shape {array.shape} and type {array.dtype}; expected a list of {size} {wanted}"
+                f"{name} has shape {array.shape} and dtype {array.dtype}; expected a list of {size} {wanted}"
             )
     offsets = arrays["offsets"].tolist()
     if offsets[0] != 0 or offsets[-1] != arrays["target"].size or offsets != sorted(offsets):

@@ -119,7 +119,7 @@ def check_claims(kind: Kind, claims: Claims) -> tuple[str, ...]:
     made = claims.to_dict()
     for name in made:
         if name not in _claimable(kind):
-            raise ScheduleError(f"claims {name}, which such a {kind.name} schedule does not have; remove the claim")
+            raise ScheduleError(f"claims {name}, which does not apply to this {kind.name} schedule; remove the claim")
     found = compute_claims(kind).to_dict() if made else {}
     for name, claimed in made.items():
         value = found.get(name, claimed)

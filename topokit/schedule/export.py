@@ -93,7 +93,7 @@ def _chosen(schedule: Schedule, rounds: Iterable[int] | None) -> list[int]:
     """Take the rounds asked for; by default those of a period, of which a random schedule has none."""
     chosen = list(range(len(schedule.rounds))) if rounds is None else list(rounds)
     if not chosen or min(chosen) < 0:
-        raise InputError(f"rounds to export are numbered from 0, and there must be one at least; got {chosen}")
+        raise InputError(f"expected at least one round to export, numbered from 0; got {chosen}")
     return chosen
 
 
@@ -161,7 +161,7 @@ def render(schedule: Schedule, to: str, rounds: Iterable[int] | None = None) -> 
     chosen = _chosen(schedule, rounds)
     if schedule.kind == "teleport" and to != "sendrecv":
         raise InputError(
-            f"{schedule.name} hands models over between nodes, which {to} cannot say: export it as sendrecv"
+            f"{schedule.name} hands models over between nodes, which {to} cannot represent: export it as sendrecv"
         )
     if to == "sendrecv":
         return {None: _json(to_send_receive(schedule, chosen))}

@@ -281,7 +281,7 @@ def json_schema() -> dict[str, Any]:
 def parse(document: Any) -> ScheduleFile:
     """Turn a JSON value into the file model of its kind."""
     if not isinstance(document, dict):
-        raise ScheduleError(f"a mixing schedule is a JSON object, this is {_shown(document)}")
+        raise ScheduleError(f"a mixing schedule must be a JSON object, got {_shown(document)}")
     for key, expected in (("format", "topokit-schedule"), ("version", 1)):
         if document.get(key) != expected or isinstance(document[key], bool):
             raise ScheduleError(
@@ -303,7 +303,7 @@ def _sentence(error: ValidationError, document: Any) -> str:
     faults.sort(key=lambda fault: fault["type"] != "extra_forbidden")
     # A weight fails once as a whole number, once as a number and once as text: that is one fault, not three.
     others = len({_found_at(fault["loc"], document)[0] for fault in faults}) - 1
-    more = f" (and {others} more {'place' if others == 1 else 'places'} at fault)" if others else ""
+    more = f" (and {others} more {'place' if others == 1 else 'places'} with errors)" if others else ""
     return _fault(faults[0], document) + more
 
 
@@ -317,7 +317,9 @@ def _fault(fault: Any, document: Any) -> str:
         return f"{_name(outer)}unknown key {_shown(last)}; {hint}"
     place, value = _found_at(fault["loc"], document)
     if len(place) < len(fault["loc"]) and place[0] != "provenance":  # a number, which may be given in several ways
-        expected = 'should be a finite number or a fraction such as "1/3", of numbers that fit into 64 bits'
+        expected = (
+            'should be a finite number or a fraction such as "1/3", whose numerator and denominator fit into 64 bits'
+        )
     else:
         expected = re.sub(r"^\w+ (?=should )| after validation.*", "", fault["msg"])
     return f"{_name(place).removesuffix(': ')} {expected}; found {_shown(value)}"

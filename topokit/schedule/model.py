@@ -195,8 +195,9 @@ class Schedule:
         schedule = cls.of(rule, provenance=file.provenance, claims=claims, placement=placement)
         if file.hash is not None and not schedule.has_hash(file.hash):
             raise ScheduleError(
-                f"the content does not fit its hash: expected {file.hash[:19]}..., found {schedule.content_hash[:19]}"
-                '...; it was changed after it was written (if that is meant, remove the key "hash")'
+                f"the content does not match its hash: expected {file.hash[:19]}..., found "
+                f"{schedule.content_hash[:19]}...; the file was changed after it was written (if that was "
+                'intended, remove the key "hash")'
             )
         return schedule
 
@@ -241,8 +242,8 @@ class Schedule:
         """The rounds of one period; `ScheduleError` where rounds are drawn at random."""
         if not isinstance(self.rule, Cyclic):
             raise ScheduleError(
-                f"{self.name} has random rounds ({self.kind}) and no period; "
-                "name the rounds wanted, for instance rounds 0 to 99"
+                f"{self.name} has random rounds ({self.kind}) and no period; specify the rounds, for instance "
+                "rounds 0 to 99"
             )
         return self.rule.rounds
 
@@ -274,22 +275,22 @@ class Schedule:
         --------
         >>> from topokit import design
         >>> design("one-peer-exponential", 8).sentence()
-        'one-peer-exponential-8: 3 rounds, a node sends at most 1 message in each; exact after 3 rounds'
+        'one-peer-exponential-8: 3 rounds, at most 1 message per node per round; exact after 3 rounds'
         """
         if self.trees is not None:
             depth = max(tree.depth for tree in self.trees)
             return f"{self.name}: the exact mean in 1 round, along {count(len(self.trees), 'tree')} of depth {depth}"
         claims = self.claims
         rounds = f"random rounds ({self.kind})" if self.period is None else count(self.period, "round")
-        said = f"{self.name}: {rounds}, a node sends at most {count(most_messages(self.rule), 'message')} in each"
+        said = f"{self.name}: {rounds}, at most {count(most_messages(self.rule), 'message')} per node per round"
         if claims.exact_averaging and self.period is not None:
             said += f"; exact after {count(self.period, 'round')}"
         elif claims.period_contraction is not None:
             said += f"; {contraction_words(claims.period_contraction)}"
         elif claims.expected_contraction is not None:
-            said += f"; a round contracts squared errors to {claims.expected_contraction:.4g} on average"
+            said += f"; each round multiplies the expected squared error by at most {claims.expected_contraction:.4g}"
         if self.copies > 1:
-            said += f"; a node keeps {self.copies} copies"
+            said += f"; each node keeps {self.copies} copies"
         return said if self.mixing == "doubly-stochastic" else f"{said}; {self.mixing}"
 
     def _repr_html_(self) -> str:
@@ -365,7 +366,7 @@ def _plain(provenance: Mapping[str, Any]) -> dict[str, Any]:
 def _numpy_scalar(value: Any) -> Any:
     if isinstance(value, np.generic):
         return value.item()
-    raise TypeError(f"{type(value).__name__} is not one")
+    raise TypeError(f"{type(value).__name__} is not JSON serializable")
 
 
 def _check_placement(places: Iterable[Place], nodes: int) -> None:
@@ -374,7 +375,9 @@ def _check_placement(places: Iterable[Place], nodes: int) -> None:
         if not 0 <= place.node < nodes:
             raise ScheduleError(f"placement[{k}] is for node {place.node}, but nodes are numbered 0 to {nodes - 1}")
         if place.node in seen:
-            raise ScheduleError(f"placement[{k}] is for node {place.node}, which has a place already; expected one")
+            raise ScheduleError(
+                f"placement[{k}] is for node {place.node}, which is already placed; expected one entry per node"
+            )
         seen.add(place.node)
 
 

@@ -43,7 +43,7 @@ def stochastic_complement(matrix: MixingMatrix, lost: Iterable[int]) -> MixingMa
     if not len(gone):
         return matrix
     if (fault := mixing_fault(matrix, "doubly-stochastic")) is not None:
-        raise InputError(f"only doubly stochastic rounds go on without lost nodes; here {fault}")
+        raise InputError(f"lost nodes can be removed only from doubly stochastic rounds, but {fault}")
     weights = _Weights(matrix)
     left = set(gone.tolist())
     while left:
@@ -80,7 +80,9 @@ class _Weights:
             self._targets[source].discard(node)
         if total == 0:
             if any(abs(weight) > NEGLIGIBLE for weight in (*incoming.values(), *outgoing.values())):
-                raise InputError(f"node {node} cannot be taken out: its weights, some negative, cancel to exactly one")
+                raise InputError(
+                    f"node {node} cannot be removed: its self weight is exactly 1, and its other weights cancel"
+                )
             return
         for target, out in outgoing.items():
             row = self._rows[target]
@@ -100,7 +102,7 @@ def _checked(nodes: int, lost: Iterable[int]) -> IntArray:
         wrong = int(gone[0] if gone[0] < 0 else gone[-1])
         raise InputError(f"there is no node {wrong} to lose; nodes are numbered 0 to {nodes - 1}")
     if len(gone) == nodes:
-        raise InputError(f"all {nodes} nodes are lost; at least one has to be left")
+        raise InputError(f"all {nodes} nodes are lost; at least one must remain")
     return gone
 
 
@@ -110,8 +112,8 @@ class Survivors:
     def __init__(self, schedule: Schedule, lost: Iterable[int]) -> None:
         if schedule.mixing != "doubly-stochastic" or schedule.copies != 1 or schedule.kind == "teleport":
             raise InputError(
-                f"only schedules of doubly stochastic rounds go on without lost nodes; {schedule.name} is a "
-                f"{schedule.kind} schedule, {schedule.mixing}, of {schedule.copies} copies a node"
+                f"lost nodes can be removed only from schedules of doubly stochastic rounds; {schedule.name} is a "
+                f"{schedule.kind} schedule, {schedule.mixing}, with {schedule.copies} copies per node"
             )
         self.schedule = schedule
         gone = _checked(schedule.nodes, lost)
@@ -199,7 +201,7 @@ def survivors(schedule: Schedule, lost: Iterable[int]) -> Schedule:
         kept = Pairwise(left.nodes, left._edges(rule), rates, rule.seed)
     else:
         raise InputError(
-            f"{schedule.name} has random rounds ({schedule.kind}); without some nodes they follow no rule that a "
-            "schedule has, and can only be had one by one"
+            f"{schedule.name} has random rounds ({schedule.kind}); with nodes removed they cannot be stored as a "
+            "schedule, and can only be computed one round at a time"
         )
     return Schedule.of(kept, provenance=provenance)

@@ -48,7 +48,7 @@ class Bounds(Interval):
         if self.how_lower == self.how_upper:
             return self.how_lower
         doubt = f", with a failure probability of {self.failure:.2g}" if self.failure else ""
-        return f"below by {self.how_lower}, above by {self.how_upper}{doubt}"
+        return f"lower bound from {self.how_lower}, upper bound from {self.how_upper}{doubt}"
 
 
 @dataclass(frozen=True)

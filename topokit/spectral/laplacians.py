@@ -122,14 +122,14 @@ def _adjacency(graph: GraphLike) -> sparse.csr_array:
     """Return the adjacency matrix of ones, without loops."""
     if isinstance(graph, nx.Graph):
         if graph.is_directed():
-            raise InputError("the Laplacian is defined for undirected graphs, this one is directed")
+            raise InputError("the Laplacian is defined for undirected graphs, but this one is directed")
         graph = nx.to_scipy_sparse_array(graph, weight=None) if graph else sparse.csr_array((0, 0))
     entries: Any = graph
     pattern = pattern_of(sparse.coo_array(entries))
     if pattern.shape[0] < 2:
         raise InputError(f"the Laplacian needs a graph of at least 2 nodes, got {pattern.shape[0]}")
     if asymmetric_pair(pattern) is not None:
-        raise InputError("the Laplacian is defined for undirected graphs, this adjacency matrix is not symmetric")
+        raise InputError("the Laplacian is defined for undirected graphs, but this adjacency matrix is not symmetric")
     return off_diagonal(as_csr(pattern))
 
 

@@ -30,7 +30,7 @@ SUMS = 1e-9  # row and column sums that close to 1 are 1 up to rounding
 SYMMETRIC = 1e-12  # difference of entries that is taken for rounding
 ROUNDED = 0.05  # how far from 1 row sums may be: weights may have been rounded to two digits
 SMALL_GAP = 1e-3  # below it, 1 - SLEM has lost digits that the gap may have
-NOT_NORMAL = "W is not normal: its eigenvalues cannot be computed reliably; beta and the norm of a period can"
+NOT_NORMAL = "W is not normal, so its eigenvalues cannot be computed reliably; use beta or the norm of a period"
 
 # A report asks for the spectrum of a round more than once: a matrix keeps its own while it lives.
 _KEPT: WeakKeyDictionary[MixingMatrix, dict[Goal, Spectrum]] = WeakKeyDictionary()
@@ -166,8 +166,8 @@ def _rates(matrix: MatrixLike) -> tuple[float, float]:
     row = int(np.abs(sums - 1).argmax())
     if abs(sums[row] - 1) > ROUNDED:
         raise InputError(
-            f"row {row} sums to {sums[row]:.4g}, expected 1: this is no mixing matrix; design_graph gives the edges of "
-            "a graph their weights"
+            f"row {row} sums to {sums[row]:.4g}, expected 1: this is not a mixing matrix; use design_graph to "
+            "compute weights for a graph"
         )
     return result.slem, result.gap
 
@@ -277,7 +277,7 @@ def _between(norm: Interval, error: float, found: Ends, goal: Goal, normal: bool
     if not result.beta > 0:
         raise ConvergenceError("no bound on the norm was reached: allow more seconds")
     far = f"{width:.2g} of the gap" if np.isfinite(width) else f"{bounds.width:.2g}, and the norm may be 1"
-    wide = f"the bounds are {far} apart, wider than the {goal.tolerance:.2g} asked for"
+    wide = f"the bounds are {far} apart, wider than the {goal.tolerance:.2g} requested"
     return replace(result, reason=wide if result.reason is None else f"{result.reason}; {wide}")
 
 

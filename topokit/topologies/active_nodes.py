@@ -38,7 +38,7 @@ LOGARITHMIC = ("T^(1/3), up to logarithms", "T^(-2/3), up to logarithms")
 GROWTHS = {
     "ring": ("T^(1/7)", "T^(-4/7)"),
     "torus": ("T^(1/5)", "T^(-3/5)"),
-    "complete": ("n, at once", "T^(-1/2)"),
+    "complete": ("n for any T", "T^(-1/2)"),
     **dict.fromkeys(("exponential", "one-peer-exponential", "k-peer-exponential", "base", "simple-base"), LOGARITHMIC),
     **dict.fromkeys(("hypercube", "one-peer-hypercube", "hyper-hypercube"), LOGARITHMIC),
 }
@@ -116,19 +116,24 @@ class ActiveNodes:
         >>> for label, text in optimal_active_nodes(25, "ring", iterations=10_000).lines():
         ...     print(f"{label}: {text}")
         active nodes: 3 of 25 on ring, with a bound of 0.008093 after 10000 iterations (unit constants)
-        growth: best k like T^(1/7), bound like T^(-4/7), while k < 25
-        search: 1, 2, 4, 8 at once, then 25; of these 8 is best
+        growth: the best k grows like T^(1/7) and the bound falls like T^(-4/7), while k < 25
+        search: try 1, 2, 4, 8 in one run, then 25; the best of these is 8
         """
         bound = f"a bound of {self.bound:.4g} after {self.iterations} iterations (unit constants)"
         lines = [("active nodes", f"{self.active} of {self.nodes} on {self.inner}, with {bound}")]
         if self.growth is not None:
-            lines.append(("growth", f"best k like {self.growth}, bound like {self.rate}, while k < {self.nodes}"))
+            lines.append(
+                (
+                    "growth",
+                    f"the best k grows like {self.growth} and the bound falls like {self.rate}, while k < {self.nodes}",
+                )
+            )
         together = ", ".join(map(str, self.plan.together))
         then = "" if self.plan.alone is None else f", then {self.plan.alone}"
-        lines.append(("search", f"{together} at once{then}; of these {self.candidate} is best"))
+        lines.append(("search", f"try {together} in one run{then}; the best of these is {self.candidate}"))
         if self.left_out:
             which = f"{count(len(self.left_out), 'number')} from {self.left_out[0]} to {self.left_out[-1]}"
-            lines.append(("note", f"{which} left out: too long to compute"))
+            lines.append(("note", f"{which} skipped: too expensive to compute"))
         return lines
 
 
@@ -143,11 +148,11 @@ def conclusion(found: Sequence[ActiveNodes]) -> str:
     best = best_of(found)
     most = int(best.counts[-1])
     if best.active == most:
-        which = "all" if most == best.nodes else f"the most that there can be, {most} of"
-        return f"TELEPORTATION does not pay here: keep {which} {best.nodes} nodes active on {best.inner}"
+        which = "all" if most == best.nodes else f"the largest possible number, {most} of"
+        return f"TELEPORTATION does not help here: keep {which} {best.nodes} nodes active on {best.inner}"
     return (
-        f"TELEPORTATION pays here: {best.active} of {best.nodes} nodes active on {best.inner} are best, with "
-        f"{best.bound / float(best.bounds[-1]):.4g} times the bound of {most}"
+        f"TELEPORTATION helps here: {best.active} of {best.nodes} nodes active on {best.inner} are best, with "
+        f"{best.bound / float(best.bounds[-1]):.4g} times the bound of {most} active nodes"
     )
 
 
@@ -204,12 +209,12 @@ def optimal_active_nodes(
         if not 0 <= value < inf:
             raise InputError(f"{name} must be a nonnegative number, got {value}")
     if noise == heterogeneity == 0:
-        raise InputError("noise and heterogeneity are both 0: without either, one active node is as good as many")
+        raise InputError("noise and heterogeneity are both 0: in that case one active node is as good as many")
     ACTIVE_NODES.check(nodes)
     times, left_out = inner_mixing(inner, nodes, seed)
     counts = np.flatnonzero(np.isfinite(times)) + 1
     if counts.size == 1 and nodes > 1:
-        raise InputError(f"{inner} mixes for no number of active nodes from 2 to {nodes}")
+        raise InputError(f"{inner} does not converge for any number of active nodes from 2 to {nodes}")
     h = times[counts - 1]
     pull = smoothness * initial_gap
     spread = noise**2 + heterogeneity**2

@@ -119,7 +119,7 @@ def _promise(nodes: int, peers: int, smooth: int) -> Promise:
 @topology(
     "base",
     "sequence",
-    summary="exact averaging for every n with at most peers exchanges a node and round (base-2: one)",
+    summary="exact averaging for every n; each node exchanges with at most `peers` others per round (base-2: one)",
     source="Takezawa, Sato, Bao, Niwa, Yamada 2023 (arXiv 2305.11420)",
     degree="<= peers",
     period="<= 2 log_(peers+1) n + 2",
@@ -159,7 +159,7 @@ def base_graph(nodes: int, peers: int = 1) -> tuple[MixingMatrix, ...]:
 @topology(
     "simple-base",
     "sequence",
-    summary="the building block of base: exact for every n with at most peers exchanges a node and round, but longer",
+    summary="the building block of base: also exact for every n, but its period can be longer",
     source="Takezawa, Sato, Bao, Niwa, Yamada 2023 (arXiv 2305.11420)",
     degree="<= peers",
     period="<= 2 log_(peers+1) n + 2",

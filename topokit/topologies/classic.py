@@ -39,13 +39,13 @@ def circulant_edges(nodes: int, offsets: Sequence[int], directed: bool = False) 
 
 def _no_circulant(nodes: int, offsets: Sequence[int] | None = None, directed: bool = False) -> str | None:
     if offsets is None:
-        return "needs offsets, the distances of neighbours such as 1,3, besides the number of nodes"
+        return "needs the parameter offsets (the distances to the neighbours, such as 1,3) besides the number of nodes"
     try:
         whole = [operator.index(offset) for offset in offsets]
     except TypeError:
         whole = []
     if not whole or 0 in whole:
-        raise InputError(f"offsets must be whole numbers other than 0, for instance 1,3; got {list(offsets)}")
+        raise InputError(f"offsets must be nonzero integers, for instance 1,3; got {list(offsets)}")
     if nodes < 2:
         return "needs at least 2 nodes"
     listed = ",".join(map(str, offsets))
@@ -63,7 +63,7 @@ def _circulant_promise(nodes: int, offsets: Sequence[int] | None = None, directe
 
 @graph_topology(
     "circulant",
-    summary="node i exchanges with i + s and i - s (mod n) for the offsets s that you give",
+    summary="node i exchanges with i + s and i - s (mod n) for each given offset s",
     source="folklore",
     obstacle=_no_circulant,
     weights="uniform",
@@ -96,13 +96,13 @@ def circulant_graph(nodes: int, offsets: Sequence[int] | None = None, directed: 
 
 def _no_ring_lattice(nodes: int, degree: int = 4) -> str | None:
     if degree < 2 or degree % 2:
-        raise InputError(f"degree must be even and at least 2, half to each side, got {degree}")
+        raise InputError(f"degree must be even (half of the neighbours are on each side) and at least 2, got {degree}")
     return None if nodes > degree else f"of degree {degree} needs more than {degree} nodes"
 
 
 @graph_topology(
     "ring-lattice",
-    summary="a ring on which each node exchanges with several nodes on both sides, not only with the next",
+    summary="a ring in which each node exchanges with its degree/2 nearest nodes on each side",
     source="Watts, Strogatz 1998 (their graph before rewiring)",
     obstacle=_no_ring_lattice,
     weights="uniform",
@@ -249,7 +249,7 @@ def torus_graph(nodes: int, rows: int | None = None, columns: int | None = None)
 
 @graph_topology(
     "hypercube",
-    summary="nodes exchange with those whose number differs in one bit (n a power of two)",
+    summary="nodes exchange if their numbers differ in one bit (n a power of two)",
     source="folklore",
     obstacle=no_power_of_two,
     weights="uniform",

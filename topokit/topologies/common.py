@@ -66,7 +66,7 @@ def no_power_of_two(nodes: int) -> str | None:
 
 def too_few_for_peers(nodes: int, peers: int = 1, **_: Any) -> str | None:
     """Say why a node cannot have so many peers in a round, or None."""
-    return None if nodes > peers else f"with {count(peers, 'peer')} a round needs at least {peers + 1} nodes"
+    return None if nodes > peers else f"with {count(peers, 'peer')} per round needs at least {peers + 1} nodes"
 
 
 def tree_degree(nodes: int, arity: int) -> int:

@@ -25,7 +25,7 @@ def _promise(nodes: int, base: int = 2) -> Promise:
 @topology(
     "de-bruijn",
     "static",
-    summary="node i receives from p i, ..., p i + p - 1 (mod n): exact after log_p n rounds, though no single one is",
+    summary="node i receives from p i, ..., p i + p - 1 (mod n): exact after log_p n repetitions of the same round",
     source="de Bruijn 1946; Nguyen, Jiang, Ying, Uribe 2023 (arXiv 2311.01317)",
     obstacle=_no_de_bruijn,
     weights=None,

@@ -54,13 +54,13 @@ def _equistatic_promise(nodes: int, shifts: int | None, neighbours_per_shift: in
 @topology(
     "d-equistatic",
     "static",
-    summary="node i receives from i + u (mod n) for a few shifts u drawn at random, the best of 20 sets",
+    summary="node i receives from i + u (mod n) for a few random shifts u (the best of 20 draws)",
     source="Song, Li, Jin, Shi, Yan, Yin, Yuan 2022 (arXiv 2210.07881)",
     least={"shifts": 1, "tries": 1},
     weights=None,
     directed=True,
     degree="<= shifts (ceil(log2 n))",
-    exact="n = 2, else by luck",
+    exact="n = 2, else by chance",
     promise=lambda nodes, shifts=None, **_: _equistatic_promise(nodes, shifts, 1),
 )
 def d_equistatic(nodes: int, shifts: int | None = None, tries: int = 20, seed: int = 0) -> MixingMatrix:
@@ -94,12 +94,12 @@ def d_equistatic(nodes: int, shifts: int | None = None, tries: int = 20, seed: i
 @topology(
     "u-equistatic",
     "static",
-    summary="node i exchanges with i + u and i - u (mod n) for a few shifts u drawn at random, the best of 20 sets",
+    summary="node i exchanges with i + u and i - u (mod n) for a few random shifts u (the best of 20 draws)",
     source="Song, Li, Jin, Shi, Yan, Yin, Yuan 2022 (arXiv 2210.07881)",
     least={"shifts": 1, "tries": 1},
     weights=None,
     degree="<= 2 shifts (ceil(log2 n))",
-    exact="n <= 3, else by luck",
+    exact="n <= 3, else by chance",
     promise=lambda nodes, shifts=None, **_: _equistatic_promise(nodes, shifts, 2),
 )
 def u_equistatic(nodes: int, shifts: int | None = None, tries: int = 20, seed: int = 0) -> MixingMatrix:
@@ -141,8 +141,8 @@ def _best_of(nodes: int, shifts: int, tries: int, seed: int, *, mirrored: bool) 
             best, least = hits, norm
     if best is None:
         raise GraphError(
-            f"none of {tries} sets of {shifts} shifts connects {nodes} nodes: take more shifts, more tries, or another "
-            "seed"
+            f"none of {tries} sets of {shifts} shifts connects {nodes} nodes: use more shifts, more tries, or "
+            "another seed"
         )
     distances = np.flatnonzero(best)
     total = int(best.sum())

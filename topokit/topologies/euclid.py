@@ -31,8 +31,8 @@ Step = tuple[int, Fraction]  # shift and weight
 @topology(
     "euclid",
     "sequence",
-    summary="exchanges in pairs that average exactly for every n, in never more rounds than base-2",
-    source="topokit: a rule for what its searches found",
+    summary="pairwise exchanges that average exactly for every n; never needs more rounds than base-2",
+    source="topokit: generalised from the results of its searches",
     degree="1",
     period="log2 n to about 1.44 log2 n",
     exact="always",

@@ -18,7 +18,7 @@ def _promise(nodes: int) -> Promise:
 @topology(
     "one-peer-exponential",
     "sequence",
-    summary="in round t node i averages with i + 2^t (mod n): one message a node, exact if n is a power of two",
+    summary="in round t node i averages with i + 2^t (mod n): one message per node, exact if n is a power of two",
     source="Ying, Yuan, Chen, Hu, Pan, Yin 2021 (arXiv 2110.13363)",
     directed=True,
     degree="1",
@@ -75,7 +75,7 @@ def _k_peer_promise(nodes: int, peers: int = 1) -> Promise:
 @topology(
     "k-peer-exponential",
     "sequence",
-    summary="in round t the mean over i, i + m, ..., i + peers m (mod n), m = (peers + 1)^t",
+    summary="in round t node i averages i, i + m, ..., i + peers m (mod n), with m = (peers + 1)^t",
     source="Niwa, Zhang, Takezawa, Kleijn 2025 (OpenReview 8UMlKkCrNj)",
     obstacle=too_few_for_peers,
     directed=True,

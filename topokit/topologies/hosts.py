@@ -23,7 +23,11 @@ def _no_two_level(
         return reason
     number, _ = rectangle(nodes, hosts, gpus)
     among = rounds_obstacle(number, outer)
-    return None if among is None else f"of {number} hosts does not exist with {outer} among them, which {among}"
+    return (
+        None
+        if among is None
+        else f"of {number} hosts cannot use {outer} between the hosts, because that topology {among}"
+    )
 
 
 def _two_level_promise(
@@ -41,14 +45,14 @@ def _two_level_promise(
 @topology(
     "two-level",
     "sequence",
-    summary="averages inside every host, then equal local ranks mix between hosts by any other topology",
+    summary="alternates between averaging inside each host and mixing between hosts with any other topology",
     source="folklore (hierarchical averaging)",
     obstacle=_no_two_level,
     directed=True,
     sizes="hosts x GPUs, at least 2 x 2",
     degree="max(GPUs - 1, outer's)",
     period="2 x outer's",
-    exact="where outer is",
+    exact="if outer is",
     promise=_two_level_promise,
     instead=("one-peer-exponential",),
 )
@@ -98,7 +102,7 @@ def _inner_outer_promise(nodes: int, hosts: int | None = None, gpus: int | None 
 @topology(
     "inner-outer-exponential",
     "sequence",
-    summary="in turn one local rank of every host mixes with the next hosts, the others inside the host",
+    summary="in each round, one local rank per host mixes with another host, and the other ranks mix inside the host",
     source="BlueFog (Ying, Yuan, Hu, Chen, Yin 2021, arXiv 2111.04287)",
     obstacle=lambda nodes, hosts=None, gpus=None: no_rectangle(nodes, (2, 3), hosts=hosts, gpus=gpus),
     directed=True,

@@ -33,7 +33,7 @@ def _no_hypercube(nodes: int, peers: int = 1) -> str | None:
     if nodes < 2:
         return "needs at least 2 nodes"
     if prime_factors(nodes)[-1] > peers + 1:
-        return f"with {count(peers, 'peer')} a round needs a number without prime factors above {peers + 1}"
+        return f"with {count(peers, 'peer')} per round needs a number of nodes without prime factors above {peers + 1}"
     return None
 
 
@@ -44,7 +44,7 @@ def _promise(sides: Sequence[int]) -> Promise:
 @topology(
     "hyper-hypercube",
     "sequence",
-    summary="cliques of at most peers + 1 nodes that differ in one mixed-radix digit: exact, in the fewest rounds",
+    summary="nodes that differ in one mixed-radix digit average in cliques of at most peers + 1: exact, fewest rounds",
     source="Takezawa, Sato, Bao, Niwa, Yamada 2023 (arXiv 2305.11420)",
     obstacle=_no_hypercube,
     sizes="(peers+1)-smooth n",
@@ -78,7 +78,7 @@ def hyper_hypercube(nodes: int, peers: int = 1) -> tuple[MixingMatrix, ...]:
 def _no_cuboid(nodes: int, sides: Sequence[int] | None = None) -> str | None:
     if sides is not None:
         if not sides:
-            raise InputError("sides must hold at least one number, got none")
+            raise InputError("sides must contain at least one number, got none")
         if min(sides) < 2:
             raise InputError(f"sides must be at least 2 each, got {min(sides)}")
         if prod(sides) != nodes:
@@ -89,7 +89,7 @@ def _no_cuboid(nodes: int, sides: Sequence[int] | None = None) -> str | None:
 @topology(
     "hyper-cuboid",
     "sequence",
-    summary="in round t the mean over all nodes that differ in mixed-radix digit t only: exact for every n",
+    summary="in round t nodes average if their numbers differ only in mixed-radix digit t: exact for every n",
     source="Nguyen, Jiang, Ying, Uribe 2023 (arXiv 2311.01317)",
     obstacle=_no_cuboid,
     degree="largest side - 1",

@@ -61,8 +61,8 @@ def activation_probabilities(matchings: Sequence[Any], nodes: int, budget: float
     best = maximal_connectivity(ConnectivityProblem(nodes, edges, limits, most, of_edge), tolerance=TOLERANCE)
     if best.bound - best.mu2 > ACCEPTED * best.mu2 + ROUNDING * float(np.bincount(edges.ravel()).max()):
         raise ConvergenceError(
-            f"activation probabilities were found that reach mu_2 = {best.mu2:.6g}, but rounding errors leave open "
-            f"whether others reach {best.bound:.6g}; try another budget"
+            f"the activation probabilities reach mu_2 = {best.mu2:.6g}, but because of rounding errors it is "
+            f"unknown whether others reach {best.bound:.6g}; try another budget"
         )
     return best.values, best.mu2, best.bound
 
@@ -122,7 +122,7 @@ def _promise(nodes: int, graph: str | Graph = "erdos-renyi", budget: float = 0.5
 @topology(
     "matcha",
     "random",
-    summary="matchings of a graph, active at random: a part of the messages, spent where they connect most",
+    summary="activates random matchings of a graph within a message budget, favouring those that improve connectivity",
     source="Wang, Sahu, Yang, Joshi, Kar 2019 (arXiv 1905.09435)",
     obstacle=_no_matcha,
     sizes="as its graph",

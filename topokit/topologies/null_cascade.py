@@ -33,7 +33,7 @@ def _promise(nodes: int, peers: int = 2) -> Promise:
 @topology(
     "null-cascade",
     "sequence",
-    summary="circulant rounds that each cancel some Fourier modes: exact for every n, all nodes alike, any order",
+    summary="circulant rounds that each cancel some Fourier modes: exact for every n, with the rounds in any order",
     source="Niwa, Zhang, Takezawa, Kleijn 2025 (OpenReview 8UMlKkCrNj)",
     directed=True,
     degree="<= peers",

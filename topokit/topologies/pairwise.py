@@ -22,7 +22,9 @@ def _rate(rate: float | str) -> Fraction:
     except ValueError:
         value = Fraction(0)
     if value <= 0:
-        raise InputError(f"rate must be a positive number, the averagings of a node for each gradient, got {rate!r}")
+        raise InputError(
+            f"rate (the averaging events of a node per gradient step) must be a positive number, got {rate!r}"
+        )
     return value
 
 
@@ -31,7 +33,7 @@ def _no_pairwise(
 ) -> str | None:
     _rate(rate)
     if rates not in (None, "degrees", "optimal", "optimal-mean"):
-        raise InputError(f"rates are degrees, optimal or optimal-mean, got {rates!r}")
+        raise InputError(f"rates must be degrees, optimal or optimal-mean, got {rates!r}")
     return graph_obstacle(nodes, graph)
 
 

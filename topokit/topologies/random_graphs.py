@@ -127,7 +127,7 @@ def random_regular_graph(nodes: int, degree: int = 4, seed: Seed = 0) -> IntArra
             return sorted_edges(nodes, ring, np.roll(ring, 1))
         return regular_edges(nodes, degree, rng)
 
-    remedy = ": degree 3 or more nearly always is, and the connected graph of degree 2 is the topology ring"
+    remedy = ": graphs of degree 3 or more are nearly always connected; for degree 2, use the topology ring"
     return _first_connected(draw, seed, nodes, f"degree {degree}", remedy)
 
 
@@ -145,7 +145,7 @@ def _connected_binomial(nodes: int, p: float, seed: Seed) -> IntArray:
             return edges_of(nx.fast_gnp_random_graph(nodes, p, seed=rng))
         return binomial_edges(nodes, p, rng)
 
-    remedy = f"; above ln(n)/n = {log(nodes) / nodes:.4g} most are"
+    remedy = f"; above ln(n)/n = {log(nodes) / nodes:.4g} most graphs are connected"
     return _first_connected(draw, seed, nodes, f"edge probability {p:.4g}", remedy)
 
 
@@ -216,7 +216,7 @@ def _geometric_promise(nodes: int, radius: float | None = None, **_: Any) -> Pro
 
 @graph_topology(
     "random-geometric",
-    summary="nodes at random places of a square, each exchanging with those near it; drawn until connected",
+    summary="nodes at random positions in a square exchange with nearby nodes; redrawn until connected",
     source="Gupta, Kumar 1998 (radius); Boyd, Ghosh, Prabhakar, Shah 2006 (gossip on it)",
     obstacle=_no_geometric,
     degree="about 2 ln n",
@@ -242,5 +242,5 @@ def random_geometric_graph(nodes: int, radius: float | None = None, seed: Seed =
     """
     r = sqrt(2 * log(nodes) / (pi * nodes)) if radius is None else radius
     threshold = sqrt(log(nodes) / (pi * nodes))
-    remedy = f"; well above sqrt(ln(n)/(pi n)) = {threshold:.4g} most are"
+    remedy = f"; well above sqrt(ln(n)/(pi n)) = {threshold:.4g} most graphs are connected"
     return _first_connected(lambda rng: geometric_edges(nodes, r, rng), seed, nodes, f"radius {r:.4g}", remedy)

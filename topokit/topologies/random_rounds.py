@@ -17,7 +17,7 @@ from topokit.topologies.common import too_few_for_peers
 
 def _no_shifts(nodes: int, shifts: Sequence[int] | None = None, **_: Any) -> str | None:
     if shifts is not None and (not shifts or min(shifts) < 1):
-        raise InputError(f"shifts must be one or more whole numbers from 1 on, got {list(shifts)}")
+        raise InputError(f"shifts must be one or more positive integers, got {list(shifts)}")
     if nodes < 2:
         return "needs at least 2 nodes"
     if shifts is None:
@@ -25,7 +25,7 @@ def _no_shifts(nodes: int, shifts: Sequence[int] | None = None, **_: Any) -> str
     if max(shifts) >= nodes:
         return f"with the shift {max(shifts)} needs more than {max(shifts)} nodes"
     common = gcd(nodes, *shifts)
-    return None if common == 1 else f"connects only nodes that are multiples of {common} apart by these shifts"
+    return None if common == 1 else f"with these shifts connects only nodes that are a multiple of {common} apart"
 
 
 # What families have in common; the samplers check what does not depend on the number of nodes.
@@ -48,7 +48,7 @@ WITH_SHIFTS: dict[str, Any] = {
 @topology(
     "random-matching",
     "random",
-    summary="pairs drawn at random in every round; with k peers the mean of k independent matchings and the own value",
+    summary="new random pairs in every round; with k peers, a node averages with its partners in k random matchings",
     source="Boyd, Ghosh, Prabhakar, Shah 2006 (IEEE Trans. IT 52(6)): randomized gossip, here a matching a round",
     **WITH_PEERS,
 )
@@ -77,7 +77,7 @@ def random_matching(nodes: int, peers: int = 1, seed: int = 0) -> Drawn:
 @topology(
     "random-groups",
     "random",
-    summary="groups of k + 1 drawn at random in every round, each of which averages exactly",
+    summary="new random groups of k + 1 nodes in every round; each group averages exactly",
     source='Niwa, Zhang, Takezawa, Kleijn 2025 (NeurIPS), as "(k+1)-partite random match"',
     **WITH_PEERS,
 )
@@ -103,7 +103,7 @@ def random_groups(nodes: int, peers: int = 1, seed: int = 0) -> Drawn:
 @topology(
     "od-equidyn",
     "random",
-    summary="node i averages with i + u (mod n), u drawn in every round: one message a node, halves the squared error",
+    summary="node i averages with i + u (mod n) for a new random u in every round: halves the squared error",
     source="Song, Li, Jin, Shi, Yan, Yin, Yuan 2022 (arXiv 2210.07881)",
     directed=True,
     **WITH_SHIFTS,
@@ -132,7 +132,7 @@ def od_equidyn(nodes: int, eta: str = "1/2", shifts: Sequence[int] | None = None
 @topology(
     "ou-equidyn",
     "random",
-    summary="pairs a drawn shift apart exchange, found greedily from a drawn start: the symmetric form of od-equidyn",
+    summary="the symmetric form of od-equidyn: nodes a random shift apart are matched greedily, and exchange",
     source="Song, Li, Jin, Shi, Yan, Yin, Yuan 2022 (arXiv 2210.07881)",
     **WITH_SHIFTS,
 )
@@ -160,7 +160,7 @@ def ou_equidyn(nodes: int, eta: str = "1/2", shifts: Sequence[int] | None = None
 @topology(
     "epidemic",
     "random",
-    summary="a random directed graph in every round: every node sends to k others and hears from k (EL-Oracle)",
+    summary="a random directed graph in every round: every node sends to k others and receives from k (EL-Oracle)",
     source="de Vos, Farhadkhani, Guerraoui, Kermarrec, Pires, Sharma 2023 (arXiv 2310.01972)",
     directed=True,
     **WITH_PEERS,
@@ -188,13 +188,13 @@ def epidemic(nodes: int, peers: int = 1, seed: int = 0) -> Drawn:
 @topology(
     "epidemic-local",
     "random",
-    summary="every node sends to k others of its own choice, and averages what arrives (EL-Local): the mean moves",
+    summary="every node sends to k random others and averages what it receives (EL-Local); does not preserve the mean",
     source="de Vos, Farhadkhani, Guerraoui, Kermarrec, Pires, Sharma 2023 (arXiv 2310.01972)",
     directed=True,
     ranked=False,
     **WITH_PEERS
     | {
-        "degree": "sends peers, hears <= n - 1",
+        "degree": "out: peers, in: <= n - 1",
         # All may choose the same peer.
         "promise": lambda nodes, peers=1, **_: Promise(degree=nodes - 1, period=None, mean_degree=peers),
     },

@@ -34,15 +34,15 @@ def _teams(active: Sequence[int] | int) -> tuple[int, ...]:
     try:
         teams = tuple(operator.index(k) for k in ((active,) if isinstance(active, int) else active))
     except TypeError:
-        raise InputError(f"active must be whole numbers such as 4 or 1,2,4, got {active!r}") from None
+        raise InputError(f"active must be integers such as 4 or 1,2,4, got {active!r}") from None
     if not teams or min(teams) < 1:
-        raise InputError(f"active must name at least one node for each team, got {active!r}")
+        raise InputError(f"active must be at least 1 for each team, got {active!r}")
     return teams
 
 
 def _no_teleportation(nodes: int, active: Sequence[int] | None = None, inner: str = "base-2", **_: Any) -> str | None:
     if active is None:
-        return "needs active, the number of active nodes such as 4 or 1,2,4, besides the number of nodes"
+        return "needs the parameter active (the number of active nodes, such as 4 or 1,2,4) besides the number of nodes"
     teams = _teams(active)
     for k in teams:
         reason = rounds_obstacle(k, inner) if k > 1 else None
@@ -68,12 +68,14 @@ def _promise(nodes: int, active: Sequence[int] | None = None, inner: str = "base
 @topology(
     "teleportation",
     "random",
-    summary="k models on k nodes drawn anew in every round, which mix by a small topology: cost and rate free of n",
+    summary=(
+        "k models move to k random nodes in every round and mix with a small topology: cost and rate do not depend on n"
+    ),
     source="Takezawa, Stich 2025 (Scalable Decentralized Learning with Teleportation, ICLR)",
     obstacle=_no_teleportation,
     directed=True,
     sizes="n >= active",
-    degree="inner's, and hand-over",
+    degree="inner's + hand-over",
     period="random",
     promise=_promise,
     ranked=False,

@@ -24,7 +24,7 @@ def _no_trees(nodes: int, **_: object) -> str | None:
 @topology(
     TREE_PACKING,
     "static",
-    summary="the exact mean along weighted trees, designed for a network (--links); else the even all-to-all",
+    summary="the exact mean along weighted trees designed for a network (--links); without a network, an all-to-all",
     source="packing of spanning trees: Tutte 1961, Nash-Williams 1961",
     obstacle=_no_trees,
     weights=None,

@@ -56,7 +56,7 @@ def _promise(nodes: int) -> Promise:
 @topology(
     "ceca-2p",
     "sequence",
-    summary="one message a node and round, two copies of the model: exact after ceil(log2 n) rounds for every n",
+    summary="one message per node per round, with two copies of the model: exact after ceil(log2 n) rounds for every n",
     source="Ding, Jin, Ying, Yuan, Yin 2023 (arXiv 2306.00256)",
     directed=True,
     degree="1",
@@ -87,7 +87,7 @@ def _odd(nodes: int) -> str | None:
 @topology(
     "ceca-1p",
     "sequence",
-    summary="CECA in pairs that exchange, with two copies of the model: exact after ceil(log2 n) rounds for even n",
+    summary="CECA with pairwise exchanges, with two copies of the model: exact after ceil(log2 n) rounds for even n",
     source="Ding, Jin, Ying, Yuan, Yin 2023 (arXiv 2306.00256)",
     obstacle=_odd,
     sizes="even n",
@@ -116,7 +116,7 @@ def ceca_1p(nodes: int) -> Cyclic:
 @topology(
     "tree-push-pull",
     "static",
-    summary="a tree that pulls values down from node 0 and pushes what is to be summed up to it; two states a node",
+    summary="a tree that broadcasts values down from node 0 and sums contributions up to it; two states per node",
     source="You, Pu: B-ary tree push-pull",
     weights=None,
     directed=True,

@@ -33,7 +33,7 @@ def underlying_graph(nodes: int, graph: str | Graph, seed: int, what: str) -> Gr
         return built
     if graph.is_directed():
         raise GraphError(
-            f"{what} needs an undirected graph, this one is directed; graph.to_undirected() makes all edges exchanges"
+            f"{what} needs an undirected graph, but this one is directed; graph.to_undirected() converts it"
         )
     messages_of(graph, what)
     plain = graph.copy()
@@ -61,7 +61,7 @@ def underlying_rounds(nodes: int, name: str, seed: int) -> tuple[MixingMatrix, .
         return (built,)
     if isinstance(built, tuple):
         return built
-    raise InputError(f"rounds that average one value a node (doubly stochastic) are needed, {name} has others")
+    raise InputError(f"expected doubly stochastic rounds with one value per node, but {name} has other rounds")
 
 
 def _graph_family(name: Any) -> tuple[Topology, dict[str, Any]]:
@@ -69,5 +69,5 @@ def _graph_family(name: Any) -> tuple[Topology, dict[str, Any]]:
         raise InputError(f"the graph must be a networkx graph or the name of a topology, got {type(name).__name__}")
     entry, parameters = TOPOLOGIES.resolve(name)
     if not entry.leaves_weights or entry.directed:
-        raise InputError(f"the graph must be an undirected static topology such as ring or erdos-renyi, {name} is none")
+        raise InputError(f"the graph must be an undirected static topology such as ring or erdos-renyi, got {name}")
     return entry, parameters

@@ -20,7 +20,7 @@ from topokit.trees.packing import pack_trees
 WORTH_NAMING = 0.02  # the saving from which a part counts as a bottleneck
 FULL = 0.97  # of the busiest limit's load
 MOST_NAMED = 3
-NOUNS = {"card": "network card", "inside": "host's inner connection"}
+NOUNS = {"card": "network card", "inside": "intra-host connection"}
 
 PlaceT = TypeVar("PlaceT", Host, Site)
 
@@ -36,8 +36,10 @@ class Bottleneck:
     def sentence(self) -> str:
         """Name the parts and the saving."""
         if self.saving < WORTH_NAMING:
-            return "latency and the CPU time of pieces; doubling the busiest rates would save under 2%"
-        return f"{self.name}: doubling {'it' if len(self.parts) == 1 else 'them'} would save {self.saving:.0%}"
+            return "latency and the CPU time per piece; doubling the busiest bandwidths would save under 2%"
+        return (
+            f"{self.name}: doubling {'its' if len(self.parts) == 1 else 'their'} bandwidth would save {self.saving:.0%}"
+        )
 
 
 def find_bottleneck(

@@ -101,8 +101,8 @@ def pack_trees(network: Network, message_bytes: str | float) -> Packing:
     size = parse_size(message_bytes, "the size of a message")
     if network.nodes > MOST_NODES:
         raise GraphError(
-            f"trees are designed for at most {MOST_NODES} nodes, and the network has {network.nodes}; "
-            "describe it with one node per host or site, or leave it out to get the even trees"
+            f"trees are designed for at most {MOST_NODES} nodes, and the network has {network.nodes}; describe it "
+            "with one node per host or site, or omit the network to get n stars with equal shares"
         )
     if network.nodes == 1:
         return Packing(even_trees(1), 0.0, 0.0, {})

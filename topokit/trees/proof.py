@@ -93,7 +93,7 @@ def prove_trees(schedule: Schedule) -> TreeProof | None:
     >>> schedule = design("tree-packing", 4, network=Network.uniform(4, "1Gbit/s"), message_bytes="1GB")
     >>> bounds = prove_trees(schedule).bounds
     >>> round(bounds.bound, 6), round(bounds.cut_bound, 6), bounds.bottleneck.sentence()
-    (12.0, 8.0, '4 network cards: doubling them would save 50%')
+    (12.0, 8.0, '4 network cards: doubling their bandwidth would save 50%')
     """
     trees = schedule.trees
     if trees is None:

@@ -23,7 +23,7 @@ from topokit.registry import weighting
 
 @weighting(
     "balanced",
-    summary="f/D with a circulation f of whole numbers; any strongly connected directed graph",
+    summary="f/D, where f is an integer circulation; any strongly connected directed graph",
     source="Gharesifard, Cortes 2012 (when they exist); Hoffman 1960 (circulations)",
     sparse=True,
 )
@@ -60,8 +60,8 @@ def balanced_weights(graph: GraphLike) -> MixingMatrix:
         u, v = int(messages.source[between[0]]), int(messages.target[between[0]])
         raise GraphError(
             f"the graph is not strongly connected ({count} strong components): the edge {u} -> {v} lies on no "
-            "cycle, so that what it carries never comes back and doubly stochastic weights would have to be 0 on "
-            f"it; add edges that lead back, such as {v} -> {u}, which push-sum would need too"
+            f"cycle, so doubly stochastic weights would have to be 0 on it; add edges that lead back, such as {v} "
+            f"-> {u}, which push-sum would need too"
         )
     require_connected(graph)
     source, target, flow = _circulation(messages)
@@ -107,7 +107,7 @@ def _circulation(messages: Messages) -> tuple[IntArray, IntArray, IntArray]:
 
 @weighting(
     "push-sum",
-    summary="1/(out-degree + 1) of the sender for itself and all it sends to; columns alone sum to 1",
+    summary="a sender uses 1/(out-degree + 1) for itself and each receiver; only the columns sum to 1",
     source="Kempe, Dobra, Gehrke 2003; Assran, Loizou, Ballas, Rabbat 2019 (arXiv 1811.10792)",
     mixing="column-stochastic",
     sparse=True,

@@ -32,7 +32,7 @@ def _number(value: Any, source: int, target: int) -> Fraction | float:
 
 @weighting(
     "given",
-    summary="the weights that the graph's edges carry, checked",
+    summary="the weights stored on the graph's edges, after validation",
     source="the user's graph",
     sparse=True,
 )
@@ -68,8 +68,8 @@ def given_weights(graph: GraphLike, attribute: str = "weight") -> MixingMatrix:
     """
     if not isinstance(graph, nx.Graph):
         raise GraphError(
-            f"given weights are those that the edges of a networkx graph carry as {attribute!r}, this graph is a "
-            "sparse array; topokit.design_matrix takes a sparse array of weights"
+            f"given weights are read from the edge attribute {attribute!r} of a networkx graph, but this graph is "
+            "a sparse array; pass a sparse array of weights to topokit.design_matrix instead"
         )
     nodes = messages_of(graph, "given", directed=True, loops=True).nodes
     entries: dict[tuple[int, int], Fraction | float] = {}

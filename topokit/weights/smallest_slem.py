@@ -22,7 +22,7 @@ from topokit.weights.optimal import NetworkWeights, OptimalWeights, network_weig
 WORTH = 1.01  # times the rounds of negative weights, that nonnegative ones may need
 OPTION_NAMES = {
     "upper": "a bound on weights (--max-weight)",
-    "self_loops": "going without self-loops (--no-self-loops)",
+    "self_loops": "disabling self-loops (--no-self-loops)",
     "width": "a certificate width (--width)",
     "method": "a method (--method)",
 }
@@ -32,15 +32,17 @@ def refuse_unknown_options(options: Mapping[str, Any], known: Collection[str], w
     """Refuse options that some optimal weights, here called `what`, do not know."""
     for name in options:
         if name not in known:
-            raise InputError(f"{OPTION_NAMES.get(name, name)} is for the smallest SLEM of one graph, not for {what}")
+            raise InputError(
+                f"{OPTION_NAMES.get(name, name)} applies only to minimising the SLEM of one graph, not to {what}"
+            )
 
 
 def _smallest(objective: Literal["fdla", "fmmc"], graph: GraphLike, **options: Any) -> OptimalWeights | NetworkWeights:
     if "network" not in options:
         return optimal_weights(graph, objective, **options)
     known = {"network", "message_bytes", "time_limit", "progress"}
-    refuse_unknown_options(options, known, "the fewest seconds on a network")
-    options["progress"] = in_words(options.get("progress"), "{:.4g} s until errors have shrunk 1000 times")
+    refuse_unknown_options(options, known, "minimising the time on a network")
+    options["progress"] = in_words(options.get("progress"), "{:.4g} s to reduce the error 1000-fold")
     return network_weights(graph, objective=objective, **options)
 
 
@@ -109,7 +111,7 @@ def fmmc_weights(graph: GraphLike) -> MixingMatrix:
 
 @weighting(
     "auto",
-    summary="fmmc where it needs at most 1 % more rounds than fdla, else fdla",
+    summary="fmmc if it needs at most 1 % more rounds than fdla, otherwise fdla",
     source="Xiao, Boyd 2004; Boyd, Diaconis, Xiao 2004",
     exact=False,
     optimise=_auto,

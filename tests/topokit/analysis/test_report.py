@@ -129,7 +129,7 @@ def test_a_matrix_that_never_averages_says_so():
     report = analyze(design("ring", 6, weights="metropolis-boyd"))  # bipartite: alternating signs stay
     assert report.contraction == pytest.approx(1)
     assert report.worst_case_rounds is None
-    assert any("shrinks every error" in note for note in report.notes)
+    assert any("did not drop 1000-fold" in note for note in report.notes)
 
 
 def test_what_is_too_expensive_is_left_out_with_a_reason(monkeypatch):

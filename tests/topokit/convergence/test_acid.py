@@ -176,13 +176,13 @@ def test_the_exponential_schedules_are_the_authors_graph(nodes):
 @pytest.mark.parametrize(
     ("source", "rate", "message"),
     [
-        (nx.path_graph(3), 0, "rate must be a positive number"),
-        (design("pairwise", 4), 1.0, "rates of its own"),
-        (design("ceca-2p", 5), None, "rounds that average one value a node"),
-        (design("random-matching", 6), None, "rounds to list; take its graph"),
+        (nx.path_graph(3), 0, "rate .* must be a positive number"),
+        (design("pairwise", 4), 1.0, "its own rates"),
+        (design("ceca-2p", 5), None, "rounds that average one value per node"),
+        (design("random-matching", 6), None, "rounds to list; use its graph"),
         (design("teleportation", 6, active=(2,)), None, "a teleport schedule has too many possible rounds"),
         (MixingMatrix.from_matrix(np.array([[1.2, -0.2], [-0.2, 1.2]])), None, "an edge has a negative weight"),
-        (nx.DiGraph([(0, 1)]), None, "need an undirected simple graph, this one is a DiGraph"),
+        (nx.DiGraph([(0, 1)]), None, "need an undirected simple graph, but this one is a DiGraph"),
         (nx.empty_graph(1), None, "at least 2 nodes, got 1"),
     ],
 )

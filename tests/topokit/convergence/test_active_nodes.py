@@ -45,7 +45,7 @@ def test_without_time_some_sizes_are_left_out(monkeypatch):
     assert {1, 2, 4, 8, 16, 3, 5} <= set(known.tolist())  # powers of two come first, then the small ones
     monkeypatch.setattr("topokit.topologies.active_nodes.inner_mixing", lambda *_: (times, missing))
     told = dict(optimal_active_nodes(200, "star", iterations=1000).lines())["note"]
-    assert told.startswith(f"{len(missing)} numbers from {missing[0]} to {missing[-1]} left out")
+    assert told.startswith(f"{len(missing)} numbers from {missing[0]} to {missing[-1]} skipped")
 
 
 SETTINGS = [(30, 10**5, 1, 1, 1, 1), (37, 3000, 5, 2, 0.3, 2), (20, 10**9, 1, 1, 1, 0), (9, 50, 1, 10, 1, 1)]
@@ -110,9 +110,9 @@ def test_where_the_inner_topology_is_missing():
         ((5,), {"iterations": 5, "noise": -1.0}, "noise must be a nonnegative number"),
         ((5,), {"iterations": 5, "smoothness": 0.0}, "smoothness must be a positive number"),
         ((5,), {"iterations": 5, "noise": 0.0, "heterogeneity": 0.0}, "are both 0"),
-        ((3, "torus"), {"iterations": 5}, "torus mixes for no number of active nodes from 2 to 3"),
+        ((3, "torus"), {"iterations": 5}, "torus does not converge for any number of active nodes from 2 to 3"),
         ((5, "od-equidyn"), {"iterations": 5}, "drawn at random"),
-        ((8, "ceca-2p"), {"iterations": 5}, "average one value a node"),
+        ((8, "ceca-2p"), {"iterations": 5}, "one value per node"),
     ],
 )
 def test_what_makes_no_sense_is_refused(arguments, options, message):

@@ -46,8 +46,8 @@ def test_a_witness_from_the_second_copy():
     proof = prove_exact_averaging(rounds, copies=2)
     assert proof.witness == Witness(1, 2, Fraction(1, 7), Fraction(0), copy=1)
     assert proof.sentence() == (
-        "not exact after 1 round: node 1 holds 1/7 of node 2's second value instead of 0; the period contracts errors "
-        "to 0.1429"
+        "not exact after 1 round: node 1 holds 1/7 of node 2's second value instead of 0; each period multiplies "
+        "the error by at most 0.1429"
     )
     assert prove_exact_averaging([floats(rounds[0])], copies=2).witness == Witness(1, 2, 1 / 7, Fraction(0), copy=1)
 

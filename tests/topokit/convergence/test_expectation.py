@@ -206,10 +206,10 @@ def test_kinds_without_a_formula():
 def test_nothing_is_said_where_nothing_is_known():
     rounds = one_peer_hypercube(4)
     for kind, reason in (
-        (Cyclic(rounds), "nothing is random"),
-        (Teleport(6, [rounds], seed=0), "values travel with the tokens"),
-        (Drawn(6, "epidemic-local", {}, 0), "row-stochastic, and the mean moves"),
-        (Sampled([MOVING], [1], seed=0, mixing="row-stochastic"), "row-stochastic, and the mean moves"),
+        (Cyclic(rounds), "the rounds are not random"),
+        (Teleport(6, [rounds], seed=0), "the models move between nodes"),
+        (Drawn(6, "epidemic-local", {}, 0), "row-stochastic, so they do not preserve the mean"),
+        (Sampled([MOVING], [1], seed=0, mixing="row-stochastic"), "row-stochastic, so they do not preserve the mean"),
     ):
         assert expected_contraction(kind) is None
         assert reason in expectation_or_reason(kind)
@@ -219,7 +219,7 @@ def test_walks_that_no_algorithm_takes_are_refused():
     column = MixingMatrix.from_matrix(np.array([[0.5, 0.0], [0.5, 1.0]]))
     for what, message in (
         (Cyclic([column], mixing="column-stochastic"), "column-stochastic schedules are not applied"),
-        (Teleport(6, [one_peer_hypercube(4)], 0), "values travel with the tokens"),
+        (Teleport(6, [one_peer_hypercube(4)], 0), "the models move between nodes"),
         (design("ceca-2p", 8), "every node keeps two values"),
         (Matchings(5, *MATCHINGS, "7/10", 0), r"decay 0\.99 has no stationary variance"),
         (column, r"row 0 of round 0 sums to 0\.5"),
@@ -228,7 +228,7 @@ def test_walks_that_no_algorithm_takes_are_refused():
     ):
         with pytest.raises(InputError, match=message):
             effective_neighbours(what)
-    with pytest.raises(InputError, match="from 0 to below 1"):
+    with pytest.raises(InputError, match="at least 0 and below 1"):
         effective_neighbours(np.eye(2), 1.0)
-    with pytest.raises(ConvergenceError, match="up to 1500 nodes, these have 1501"):
+    with pytest.raises(ConvergenceError, match="up to 1500 nodes, got 1501"):
         effective_neighbours(Pairwise(1501, nx.cycle_graph(1501).edges, [1] * 1501, 0))

@@ -59,7 +59,7 @@ def test_what_never_mixes_takes_for_ever():
 @pytest.mark.parametrize(
     ("schedule", "message"),
     [
-        (design("ceca-2p", 6), "one state a node, not 2 states"),
+        (design("ceca-2p", 6), "one state per node, not 2 states"),
         (design("ring", 5, weights="push-sum"), "not column-stochastic rounds"),
         (design("teleportation", 6, active=(2,)), "TELEPORTATION"),
         (np.eye(3), "needs a schedule, got ndarray"),

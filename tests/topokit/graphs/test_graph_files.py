@@ -118,17 +118,26 @@ def test_relabel_keeps_everything_else():
 @pytest.mark.parametrize(
     ("text", "notes"),
     [
-        ("#rack7,a\na,b\n", ["line 1 begins with # and was left out: '#rack7,a'; put the name in quotes if it is one"]),
+        (
+            "#rack7,a\na,b\n",
+            [
+                "line 1 begins with # and was skipped as a comment: '#rack7,a'; "
+                "if it begins with a name, put the name in quotes"
+            ],
+        ),
         ("host,peer\na,b\nb,c\n", []),
         (
             "left,right\na,b\nb,c\n",
-            ["line 1: if left and right are no nodes but a header, call them source and target"],
+            ["line 1: if left and right are column headers and not nodes, rename them to source and target"],
         ),
-        ("a,b\nb,a\nb,c\n", ["1 edge given more than once, the first b - a, in line 1 and line 2: taken as one"]),
-        ("a1,b\nb,A1\n", ["a1 and A1 differ in case alone: taken as two nodes"]),
+        (
+            "a,b\nb,a\nb,c\n",
+            ["1 edge given more than once, the first b - a, in line 1 and line 2: duplicates were merged"],
+        ),
+        ("a1,b\nb,A1\n", ["a1 and A1 differ only in case: treated as two nodes"]),
         (
             "source,target,Latency\na,b,7\n",
-            ["the latency of its edges went unused; --links takes latencies and bandwidths"],
+            ["the latency of its edges was ignored; pass latencies and bandwidths with --links"],
         ),
     ],
 )
@@ -140,7 +149,9 @@ def test_weights_of_a_file_are_used(read):
     W = given_weights(read("g.csv", "source,target,weight\n0,1,1/3\n1,2,1/3\n"))
     assert W.is_exact
     np.testing.assert_array_equal(W.to_dense(), metropolis_hastings_weights(nx.path_graph(3)).to_dense())
-    with pytest.raises(GraphError, match=r"every round multiplies errors by 322\.6; mixing weights are shares of 1"):
+    with pytest.raises(
+        GraphError, match=r"every round multiplies errors by 322\.6; mixing weights must be fractions of 1"
+    ):
         design_graph(read("g.csv", "source,target,weight\na,b,7\nb,c,160\n"), "given")
 
 
@@ -226,8 +237,12 @@ def archive(matrix):
 @pytest.mark.parametrize(
     ("name", "content", "message"),
     [
-        ("g.xlsx", "0,1", "ends in .csv, .tsv, .txt, .edgelist, .graphml, .gml, .net, .json, .npz, .mtx, not '.xlsx'"),
-        ("g.csv", "source,target\n", "there are no edges"),
+        (
+            "g.xlsx",
+            "0,1",
+            "must end in .csv, .tsv, .txt, .edgelist, .graphml, .gml, .net, .json, .npz, .mtx, not '.xlsx'",
+        ),
+        ("g.csv", "source,target\n", "the file contains no edges"),
         ("g.csv", "0,1\n1\n", "line 2: an edge needs source,target"),
         ("g.csv", "0,1,2,3\n", "line 1: 4 columns without a header"),
         ("g.csv", "0,1,1,000\n", "4 columns"),
@@ -238,18 +253,18 @@ def archive(matrix):
         (
             "g.csv",
             "id,host,peer\n0,a,b\n",
-            "line 1: the columns are id, host, peer; call those of an edge's ends source",
+            "line 1: the columns are id, host, peer; name the two node columns source",
         ),
-        ("g.csv", "0,1,{1\n", "line 1: '{1' are no attributes of an edge"),
-        ("g.csv", "source,target,type\n0,1,Mutual\n", "line 2: the type of an edge is Directed or Undirected"),
-        ("g.csv", "source,target,type\n0,1,Directed\n1,2,Undirected\n", "line 3: .* unlike those before"),
-        ("g.csv", ",a,b\na,0,1\nb,1,x\n", "line 3: an adjacency matrix has 2 numbers beside b, not 1, x"),
-        ("g.csv", b"PK\x03\x04\0", "it is not text; a spreadsheet saves it as CSV"),
+        ("g.csv", "0,1,{1\n", "line 1: '{1' cannot be read as edge attributes"),
+        ("g.csv", "source,target,type\n0,1,Mutual\n", "line 2: the type of an edge must be Directed or Undirected"),
+        ("g.csv", "source,target,type\n0,1,Directed\n1,2,Undirected\n", "line 3: .* conflicts with an earlier edge"),
+        ("g.csv", ",a,b\na,0,1\nb,1,x\n", "line 3: an adjacency matrix must have 2 numbers beside b, not 1, x"),
+        ("g.csv", b"PK\x03\x04\0", "it is not text; if it is a spreadsheet, save it as CSV"),
         ("g.json", "{", "line 1, column 2: it is not JSON"),
         ("g.json", '{"nodes": [], "nodes": []}', "the key 'nodes' is given twice"),
         ("g.json", {"nodes": [{"id": 0}]}, "a list 'edges'"),
         ("g.json", link([0, 1], [], links=[]), "both 'edges' and 'links'"),
-        ("g.json", link([0, 1], [], directed="no"), "'directed' is true or false, not 'no'"),
+        ("g.json", link([0, 1], [], directed="no"), "'directed' must be true or false, not 'no'"),
         ("g.json", link([0, 0], []), "'nodes' declares the node 0 2 times; expected once"),
         ("g.json", link([0, 1], [{"source": 0}]), "can be used: 'target' is missing"),
         ("g.json", link([0, 1], [{"source": 0, "target": 5}]), "'nodes' declares the node 5 0 times"),
@@ -259,8 +274,8 @@ def archive(matrix):
         ("g.net", "*Vertices 2\n*Edges\n1\n", "line 3: .* found '1'"),
         ("g.net", "*Vertices 2\n*Matrix\n0 1 0\n1 0 1\n0 1 0\n", "there are 2 vertices, but the matrix has 3 rows"),
         ("g.npz", b"no zip", "neither a sparse matrix saved by SciPy nor in MatrixMarket format"),
-        ("g.npz", archive(np.ones((2, 3))), r"square, this one has shape \(2, 3\)"),
-        ("g.npz", archive(np.full((2, 2), 1j)), "real numbers, this one complex128"),
+        ("g.npz", archive(np.ones((2, 3))), r"square, got shape \(2, 3\)"),
+        ("g.npz", archive(np.full((2, 2), 1j)), "real numbers, got complex128"),
         ("g.mtx", b"no matrix", "neither a sparse matrix saved by SciPy nor in"),
     ],
     ids=range(32),
@@ -273,9 +288,9 @@ def test_malformed_files_are_refused_with_the_place(read, tmp_path, name, conten
 
 
 def test_directions_that_a_file_says_itself(read):
-    with pytest.raises(GraphError, match="leave the option out"):
+    with pytest.raises(GraphError, match="omit the option"):
         read("g.json", link([0, 1], []), directed=True)
-    with pytest.raises(GraphError, match="or what was asked for"):
+    with pytest.raises(GraphError, match="or with the requested direction"):
         read("g.csv", "source,target,type\n0,1,Undirected\n", directed=True)
 
 
@@ -311,14 +326,16 @@ NUMBERED = "source,target\n{},1\n1,2\n2,3\n3,0\n0,2\n3,4\n"
 @pytest.mark.parametrize("missing", ["n/a", "NaN", "NULL", "-"])
 def test_a_missing_value_among_numbered_nodes_is_refused(tmp_path, missing):
     (tmp_path / "edges.csv").write_text(NUMBERED.format(missing))
-    with pytest.raises(GraphError, match=f"line 2: '{missing}' is no node, where the others are numbers"):
+    with pytest.raises(
+        GraphError, match=f"line 2: '{missing}' looks like a missing value, because the other nodes are numbers"
+    ):
         read_graph(tmp_path / "edges.csv")
 
 
 def test_a_name_among_numbered_nodes_is_pointed_out(tmp_path):
     (tmp_path / "edges.csv").write_text(NUMBERED.format("O"))
     assert read_graph(tmp_path / "edges.csv").graph["notes"] == [
-        "line 2: 'O' is no number, unlike most nodes: all are read as names and renumbered"
+        "line 2: 'O' is not a number, unlike most nodes: all nodes are read as names and renumbered"
     ]
     (tmp_path / "regions.csv").write_text("source,target\nNA,EU\nEU,SA\n")
     assert read_graph(tmp_path / "regions.csv").nodes[0] == {"label": "NA"}

@@ -109,16 +109,16 @@ def test_seeds_that_no_file_can_keep(seed):
         lambda seed: Drawn(4, "matching", {}, seed),
         lambda seed: Pairwise(2, [(0, 1)], [1], seed),
     ):
-        with pytest.raises(InputError, match=r"must be a whole number from 0 to 2\^64 - 1"):
+        with pytest.raises(InputError, match=r"must be an integer from 0 to 2\^64 - 1"):
             take(seed)
     assert check_seed(np.int64(5)) == 5
 
 
 def test_draws_out_of_range():
     for draw, message in (
-        (lambda words: words.below(0), r"below a bound from 1 to 2\^64, got 0$"),
-        (lambda words: words.below(2**64 + 1), r"below a bound from 1 to 2\^64"),
-        (lambda words: words.permutation(4, 5), "an order of 4 has 0 to 4 places, got 5"),
+        (lambda words: words.below(0), r"must be from 1 to 2\^64, got 0$"),
+        (lambda words: words.below(2**64 + 1), r"must be from 1 to 2\^64"),
+        (lambda words: words.permutation(4, 5), "a permutation of 4 items has 0 to 4 positions, got 5"),
     ):
         with pytest.raises(InputError, match=message):
             draw(Words(0, 0))
@@ -192,7 +192,7 @@ def test_shifts_leave_a_third_idle_at_worst():
 @pytest.mark.parametrize(("name", "shifts"), [("shift", [2, 4]), ("shift-matching", [3])])
 def test_what_never_meets_in_the_long_run_is_refused(name, shifts):
     with pytest.raises(
-        ScheduleError, match=r"disconnected: the shifts join only nodes that are multiples of [23] apart"
+        ScheduleError, match=r"disconnected: the shifts join only nodes that are a multiple of [23] apart"
     ):
         Schedule.of(Drawn(6, name, {"shifts": shifts}, 1))
 
@@ -203,13 +203,13 @@ def test_what_never_meets_in_the_long_run_is_refused(name, shifts):
         (4, "gossip", {}, r'there is no sampler "gossip"; known: matching, groups, shift, shift-matching, epidemic, '),
         (4, "matching", {"size": 2}, 'the sampler "matching" has no parameter "size"; known: peers$'),
         (1, "shift", {}, 'the sampler "shift" draws peers, and needs at least 2 nodes, got 1$'),
-        (4, "epidemic", {"peers": 4}, '"epidemic": peers is 4; expected a whole number from 1 to 3, for 4 nodes$'),
-        (4, "epidemic", {"peers": True}, "peers is True; expected a whole number"),
+        (4, "epidemic", {"peers": 4}, '"epidemic": peers is 4; expected an integer from 1 to 3, for 4 nodes$'),
+        (4, "epidemic", {"peers": True}, "peers is True; expected an integer"),
         (4, "shift", {"eta": "9/8"}, "eta is 9/8; expected a number above 0 and at most 1$"),
         (4, "shift", {"eta": None}, 'eta is None; expected a number or a fraction such as "1/2"$'),
         (4, "shift", {"eta": f"1/{2**63 - 1}"}, "expected a fraction whose weights for 4 nodes fit into 64 bits"),
-        (4, "shift", {"shifts": []}, r"shifts is \[\]; expected a list of whole numbers, or none for all shifts$"),
-        (4, "shift", {"shifts": [1, 4]}, r"shifts\[1\] is 4; expected a whole number from 1 to 3, for 4 nodes$"),
+        (4, "shift", {"shifts": []}, r"shifts is \[\]; expected a list of integers, or none for all shifts$"),
+        (4, "shift", {"shifts": [1, 4]}, r"shifts\[1\] is 4; expected an integer from 1 to 3, for 4 nodes$"),
     ],
 )
 def test_what_cannot_be_drawn(nodes, name, parameters, message):

@@ -70,12 +70,12 @@ def test_every_broken_limit_is_named():
     assert Limits(4).broken(path) is None
     cases = [
         (Limits(4), path[:2], "no path joins nodes 0 and 3"),
-        (Limits(4), np.concatenate((path, path[:1, ::-1])), "edge twice"),
+        (Limits(4), np.concatenate((path, path[:1, ::-1])), "duplicate edge"),
         (Limits(4), np.concatenate((path, [[1, 1]])), "self-loop"),
         (Limits(4, max_degree=1), path, "node 1 has 2 neighbours, at most 1"),
         (Limits(4, max_degree=[1, 2, 1, 1]), path, "node 2 has 2 neighbours, at most 1"),
-        (Limits(4, edges=2), path, "has 3 edges, allowed are 3 to 2"),
-        (Limits(4, min_edges=4), path, "has 3 edges, allowed are 4 to 6"),
+        (Limits(4, edges=2), path, "has 3 edges; the limits allow 3 to 2"),
+        (Limits(4, min_edges=4), path, "has 3 edges; the limits allow 4 to 6"),
         (Limits(4, allowed=[(0, 1), (2, 1), (0, 3)]), path, "nodes 2 and 3 are joined"),
         (Limits(4, hosts=[0, 0, 1, 0], host_edges=1), path, "2 edges leave host 0, at most 1"),
         (Limits(4, hosts=[0, 0, 1, 0], host_edges=[2, 1]), path, "2 edges leave host 1, at most 1"),
@@ -150,14 +150,14 @@ TWO_TRIANGLES = nx.disjoint_union(nx.complete_graph(3), nx.complete_graph(3))
 
 IMPOSSIBLE = [
     ({"nodes": 8, "edges": 6}, "at most 6 edges cannot connect 8 nodes: allow 7"),
-    ({"nodes": 4, "max_degree": [1, 1, 1, 2]}, "leave 2 edges for 4 nodes.*takes 3: raise max_degree"),
+    ({"nodes": 4, "max_degree": [1, 1, 1, 2]}, "allow only 2 edges, but connecting 4 nodes takes 3: raise max_degree"),
     ({"nodes": 6, "allowed": mask_of(TWO_TRIANGLES)}, "never connect node 3 with node 0: allow more pairs"),
-    ({"nodes": 6, "edges": 7, "min_edges": 8}, "min_edges asks for 8 edges, but the other limits leave 7"),
+    ({"nodes": 6, "edges": 7, "min_edges": 8}, "min_edges asks for 8 edges, but the other limits allow at most 7"),
     ({"nodes": 4, "hosts": [0, 0, 1, 1], "host_edges": [1, 0]}, "no edge may leave host 1.*raise host_edges"),
-    ({"nodes": 6, "hosts": [0, 0, 1, 1, 2, 2], "host_edges": 1}, "host_edges leaves 1 edges between 3 hosts"),
+    ({"nodes": 6, "hosts": [0, 0, 1, 1, 2, 2], "host_edges": 1}, "host_edges allows only 1 edges between 3 hosts"),
     (  # not seen at once: a star needs its centre
         {"nodes": 5, "max_degree": [2, 4, 4, 4, 4], "allowed": [(0, 1), (0, 2), (0, 3), (0, 4), (1, 2)]},
-        "without max_degree or allowed there is one: relax one of them",
+        "there is one without max_degree or allowed: relax one of them",
     ),
 ]
 
@@ -174,16 +174,16 @@ def test_limits_that_cannot_be_met_are_named(given, said, monkeypatch):
 
 BAD = [
     ({"nodes": 1}, "at least 2 nodes, got 1"),
-    ({"nodes": 6.5}, "number of nodes must be a whole number, got 6.5"),
+    ({"nodes": 6.5}, "number of nodes must be an integer, got 6.5"),
     ({"nodes": 6, "edges": 0}, "edges must be at least 1, got 0"),
     ({"nodes": 3, "max_degree": [2, 2, -1]}, "max_degree of node 2 is -1; expected at least 1"),
     ({"nodes": 3, "max_degree": [2, 2]}, r"max_degree has shape \(2,\); expected a number, or one for each of 3"),
-    ({"nodes": 3, "max_degree": [[2], [2, 1]]}, "max_degree is no array"),
+    ({"nodes": 3, "max_degree": [[2], [2, 1]]}, "max_degree is not an array"),
     ({"nodes": 3, "allowed": np.ones((2, 3), dtype=bool)}, r"allowed has shape \(2, 3\); expected \(3, 3\), or pairs"),
     ({"nodes": 3, "allowed": np.triu(np.ones((3, 3)))}, r"not symmetric: it differs at \(0, 1\) and \(1, 0\)"),
     ({"nodes": 3, "allowed": [(0, 1), (-1, 2)]}, "allowed names node -1, but nodes are numbered 0 to 2"),
     ({"nodes": 3, "hosts": [0, 1]}, "hosts must be 3 numbers from 0"),
-    ({"nodes": 3, "host_edges": 1}, "needs the host of each node: give hosts too"),
+    ({"nodes": 3, "host_edges": 1}, "needs the host of each node: pass hosts too"),
     ({"nodes": 3, "hosts": [0, 1, 1], "host_edges": [1, 1, 1]}, r"host_edges has shape \(3,\).*each of 2 hosts"),
 ]
 

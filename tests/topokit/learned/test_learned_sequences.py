@@ -136,7 +136,7 @@ class TestSequences:
             ({"nodes": 4, "allowed": np.ones((3, 3), dtype=bool)}, "shape"),
             ({"nodes": 4, "allowed": np.triu(np.ones((4, 4), dtype=bool))}, "not symmetric"),
             ({"nodes": 4, "network": Network.uniform(4, 1.0)}, "message_bytes"),
-            ({"nodes": 4, "directed": True}, "give a period"),
+            ({"nodes": 4, "directed": True}, "pass a period"),
             ({"nodes": 4, "network": Network.uniform(5, 1.0), "message_bytes": 1}, "the same number"),
         ],
     )

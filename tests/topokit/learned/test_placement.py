@@ -78,9 +78,9 @@ def test_places_and_files(tmp_path):
         there.save(path)
         loaded = Schedule.load(path)
         assert (loaded.placement, loaded.content_hash) == (there.placement, there.content_hash)
-    with pytest.raises(InputError, match="8 nodes do not fill ranks of 3"):
+    with pytest.raises(InputError, match="8 nodes cannot be split into ranks of 3"):
         found.places(nodes_per_rank=3)
-    assert found.sentence() == "placed: 2 s a round, 6 s as numbered, no less than 1.17 s anywhere"
+    assert found.sentence() == "placed: 2 s per round (before: 6 s; lower bound: 1.17 s)"
 
 
 def test_links_that_are_missing():
@@ -91,7 +91,7 @@ def test_links_that_are_missing():
     found = place(design("ring", 6), network, 2.0)
     assert (found.before, found.seconds) == (math.inf, 2.0)
     assert round_seconds(found.relabelled(design("ring", 6)), network, 2.0).seconds == 2.0
-    assert "without a link as numbered" in found.sentence()
+    assert "before: a link was missing" in found.sentence()
     with pytest.raises(InputError, match="no placement was found in which every message of star-6 has a link"):
         place(design("star", 6), network, 2.0)
 

@@ -49,4 +49,4 @@ def test_messages_of_periods_that_begin_anew():
         assert busiest_messages(rule, rounds) == sent.max()
     report = analyze(design("base-3", 24))
     assert report.messages_to_shrink == 5
-    assert "5 from the busiest node until errors have shrunk 1000x" in str(report)
+    assert "the busiest node sends 5 to reduce the error 1000-fold" in str(report)

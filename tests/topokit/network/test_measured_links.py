@@ -82,7 +82,7 @@ def test_with_a_table_of_hosts_the_missing_way_back_is_named():
     assert len(table(network)) == 3
     sentence = recommend(3, network=network, message_bytes="50MB").sentence()
     assert "no link from" in sentence
-    assert "a row of a links file holds in one direction" in sentence
+    assert "each row of a links file describes one direction only" in sentence
 
 
 CLOUDS = """\

@@ -191,7 +191,7 @@ LINKS = "from,to,bandwidth,latency\n"
         ("site,nodes\na,0-1\nb,1\n" + LINKS + "*,*,1Gbit,0s\n", "site b has node 1; expected 0 to 1, each in one site"),
         ("fabric\n1Gbit\n2Gbit\n", "line 3: there is a row for the fabric in line 2 already"),
         (LINKS + '"0,1,1Gbit,1ms\n', "line 2: it is not CSV"),
-        (b"PK\x03\x04\0", "it is not text; a spreadsheet saves it as CSV"),
+        (b"PK\x03\x04\0", "it is not text; if it is a spreadsheet, save it as CSV"),
     ],
 )
 def test_mistakes_in_a_file(text, message):

@@ -113,7 +113,7 @@ def test_pictures_are_those_that_exist(pages):
     for name, words in {
         "two": "No picture: random-matching-6 has random rounds",
         "ceca-2p": "No picture: ceca-2p-6 keeps two copies",
-        "tree-push-pull": "No picture: tree-push-pull-7 is a pair of push and pull parts",
+        "tree-push-pull": "No picture: tree-push-pull-7 is a push-pull schedule",
     }.items():
         assert words in Document(pages[name][1]).text
 
@@ -121,9 +121,13 @@ def test_pictures_are_those_that_exist(pages):
 @pytest.mark.parametrize(
     ("name", "nodes", "words"),
     [
-        ("base-2", 6, "Exact: after 4 rounds every node holds the average, proved."),
-        ("ring", 16, "Not exact: disagreement shrinks by the factor 0.9493 a round, 1000 times in 133"),
-        ("random-matching", 6, "Rounds are random: the expected squared disagreement shrinks at least"),
+        ("base-2", 6, "Exact: every node provably holds the average after 4 rounds."),
+        (
+            "ring",
+            16,
+            "Not exact: the consensus error is multiplied by 0.9493 per round, and drops 1000-fold within 133",
+        ),
+        ("random-matching", 6, "Rounds are random: each round multiplies the expected squared consensus error"),
         ("tree-push-pull", 7, "For push-pull methods: "),
     ],
 )
@@ -178,7 +182,7 @@ def test_large_pictures_are_pixels_or_left_out(monkeypatch):
     monkeypatch.setattr("topokit.page.render.VECTORS", -1)
     page = Document(render_page([entry("ring", 2100)]))
     assert [image["src"][:14] for image in page.all("img")] == ["data:image/png"]
-    assert "No picture: ring-2100 has 2100 nodes; graphs are drawn up to 2000." in page.text
+    assert "No picture: ring-2100 has 2100 nodes; graphs can be drawn for at most 2000." in page.text
 
 
 def test_several_schedules_are_put_side_by_side(pages, monkeypatch):
@@ -194,7 +198,7 @@ def test_nothing_and_too_much_are_refused(pages):
     entries, _ = pages["tree-push-pull"]
     with pytest.raises(InputError, match="nothing to put on the page"):
         render_page([])
-    with pytest.raises(InputError, match="13 schedules do not fit one page; give at most 12"):
+    with pytest.raises(InputError, match="13 schedules do not fit on one page; pass at most 12"):
         render_page(entries * 13)
 
 

@@ -178,10 +178,10 @@ def test_rings_of_the_same_round_lie_around_each_other():
 @pytest.mark.parametrize(
     ("draw", "schedule", "why"),
     [
-        (plot_spectra, design("random-matching", 8), "has random rounds: it has no one spectrum"),
+        (plot_spectra, design("random-matching", 8), "has random rounds: there is no single spectrum"),
         (plot_spectra, design("ceca-2p", 6), "keeps two copies"),
         (plot_spectra, PUSH_SUM, "is column-stochastic"),
-        (plot_consensus, design("tree-push-pull", 7), "push and pull parts: mixing alone does not average"),
+        (plot_consensus, design("tree-push-pull", 7), "push-pull schedule, whose mixing alone does not average"),
     ],
 )
 def test_what_cannot_be_drawn_is_said(draw, schedule, why):
@@ -191,12 +191,12 @@ def test_what_cannot_be_drawn_is_said(draw, schedule, why):
 
 def test_more_than_a_figure_can_hold_is_refused():
     many = {str(k): design("ring", 4) for k in range(13)}
-    with pytest.raises(InputError, match="13 spectra do not fit one figure; draw at most 12"):
+    with pytest.raises(InputError, match="13 spectra do not fit in one figure; draw at most 12"):
         plot_spectra(many)
     with pytest.raises(InputError, match="13 schedules do not fit"):
         plot_graph(many)
     for draw, what in ((plot_spectra, "spectra"), (plot_graph, "graphs")):
-        with pytest.raises(InputError, match=f"2100 nodes; {what} are drawn up to 2000"):
+        with pytest.raises(InputError, match=f"2100 nodes; {what} can be drawn for at most 2000"):
             draw(design("ring", 2100))
     for draw in PLOTS.values():
         with pytest.raises(InputError, match="nothing to plot"):

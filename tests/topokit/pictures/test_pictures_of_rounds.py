@@ -81,7 +81,7 @@ def test_long_schedules_are_drawn_in_part_and_any_rounds_on_demand():
     figure = plot_graph({"a": long, "b": design("random-matching", 6)}, rounds=range(40, 43))
     labels = [axes.get_xlabel() for axes in figure.axes]
     assert labels == [*(f"round {t} of 42" for t in range(40, 43)), *(f"round {t}" for t in range(40, 43))]
-    for rounds, message in ((range(3, 3), "no round to draw"), (range(99), "99 rounds do not fit one figure")):
+    for rounds, message in ((range(3, 3), "no round to draw"), (range(99), "99 rounds do not fit in one figure")):
         with pytest.raises(InputError, match=message):
             plot_graph(long, rounds=rounds)
 
@@ -89,7 +89,7 @@ def test_long_schedules_are_drawn_in_part_and_any_rounds_on_demand():
 def test_too_many_edges_are_refused(monkeypatch):
     monkeypatch.setattr("topokit.pictures.rounds.MAX_EDGES", 27)
     assert plot_graph(design("complete", 7)).axes
-    with pytest.raises(InputError, match="complete-8 has 28 edges in 1 round; graphs are drawn up to 27"):
+    with pytest.raises(InputError, match="complete-8 has 28 edges in 1 round; at most 27 edges can be drawn"):
         plot_graph(design("complete", 8))
 
 
@@ -206,14 +206,14 @@ def test_captions_say_what_occurs_and_only_that():
 
     assert caption(design("ring", 6)) == "Lines are exchanges both ways."
     assert caption(design("d-equistatic", 6, seed=1)).startswith("Arrows go from sender to receiver")
-    assert "wider means more weight" in caption(design("star", 6), design("grid", 6))
+    assert "wider lines have more weight" in caption(design("star", 6), design("grid", 6))
     widths = [
         width for c in plot_graph(design("grid", 6)).axes[0].collections for width in np.ravel(c.get_linewidths())
     ]
     assert len(set(widths)) > 2
-    assert "grey are edges that other rounds use" in caption(design("pairwise", 6))
+    assert "grey edges are used in other rounds" in caption(design("pairwise", 6))
     negative = design_matrix(np.array([[0.75, 0.5, -0.25], [0.5, 0.0, 0.5], [-0.25, 0.5, 0.75]]))
-    assert "dashed means negative weight" in caption(negative)
+    assert "dashed lines have negative weight" in caption(negative)
     styles = [c.get_linestyle()[0] for c in plot_graph(negative).axes[0].collections if isinstance(c, LineCollection)]
     assert len({str(style) for style in styles}) == 2
 

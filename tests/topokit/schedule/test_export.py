@@ -93,7 +93,7 @@ def test_refusals(tmp_path):
         ((ring, "gexf"), "cannot export to 'gexf'; known: node-link, graphml, npz, sendrecv, schedule"),
         ((ring, "npz", []), "numbered from 0"),
         ((ring, "npz", [-1]), "numbered from 0"),
-        ((drawn, "npz"), "no period; name the rounds wanted"),
+        ((drawn, "npz"), "no period; specify the rounds"),
         ((teleport, "graphml", [0]), "hands models over between nodes"),
     ):
         with pytest.raises(InputError, match=message):

@@ -92,7 +92,9 @@ def test_claims_are_held_to(name):
     [("matchings", "period"), ("drawn", "exact_averaging"), ("cyclic", "chi1"), ("push-pull", "exact_averaging")],
 )
 def test_claims_that_make_no_sense_are_refused(name, claim):
-    with pytest.raises(ScheduleError, match=f"claims {claim}, which .* schedule does not have; remove the claim"):
+    with pytest.raises(
+        ScheduleError, match=f"claims {claim}, which does not apply to this .* schedule; remove the claim"
+    ):
         Schedule.of(RULES[name], claims=Claims(**{claim: 1}))
 
 
@@ -117,7 +119,10 @@ def test_what_takes_too_long_stays_unclaimed_and_unchecked(monkeypatch):
     rounds = one_peer_hypercube(64)
     schedule = Schedule.cyclic(rounds, claims=Claims(symmetric=True, exact_averaging=True, period_contraction=0.0))
     assert schedule.unchecked == ("exact_averaging", "period_contraction")
-    assert "claims that would take too long to check: exact_averaging, period_contraction" in analyze(schedule).notes
+    assert (
+        "these claims were not checked, because that would take too long: exact_averaging, period_contraction"
+        in analyze(schedule).notes
+    )
     found = compute_claims(Cyclic(rounds))
     assert (found.symmetric, found.exact_averaging, found.period_contraction) == (True, None, None)
 
@@ -199,7 +204,7 @@ def test_nodes_have_to_hear_of_each_other_over_the_period():
         ([RING], {"copies": 3}, "copies is 3; expected 1 or 2"),
         ([np.eye(3)], {"copies": 2}, "3 rows, which is not a multiple of 2 copies"),
         ([RING], {"placement": [Place(0), Place(6)]}, r"placement\[1\] is for node 6, but nodes are numbered 0 to 5"),
-        ([RING], {"placement": [Place(0), Place(0)]}, r"placement\[1\] is for node 0, which has a place already"),
+        ([RING], {"placement": [Place(0), Place(0)]}, r"placement\[1\] is for node 0, which is already placed"),
         ([RING], {"provenance": {"x": float("nan")}}, "provenance must consist of finite JSON values"),
         ([RING], {"provenance": {"x": object()}}, "provenance must consist of finite JSON values"),
     ],
@@ -213,7 +218,7 @@ def test_what_is_no_schedule_is_refused(rounds, arguments, message):
     ("build", "arguments", "message"),
     [
         (MixingMatrix.from_entries, (0, [], [], []), "at least one node, got 0"),
-        (MixingMatrix.from_entries, (2, [0, 1], [0], [1.0]), "must be of one length, got 2, 1 and 1"),
+        (MixingMatrix.from_entries, (2, [0, 1], [0], [1.0]), "must have the same length, got 2, 1 and 1"),
         (MixingMatrix.from_entries, (2, [0, 1], [0, 2], [1.0, 1.0]), r"source\[1\] is node 2, .* numbered 0 to 1"),
         (MixingMatrix.from_entries, (2, [0, 1], [0, 1], [1.0, math.nan]), r"weight\[1\] \(target 1, source 1\) is nan"),
         (MixingMatrix.from_matrix, (np.ones((2, 3)),), r"square, got shape \(2, 3\)"),

@@ -79,10 +79,10 @@ def test_few_lost_of_many_are_taken_out_exactly():
     [
         (np.full((4, 4), 0.25), [4], "there is no node 4 to lose; nodes are numbered 0 to 3"),
         (np.full((4, 4), 0.25), [-1], "there is no node -1 to lose"),
-        (np.full((4, 4), 0.25), range(4), "all 4 nodes are lost; at least one has to be left"),
-        ([[1, 0], [1, 0]], [1], "only doubly stochastic rounds"),
+        (np.full((4, 4), 0.25), range(4), "all 4 nodes are lost; at least one must remain"),
+        ([[1, 0], [1, 0]], [1], "only from doubly stochastic rounds"),
         # Node 2 keeps all of itself, and hears of 0 and 1 with weights that cancel.
-        ([[0.5, 0, 0.5], [1, 0.5, -0.5], [-0.5, 0.5, 1]], [2], "node 2 cannot be taken out"),
+        ([[0.5, 0, 0.5], [1, 0.5, -0.5], [-0.5, 0.5, 1]], [2], "node 2 cannot be removed"),
     ],
 )
 def test_impossible_losses_are_refused(matrix, lost, message):
@@ -98,9 +98,9 @@ def test_random_rounds_go_on_as_they_are_drawn():
             expected = stochastic_complement(schedule.round(t), [1, 6])
             np.testing.assert_array_equal(left.round(t).to_dense(), expected.to_dense())
     assert survivors(listed, [1, 6]).round(17).fractions() == Survivors(listed, [1, 6]).round(17).fractions()
-    with pytest.raises(InputError, match="can only be had one by one"):
+    with pytest.raises(InputError, match="can only be computed one round at a time"):
         survivors(schedule, [1])
-    with pytest.raises(InputError, match=r"only schedules of doubly stochastic rounds.*tree-push-pull"):
+    with pytest.raises(InputError, match=r"only from schedules of doubly stochastic rounds.*tree-push-pull"):
         Survivors(design("tree-push-pull", 7), [1])
 
 

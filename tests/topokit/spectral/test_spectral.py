@@ -187,10 +187,10 @@ def test_what_is_said():
     W = metropolis_hastings_weights(nx.random_regular_graph(4, 3000, seed=0))
     said = spectrum(W, tolerance=0.01, failure=1e-200).sentence()  # whose square is 0 in floating point
     assert said.startswith("SLEM 0.8")
-    assert "below by a Rayleigh quotient, above by a random start (" in said
+    assert "lower bound from a Rayleigh quotient, upper bound from a random start (" in said
     assert said.endswith("with a failure probability of 1e-200")
     result = spectrum(W, max_seconds=1e-9)
-    assert "wider than the 0.001 asked for" in result.reason
+    assert "wider than the 0.001 requested" in result.reason
     assert result.reason in result.sentence()
 
 
@@ -219,7 +219,7 @@ def test_an_eigensolver_that_gives_up_says_so(monkeypatch):
     ("call", "message"),
     [
         (lambda: slem(permutations(6, 1)), "use beta"),
-        (lambda: slem(np.eye(3) * 0.5), "this is no mixing matrix"),
+        (lambda: slem(np.eye(3) * 0.5), "this is not a mixing matrix"),
         (lambda: spectrum(np.eye(3), tolerance=0), "tolerance must lie between"),
         (lambda: fiedler_value(nx.DiGraph([(0, 1)])), "this one is directed"),
         (lambda: fiedler_value(sparse.csr_array(np.triu(np.ones((3, 3))))), "not symmetric"),

@@ -88,8 +88,8 @@ def test_rounds_of_several_peers():
     proof = assert_agrees([pair(R, C) for R, C in zip(rounds, (rounds[0], complete, rounds[2]), strict=True)])
     assert (proof.pull_rounds, proof.push_rounds) == (3, 2)
     assert proof.sentence() == (
-        "pull copies: all the same mixture of 8 nodes after 3 rounds; "
-        "push copies: summed up and shared out to 8 nodes after 2 rounds; proved"
+        "pull copies: all equal to the same mixture of 8 nodes after 3 rounds; "
+        "push copies: summed and distributed over 8 nodes after 2 rounds; proved"
     )
 
 
@@ -100,11 +100,11 @@ def test_pairs_that_never_agree(monkeypatch):
     assert pull_fails.apart == Mismatch("pull", 0, 1)
     assert (pull_fails.push_rounds, pull_fails.pull_rounds, pull_fails.never) == (2, None, True)
     assert pull_fails.sentence() == (
-        "the pull copies of nodes 0 and 1 may still differ after 4 rounds, and after any other number of them"
+        "the pull copies of nodes 0 and 1 may still differ after 4 rounds, and after any other number of rounds"
     )
     push_fails = assert_agrees([pair(R, identity)])
     assert push_fails.apart.part == "push"
-    assert push_fails.sentence().startswith("what nodes 0 and ")
+    assert push_fails.sentence().startswith("the values that nodes 0 and ")
     six = [pair(to_rows(W), to_rows(W)) for W in one_peer_exponential(6)]
     assert assert_agrees(six).searched == 15
     monkeypatch.setattr(push_pull, "MAX_ROUNDS", 1)

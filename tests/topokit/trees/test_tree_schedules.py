@@ -65,7 +65,7 @@ def test_files_keep_trees_labels_and_network(schedule, suffix, tmp_path):
         ({"parents": [1, 2, 0]}, "0 nodes have the parent -1"),
         ({"parents": [-1, 0, 3]}, "the parent of node 2 is 3; expected 0 to 2"),
         ({"parents": [-1, 0]}, "found 2 parents; expected one for each of 3 nodes"),
-        ({"parents": [-1, 0, 0]}, "does not fit its hash"),
+        ({"parents": [-1, 0, 0]}, "does not match its hash"),
     ],
 )
 def test_wrong_trees_are_refused(tree, message):
@@ -101,7 +101,7 @@ def test_the_report_has_the_bounds_and_the_bottleneck(schedule):
     # With twice oslo's rate, bern's uplink of 1.6 MB/s decides.
     assert bounds.bottleneck.saving == pytest.approx(1 - 1 / 1.6, abs=0.005)
     lines = dict(report.lines())
-    assert lines["bottleneck"].startswith("oslo's uplink: doubling it would save 3")
+    assert lines["bottleneck"].startswith("oslo's uplink: doubling its bandwidth would save 3")
     assert "returns it along the same edges" in lines["lower bound"]
     assert json.loads(json.dumps(report.to_dict()))["trees"]["bounds"]["bottleneck"]["parts"] == ["oslo's uplink"]
 
@@ -109,9 +109,13 @@ def test_the_report_has_the_bounds_and_the_bottleneck(schedule):
 @pytest.mark.parametrize(
     ("network", "size", "sentence"),
     [
-        (three_sites(bern=1e6), "10GB", "oslo's uplink and bern's uplink: doubling them would save 50%"),
-        (Network.uniform(2, 1e6), "10GB", "network card and the link between node 0 and node 1: doubling them"),
-        (Network.uniform(4, 1e9, 0.1), "1kB", "latency and the CPU time of pieces"),
+        (three_sites(bern=1e6), "10GB", "oslo's uplink and bern's uplink: doubling their bandwidth would save 50%"),
+        (
+            Network.uniform(2, 1e6),
+            "10GB",
+            "network card and the link between node 0 and node 1: doubling their bandwidth",
+        ),
+        (Network.uniform(4, 1e9, 0.1), "1kB", "latency and the CPU time per piece"),
     ],
 )
 def test_bottlenecks_that_are_not_one_part(network, size, sentence):
@@ -182,7 +186,7 @@ def test_a_network_needs_a_size():
 
 
 def test_trees_take_no_weights():
-    with pytest.raises(InputError, match="tree-packing takes no weights"):
+    with pytest.raises(InputError, match="tree-packing does not accept weights"):
         topokit.design("tree-packing", 6, weights="fmmc")
 
 

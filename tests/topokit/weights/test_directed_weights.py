@@ -204,7 +204,7 @@ def test_perron_vector_is_not_given_where_rounding_decides():
     with pytest.raises(ConvergenceError, match="relative error may be"):
         perron_vector(lazy)
     graph = nx.DiGraph([(i, i + 1) for i in range(1199)] + [(i, 0) for i in range(1, 1200)])
-    with pytest.raises(ConvergenceError, match="holds too little for double precision"):
+    with pytest.raises(ConvergenceError, match="is too small for double precision"):
         perron_vector(push_sum_weights(graph))
 
 

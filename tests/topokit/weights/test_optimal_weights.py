@@ -278,10 +278,10 @@ def test_a_certificate_that_proves_less_is_rejected(schedule):
         ({"certificate": {"left": {"type": "<f8", "columns": 1, "base64": "AAAA"}}}, "malformed"),
         ({"certificate": {"left": {"type": ">i4", "columns": 1, "base64": ""}}}, "stored as <f8 or <f4"),
         ({"certificate": {"self_weights": "any"}}, "free, nonnegative or zero"),
-        ({"certificate": {"edges": [[0, 10]]}}, "leaves the nodes 0 to 9"),
+        ({"certificate": {"edges": [[0, 10]]}}, "has a node outside 0 to 9"),
         ({"certificate": {"edges": [[0, 1], [0, 1]]}}, "lists an edge twice"),
         ({"certificate": {"edges": [[0, 1]]}}, "without the edge"),
-        ({"certificate": {"upper": [0.1] * 15}}, "leave by"),
+        ({"certificate": {"upper": [0.1] * 15}}, "violate the limits of the certificate by"),
         ({"lower": None}, "no number for lower"),
         ({"slem": 0.4}, "claims a SLEM of 0.4"),
     ],
@@ -300,20 +300,25 @@ TWO_LEAVES = nx.Graph([(0, 1), (1, 2), (0, 2), (0, 3), (0, 4)])
         (None, {"method": "magic"}, InputError, "known: auto, closed-form"),
         (None, {"width": 0}, InputError, "between 0 and 1"),
         (None, {"objective": "best"}, InputError, "fdla or fmmc"),
-        (None, {"upper": {(0, 33): 1}}, InputError, "no edge of the graph"),
+        (None, {"upper": {(0, 33): 1}}, InputError, "not an edge of the graph"),
         (None, {"upper": float("nan")}, InputError, "expected a number of at least 0"),
-        (None, {"method": "closed-form"}, InputError, "gives all edges one weight, and on this graph that is not"),
+        (None, {"method": "closed-form"}, InputError, "gives all edges the same weight, which is not"),
         (None, {"method": "characters"}, InputError, "product of cycles"),
-        (None, {"upper": 0.0, "objective": "fmmc"}, GraphError, "no weights within the limits mix"),
-        (None, {"upper": 0.0}, GraphError, "no weights within the limits mix"),
+        (None, {"upper": 0.0, "objective": "fmmc"}, GraphError, "no weights within the limits converge"),
+        (None, {"upper": 0.0}, GraphError, "no weights within the limits converge"),
         (nx.Graph([(0, 1), (2, 3)]), {}, GraphError, "disconnected"),
-        (nx.path_graph(4), {"self_loops": False}, GraphError, "as it is bipartite"),
+        (nx.path_graph(4), {"self_loops": False}, GraphError, "because it is bipartite"),
         (nx.star_graph(5), {"objective": "fmmc", "self_loops": False}, GraphError, "bipartite.*; allow self-loops$"),
         (nx.empty_graph(1), {"method": "best"}, InputError, "unknown method 'best'"),
         (TWO_LEAVES, {"objective": "fmmc", "self_loops": False}, GraphError, "no nonnegative weights .*: allow self"),
-        (OPTIMA["paw"][0], {"objective": "fmmc", "self_loops": False}, GraphError, "no weights within the limits mix"),
+        (
+            OPTIMA["paw"][0],
+            {"objective": "fmmc", "self_loops": False},
+            GraphError,
+            "no weights within the limits converge",
+        ),
         (nx.petersen_graph(), {"upper": 0.1, "self_loops": False}, GraphError, "no weights between their bounds"),
-        (nx.DiGraph([(0, 1), (1, 2), (2, 0), (0, 2)]), {"self_loops": False}, GraphError, "balanced weights serve"),
+        (nx.DiGraph([(0, 1), (1, 2), (2, 0), (0, 2)]), {"self_loops": False}, GraphError, "balanced weights work on"),
         (nx.DiGraph([(0, 1), (1, 2), (2, 0)]), {"method": "sdp"}, InputError, "needs an undirected graph"),
     ],
 )
@@ -331,7 +336,7 @@ def test_weights_of_a_whole_period():
     after = design("inner-outer-exponential", 12, weights="fmmc")
     assert after.claims.period_contraction < design("inner-outer-exponential", 12).claims.period_contraction - 1e-3
     assert check_optimality(after) is None
-    with pytest.raises(InputError, match="time_limit is for optimal weights"):
+    with pytest.raises(InputError, match="time_limit applies only to optimal weights"):
         design("ring", 8, weights="uniform", weight_options={"time_limit": 3})
 
 

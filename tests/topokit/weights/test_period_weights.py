@@ -29,7 +29,7 @@ def test_what_is_exact_is_left_as_it_is(rounds):
     found = period_weights(rounds)
     assert (found.stopped, found.steps, found.norm_before) == ("exact", 0, found.norm)
     assert all(W.is_exact for W in found.rounds)
-    assert "exactly as it is" in found.sentence()
+    assert "already averages exactly" in found.sentence()
 
 
 @pytest.mark.parametrize(
@@ -57,7 +57,7 @@ def test_a_period_of_one_round_is_the_plain_problem(nonnegative, slem):
 
 
 def test_the_sentence_says_that_time_was_up():
-    assert "stopped when time was up" in period_weights([EIGHT], time_limit=1e-9).sentence()
+    assert "stopped at the time limit" in period_weights([EIGHT], time_limit=1e-9).sentence()
 
 
 def test_directed_rounds():
@@ -103,12 +103,20 @@ def test_no_other_weights_are_below_the_bounds(seed, nonnegative):
     ("rounds", "error", "words"),
     [
         ([], InputError, "at least one round"),
-        ([np.array([[0, 1]]), np.array([[2, 3]])], GraphError, "no weights of these rounds can mix: together the"),
+        (
+            [np.array([[0, 1]]), np.array([[2, 3]])],
+            GraphError,
+            "no weights can make these rounds converge: over all rounds, the",
+        ),
         ([design("exponential", 8).round(0)], GraphError, "round 0 is directed, and node 0 has in-degree 3"),
-        ([MixingMatrix.from_matrix(np.array([[0.5, 0.5], [0.25, 0.75]]))], InputError, "no start"),
+        (
+            [MixingMatrix.from_matrix(np.array([[0.5, 0.5], [0.25, 0.75]]))],
+            InputError,
+            "cannot be used as initial weights",
+        ),
         ([MixingMatrix.from_matrix(np.array([[-0.5, 1.5], [1.5, -0.5]]))], InputError, "nonnegative=False"),
         ([nx.path_graph(3), nx.path_graph(4)], InputError, "round 1 has 4 nodes"),
-        ([np.array([[0, -1]])], InputError, "round 0 is no array of edges"),
+        ([np.array([[0, -1]])], InputError, "round 0 is not an array of edges"),
         (design("ceca-2p", 7), InputError, "doubly stochastic rounds that repeat"),
     ],
 )

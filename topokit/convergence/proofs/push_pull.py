@@ -76,18 +76,18 @@ class PushPullProof:
             what = (
                 f"the pull copies of {pair} may still differ"
                 if self.apart.part == "pull"
-                else f"what {pair} push still ends up in different places"
+                else f"the values that {pair} push are still distributed differently"
             )
-            ever = ", and after any other number of them" if self.never else ""
+            ever = ", and after any other number of rounds" if self.never else ""
             return f"{what} after {count(self.searched, 'round')}{ever}"
         assert self.pull_weights is not None
         assert self.push_shares is not None
-        pull = f"all that of node {min(self.pull_weights)}"
+        pull = f"all equal to that of node {min(self.pull_weights)}"
         if len(self.pull_weights) > 1:
-            pull = f"all the same mixture of {len(self.pull_weights)} nodes"
-        push = f"summed up at node {min(self.push_shares)}"
+            pull = f"all equal to the same mixture of {len(self.pull_weights)} nodes"
+        push = f"summed at node {min(self.push_shares)}"
         if len(self.push_shares) > 1:
-            push = f"summed up and shared out to {len(self.push_shares)} nodes"
+            push = f"summed and distributed over {len(self.push_shares)} nodes"
         how = "proved" if self.status == "proved" else "up to rounding (numerical: the weights are not fractions)"
         return (
             f"pull copies: {pull} after {count(self.pull_rounds or 0, 'round')}; "

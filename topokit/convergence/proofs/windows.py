@@ -44,19 +44,19 @@ class Windows:
 
     def sentence(self) -> str:
         """Say it in one sentence."""
-        text = "no number of consecutive rounds is proved exact from every start"
+        text = "no number of consecutive rounds is proved exact from every start round"
         if self.rounds_to_exact == 1:
             text = "any round is exact, proved"
         elif self.rounds_to_exact is not None:
             text = f"any {self.rounds_to_exact} consecutive rounds are exact, proved"
         if self.contraction is None:
-            return f"{text}; how much of an error a period leaves from there takes too long to compute"
+            return f"{text}; the worst contraction over all start rounds takes too long to compute"
         if self.contraction == 0:
             return text
-        where = f"{count(self.period, 'round')} from round {self.contraction_start} on"
+        where = f"{count(self.period, 'round')} starting at round {self.contraction_start}"
         if self.contraction > 1 + 1e-9:
-            return f"{text}; {where} can multiply an error by {self.contraction:.4g}"
-        return f"{text}; {where} leave up to {factor(self.contraction)} of an error"
+            return f"{text}; {where} can multiply the error by {self.contraction:.4g}"
+        return f"{text}; {where} multiply the error by up to {factor(self.contraction)}"
 
 
 def exact_after(

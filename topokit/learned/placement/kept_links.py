@@ -69,7 +69,9 @@ def keep_links(
     require_renumberable(schedule)
     fixed = checked_pins(pinned, n)
     if n > MOST_NODES:
-        raise InputError(f"{n} nodes are too many to number by the links of an old one; expected at most {MOST_NODES}")
+        raise InputError(
+            f"{n} nodes are too many to renumber so that they keep the old links; expected at most {MOST_NODES}"
+        )
     new, before = _linked(schedule), _linked(old)
     names, old_names = machines_of(schedule), machines_of(old)
     if names is None or old_names is None:

@@ -84,7 +84,9 @@ class Placement:
         """
         n = self.permutation.size
         if nodes_per_rank < 1 or n % nodes_per_rank:
-            raise InputError(f"{n} nodes do not fill ranks of {nodes_per_rank}; expected a divisor of {n}")
+            raise InputError(
+                f"{n} nodes cannot be split into ranks of {nodes_per_rank} nodes; expected a divisor of {n}"
+            )
         found = {}
         for host in self.network.hosts:
             ranks = sorted({node // nodes_per_rank for node in host.nodes})
@@ -95,8 +97,8 @@ class Placement:
 
     def sentence(self) -> str:
         """Give the seconds of a round before and after, and their lower bound."""
-        before = "without a link" if math.isinf(self.before) else f"{self.before:.3g} s"
-        return f"placed: {self.seconds:.3g} s a round, {before} as numbered, no less than {self.lower:.3g} s anywhere"
+        before = "a link was missing" if math.isinf(self.before) else f"{self.before:.3g} s"
+        return f"placed: {self.seconds:.3g} s per round (before: {before}; lower bound: {self.lower:.3g} s)"
 
 
 def place(
@@ -155,7 +157,7 @@ def place(
     PLACEMENT.check(schedule.nodes)
     require_nodes(schedule.nodes, network)
     if isinstance(schedule.rule, Pairwise):
-        raise InputError(f"{schedule.name} has pairwise averagings that overlap; expected a schedule that has rounds")
+        raise InputError(f"{schedule.name} is asynchronous; expected a schedule that has rounds")
     require_renumberable(schedule)
     rounds = _rounds_of(schedule)
 
@@ -169,7 +171,7 @@ def place(
 
     def better(place: IntArray) -> None:
         if search.cost[0] + overhead < before:
-            search.say(f"{search.cost[0] + overhead:.3g} s a round, no less than {lower:.3g} s")
+            search.say(f"{search.cost[0] + overhead:.3g} s per round, lower bound {lower:.3g} s")
 
     traffic = np.zeros((schedule.nodes, schedule.nodes))  # vectors between two nodes, in the mean over rounds
     for (source, target, vectors), share in rounds:

@@ -57,7 +57,7 @@ def checked_pins(pinned: Iterable[int], nodes: int) -> IntArray:
     """Take the nodes that keep their number."""
     fixed = np.unique(np.array(list(pinned), dtype=np.int64))
     if fixed.size and not 0 <= fixed[0] <= fixed[-1] < nodes:
-        raise InputError(f"a pinned node is none of the nodes 0 to {nodes - 1}")
+        raise InputError(f"pinned nodes must be from 0 to {nodes - 1}")
     return fixed
 
 
@@ -65,7 +65,7 @@ def require_renumberable(schedule: Schedule) -> None:
     """Refuse schedules whose rounds are drawn by node number."""
     if not isinstance(schedule.rule, Cyclic | Sampled | Matchings | Pairwise):
         raise InputError(
-            f"{schedule.name} draws its rounds by node number ({schedule.kind}), so that it cannot be renumbered; "
+            f"{schedule.name} draws its rounds by node number ({schedule.kind}), so it cannot be renumbered; "
             "expected a period, rounds or matchings drawn from a list, or pairwise averaging"
         )
 

@@ -100,7 +100,9 @@ def host_sequence(
     with found.running(network.nodes):
         search.run(seed, steps)
     if found.cost is None:
-        raise InputError("no exchanges between the hosts were found that mix; give the search more time or more pairs")
+        raise InputError(
+            "no exchanges between the hosts were found that converge; allow the search more time or more pairs"
+        )
     return found.result()
 
 

@@ -99,11 +99,11 @@ class LearnedSequence:
             how = "exact" if self.exact else "exact up to rounding"
             found = f"{rounds}, {how}" + f" (at least {self.bound} are needed)" * (self.bound > 1)
         else:
-            found = f"{rounds} shrink errors to {self.contraction:.6g}, {self.per_round:.6g} a round"
+            found = f"{rounds} with contraction {self.contraction:.6g}, or {self.per_round:.6g} per round"
         if self.seconds is not None:
-            found += f", {self.seconds:.4g} s to shrink errors 1000-fold"
+            found += f", {self.seconds:.4g} s to reduce the error 1000-fold"
         if self.amplification > 1 + 1e-9:
-            found += f"; a single round can enlarge errors {self.amplification:.3g}-fold"
+            found += f"; a single round can amplify the error {self.amplification:.3g}-fold"
         return found + {**ENDINGS, "bound": "; no sequence is shorter"}.get(self.stopped, "")
 
 

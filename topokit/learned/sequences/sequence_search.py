@@ -111,7 +111,7 @@ class SequenceSearch:
                 k = int(chains["cost"].argmin())
                 if chains["cost"][k] < least - 1e-9:
                     least, best = float(chains["cost"][k]), {name: values[k].copy() for name, values in chains.items()}
-                    self.found.say(f"{periods.period} rounds shrink errors to {math.exp(least):.3g}")
+                    self.found.say(f"{periods.period} rounds with contraction {math.exp(least):.3g}")
                 if exact and isinstance(periods, Exchanges):
                     close = np.flatnonzero(chains["cost"] < CLOSE)
                     if any(self._solve(periods, chains["stubs"][k], chains["weights"][k]) for k in close):

@@ -91,12 +91,14 @@ def learn_sequence(
         limits = Limits.of_network(network, allowed=allowed)
     limits.require()
     if directed and (period is None or network is not None):
-        raise InputError("directed rounds are searched for a given period without a network; give a period")
+        raise InputError(
+            "the search for directed rounds needs a period and does not support a network; pass a period and no network"
+        )
     if network is not None:
         if message_bytes is None:
-            raise InputError("a network needs the size of a message, message_bytes; there is none")
+            raise InputError("message_bytes, the size of a message, is required with a network")
         if period is not None or weights != "free":
-            raise InputError("on a network, the search chooses the period and the weights; give neither")
+            raise InputError("on a network, the search chooses the period and the weights; omit both")
         return host_sequence(
             network,
             message_bytes,

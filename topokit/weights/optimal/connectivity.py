@@ -134,8 +134,8 @@ def maximal_connectivity(
     if memory > MEMORY:
         raise InputError(
             f"optimal connectivity of {problem.nodes:,} nodes with {problem.count:,} different weights would take "
-            f"{memory / 1e9:.1f} GB of memory, more than {MEMORY / 1e9:g} GB: take fewer nodes, or tie the weights of "
-            "some edges by groups"
+            f"{memory / 1000000000.0:.1f} GB of memory, more than {MEMORY / 1000000000.0:g} GB: use fewer nodes, "
+            "or pass groups so that edges share weights"
         )
     if not tolerance > 0:
         raise InputError(f"the tolerance must be a positive number, got {tolerance!r}")
@@ -314,7 +314,7 @@ def _edges_of(graph: GraphLike, groups: Any) -> tuple[int, IntArray, IntArray]:
     edges = messages.edges
     tied = np.arange(len(edges)) if groups is None else np.asarray(groups)
     if tied.shape != (len(edges),) or not np.issubdtype(tied.dtype, np.integer):
-        raise InputError(f"groups are one whole number for each of the {len(edges)} edges")
+        raise InputError(f"groups must contain one integer for each of the {len(edges)} edges")
     if not np.array_equal(np.unique(tied), np.arange(tied.max(initial=-1) + 1)):
-        raise InputError("groups are numbered 0 to K - 1, and each has an edge")
+        raise InputError("groups must be numbered 0 to K - 1, and each group must contain an edge")
     return messages.nodes, edges, tied.astype(np.int64)

@@ -34,13 +34,13 @@ def iterates(problem: WeightProblem, method: str, search: Search[Iterate]) -> It
         if shape is None:
             raise InputError(
                 "the method characters needs a graph that looks the same from every node of a product of cycles "
-                "(circulant, torus, hypercube, numbered in reading order); auto finds the method that suits"
+                "(circulant, torus, hypercube, numbered in reading order); use auto to select a suitable method"
             )
         return iter([(method, character_weights(problem, shape, search.deadline))])
     if method == "interior-point":
         return ((method, found) for found in interior_point(problem))
     if problem.directed:
-        raise InputError(f"the method {method} needs an undirected graph; auto finds the method that suits")
+        raise InputError(f"the method {method} needs an undirected graph; use auto to select a suitable method")
     if method == "first-order":
         return ((method, found) for found in first_order(problem))
     if method == "sdp":
@@ -48,8 +48,8 @@ def iterates(problem: WeightProblem, method: str, search: Search[Iterate]) -> It
     closed = _closed_form(problem)
     if closed is None:
         raise InputError(
-            "the closed form gives all edges one weight, and on this graph that is not proved to be optimal: auto "
-            "finds the method that suits"
+            "the closed form gives all edges the same weight, which is not proved to be optimal on this graph: "
+            "use auto to select a suitable method"
         )
     return iter([(method, closed)])
 

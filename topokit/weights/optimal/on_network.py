@@ -88,10 +88,10 @@ class NetworkWeights:
         """Say it in one sentence."""
         edges = count(len(self.edges), "edge")
         return (
-            f"{self.seconds:.4g} s: {self.rounds:.4g} x {self.round_seconds:.4g} s on {edges}, SLEM {self.slem:.6g} "
-            f"(at least {self.lower:.4g} s for any weights; {self.optimal_seconds:.4g} s with the smallest SLEM, "
-            f"{self.metropolis_seconds:.4g} s with Metropolis-Hastings weights on all edges)"
-            f"{ENDINGS.get(self.stopped, '')}"
+            f"{self.seconds:.4g} s: {self.rounds:.4g} rounds of {self.round_seconds:.4g} s on {edges}, SLEM "
+            f"{self.slem:.6g} (at least {self.lower:.4g} s for any weights; {self.optimal_seconds:.4g} s with the "
+            f"smallest SLEM, {self.metropolis_seconds:.4g} s with Metropolis-Hastings weights on all "
+            f"edges){ENDINGS.get(self.stopped, '')}"
         )
 
 
@@ -147,7 +147,7 @@ def network_weights(
     """
     size = parse_size(message_bytes, "the size of a message")
     if not (math.isfinite(factor) and factor > 1):
-        raise InputError(f"the factor by which errors shrink is a number above 1, got {factor}")
+        raise InputError(f"the error reduction factor must be a number above 1, got {factor}")
     search: Search[_Support] = Search(deadline_of(time_limit), tell_cost=progress)
     problem = weight_problem(sparse.csr_array(network.linked) if graph is None else graph, objective)
     _require_fitting(problem, network)
@@ -187,7 +187,7 @@ def rounds_to_shrink(slem: float, factor: float) -> float:
 def _require_fitting(problem: WeightProblem, network: Network) -> None:
     if problem.directed:
         raise GraphError(
-            "weights for a network are chosen for exchanges, and this graph is directed; make every edge an exchange: "
+            "weights for a network need an undirected graph, but this graph is directed; convert it with "
             "graph.to_undirected()"
         )
     if problem.nodes != network.nodes:
@@ -195,7 +195,7 @@ def _require_fitting(problem: WeightProblem, network: Network) -> None:
             f"the graph has {problem.nodes} nodes and the network {network.nodes}; expected the same number"
         )
     if problem.nodes == 1:
-        raise InputError("one node has nothing to agree on; expected at least 2")
+        raise InputError("weights for a network need at least 2 nodes, got 1")
 
 
 class _Support(NamedTuple):

@@ -86,11 +86,11 @@ class PeriodWeights:
         """Say it in one sentence."""
         before = f"{self.norm_before:.6g}"
         if self.exact and self.norm_before == self.norm:
-            return "the period averages exactly as it is: no weights are better"
+            return "the period already averages exactly, so no weights are better"
         if self.exact:
-            return f"the period averages exactly with these weights (before, it shrank errors to {before})"
-        end = ENDINGS.get(self.stopped, "; no round can be improved alone")
-        return f"the period shrinks errors to {self.norm:.6g} (before, to {before}){end}"
+            return f"the period averages exactly with these weights (its contraction was {before})"
+        end = ENDINGS.get(self.stopped, "; no single round can be improved")
+        return f"contraction per period {self.norm:.6g} (was {before}){end}"
 
 
 def period_norm(rounds: Sequence[MixingMatrix]) -> float:
@@ -149,7 +149,7 @@ def period_weights(
     """
     search: Search[FloatArray] = Search(deadline_of(time_limit), tell_cost=progress)
     if starts < 1 or not tolerance > 0:
-        raise InputError(f"starts is at least 1 and the tolerance above 0, got {starts} and {tolerance}")
+        raise InputError(f"starts must be at least 1 and the tolerance above 0, got {starts} and {tolerance}")
     matrices = _start_matrices(rounds, nodes)
     n = matrices[0].nodes
     if n > LARGEST_PERIOD:
@@ -177,8 +177,8 @@ def _start_matrices(rounds: Schedule | Sequence[RoundLike], nodes: int | None) -
         rule = rounds.rule
         if not isinstance(rule, Cyclic) or rule.copies != 1 or rule.mixing != "doubly-stochastic":
             raise InputError(
-                f"the weights of a period are optimised for doubly stochastic rounds that repeat, not for {rule.name} "
-                f"rounds, {rule.mixing}"
+                "the weights of a period can be optimised only for doubly stochastic rounds that repeat, not for "
+                f"{rule.name} rounds, {rule.mixing}"
             )
         rounds = rule.rounds
     given = list(rounds)
@@ -191,7 +191,7 @@ def _start_matrices(rounds: Schedule | Sequence[RoundLike], nodes: int | None) -
 def _equal_weights(graph: Any, t: int, nodes: int) -> MixingMatrix:
     if isinstance(graph, np.ndarray):
         if graph.shape[1:] != (2,) or graph.dtype.kind not in "iu" or not ((graph >= 0) & (graph < nodes)).all():
-            raise InputError(f"round {t} is no array of edges; expected shape (m, 2), with nodes 0 to {nodes - 1}")
+            raise InputError(f"round {t} is not an array of edges; expected shape (m, 2), with nodes 0 to {nodes - 1}")
         graph = adjacency_of_edges(nodes, graph)
     messages = messages_of(graph, "period", directed=True, disconnected=True)
     equal = np.full(len(messages.edges), 1 / (1 + messages.in_degree.max()))
@@ -217,8 +217,8 @@ def _read_round(W: MixingMatrix, t: int, nonnegative: bool) -> tuple[WeightProbl
     weights = given.toarray()[v, u][np.unique(group, return_index=True)[1]]
     if abs(graph.sparse_matrix(weights[group]) - given).max() > 1e-9:
         raise InputError(
-            f"the weights of round {t} are no start: expected a symmetric matrix, or one weight along each cycle "
-            "of messages, and rows that sum to 1"
+            f"the weights of round {t} cannot be used as initial weights: expected a symmetric matrix, or one "
+            "weight along each cycle of messages, and rows that sum to 1"
         )
     if nonnegative and W.weight.min() < 0:
         raise InputError(f"round {t} has a weight of {W.weight.min():g}; nonnegative=False allows negative weights")
@@ -242,7 +242,7 @@ class _Descent:
         try:
             require_connected(adjacency_of_edges(self.nodes, np.concatenate([graph.edges for graph in graphs])))
         except GraphError as error:
-            raise GraphError(f"no weights of these rounds can mix: together {error}") from None
+            raise GraphError(f"no weights can make these rounds converge: over all rounds, {error}") from None
         self.first = np.concatenate(weights)
         self.round_of = np.repeat(np.arange(len(graphs)), [w.size for w in weights])
         self.rounds = [(graph, groups[t] + (self.round_of < t).sum()) for t, graph in enumerate(graphs)]

@@ -176,19 +176,19 @@ def weight_problem(
     [[0, 1], [1, 2]]
     """
     if objective not in ("fdla", "fmmc"):
-        raise InputError(f"the objective of optimal weights is fdla or fmmc, got {objective!r}")
+        raise InputError(f"the objective of optimal weights must be fdla or fmmc, got {objective!r}")
     messages = messages_of(graph, objective, directed=True)
     edges = messages.edges
     bounds = None if upper is None else _upper(edges, upper, messages.directed)
     nonnegative = objective == "fmmc"
     if nonnegative and bounds is not None:
         if edges.size and not bounds.any():
-            raise GraphError("no weights within the limits mix: all are bounded by 0; raise the bounds")
+            raise GraphError("no weights within the limits converge, because every upper bound is 0; raise the bounds")
         edges, bounds = edges[bounds > 0], bounds[bounds > 0]
     if not self_loops and not messages.directed and _is_bipartite(messages.nodes, edges):
         raise GraphError(
-            f"without self-loops, values on this graph never mix, as it is bipartite: the side of node {edges[0, 0]} "
-            f"and that of node {edges[0, 1]} would swap their means forever; allow self-loops"
+            "without self-loops, this graph never converges, because it is bipartite: the side with node "
+            f"{edges[0, 0]} and the side with node {edges[0, 1]} would swap their means forever; allow self-loops"
         )
     selves: SelfWeights = "zero" if not self_loops else "nonnegative" if nonnegative else "free"
     return WeightProblem(messages.nodes, edges, nonnegative, selves, bounds, messages.directed)
@@ -224,7 +224,7 @@ def _upper(edges: IntArray, upper: Any, directed: bool) -> FloatArray:
     values = np.full(len(edges), np.inf)
     for pair, bound in upper.items():
         if pair not in index:
-            raise InputError(f"there is a bound for {pair!r}, which is no edge of the graph")
+            raise InputError(f"there is a bound for {pair!r}, which is not an edge of the graph")
         values[[index[pair]]] = numbers_of(edges[[index[pair]]], bound, "the largest weight")
     return values
 
@@ -236,7 +236,7 @@ def numbers_of(places: IntArray, values: Any, what: str, *, positive: bool = Fal
         numbers = np.array(np.broadcast_to(np.asarray(values, dtype=np.float64), (len(places),)))
     except (TypeError, ValueError):
         each = f", or one for each of the {len(places)} {kind}s" if len(places) > 1 else ""
-        raise InputError(f"{what} is one number{each}, got {values!r}") from None
+        raise InputError(f"{what} must be one number{each}, got {values!r}") from None
     wrong = ~((numbers > 0) & (numbers < np.inf) if positive else numbers >= 0)
     if wrong.any():
         k = int(wrong.argmax())

@@ -72,25 +72,25 @@ def check_optimality(schedule: Schedule) -> Optimality | None:
     if stored is None or (isinstance(stored, Mapping) and stored.get("method") in SEARCHED):
         return None
     if not isinstance(stored, Mapping) or "certificate" not in stored:
-        raise ScheduleError("the file claims optimal weights without a certificate: nothing proves it")
+        raise ScheduleError("the file claims optimal weights without a certificate to prove it")
     if not isinstance(schedule.rule, Cyclic) or schedule.rule.period != 1:
-        raise ScheduleError("the certificate of optimal weights belongs to one matrix, this schedule has more rounds")
+        raise ScheduleError(
+            "a certificate of optimal weights applies to a single matrix, but this schedule has several rounds"
+        )
     content = stored["certificate"]
     if not isinstance(content, Mapping):
-        raise ScheduleError("the certificate is malformed: it is an object with edges, left and prices")
+        raise ScheduleError("the certificate is malformed: expected an object with edges, left and prices")
     certificate = Certificate.from_dict(schedule.nodes, content)
     problem = certificate.problem
     weights = _weights(schedule.rule.rounds[0], problem)
     if (excess := problem.excess(weights)) > TOLERANCE:
-        raise ScheduleError(
-            f"the certificate is about weights within limits that the schedule's weights leave by {excess:.3g}"
-        )
+        raise ScheduleError(f"the schedule's weights violate the limits of the certificate by {excess:.3g}")
     found = beta(schedule.rule.rounds[0])
     lower = min(certificate.bound(found), found)
     if (claimed := _claimed(stored, "lower")) > lower + TOLERANCE:
         raise ScheduleError(
-            f"the certificate is rejected: the file claims that no weights have a SLEM below {claimed:.10g}, but what "
-            f"it holds proves no more than {lower:.10g}"
+            f"the certificate is rejected: the file claims that no weights have a SLEM below {claimed:.10g}, but "
+            f"the certificate proves only {lower:.10g}"
         )
     if abs((claimed := _claimed(stored, "slem")) - found) > TOLERANCE:
         raise ScheduleError(
@@ -123,11 +123,11 @@ def _weights(W: MixingMatrix, problem: WeightProblem) -> FloatArray:
     u, v = problem.edges.T
     A, listed = W.to_csr(), adjacency_of_edges(problem.nodes, problem.edges, directed=problem.directed).T
     if not (problem.directed or is_symmetric(W, TOLERANCE)):
-        raise ScheduleError("the certificate is about symmetric weights, which the schedule's are not")
+        raise ScheduleError("the certificate is for symmetric weights, but the schedule's weights are not symmetric")
     if listed.max() > 1:
         raise ScheduleError("the certificate is malformed: it lists an edge twice")
     others = off_diagonal(A - A.multiply(listed)).tocoo()
     if others.nnz:
         edge = f"{others.col[0]}-{others.row[0]}"
-        raise ScheduleError(f"the certificate is about a graph without the edge {edge} of the schedule")
+        raise ScheduleError(f"the certificate is for a graph without the edge {edge}, which the schedule uses")
     return np.asarray(A[v, u], dtype=np.float64).ravel()

@@ -84,14 +84,14 @@ class OptimalWeights:
         --------
         >>> import networkx as nx
         >>> optimal_weights(nx.petersen_graph(), "fdla").sentence()
-        'SLEM 0.428571; no weights on these edges go below 0.428571 (certificate width 0, by closed-form)'
+        'SLEM 0.428571; no weights on these edges achieve less than 0.428571 (certificate width 0, by closed-form)'
         """
         shown = "0" if self.certificate_width < 1e-12 else f"{self.certificate_width:.1e}"
         what = "beta" if self.problem.directed else "SLEM"
         kind = "nonnegative weights" if self.problem.nonnegative else "weights"
         return (
-            f"{what} {self.slem:.6g}; no {kind} on these edges go below {self.lower:.6g} "
-            f"(certificate width {shown}, by {self.method})"
+            f"{what} {self.slem:.6g}; no {kind} on these edges achieve less than {self.lower:.6g} (certificate "
+            f"width {shown}, by {self.method})"
         )
 
     def provenance(self) -> dict[str, Any]:
@@ -168,7 +168,7 @@ def optimal_weights(
         for iterations, (name, found) in enumerate(iterates(problem, method, search)):
             search.offer(found, found.upper - found.lower)
             if progress is not None:
-                said = f"{name} {iterations}: SLEM {found.upper:.8g}, no weights below {found.lower:.8g}"
+                said = f"{name} {iterations}: SLEM {found.upper:.8g}, lower bound {found.lower:.8g}"
                 progress(Reached(search.seconds, said, found.upper, found.lower))
             if _near(found, width) and _near(_as_stored(found), width):
                 search.stopped = "bound"
@@ -223,15 +223,15 @@ def _require_mixing(problem: WeightProblem, weights: FloatArray, reached: float,
     if lower > 1 - NEVER or (not reached < 1 - NEVER and lower > 1 - HARDLY):
         if not remedies:  # a connected graph mixes, but here too slowly for the solver's precision
             raise GraphError(
-                f"this graph mixes too slowly to optimize its weights: none have a spectral gap above {1 - lower:.1e}; "
-                "add edges, or use metropolis-hastings or laplacian weights"
+                "this graph mixes too slowly to optimize its weights: no weights have a spectral gap above "
+                f"{1 - lower:.1e}; add edges, or use metropolis-hastings or laplacian weights"
             )
-        raise GraphError(f"no weights within the limits mix: none have a SLEM below {lower:.6g}; {remedy}")
+        raise GraphError(f"no weights within the limits converge: the SLEM is at least {lower:.6g}; {remedy}")
     if not reached < 1 - NEVER:
-        when = "" if stopped == "end" else " in the time that there was"
+        when = "" if stopped == "end" else " in the available time"
         raise ConvergenceError(
-            f"no weights that mix were found{when}: the best have a SLEM of {reached:.6g}, and none go below "
+            f"no weights that converge were found{when}: the best SLEM is {reached:.6g}, and the lower bound is "
             f"{lower:.6g}; allow more time, or {remedy}"
         )
     if (excess := problem.excess(weights)) > 1e-9:  # what rounding errors may leave a limit by
-        raise ConvergenceError(f"the weights that were found leave their limits by {excess:.3g}; try another method")
+        raise ConvergenceError(f"the weights that were found violate their limits by {excess:.3g}; try another method")
