@@ -1,4 +1,4 @@
-"""``topokit lighthouse``, ``sites`` and ``replay``: the commands around an elastic run."""
+"""``topokit sites`` and ``replay``: the commands around an elastic run."""
 
 from __future__ import annotations
 
@@ -11,36 +11,6 @@ from topokit_cli.options import argument, option
 from topokit_cli.output import out
 
 LOG = argument("The folder of ElasticMixer(log=...), or a file in it.", "LOG")
-
-
-def lighthouse(
-    bind: str = option("127.0.0.1:29510", "--bind", "Listen address; 0.0.0.0 is all interfaces.", "IP:PORT"),
-    heartbeat: float = option(5.0, "--heartbeat-timeout", "Drop a site without heartbeats.", "SECONDS", min=0.5),
-    join: float = option(600.0, "--join-timeout", "Drop a site that hangs; longer than a round.", "SECONDS", min=0.5),
-) -> None:
-    """Run the membership server of an elastic run.
-
-    \b
-    Examples:
-      topokit lighthouse --bind 0.0.0.0:29510
-
-    This is torchft's lighthouse. It holds no model, and can be restarted during a run.
-    """
-    from topokit_trainer.elastic.lighthouse import coordination, host_and_port
-
-    host, start = host_and_port(bind)[0], coordination().LighthouseServer
-    try:
-        server = start(bind, 1, join_timeout_ms=int(1000 * join), heartbeat_timeout_ms=int(1000 * heartbeat))
-    except (RuntimeError, OverflowError, ValueError) as error:
-        raise InputError(f"no lighthouse can start at {bind}: {str(error).splitlines()[0]}") from None
-    try:
-        name, port = host_and_port(server.address())
-        out.text(f"TORCHFT_LIGHTHOUSE={name if host in ('0.0.0.0', '::') else bind.rpartition(':')[0]}:{port}")
-        sys.stdout.flush()
-        while True:
-            time.sleep(1)
-    finally:
-        server.shutdown()
 
 
 def sites(log: Path = LOG, watch: bool = option(False, "--watch", "Refresh every two seconds, until the end.")) -> None:

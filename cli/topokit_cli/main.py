@@ -16,9 +16,10 @@ from topokit_cli.command import Command
 from topokit_cli.compare import compare
 from topokit_cli.compare_runs import compare_runs
 from topokit_cli.design import design
-from topokit_cli.elastic import lighthouse, replay, sites
+from topokit_cli.elastic import replay, sites
 from topokit_cli.export import export
 from topokit_cli.failures import BAD_INPUT, INTERRUPTED, USAGE, explain
+from topokit_cli.lighthouse import lighthouse
 from topokit_cli.listing import list_names
 from topokit_cli.measure import measure
 from topokit_cli.options import option, with_fields

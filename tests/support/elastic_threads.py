@@ -267,14 +267,14 @@ def on_send(mixer, number, action):
 def socket_reads():
     """Yield a list with the sizes of all that this process reads from sockets: requests and responses."""
     sizes = []
-    readinto = socket.SocketIO.readinto
+    recv_into = socket.socket.recv_into
 
     def counted(self, buffer):
-        size = readinto(self, buffer)
-        sizes.append(size or 0)
+        size = recv_into(self, buffer)
+        sizes.append(size)
         return size
 
-    with mock.patch.object(socket.SocketIO, "readinto", counted):
+    with mock.patch.object(socket.socket, "recv_into", counted):
         yield sizes
 
 

@@ -232,7 +232,8 @@ def test_a_replay_takes_the_recorded_steps_and_notices_another_script(tmp_path, 
     monkeypatch.setenv(REPLAY, str(tmp_path / "other"))
     with pytest.raises(CheckError, match="other parameters than in line 2"):
         train("a", batch_size=3)
-    assert capfd.readouterr().err.splitlines() == ["a trains alone: TORCHFT_LIGHTHOUSE is not set"] * 2
+    alone = "a trains alone: neither TOPOKIT_INVITE nor TORCHFT_LIGHTHOUSE is set"
+    assert capfd.readouterr().err.splitlines() == [alone] * 2
     (tmp_path / "train.py").write_text("import sys\nsys.argv[1]")
     assert main(["replay", str(tmp_path / "other"), str(tmp_path / "train.py")]) == 1
     (said,) = capfd.readouterr().err.splitlines()

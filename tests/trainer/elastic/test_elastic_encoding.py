@@ -11,8 +11,11 @@ import numpy as np
 import pytest
 import torch
 
+from topokit_trainer.connections.endpoint import Endpoint
+from topokit_trainer.connections.routes import Peer
 from topokit_trainer.transport import encoding
-from topokit_trainer.transport.outbox import Outbox, fetch
+from topokit_trainer.transport.fetching import Source, fetch
+from topokit_trainer.transport.outbox import Outbox
 
 VALUE = {
     "numbers": [1, -0.5, float("inf"), 2**70, True, None, 1j, "text", b"\x00\xff"],
@@ -43,12 +46,13 @@ class Raw:
 @pytest.fixture(scope="module")
 def fetched():
     """Return a function that serves bytes, and returns what `fetch` makes of them."""
-    with closing(Outbox("127.0.0.1", lambda _: [])) as outbox:
+    outbox = Outbox(lambda _: [], 100)
+    with closing(Endpoint("a", ("127.0.0.1", 0), outbox.answer, 100)) as endpoint:
         outbox.begin("quorum")
 
         def serve_and_fetch(data):
             outbox.publish("item", Raw(data))
-            return fetch(outbox.address, "/quorum/item", 100)
+            return fetch(Source(endpoint, Peer("a", "a", endpoint.address), "/quorum/item"))
 
         yield serve_and_fetch
 

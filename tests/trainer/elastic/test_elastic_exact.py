@@ -246,9 +246,9 @@ def slow_download(monkeypatch, began, ends):
     downloads = []
     fetch = joining.fetch
 
-    def held(address, path, *options):
-        found = fetch(address, path, *options)
-        if path.endswith("/state"):
+    def held(source, *options):
+        found = fetch(source, *options)
+        if source.path.endswith("/state"):
             downloads.append(threading.current_thread())
             arrived.set()
             release.wait(WAIT)

@@ -22,14 +22,14 @@ from topokit.errors import TopokitError
 from topokit.trees import Tree
 from topokit_trainer.averaging.gather import RecordedGather, SparseGather
 from topokit_trainer.averaging.trees import RecordedTreeMean, TreeMean
+from topokit_trainer.connections.connection import in_background
 from topokit_trainer.elastic.members import QuorumMembers
-from topokit_trainer.elastic.quorum import Download
-from topokit_trainer.elastic.site import in_background
+from topokit_trainer.elastic.quorum import Download, SiteReport
 from topokit_trainer.elastic.state import RunState
 from topokit_trainer.ranks.world import World
 from topokit_trainer.transport import encoding
 from topokit_trainer.transport.encoding import Encoded
-from topokit_trainer.transport.outbox import Address, fetch
+from topokit_trainer.transport.fetching import fetch
 
 Recordable: TypeAlias = TreeMean | SparseGather  # the kinds of averaging whose rounds a follower can repeat
 
@@ -154,23 +154,21 @@ class Joining:
         self._results: list[dict[str, Any]] = []
         self._own_frozen = state.frozen_fingerprints()
         self._frozen: dict[int, Tensor] = {}
-        addresses = members.quorum.current[self.donor].addresses
+        donor = members.quorum.current[self.donor]
         digest = members.quorum.digest
-        self._download = in_background(
-            lambda: self._fetch(addresses[self._ranks.rank], digest) if self._ranks.talks else None
-        )
+        self._download = in_background(lambda: self._fetch(donor, digest) if self._ranks.talks else None)
 
-    def _fetch(self, address: Address, digest: str) -> Encoded | None:
+    def _fetch(self, donor: SiteReport, digest: str) -> Encoded | None:
         """Download the snapshot, and then the frozen tensors that differ."""
-        timeout = self._ranks.timeout
-        fingerprints = fetch(address, f"/{digest}/frozen", timeout)
-        snapshot = fingerprints and fetch(address, f"/{digest}/state", timeout, self._meter)
+        source = self._ranks.source
+        fingerprints = fetch(source(donor, f"/{digest}/frozen"))
+        snapshot = fingerprints and fetch(source(donor, f"/{digest}/state"), self._meter)
         if fingerprints is None or snapshot is None:
             return None
         pairs = zip(encoding.decode(fingerprints, {}), self._own_frozen, strict=True)
         indices = [index for index, (theirs, own) in enumerate(pairs) if theirs and theirs != own]
         if indices:
-            frozen = fetch(address, "/frozen/" + ",".join(map(str, indices)), timeout, self._meter)
+            frozen = fetch(source(donor, "/frozen/" + ",".join(map(str, indices))), self._meter)
             if frozen is None:
                 return None
             self._frozen = dict(zip(indices, encoding.decode(frozen, {}), strict=True))
@@ -185,7 +183,7 @@ class Joining:
         if until_complete:
             wait([self._download])
         elif self._ranks.talks:
-            next_quorum = self._ranks.request(NEVER, members.quorum.current[self.donor].addresses)
+            next_quorum = self._ranks.request(NEVER, members.quorum.current[self.donor])
             wait([self._download, next_quorum], return_when=FIRST_COMPLETED)
             if members.site not in members.quorum.followers:  # only once, or a long download would slow all rounds
                 wait([self._download], timeout=GRACE * self._ranks.timeout)

@@ -12,11 +12,13 @@ from datetime import timedelta
 from queue import Empty, SimpleQueue
 from threading import Event, Thread
 from typing import Any
-from urllib.parse import urlsplit
 
 from pydantic import ValidationError
 
-from topokit.errors import InputError, TopokitError
+from topokit.errors import TopokitError
+from topokit_trainer.connections.addresses import joined_address, split_address
+from topokit_trainer.connections.registration import Registration
+from topokit_trainer.connections.tunnel import Tunnel
 from topokit_trainer.elastic.quorum import SiteReport
 
 HEARTBEAT = 0.1  # seconds between two
@@ -42,22 +44,34 @@ def host_and_port(address: str) -> tuple[str, int]:
     >>> host_and_port("http://[::1]:29510")
     ('::1', 29510)
     """
-    with suppress(ValueError):
-        parts = urlsplit("//" + address.removeprefix("http://"))
-        if parts.hostname and parts.port is not None:
-            return parts.hostname, parts.port
-    raise InputError(f"the address of the lighthouse is {address!r}; expected HOST:PORT")
+    return split_address(address, "the address of the lighthouse")
+
+
+def no_lighthouse_at(address: str, *, invited: bool) -> TopokitError:
+    """Return the error of a site that has waited in vain."""
+    command = "topokit lighthouse --invite HOST" if invited else "topokit lighthouse"
+    return TopokitError(f"no lighthouse answers at {address}; start one there: {command}")
 
 
 class Lighthouse:
-    """A replica's connection to the lighthouse, which is made anew whenever a heartbeat fails."""
+    """A replica's connection to the lighthouse, which is made anew whenever a heartbeat fails.
 
-    def __init__(self, address: str, replica: str, timeout: float) -> None:
-        self._address, self._replica, self._timeout = address.removeprefix("http://"), replica, timeout
+    registration: with the lighthouse's gateway, if the run has an invitation
+    """
+
+    def __init__(self, address: str, replica: str, timeout: float, registration: Registration | None = None) -> None:
         self._connect = coordination().LighthouseClient
+        self._address = address.removeprefix("http://")
+        self._replica = replica
+        self._timeout = timeout
+        self._registration = registration
+        self._tunnel = None if registration is None else Tunnel(registration)
+        self._dialed = host_and_port(address) if self._tunnel is None else self._tunnel.address
         self._client: Any = None
         self._ignored: set[str] = set()
-        self._heard, self._failed, self._closed = time.monotonic(), -GRACE, Event()
+        self._heard = time.monotonic()
+        self._failed = -GRACE
+        self._closed = Event()
         self._heart = Thread(target=self._beat, daemon=True)
         self._heart.start()
 
@@ -67,13 +81,17 @@ class Lighthouse:
             try:
                 if self._client is None:
                     # torchft's own retries back off, and would take longer than GRACE.
-                    socket.create_connection(host_and_port(self._address), self._timeout).close()
-                    self._client = self._connect(f"http://{self._address}", timeout)
+                    socket.create_connection(self._dialed, self._timeout).close()
+                    self._client = self._connect(f"http://{joined_address(self._dialed)}", timeout)
                 self._client.heartbeat(self._replica, timeout)
                 self._heard = time.monotonic()
             except (RuntimeError, OSError):
-                self._client, self._failed = None, time.monotonic()
+                self._disconnect()
             self._closed.wait(HEARTBEAT)
+
+    def _disconnect(self) -> None:
+        self._failed = time.monotonic()
+        self._client = None
 
     def quorum(self, report: SiteReport) -> list[SiteReport]:
         """Wait for the reports of all sites that are there; a site that leaves does not wait for a lost lighthouse."""
@@ -85,7 +103,7 @@ class Lighthouse:
                 answers.put(client.quorum(self._replica, timedelta(days=1), step=report.quorums, data=data))
             except (RuntimeError, OSError):
                 if client is self._client:
-                    self._client, self._failed = None, time.monotonic()
+                    self._disconnect()
 
         began = time.monotonic()
         asked = None
@@ -100,8 +118,10 @@ class Lighthouse:
             silence = time.monotonic() - max(self._heard, began)
             if silence > self._timeout and report.leaves:
                 return [report]
+            if self._registration is not None and not report.leaves:
+                self._registration.wait(0)  # raises an error if the lighthouse is back with another invitation
             if silence > PATIENCE:
-                raise TopokitError(f"no lighthouse answers at {self._address}; start one there: topokit lighthouse")
+                raise no_lighthouse_at(self._address, invited=self._registration is not None)
             if silence > self._timeout and not told:
                 print(f"{report.site} waits for the lighthouse at {self._address}", file=sys.stderr)
                 told = True
@@ -121,4 +141,6 @@ class Lighthouse:
     def close(self) -> None:
         """End the heartbeats."""
         self._closed.set()
+        if self._tunnel is not None:
+            self._tunnel.close()
         self._heart.join()

@@ -1,4 +1,4 @@
-"""The sites of one quorum as the membership of an outer step, with HTTP as their transport."""
+"""The sites of one quorum as the membership of an outer step, and as its transport."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from topokit_trainer.elastic.replay import Replay
 from topokit_trainer.elastic.site import SiteRanks
 from topokit_trainer.ranks.raw_bytes import as_bytes
 from topokit_trainer.ranks.world import World
+from topokit_trainer.transport.fetching import Inflow
 from topokit_trainer.transport.interface import Arrivals, Receive, Send, Transport
 from topokit_trainer.transport.meter import Meter
-from topokit_trainer.transport.outbox import Inflow
 
 
 class QuorumMembers:
@@ -58,7 +58,7 @@ class QuorumMembers:
         """Return what a site has published, or None if it does not arrive."""
         value = None
         if not (self._replay and self._replay.has_lost(what, peer)):
-            request = self.ranks.request(what, self.quorum.accepted[peer].addresses, self.meter(peer))
+            request = self.ranks.request(what, self.quorum.accepted[peer], self.meter(peer))
             value = self.ranks.received(request.result())
         self.note(what, peer, value is not None)
         return value
@@ -73,7 +73,7 @@ class QuorumMembers:
         return self
 
     def count_bytes(self, size: float) -> None:
-        """Do nothing: the outbox counts what it writes."""
+        """Do nothing: the endpoint counts what it writes."""
 
     def start(self, sends: Sequence[Send], receives: Sequence[Receive]) -> Arrivals:
         """Append messages to the streams for other sites, and begin to read theirs."""
@@ -102,9 +102,8 @@ class QuorumMembers:
                 future.set_result(None)
             return future
         if peer not in self._inflows:
-            address = self.quorum.current[peer].addresses[self.ranks.rank]
             path = f"/{self.quorum.digest}/stream/{self.channel}/{self.site}"
-            self._inflows[peer] = Inflow(address, path, self.ranks.timeout, self.meter(peer))
+            self._inflows[peer] = Inflow(self.ranks.source(self.quorum.current[peer], path), self.meter(peer))
         return self._inflows[peer].expect(size)
 
     def _arrivals(

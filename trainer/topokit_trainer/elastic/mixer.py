@@ -22,9 +22,10 @@ from torch.utils.data import DataLoader
 
 from topokit.errors import InputError, count
 from topokit.network import Network
+from topokit_trainer.elastic.access import Access
 from topokit_trainer.elastic.averagings import QuorumAveragings
 from topokit_trainer.elastic.batches import BatchQueue, IndexBatches
-from topokit_trainer.elastic.lighthouse import PATIENCE, Lighthouse, host_and_port
+from topokit_trainer.elastic.lighthouse import PATIENCE, Lighthouse
 from topokit_trainer.elastic.loaders import source_of
 from topokit_trainer.elastic.log import LogFile
 from topokit_trainer.elastic.members import QuorumMembers
@@ -40,10 +41,8 @@ from topokit_trainer.parameters.master_weights import MasterWeights, UndoneRound
 from topokit_trainer.parameters.model_tensors import ModelTensors
 from topokit_trainer.parameters.rows import mixing_device
 from topokit_trainer.parameters.state_dicts import full_state_dict, write_state_dict
-from topokit_trainer.ranks.interfaces import own_host
 from topokit_trainer.rounds import LOCAL_STEPS, Round
 from topokit_trainer.transport import encoding
-from topokit_trainer.transport.outbox import Outbox
 
 
 class ElasticMixer:
@@ -68,8 +67,17 @@ class ElasticMixer:
         As for `GossipMixer`.
     seconds : float, optional
         A site ends its local steps this long after the last quorum, also if it has taken fewer.
+    invite : str or Path, optional
+        The invitation that ``topokit lighthouse --invite HOST`` prints, or a file that holds it. All connections are
+        then encrypted and authenticated. Default: ``TOPOKIT_INVITE``.
     lighthouse : str, optional
-        HOST:PORT. Default: ``TORCHFT_LIGHTHOUSE``; without it the site trains alone.
+        HOST:PORT, for a run without an invitation, or to replace the address in it. Default: ``TORCHFT_LIGHTHOUSE``.
+        With neither, the site trains alone.
+    port : int, optional
+        Rank r listens at ``port + r``. Default: ``TOPOKIT_PORT``, or a free port.
+    public_address : str, optional
+        HOST or HOST:PORT at which other sites can reach this one. Default: ``TOPOKIT_PUBLIC_ADDRESS``, or the address
+        of the interface that leads to the lighthouse.
     site : str, optional
         The name of this site. Default: ``TOPOKIT_SITE``, or the host's name.
     min_sites : int
@@ -118,7 +126,10 @@ class ElasticMixer:
         compressor: str | None = None,
         master_weights: MasterWeights | None = None,
         seconds: float | None = None,
+        invite: str | Path | None = None,
         lighthouse: str | None = None,
+        port: int | None = None,
+        public_address: str | None = None,
         site: str | None = None,
         min_sites: int = 1,
         join_only: bool | None = None,
@@ -136,7 +147,8 @@ class ElasticMixer:
         self._ranks = SiteRanks(tensors.parameters, PATIENCE if replayed else timeout)
         self.site = self._ranks.first(_site_name(None if replayed else site))
         self._replay = Replay(Path(replayed), self.site) if replayed else None
-        self._address = None if replayed else lighthouse or os.environ.get("TORCHFT_LIGHTHOUSE")
+        self._access = Access() if replayed else Access.of(lighthouse, invite, port, public_address)
+        self._address = self._access.lighthouse
         self._lighthouse: Lighthouse | None = None
         identity = SiteReport(
             site=self.site,
@@ -191,24 +203,20 @@ class ElasticMixer:
     @property
     def bytes_sent(self) -> int:
         """All bytes that this rank has sent to other sites: messages, states for joiners, and averaged models."""
-        return self._ranks.outbox.bytes_sent if hasattr(self._ranks, "outbox") else 0
+        return self._ranks.endpoint.bytes_sent if hasattr(self._ranks, "endpoint") else 0
 
     def __enter__(self) -> Self:
         """Join the run at its next round, or begin it."""
-        try:
-            host = own_host(host_and_port(self._address)[0]) if self._address else "127.0.0.1"
-        except OSError as error:
-            raise InputError(f"there is no route to the lighthouse {self._address}: {error.strerror}") from None
         if not self._address and not self._replay and not self._ranks.rank:
-            print(f"{self.site} trains alone: TORCHFT_LIGHTHOUSE is not set", file=sys.stderr)
+            print(f"{self.site} trains alone: neither TOPOKIT_INVITE nor TORCHFT_LIGHTHOUSE is set", file=sys.stderr)
         state = self._state
         if not state.history:  # weights may have been loaded since the mixer was made
             state.outer.follow(state.stacks())
         with ExitStack() as self._open:
+            identity = self._participant.identity
+            connected = self._ranks.connected(self._access, identity, state.frozen_tensors)
+            identity.addresses = self._open.enter_context(connected)
             self._open.callback(self._disconnect)
-            self._ranks.outbox = Outbox(host, state.frozen_tensors)
-            self._open.callback(self._ranks.outbox.close)
-            self._participant.identity.addresses = self._ranks.gather(self._ranks.outbox.address)
             self._participant.round()
             self._open = self._open.pop_all()
         self._loaded = LoadedWeights(state.rows, self.model)
@@ -242,7 +250,8 @@ class ElasticMixer:
 
     def _ask(self, report: SiteReport) -> list[SiteReport]:
         if self._address and self._lighthouse is None:
-            self._lighthouse = Lighthouse(self._address, report.replica, self._ranks.timeout)
+            registration = self._ranks.endpoint.registration
+            self._lighthouse = Lighthouse(self._address, report.replica, self._ranks.timeout, registration)
         return self._lighthouse.quorum(report) if self._lighthouse else [report]
 
     def _disconnect(self) -> None:
@@ -473,7 +482,7 @@ def _require_none_awaited(min_sites: int, join_only: bool) -> None:
     if min_sites > 1 or join_only:
         wish = "is told only to join" if join_only else f"is to wait for {min_sites} sites"
         raise InputError(
-            f"this site {wish}, but it has no lighthouse; set TORCHFT_LIGHTHOUSE=HOST:PORT, or pass lighthouse="
+            f"this site {wish}, but it has no lighthouse; set TOPOKIT_INVITE, or TORCHFT_LIGHTHOUSE=HOST:PORT"
         )
 
 

@@ -159,6 +159,7 @@ class Participant:
         changing = {
             "threads": torch.get_num_threads(),
             "settings": self.identity.settings | data,
+            "relayed": self._ranks.relayed(),
             "run": state.run,
             "live": self._live,
             "quorums": len(state.history),
@@ -259,7 +260,7 @@ class Participant:
         earlier.close()
         self.members = QuorumMembers(quorum, self._site, self._ranks, earlier.world.device, self._replay)
         self.members.meters = earlier.meters
-        self._ranks.outbox.begin(name)
+        self._ranks.begin(name, quorum.accepted.values())
 
     def _take_part(self, quorum: Quorum) -> bool:
         """Do the round of a quorum; return False unless this site has the run's state afterwards."""

@@ -2,20 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
+from contextlib import closing, contextmanager
 from datetime import timedelta
-from threading import Thread
 from typing import Any, TypeVar
 
 import torch.distributed as dist
 from torch import Tensor
 
+from topokit_trainer.connections.addresses import Address
+from topokit_trainer.connections.connection import in_background
+from topokit_trainer.connections.endpoint import Endpoint
+from topokit_trainer.connections.routes import Peer
+from topokit_trainer.elastic.access import Access
+from topokit_trainer.elastic.quorum import SiteReport
 from topokit_trainer.ranks.raw_bytes import as_bytes
 from topokit_trainer.transport import encoding
 from topokit_trainer.transport.encoding import Encoded
+from topokit_trainer.transport.fetching import Source, fetch
 from topokit_trainer.transport.meter import Meter
-from topokit_trainer.transport.outbox import Address, Outbox, fetch
+from topokit_trainer.transport.outbox import Outbox
 
 T = TypeVar("T")
 
@@ -28,6 +35,7 @@ class SiteRanks:
     """
 
     outbox: Outbox
+    endpoint: Endpoint
 
     def __init__(self, parameters: Sequence[Tensor], timeout: float) -> None:
         self.rank = dist.get_rank() if dist.is_initialized() else 0
@@ -41,6 +49,39 @@ class SiteRanks:
     def talks(self) -> bool:
         """Whether this rank sends to other sites, and receives from them."""
         return self.rank < self.shards
+
+    @contextmanager
+    def connected(
+        self, access: Access, identity: SiteReport, frozen: Callable[[list[int]], list[Tensor]]
+    ) -> Iterator[list[Address]]:
+        """Answer other sites until the block ends; yield the addresses of all ranks."""
+        self._site = identity.site
+        self.outbox = Outbox(frozen, self.timeout)
+        self.endpoint = access.open(self._name_in(identity), self.rank, self.talks, self.outbox.answer, self.timeout)
+        with closing(self.outbox), closing(self.endpoint):
+            access.wait_for_admission(self.endpoint, None if self.rank else identity.site, self.timeout)
+            yield self.gather(self.endpoint.address)
+
+    def begin(self, name: str, sites: Iterable[SiteReport]) -> None:
+        """Begin to publish for a quorum of some sites."""
+        others = [report for report in sites if report.site != self._site and self.rank < len(report.addresses)]
+        self.endpoint.set_peers([self._peer_in(report) for report in others])
+        self.outbox.begin(name)
+
+    def _name_in(self, site: SiteReport) -> str:
+        return f"{site.replica}/{self.rank}"
+
+    def _peer_in(self, site: SiteReport) -> Peer:
+        host, port = site.addresses[self.rank]
+        return Peer(site.site, self._name_in(site), (host, port))
+
+    def source(self, site: SiteReport, path: str) -> Source:
+        """Return the way to a stream of this rank's counterpart in another site."""
+        return Source(self.endpoint, self._peer_in(site), path)
+
+    def relayed(self) -> dict[str, str]:
+        """Return `SiteReport.relayed`. A site counts as relayed if any rank reaches it so."""
+        return {site: relay for routes in self.gather(self.endpoint.relayed()) for site, relay in routes.items()}
 
     def gather(self, value: T) -> list[T]:
         """Return the small values of all ranks."""
@@ -67,10 +108,10 @@ class SiteRanks:
         encoded = encoding.encode(value)
         return encoding.decode(encoded._replace(tensors=[x.clone() for x in encoded.tensors]), self._layouts)
 
-    def request(self, what: str, peer: Sequence[Address], meter: Meter | None = None) -> Future[Encoded | None]:
+    def request(self, what: str, peer: SiteReport, meter: Meter | None = None) -> Future[Encoded | None]:
         """Begin to fetch what a site has published for the present quorum; pass the result to `received`."""
         path = f"/{self.outbox.digest}/{what}"
-        return in_background(lambda: fetch(peer[self.rank], path, self.timeout, meter) if self.talks else None)
+        return in_background(lambda: fetch(self.source(peer, path), meter) if self.talks else None)
 
     def received(self, encoded: Encoded | None) -> Any:
         """Return the value on all ranks, or None unless it has reached all that talk."""
@@ -96,17 +137,3 @@ class SiteRanks:
             if tensor.numel():
                 dist.broadcast(as_bytes(tensor), 0, self._group)
         return encoded
-
-
-def in_background(work: Callable[[], T]) -> Future[T]:
-    """Run a function in a daemon thread, which does not keep a process from ending as those of an executor do."""
-    future: Future[T] = Future()
-
-    def run() -> None:
-        try:
-            future.set_result(work())
-        except BaseException as error:
-            future.set_exception(error)
-
-    Thread(target=run, daemon=True).start()
-    return future

@@ -1,0 +1,59 @@
+"""Hosts and ports as users write them."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from ipaddress import IPv6Address, ip_address
+from typing import TypeAlias
+from urllib.parse import urlsplit
+
+from topokit.errors import InputError
+
+Address: TypeAlias = tuple[str, int]
+
+HOST = r"[A-Za-z0-9_.:%-]{1,253}"
+LAST_PORT = 65535
+
+
+def split_address(text: str, what: str, default_port: int | None = None) -> Address:
+    """Split HOST:PORT. The port may be left out if there is a default; `what` names the address in the error.
+
+    Examples
+    --------
+    >>> split_address("[::1]:29510", "--bind"), split_address("oslo", "--invite", 29510)
+    (('::1', 29510), ('oslo', 29510))
+    """
+    with suppress(ValueError):
+        if default_port is not None:
+            return str(IPv6Address(text)), default_port
+    with suppress(ValueError):
+        parts = urlsplit("//" + text.removeprefix("http://"))
+        port = default_port if parts.port is None else parts.port
+        if re.fullmatch(HOST, parts.hostname or "") and port is not None:
+            return str(parts.hostname), port
+    expected = "HOST:PORT" if default_port is None else "HOST or HOST:PORT"
+    if "topokit-" in text.lower():
+        raise InputError(f"{what} is an invitation, which belongs in TOPOKIT_INVITE; expected {expected}")
+    raise InputError(f"{what} is {text!r}; expected {expected}")
+
+
+def joined_address(address: Address) -> str:
+    """Return HOST:PORT."""
+    host, port = address
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def is_local(host: str) -> bool:
+    """Say whether a name or an address is one of loopback."""
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
+def interfaces_for(host: str) -> str:
+    """Return the address to listen at in order to be reached as `host`, which may be that of a router."""
+    if is_local(host):
+        return host
+    return "::" if ":" in host else "0.0.0.0"

@@ -1,0 +1,201 @@
+"""One TCP connection, plain or with TLS, which one thread may read while another writes or closes it."""
+
+from __future__ import annotations
+
+import math
+import selectors
+import socket
+import ssl
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import suppress
+from threading import Lock, Thread
+from typing import Any, TypeVar
+
+from pydantic import BaseModel, ValidationError
+
+from topokit_trainer.connections.addresses import Address
+from topokit_trainer.connections.messages import ACCEPTED, LONGEST_GREETING, Greeting
+from topokit_trainer.connections.tls import Tls
+
+T = TypeVar("T")
+Message = TypeVar("Message", bound=BaseModel)
+
+PATIENCE = 600.0  # seconds of waiting for a peer that lives and does not deliver, or does not read
+MESSAGE_SECONDS = 10.0  # from the first byte of a message to its last
+LONGEST_WAIT = 5.0  # seconds of one system call, which may miss that another thread has closed the socket
+RELAY_BUFFER = 1 << 16
+TCP_OPTIONS = {
+    "TCP_NODELAY": 1,
+    # Probes keep the entry of an idle connection in a NAT's table, and find a peer that has vanished.
+    "TCP_KEEPIDLE": 15,
+    "TCP_KEEPINTVL": 5,
+    "TCP_KEEPCNT": 6,
+    # Bytes that wait unsent in the kernel. With more, one connection would take the work of the others.
+    "TCP_NOTSENT_LOWAT": 1 << 17,
+}
+Selector = getattr(selectors, "PollSelector", selectors.SelectSelector)
+
+
+class Connection:
+    """A socket whose failures, time-outs and malformed messages all raise OSError.
+
+    OpenSSL allows one call at a time. So calls never block and hold a lock, and threads wait outside of the lock.
+    """
+
+    def __init__(self, connected: socket.socket) -> None:
+        self._socket = connected
+        self._lock = Lock()
+        connected.setblocking(False)
+        with suppress(OSError):
+            connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for name, value in TCP_OPTIONS.items():
+            with suppress(OSError, AttributeError):  # not every system has all of them
+                connected.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+
+    def secure(self, context: ssl.SSLContext, deadline: float) -> None:
+        """Do the handshake of TLS."""
+        is_server = context.protocol == ssl.PROTOCOL_TLS_SERVER
+        with self._lock:
+            secured = context.wrap_socket(self._socket, server_side=is_server, do_handshake_on_connect=False)
+            self._socket = secured
+        self._complete(secured.do_handshake, selectors.EVENT_READ, deadline)
+
+    def _complete(self, call: Callable[..., T], event: int, deadline: float, *arguments: Any) -> T:
+        """Repeat a call until the socket is ready for it."""
+        while True:
+            try:
+                with self._lock:
+                    return call(*arguments)
+            except ssl.SSLWantReadError:
+                awaited = selectors.EVENT_READ
+            except ssl.SSLWantWriteError:
+                awaited = selectors.EVENT_WRITE
+            except BlockingIOError:
+                awaited = event
+            self._wait(awaited, deadline)
+
+    def _wait(self, event: int, deadline: float) -> None:
+        seconds = deadline - time.monotonic()
+        if seconds <= 0:
+            raise TimeoutError("the peer is silent")
+        descriptor = self._socket.fileno()
+        if descriptor < 0:
+            raise ConnectionError("the connection is closed")
+        with Selector() as selector:
+            selector.register(descriptor, event)
+            selector.select(min(seconds, LONGEST_WAIT))
+
+    def read_into(self, buffer: memoryview, deadline: float = math.inf) -> int:
+        """Read at least one byte, and return their number. Deadlines are times of ``time.monotonic``."""
+        size = self._complete(self._socket.recv_into, selectors.EVENT_READ, deadline, buffer)
+        if not size:
+            raise ConnectionError("the peer has closed the connection")
+        return size
+
+    def read(self, size: int, deadline: float = math.inf) -> bytes:
+        """Read exactly `size` bytes."""
+        data = bytearray(size)
+        rest = memoryview(data)
+        while rest:
+            rest = rest[self.read_into(rest, deadline) :]
+        return bytes(data)
+
+    def write(self, data: bytes | memoryview) -> None:
+        """Write all of the data."""
+        rest = memoryview(data)
+        while rest:
+            rest = rest[self._complete(self._socket.send, selectors.EVENT_WRITE, after(PATIENCE), rest) :]
+
+    def send(self, message: BaseModel) -> None:
+        """Write a message."""
+        text = message.model_dump_json().encode()
+        self.write(len(text).to_bytes(4, "little") + text)
+
+    def receive(self, kind: type[Message], deadline: float = math.inf, longest: int = LONGEST_GREETING) -> Message:
+        """Read a message of at most `longest` bytes."""
+        first = self.read(1, deadline)
+        deadline = min(deadline, after(MESSAGE_SECONDS))
+        size = int.from_bytes(first + self.read(3, deadline), "little")
+        if size > longest:
+            raise ConnectionError(f"a message has {size} bytes, and may have {longest}")
+        try:
+            return kind.model_validate_json(self.read(size, deadline))
+        except ValidationError:
+            raise ConnectionError("a message is malformed") from None
+
+    def await_acceptance(self, deadline: float) -> None:
+        """Wait for the answer to a greeting; close the connection if none comes."""
+        try:
+            if self.read(1, deadline) != ACCEPTED:
+                raise ConnectionError("the peer is no site of this run")
+        except OSError:
+            self.close()
+            raise
+
+    def is_quiet(self) -> bool:
+        """Say whether the connection is open, with nothing to read."""
+        try:
+            self.read(1, deadline=0)
+        except OSError as error:
+            return isinstance(error, TimeoutError) and error.errno is None  # the kernel's own has a number
+        return False
+
+    def close(self) -> None:
+        """Close the connection, also for threads that wait on it, and for forked processes that have a copy."""
+        with self._lock:
+            with suppress(OSError):
+                socket.socket.shutdown(self._socket, socket.SHUT_RDWR)  # that of `ssl` would switch to plain text
+            self._socket.close()
+
+
+def after(seconds: float) -> float:
+    """Return the deadline that is some seconds from now."""
+    return time.monotonic() + seconds
+
+
+def dial(address: Address, tls: Tls | None, greeting: Greeting | None, timeout: float) -> Connection:
+    """Connect to a listener and greet it."""
+    try:
+        connection = Connection(socket.create_connection(address, timeout))
+    except (UnicodeError, OverflowError) as error:
+        raise ConnectionError(f"the address is not valid: {error}") from None
+    try:
+        if tls is not None:
+            connection.secure(tls.client, after(timeout))
+        if greeting is not None:
+            connection.send(greeting)
+    except OSError:
+        connection.close()
+        raise
+    return connection
+
+
+def splice(one: Connection, other: Connection) -> None:
+    """Pass bytes in both directions until either connection ends; then close both."""
+    in_background(lambda: _pass_on(other, one))
+    _pass_on(one, other)
+
+
+def _pass_on(source: Connection, target: Connection) -> None:
+    buffer = memoryview(bytearray(RELAY_BUFFER))
+    with suppress(OSError):
+        while True:
+            target.write(buffer[: source.read_into(buffer)])
+    source.close()
+    target.close()
+
+
+def in_background(work: Callable[[], T]) -> Future[T]:
+    """Run a function in a daemon thread, which does not keep a process from ending as those of an executor do."""
+    future: Future[T] = Future()
+
+    def run() -> None:
+        try:
+            future.set_result(work())
+        except BaseException as error:
+            future.set_exception(error)
+
+    Thread(target=run, daemon=True).start()
+    return future

@@ -1,0 +1,115 @@
+"""One rank's end of all connections: it answers the requests of peers, relays for them, and downloads from them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from threading import Lock
+
+from topokit_trainer.connections.addresses import Address
+from topokit_trainer.connections.connection import Connection, dial
+from topokit_trainer.connections.downloads import Download
+from topokit_trainer.connections.invitation import Invitation
+from topokit_trainer.connections.listener import Listener
+from topokit_trainer.connections.meetings import Meetings
+from topokit_trainer.connections.messages import Call, Greeting
+from topokit_trainer.connections.pool import Pool
+from topokit_trainer.connections.registration import DIAL_SECONDS, Registration
+from topokit_trainer.connections.routes import DIRECT, GATEWAY_RELAY, Dialer, Peer
+from topokit_trainer.connections.tls import tls_of
+from topokit_trainer.connections.uploads import Pieces, Uploads
+
+
+class Endpoint:
+    """Streams from and to the ranks of other sites.
+
+    name: of this rank, as its peers know it
+    bind: where to listen; port 0 lets the system choose
+    answer: returns the stream for a path that a peer asks for
+    timeout: seconds of silence after which a download is given up
+    invitation: without one, connections are plain, and only direct
+    public: the address that peers dial, if it is not `bind`; port 0 stands for the port of `bind`
+    """
+
+    def __init__(
+        self,
+        name: str,
+        bind: Address,
+        answer: Callable[[str], Pieces],
+        timeout: float,
+        invitation: Invitation | None = None,
+        public: Address | None = None,
+    ) -> None:
+        self._name = name
+        self._timeout = timeout
+        self._tls = None if invitation is None else tls_of(invitation)
+        self._uploads = Uploads(answer)
+        self._meetings = Meetings()
+        self._lock = Lock()
+        self._pools: dict[Peer, Pool] = {}
+        self._listener = Listener(bind, self._tls, self._admit)
+        host, port = public or bind
+        self.address: Address = (host, port or self._listener.port)
+        self.registration: Registration | None = None
+        if invitation is not None and self._tls is not None:
+            self._gateway = invitation.address
+            self.registration = Registration(invitation.address, self._tls, name, self._dial_out)
+            timeout = max(timeout, DIAL_SECONDS)  # a meeting takes several round trips
+        self._dialer = Dialer(self.address, self._meetings, self._tls, self.registration, timeout)
+
+    @property
+    def bytes_sent(self) -> int:
+        """The bytes of this rank's own streams, without those that it has relayed."""
+        return self._uploads.bytes_sent
+
+    def _admit(self, connection: Connection, greeting: Greeting) -> None:
+        if self._tls is None:  # names are not compared: those in the log of a replay belong to other processes
+            if greeting.purpose != "fetch":
+                raise ConnectionError("plain sites do not relay")
+            self._uploads.serve(connection)
+        elif greeting.purpose == "fetch" and greeting.name == self._name:
+            self._uploads.serve(connection)
+        elif greeting.purpose == "offer":
+            self._meetings.offer(greeting.name, connection)
+        elif greeting.purpose == "ask":
+            self._meetings.relay(greeting.name, connection)
+        else:
+            raise ConnectionError("the connection is meant for another listener")
+
+    def _dial_out(self, call: Call) -> None:
+        address = (call.host, call.port) if call.host else self._gateway
+        self._uploads.serve(dial(address, self._tls, Greeting(purpose="offer", name=call.token), DIAL_SECONDS))
+
+    def download(self, peer: Peer, path: str) -> Download:
+        """Ask a peer for a stream; raise OSError if there is no route to it."""
+        with self._lock:
+            if peer not in self._pools:
+                self._pools[peer] = Pool(peer, self._dialer)
+            pool = self._pools[peer]
+        return Download(pool, path, self._timeout)
+
+    def set_peers(self, peers: Collection[Peer]) -> None:
+        """Say who is in the run now. Connections to the others, and through them, are given up."""
+        with self._lock:
+            for peer, pool in list(self._pools.items()):
+                relay = None if pool.route is None else pool.route.relay
+                if peer not in peers or (relay is not None and relay not in peers):
+                    self._pools.pop(peer).close()
+            ways = {peer: pool.route.way for peer, pool in self._pools.items() if pool.route is not None}
+        # A relay must accept connections: first come those that are known to, then those that were never tried.
+        candidates = [peer for peer in peers if ways.get(peer, DIRECT) == DIRECT]
+        self._dialer.relays = sorted(candidates, key=lambda peer: peer not in ways)
+
+    def relayed(self) -> dict[str, str]:
+        """Return the sites that are reached through a relay, with the site that relays, or "" for the gateway."""
+        with self._lock:
+            routes = {peer.site: pool.route for peer, pool in self._pools.items() if pool.route is not None}
+        by_gateway = {site: "" for site, route in routes.items() if route.way == GATEWAY_RELAY}
+        return by_gateway | {site: route.relay.site for site, route in routes.items() if route.relay is not None}
+
+    def close(self) -> None:
+        """Stop listening, and close idle connections; streams that have begun are completed."""
+        self._uploads.close()
+        self._listener.close()
+        if self.registration is not None:
+            self.registration.close()
+        self.set_peers(())

@@ -1,0 +1,130 @@
+"""The invitation to a run: where its lighthouse is, and the secret of its members.
+
+The text is ``topokit-`` and then, in base 32: a version, the secret, the port, the host, and a CRC-32 of these.
+No error repeats any part of what may be an invitation.
+"""
+
+from __future__ import annotations
+
+import base64
+import os
+import re
+import secrets
+import struct
+import tempfile
+import zlib
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from topokit.errors import InputError
+from topokit.files import as_text
+from topokit_trainer.connections.addresses import HOST, Address
+
+VARIABLE = "TOPOKIT_INVITE"
+PREFIX = "topokit-"
+VERSION = 1
+SECRET_BYTES = 20
+FIXED_PART = struct.Struct(f">B{SECRET_BYTES}sH")
+LONGEST_FILE = 4096  # bytes
+REMEDY = "copy all of the line that 'topokit lighthouse --invite HOST' prints"
+
+
+@dataclass(frozen=True)
+class Invitation:
+    """The address of a lighthouse, and the secret from which the keys of its run are derived.
+
+    Examples
+    --------
+    >>> invitation = Invitation(("oslo", 29510))
+    >>> invitation, Invitation.parse(invitation.text()) == invitation
+    (Invitation(address=('oslo', 29510)), True)
+    """
+
+    address: Address
+    secret: bytes = field(default_factory=lambda: secrets.token_bytes(SECRET_BYTES), repr=False)
+
+    def text(self) -> str:
+        """Return the invitation as one word, secret included."""
+        host, port = self.address
+        body = FIXED_PART.pack(VERSION, self.secret, port) + host.encode("ascii")
+        return PREFIX + base64.b32encode(body + _checksum(body)).decode().rstrip("=").lower()
+
+    @classmethod
+    def parse(cls, text: str) -> Invitation:
+        """Read `text`, also after a chat has wrapped or quoted it."""
+        word = _bare(text)
+        if not word.startswith(PREFIX):
+            raise InputError(f"the invitation does not begin with {PREFIX!r}; {REMEDY}")
+        digits = word.removeprefix(PREFIX).upper()
+        data = b""
+        with suppress(ValueError):
+            data = base64.b32decode(digits + "=" * (-len(digits) % 8))
+        body = data[:-4]
+        if len(body) <= FIXED_PART.size or data[-4:] != _checksum(body):
+            raise InputError(f"the invitation is incomplete or mistyped; {REMEDY}")
+        version, secret, port = FIXED_PART.unpack_from(body)
+        host = body[FIXED_PART.size :].decode("ascii", "replace")
+        if version != VERSION or not re.fullmatch(HOST, host):
+            raise InputError("the invitation is from another version of topokit; install the same one everywhere")
+        return cls((host, port), secret)
+
+    @classmethod
+    def read(cls, given: str | Path) -> Invitation:
+        """Read an invitation, or the file that holds one."""
+        path = os.path.expanduser(given) if "\0" not in str(given) else ""
+        if not os.path.exists(path):
+            if _bare(str(given)).startswith(PREFIX) and "." not in str(given):
+                return cls.parse(str(given))
+            raise InputError(
+                f"{VARIABLE} (or invite=) is neither an invitation, which begins with {PREFIX!r}, nor the path of an "
+                f"existing file; {REMEDY}"
+            )
+        try:
+            with open(path, "rb") as file:
+                return cls.parse(as_text(file.read(LONGEST_FILE)))
+        except OSError as error:
+            raise InputError(f"cannot read the invitation in {path}: {error.strerror}") from None
+        except InputError:
+            raise InputError(f"{path} holds no complete invitation; {REMEDY}") from None
+
+    def save(self, path: Path) -> None:
+        """Write a file that only its owner can read, at any moment."""
+        try:
+            path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=".invitation")  # of mode 0600
+            with open(descriptor, "w", encoding="ascii") as file:
+                file.write(self.text() + "\n")
+                file.flush()
+                os.fsync(descriptor)
+            os.replace(temporary, path)
+        except OSError as error:
+            raise InputError(f"cannot write the invitation to {path}: {error.strerror}") from None
+
+
+def _checksum(body: bytes) -> bytes:
+    return zlib.crc32(body).to_bytes(4, "big")
+
+
+def _bare(text: str) -> str:
+    """Remove white space, invisible characters, quotes, and the name of the variable."""
+    word = re.sub("[\\s'\"`\u00ad\u200b\u2018\u2019\u201c\u201d\ufeff]", "", text)
+    return word.removeprefix("export").removeprefix(f"{VARIABLE}=").lower()
+
+
+def default_file(port: int) -> Path:
+    """Return where the lighthouse at a port keeps its invitation."""
+    state = os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state"
+    return Path(state, "topokit", f"invitation-{port}")
+
+
+def kept_invitation(path: Path, address: Address, *, renew: bool) -> Invitation:
+    """Return an invitation to an address, with the secret in a file; a missing file, or `renew`, makes a new one."""
+    if not path.exists():
+        return Invitation(address)
+    kept = Invitation.read(path)  # also with `renew`, which must not overwrite a file of another kind
+    if renew:
+        return Invitation(address)
+    if path.stat().st_mode & 0o077:
+        raise InputError(f"other users have access to {path}; pass --new-invitation, or run chmod 600 on the file")
+    return Invitation(address, kept.secret)

@@ -1,0 +1,107 @@
+"""A rank's standing connection to the gateway, by which peers that cannot reach the rank ask it to dial out."""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Callable
+from contextlib import closing, suppress
+from functools import partial
+from threading import Condition, Thread
+
+from topokit.errors import InputError
+from topokit_trainer.connections.addresses import Address, joined_address
+from topokit_trainer.connections.connection import Connection, after, dial, in_background
+from topokit_trainer.connections.gateway import SILENCE
+from topokit_trainer.connections.messages import Call, Greeting
+from topokit_trainer.connections.tls import Tls
+
+DIAL_SECONDS = 5.0
+RETRY_SECONDS = 0.2
+SIGN_OF_LIFE = 4.0  # seconds between two
+NO_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG")  # as versions of OpenSSL put it
+
+
+class Registration:
+    """Registers a rank, and does so again whenever the connection breaks.
+
+    called: gets each call for this rank, in a thread of its own
+    """
+
+    def __init__(self, gateway: Address, tls: Tls, name: str, called: Callable[[Call], None]) -> None:
+        self.gateway = gateway
+        self._tls = tls
+        self._name = name
+        self._called = called
+        self._changed = Condition()
+        self._connection: Connection | None = None
+        self._refusal = ""
+        self._closed = False
+        Thread(target=self._stay_registered, daemon=True).start()
+
+    def dial(self, greeting: Greeting) -> Connection:
+        """Make another connection to the gateway."""
+        return dial(self.gateway, self._tls, greeting, DIAL_SECONDS)
+
+    def wait(self, timeout: float) -> bool:
+        """Wait until the rank is registered; raise InputError if the invitation does not fit the gateway."""
+        with self._changed:
+            self._changed.wait_for(lambda: self._connection or self._refusal, timeout)
+            if self._refusal:
+                raise InputError(f"the lighthouse at {joined_address(self.gateway)} {self._refusal}")
+            return self._connection is not None
+
+    def send(self, call: Call, timeout: float) -> None:
+        """Have the gateway forward a call."""
+        with self._changed:
+            self._changed.wait_for(lambda: self._connection or self._closed, timeout)
+            if self._connection is None:
+                raise ConnectionError("the lighthouse does not answer")
+            self._connection.send(call)
+
+    def _stay_registered(self) -> None:
+        while not self._closed:
+            refusal = ""
+            try:
+                with closing(self.dial(Greeting(purpose="register", name=self._name))) as connection:
+                    connection.await_acceptance(after(SILENCE))
+                    self._receive_calls(connection)
+            except OSError as error:
+                refusal = _refusal_in(error)
+            with self._changed:
+                self._connection = None
+                self._refusal = refusal
+                self._changed.notify_all()
+                self._changed.wait_for(lambda: self._closed, RETRY_SECONDS)
+
+    def _receive_calls(self, connection: Connection) -> None:
+        with self._changed:
+            self._connection = connection
+            self._refusal = ""
+            self._changed.notify_all()
+        in_background(lambda: self._show_life(connection))
+        while not self._closed:
+            call = connection.receive(Call, after(SILENCE))
+            if call.callee:
+                in_background(partial(self._called, call))
+
+    def _show_life(self, connection: Connection) -> None:
+        with self._changed, suppress(OSError):
+            while not self._changed.wait_for(lambda: self._connection is not connection, SIGN_OF_LIFE):
+                connection.send(Call())
+
+    def close(self) -> None:
+        """End the registration."""
+        with self._changed:
+            self._closed = True
+            if self._connection is not None:
+                self._connection.close()
+            self._changed.notify_all()
+
+
+def _refusal_in(error: OSError) -> str:
+    """Explain an error that waiting does not cure; return nothing for others."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return "has another invitation than this site; set TOPOKIT_INVITE to the one that it printed when it started"
+    if getattr(error, "reason", None) in NO_TLS:
+        return "does not use TLS; start it with --invite HOST, or unset TOPOKIT_INVITE"
+    return ""

@@ -1,0 +1,128 @@
+"""The ways to connect to a peer, and the search for the best one that works.
+
+1. This rank dials the peer.
+2. The peer is called through the gateway, and dials this rank.
+3. Both dial another site, which relays.
+4. Both dial the gateway, which relays.
+
+Without an invitation there is no gateway, and only the first way.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Sequence
+from concurrent.futures import FIRST_COMPLETED, Future, wait
+from functools import partial
+from secrets import token_hex
+from typing import NamedTuple
+
+from topokit_trainer.connections.addresses import Address
+from topokit_trainer.connections.connection import Connection, after, dial, in_background
+from topokit_trainer.connections.meetings import Meetings
+from topokit_trainer.connections.messages import Call, Greeting
+from topokit_trainer.connections.registration import Registration
+from topokit_trainer.connections.tls import Tls
+
+HEAD_START = 0.25  # seconds for which only the first way is tried
+GRACE = 1.5  # seconds for which a relay that works waits for a better way
+MOST_RELAYS = 3  # sites that are tried as relays
+DIRECT, REVERSED, SITE_RELAY, GATEWAY_RELAY = range(4)
+
+
+class Peer(NamedTuple):
+    """A rank of another site. Its `name` is new at every start; private addresses may repeat among sites."""
+
+    site: str
+    name: str
+    address: Address
+
+
+class Route(NamedTuple):
+    """One of the four ways; `relay` belongs to the third."""
+
+    way: int
+    relay: Peer | None = None
+
+
+class Dialer:
+    """Makes connections on which a peer answers requests.
+
+    own: the address that this rank announces, where `meetings` are held
+    timeout: seconds for each step of making a connection
+    """
+
+    def __init__(
+        self, own: Address, meetings: Meetings, tls: Tls | None, registration: Registration | None, timeout: float
+    ) -> None:
+        self._own = own
+        self._meetings = meetings
+        self._tls = tls
+        self._registration = registration
+        self._timeout = timeout
+        self.relays: Sequence[Peer] = ()  # the most promising first
+
+    def connect(self, peer: Peer, route: Route) -> Connection:
+        """Connect by a route."""
+        if route.way == DIRECT:
+            connection = dial(peer.address, self._tls, Greeting(purpose="fetch", name=peer.name), self._timeout)
+        else:
+            connection = self._meet(peer, route)
+        connection.await_acceptance(after(self._timeout))
+        return connection
+
+    def _meet(self, peer: Peer, route: Route) -> Connection:
+        assert self._registration is not None
+        token = token_hex(16)
+        if route.way == GATEWAY_RELAY:
+            self._registration.send(Call(callee=peer.name, token=token), self._timeout)
+            return self._registration.dial(Greeting(purpose="ask", name=token))
+        host, port = self._own if route.relay is None else route.relay.address
+        self._registration.send(Call(callee=peer.name, token=token, host=host, port=port), self._timeout)
+        if route.relay is None:
+            return self._meetings.take(token, self._timeout)
+        return dial((host, port), self._tls, Greeting(purpose="ask", name=token), self._timeout)
+
+    def find(self, peer: Peer) -> tuple[Route, Connection]:
+        """Try all routes at once, since a firewall answers with silence; return the best, with a connection."""
+        direct = Route(DIRECT)
+        if self._registration is None:
+            return direct, self.connect(peer, direct)
+        attempts = {direct: in_background(partial(self.connect, peer, direct))}
+        wait(attempts.values(), HEAD_START)
+        if not _has_connected(attempts[direct]):
+            relays = [Route(SITE_RELAY, relay) for relay in self.relays if relay.site != peer.site][:MOST_RELAYS]
+            for route in (Route(REVERSED), *relays, Route(GATEWAY_RELAY)):
+                attempts[route] = in_background(partial(self.connect, peer, route))
+        best = _best_of(attempts)
+        for route, attempt in attempts.items():
+            if route != best:
+                attempt.add_done_callback(_discard)
+        if best is None:
+            raise ConnectionError(f"there is no route to {peer.site}")
+        return best, attempts[best].result()
+
+
+def _best_of(attempts: dict[Route, Future[Connection]]) -> Route | None:
+    """Wait for attempts, which are in the order of preference."""
+    deadline = math.inf
+    while True:
+        pending = [attempt for attempt in attempts.values() if not attempt.done()]
+        best = next((route for route, attempt in attempts.items() if _has_connected(attempt)), None)
+        if best is not None:
+            deadline = min(deadline, after(GRACE))
+            if best.way <= REVERSED or time.monotonic() >= deadline:
+                return best
+        if not pending:
+            return best
+        wait(pending, None if best is None else deadline - time.monotonic(), FIRST_COMPLETED)
+
+
+def _has_connected(attempt: Future[Connection]) -> bool:
+    return attempt.done() and attempt.exception() is None
+
+
+def _discard(attempt: Future[Connection]) -> None:
+    if _has_connected(attempt):
+        attempt.result().close()

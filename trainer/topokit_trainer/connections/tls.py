@@ -1,0 +1,75 @@
+"""TLS 1.3 between the holders of one invitation.
+
+Each derives the same Ed25519 key from the secret, by HKDF, and makes the same self-signed certificate of it. Both ends
+of a connection present this certificate and trust no other. Sessions have fresh keys, so a secret that leaks later
+does not decrypt recorded traffic.
+"""
+
+from __future__ import annotations
+
+import secrets
+import ssl
+from datetime import UTC, datetime
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import NamedTuple
+
+from topokit.errors import TopokitError
+from topokit_trainer.connections.invitation import Invitation
+
+# Any clock is between these.
+VALID_FROM = datetime(1960, 1, 1, tzinfo=UTC)
+VALID_UNTIL = datetime(9999, 12, 31, tzinfo=UTC)
+
+
+class Tls(NamedTuple):
+    """The settings for the end that dials, and for the end that accepts."""
+
+    client: ssl.SSLContext
+    server: ssl.SSLContext
+
+
+def tls_of(invitation: Invitation) -> Tls:
+    """Return the settings that admit the holders of an invitation, and nobody else."""
+    password = secrets.token_hex(32).encode()
+    try:
+        certificate, key = _certificate_and_key(invitation, password)
+    except ImportError as error:
+        raise TopokitError(f"invitations need cryptography ({error}): pip install 'topokit[elastic]'") from None
+    tls = Tls(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
+    with TemporaryDirectory() as folder:
+        # `ssl` reads keys only from files. The password of this one never leaves the process.
+        path = Path(folder, "member.pem")
+        path.write_bytes(certificate + key)
+        for context in tls:
+            context.minimum_version = ssl.TLSVersion.TLSv1_3
+            context.check_hostname = False  # the key identifies a member, wherever it is
+            context.verify_mode = ssl.CERT_REQUIRED
+            context.load_verify_locations(cadata=certificate.decode())
+            context.load_cert_chain(path, password=password)
+    tls.server.num_tickets = 0  # every connection proves its key
+    return tls
+
+
+def _certificate_and_key(invitation: Invitation, password: bytes) -> tuple[bytes, bytes]:
+    """Return both as PEM, the key encrypted with the password."""
+    from cryptography import x509
+    from cryptography.hazmat.primitives import hashes, serialization
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+    from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+
+    seed = HKDF(hashes.SHA256(), length=32, salt=None, info=b"topokit member key 1").derive(invitation.secret)
+    key = Ed25519PrivateKey.from_private_bytes(seed)
+    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "member")])
+    builder = x509.CertificateBuilder(
+        issuer_name=name,
+        subject_name=name,
+        public_key=key.public_key(),
+        serial_number=1,
+        not_valid_before=VALID_FROM,
+        not_valid_after=VALID_UNTIL,
+    )
+    certificate = builder.sign(key, algorithm=None)
+    pem = serialization.Encoding.PEM
+    encryption = serialization.BestAvailableEncryption(password)
+    return certificate.public_bytes(pem), key.private_bytes(pem, serialization.PrivateFormat.PKCS8, encryption)

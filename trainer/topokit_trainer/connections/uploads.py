@@ -1,0 +1,128 @@
+"""Answers requests. A stream is cut into frames, and each goes to whichever of its connections is free.
+
+A frame is an offset in the stream, a size, and that many bytes. The size 0 says that the sender lives and has nothing
+to send; it is also the first answer to a request. The size `END` is the last frame on each connection, which is then
+free for the next request.
+"""
+
+from __future__ import annotations
+
+import struct
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import closing, suppress
+from threading import Lock
+from typing import TypeAlias
+
+from topokit_trainer.connections.connection import Connection
+from topokit_trainer.connections.messages import ACCEPTED, LONGEST_REQUEST, Request
+
+Pieces: TypeAlias = Iterator[bytes | memoryview]  # while it waits, it yields empty ones; OSError ends it
+
+FRAME = struct.Struct("<Qi")
+END = -1
+SMALLEST_FRAME = 1 << 15  # bytes, except at the end of a piece
+LARGEST_FRAME = 1 << 20
+FRAME_SECONDS = 0.02  # Small frames spread evenly over slow connections, and large ones spare the processor.
+REMEMBERED = 1024  # transfers that have ended, for which a connection may still arrive
+
+
+class _Stream:
+    """The rest of a stream, from which several threads take frames."""
+
+    def __init__(self, pieces: Pieces) -> None:
+        self._lock = Lock()
+        self._pieces = pieces
+        self._rest = memoryview(b"")
+        self._offset = 0
+
+    def next_frame(self, largest: int) -> tuple[int, memoryview | None]:
+        """Return an offset and the bytes there; None at the end."""
+        with self._lock:
+            if not self._rest:
+                piece = None
+                with suppress(OSError):
+                    piece = next(self._pieces, None)
+                if piece is None:
+                    return self._offset, None
+                self._rest = memoryview(piece)
+            offset = self._offset
+            data = self._rest[:largest]
+            self._rest = self._rest[largest:]
+            self._offset += len(data)
+            return offset, data
+
+    def end(self) -> None:
+        """Drop the rest, and the memory that it refers to."""
+        with self._lock:
+            self._pieces = iter(())
+            self._rest = memoryview(b"")
+
+
+class Uploads:
+    """The streams that a rank is sending.
+
+    answer: returns the stream for a path
+    """
+
+    def __init__(self, answer: Callable[[str], Pieces]) -> None:
+        self.bytes_sent = 0
+        self._answer = answer
+        self._lock = Lock()
+        self._streams: dict[str, _Stream] = {}
+        self._ended: deque[str] = deque()
+        self._closed = False
+
+    def serve(self, connection: Connection) -> None:
+        """Answer the requests on a connection until it ends."""
+        with closing(connection), suppress(OSError):
+            connection.write(ACCEPTED)
+            while True:
+                request = connection.receive(Request, longest=LONGEST_REQUEST)
+                if self._closed:
+                    return
+                self._send(request, connection)
+
+    def _send(self, request: Request, connection: Connection) -> None:
+        with self._lock:
+            is_first = request.transfer not in self._streams
+            if is_first:
+                self._streams[request.transfer] = _Stream(self._answer(request.path))
+            stream = self._streams[request.transfer]
+        try:
+            self._send_frames(stream, connection)
+        finally:
+            stream.end()  # also if this connection broke: the stream has a hole then
+            if is_first:
+                self._forget_later(request.transfer)
+
+    def _send_frames(self, stream: _Stream, connection: Connection) -> None:
+        self._write(connection, FRAME.pack(0, 0))
+        sent = 0
+        seconds = 0.1  # so that the first bytes, which only fill buffers, do not look like a high rate
+        while True:
+            size = int(sent / seconds * FRAME_SECONDS)
+            offset, data = stream.next_frame(min(max(size, SMALLEST_FRAME), LARGEST_FRAME))
+            if data is None:
+                self._write(connection, FRAME.pack(offset, END))
+                return
+            began = time.monotonic()
+            self._write(connection, FRAME.pack(offset, len(data)) + data)
+            seconds += time.monotonic() - began
+            sent += len(data)
+
+    def _write(self, connection: Connection, frame: bytes) -> None:
+        with self._lock:
+            self.bytes_sent += len(frame)
+        connection.write(frame)
+
+    def _forget_later(self, transfer: str) -> None:
+        with self._lock:
+            self._ended.append(transfer)
+            if len(self._ended) > REMEMBERED:
+                del self._streams[self._ended.popleft()]
+
+    def close(self) -> None:
+        """Answer no new requests; streams that have begun are completed."""
+        self._closed = True

@@ -1,0 +1,65 @@
+"""How many connections to a peer help: more are tried while bytes flow, and kept if they raise the rate.
+
+A connection has at most one window of bytes under way in each round trip, so on a long link several are faster. On a
+link that one connection fills, more would only lengthen its queue.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from threading import Lock
+
+MOST_CONNECTIONS = 32
+FACTOR = 4  # by which a trial multiplies the connections
+LEAST_GAIN = 1.25  # of the rate, for a trial to succeed
+REST_SECONDS = 120.0  # after a trial that has failed
+SETTLING_TRIPS = 3  # round trips that are not measured after a change, while TCP speeds up
+MEASURED_TRIPS = 4
+LEAST_MEASURED_SECONDS = 0.25
+
+
+class Width:
+    """The number of connections that is `wanted` for one peer. Measurements add up over transfers."""
+
+    def __init__(self) -> None:
+        self.wanted = 1
+        self._lock = Lock()
+        self._round_trip = math.inf
+        self._before_trial: tuple[int, float] | None = None  # connections, and their rate
+        self._rests_until = -math.inf
+        self._settled_seconds = 0.0
+        self._seconds = 0.0
+        self._bytes = 0
+
+    def note_round_trip(self, seconds: float) -> None:
+        """Note how long the answer to a request took."""
+        self._round_trip = min(self._round_trip, seconds)
+
+    def count(self, connections: int, size: int, seconds: float) -> None:
+        """Note that bytes arrived in some seconds, during which the sender never waited for anything but the link."""
+        with self._lock:
+            if connections != self.wanted or time.monotonic() < self._rests_until:
+                return
+            if self._settled_seconds < SETTLING_TRIPS * self._round_trip:
+                self._settled_seconds += seconds
+                return
+            self._seconds += seconds
+            self._bytes += size
+            if self._seconds >= max(MEASURED_TRIPS * self._round_trip, LEAST_MEASURED_SECONDS):
+                self._decide(self._bytes / self._seconds)
+                self._settled_seconds = 0.0
+                self._seconds = 0.0
+                self._bytes = 0
+
+    def _decide(self, rate: float) -> None:
+        if self._before_trial is not None:
+            connections, earlier_rate = self._before_trial
+            self._before_trial = None
+            if rate < LEAST_GAIN * earlier_rate:
+                self.wanted = connections
+                self._rests_until = time.monotonic() + REST_SECONDS
+                return
+        if self.wanted < MOST_CONNECTIONS:
+            self._before_trial = (self.wanted, rate)
+            self.wanted = min(FACTOR * self.wanted, MOST_CONNECTIONS)

@@ -1,0 +1,122 @@
+"""How a site reaches its run, and how it is reached: from the arguments of the mixer, or else the environment."""
+
+from __future__ import annotations
+
+import os
+import sys
+import warnings
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from numbers import Integral
+from pathlib import Path
+
+from topokit.errors import InputError
+from topokit_trainer.connections.addresses import (
+    LAST_PORT,
+    Address,
+    interfaces_for,
+    is_local,
+    joined_address,
+    split_address,
+)
+from topokit_trainer.connections.endpoint import Endpoint
+from topokit_trainer.connections.invitation import VARIABLE, Invitation
+from topokit_trainer.connections.uploads import Pieces
+from topokit_trainer.elastic.lighthouse import PATIENCE, host_and_port, no_lighthouse_at
+from topokit_trainer.ranks.interfaces import own_host
+
+NOT_ENCRYPTED = (
+    "this elastic run is neither encrypted nor authenticated: anybody who reaches its ports can download the model or "
+    "replace it. Start the lighthouse with --invite HOST, and set TOPOKIT_INVITE on the sites"
+)
+
+
+@dataclass(frozen=True)
+class Access:
+    """The way to a run; by default there is none, and the site trains alone.
+
+    lighthouse: HOST:PORT
+    port: at which rank 0 listens, and rank r at `port` + r; 0 lets the system choose
+    public: the address that peers dial to reach rank 0; port 0 stands for the port at which it listens
+    """
+
+    lighthouse: str | None = None
+    invitation: Invitation | None = None
+    port: int = 0
+    public: Address | None = None
+
+    @classmethod
+    def of(
+        cls, lighthouse: str | None, invite: str | Path | None, port: int | None, public_address: str | None
+    ) -> Access:
+        """Check the arguments of `ElasticMixer`, and fill in the missing ones from the environment."""
+        lighthouse = lighthouse or os.environ.get("TORCHFT_LIGHTHOUSE")
+        invite = invite or os.environ.get(VARIABLE)
+        if not lighthouse and not invite:
+            return cls()
+        invitation = Invitation.read(invite) if invite else None
+        if invitation is not None:
+            if lighthouse:  # another way to the same lighthouse, as from its own network
+                invitation = replace(invitation, address=host_and_port(lighthouse))
+            lighthouse = joined_address(invitation.address)
+        public_address = public_address or os.environ.get("TOPOKIT_PUBLIC_ADDRESS")
+        public = split_address(public_address, "the public address", 0) if public_address else None
+        own_port = _port(os.environ.get("TOPOKIT_PORT") if port is None else port)
+        if public is not None:
+            own_port = own_port or public[1]
+        return cls(lighthouse, invitation, own_port, public)
+
+    def open(self, name: str, rank: int, talks: bool, answer: Callable[[str], Pieces], timeout: float) -> Endpoint:
+        """Open the endpoint of a rank. One that never `talks` to other sites does not use the fixed ports."""
+        host = self._own_host()
+        port = _shifted(self.port, rank) if talks else 0
+        public = None
+        if self.public is not None and talks:
+            public = (self.public[0], _shifted(self.public[1], rank))
+            host = interfaces_for(public[0])
+        if self.invitation is None and not rank and not is_local(host):
+            warnings.warn(NOT_ENCRYPTED, RuntimeWarning, stacklevel=6)
+        try:
+            return Endpoint(name, (host, port), answer, timeout, self.invitation, public)
+        except OSError as error:
+            raise InputError(
+                f"this site cannot listen at {joined_address((host, port))}: {_reason(error)}; choose another "
+                "TOPOKIT_PORT, or leave it unset"
+            ) from None
+
+    def _own_host(self) -> str:
+        if not self.lighthouse:
+            return "127.0.0.1"
+        try:
+            return own_host(host_and_port(self.lighthouse)[0])
+        except (OSError, UnicodeError) as error:
+            raise InputError(f"there is no route to the lighthouse {self.lighthouse}: {_reason(error)}") from None
+
+    def wait_for_admission(self, endpoint: Endpoint, site: str | None, timeout: float) -> None:
+        """Wait until the lighthouse has accepted the invitation, if there is one. A `site` says that it waits."""
+        if endpoint.registration is None or endpoint.registration.wait(min(timeout, PATIENCE)):
+            return
+        if site is not None:
+            print(f"{site} waits for the lighthouse at {self.lighthouse}", file=sys.stderr)
+        if not endpoint.registration.wait(PATIENCE):
+            raise no_lighthouse_at(str(self.lighthouse), invited=True)
+
+
+def _port(given: object) -> int:
+    if given is None or given == "":
+        return 0
+    if isinstance(given, str) and given.strip().isdecimal():
+        given = int(given)
+    if not isinstance(given, Integral) or not 0 <= int(given) <= LAST_PORT:
+        raise InputError(f"the port of this site is {given!r}; expected a number from 1 to {LAST_PORT}")
+    return int(given)
+
+
+def _shifted(port: int, rank: int) -> int:
+    if port + rank > LAST_PORT:
+        raise InputError(f"rank {rank} would need port {port + rank}, and the last one is {LAST_PORT}")
+    return port + rank if port else 0
+
+
+def _reason(error: Exception) -> str:
+    return str(getattr(error, "strerror", None) or error).partition(" (while")[0]

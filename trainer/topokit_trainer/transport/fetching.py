@@ -1,0 +1,96 @@
+"""Reads the items and the messages that the `outbox` of another site offers."""
+
+from __future__ import annotations
+
+from concurrent.futures import Future
+from contextlib import closing, suppress
+from functools import partial
+from queue import SimpleQueue
+from threading import Thread
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from topokit_trainer.connections.downloads import Download
+from topokit_trainer.connections.endpoint import Endpoint
+from topokit_trainer.connections.routes import Peer
+from topokit_trainer.transport import encoding
+from topokit_trainer.transport.encoding import Encoded
+from topokit_trainer.transport.meter import READ_SIZE, Meter, Progress
+from topokit_trainer.transport.outbox import FOLLOWS, GAP
+
+
+class Source(NamedTuple):
+    """A path at a peer, and the endpoint that asks for it."""
+
+    endpoint: Endpoint
+    peer: Peer
+    path: str
+
+    def open(self) -> Download:
+        """Ask for the stream; raise OSError if there is no route."""
+        return self.endpoint.download(self.peer, self.path)
+
+
+def fetch(source: Source, meter: Meter | None = None) -> Encoded | None:
+    """Return an item of a rank, or None if it does not arrive."""
+    with suppress(OSError, ValueError), closing(source.open()) as download:
+        if _marker(download) == FOLLOWS:
+            with (meter or Meter()).item() as progress:
+                return encoding.read(partial(_fill, download, progress), progress.expect)
+    return None
+
+
+class Inflow:
+    """Reads the stream of one peer in a thread, one expected message after the other."""
+
+    def __init__(self, source: Source, meter: Meter | None = None) -> None:
+        self._meter = meter or Meter()
+        self._expected: SimpleQueue[tuple[int, Future[Tensor | None]] | None] = SimpleQueue()
+        Thread(target=self._read, args=(source,), daemon=True).start()
+
+    def expect(self, size: int) -> Future[Tensor | None]:
+        """Return the next message: its bytes, None for a gap, or an OSError once the stream has broken off."""
+        future: Future[Tensor | None] = Future()
+        self._expected.put((size, future))
+        return future
+
+    def close(self) -> None:
+        """End the thread after the messages that are expected."""
+        self._expected.put(None)
+
+    def _read(self, source: Source) -> None:
+        expected = self._expected.get()
+        with suppress(OSError), closing(source.open()) as download:
+            while expected is not None:
+                expected[1].set_result(_next_message(download, expected[0], self._meter))
+                expected = self._expected.get()
+        while expected is not None:
+            expected[1].set_exception(OSError("the stream broke off"))
+            expected = self._expected.get()
+
+
+def _next_message(download: Download, size: int, meter: Meter) -> Tensor | None:
+    marker = _marker(download)
+    if marker == GAP:
+        return None
+    if marker != FOLLOWS:
+        raise OSError("the stream is malformed")
+    message = torch.empty(size, dtype=torch.uint8)
+    with meter.message() as progress:  # only now: until the marker came, the sender was computing
+        _fill(download, progress, message.numpy().data)
+    return message
+
+
+def _marker(download: Download) -> bytes:
+    marker = bytearray(1)
+    download.fill(memoryview(marker))
+    return bytes(marker)
+
+
+def _fill(download: Download, progress: Progress, buffer: memoryview) -> None:
+    for start in range(0, len(buffer), READ_SIZE):
+        part = buffer[start : start + READ_SIZE]
+        download.fill(part)
+        progress.advance(len(part))
