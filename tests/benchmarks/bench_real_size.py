@@ -35,8 +35,11 @@ CASES = (
     "noloco",
     "gasloc",
     "isotropic",
+    "sparseloco",
+    "sparse-isoloco",
     "gossip-diloco,,elastic",
     "diloco,int:4,elastic",
+    "sparseloco,,elastic",
 )
 
 

@@ -18,6 +18,7 @@ from blocked_pairs import connection_ends, pretended_firewall
 from callback_invariants import EPOCH, LEARNING_RATE, Run
 from equations import iso
 from problems import blobs, settings
+from sparse_oracle import sparse_round
 from torch import nn
 
 from topokit import design
@@ -49,22 +50,26 @@ FEATURES = {
     "NaN repair": Feature("complete", "gossip-diloco", nan=True),
     "blocked pair": Feature("path", "gossip-diloco", blocked=((0, 2),)),
     "trees": Feature("tree-packing", "gossip-diloco"),
+    "sparse": Feature("complete", "sparseloco", "sparse:0.25,3"),
 }
 
 
 def by_equations(feature):
-    """Return the mean of the ranks' matrices after the last outer step, without compression."""
+    """Return the mean of the ranks' matrices after the last outer step, without dense compression."""
     step = OuterStep(feature.outer)
     W = design(feature.topology, RANKS).round(0).to_dense()
     curvature = np.arange(1, RANKS + 1).reshape(-1, 1, 1)
     slow = np.zeros_like(TARGETS)
     momentum = np.zeros_like(TARGETS)
+    errors = np.zeros_like(TARGETS)
     for turn in range(STEPS // EVERY):
         gradient = (slow - TARGETS) * (1 - (1 - LEARNING_RATE * curvature) ** EVERY)
         if feature.nan and turn == BROKEN[1] // EVERY:
             gradient[BROKEN[0]] = 0
         if feature.outer == "isoloco":
             gradient[:] = iso(gradient.mean(axis=0, keepdims=True))
+        if feature.outer == "sparseloco":
+            gradient[:], errors = sparse_round(gradient, errors, density=0.25, bits=3)
         momentum = step.momentum * momentum + gradient
         slow = np.tensordot(W, slow - step.lr * (gradient + step.momentum * momentum), 1)
     return slow.mean(axis=0)

@@ -55,7 +55,7 @@ def test_a_feature_under_a_front(front, name, tmp_path):
     for result in results:
         np.testing.assert_allclose(result, results[0], atol=1e-12)
         error = np.linalg.norm(result - expected) / np.linalg.norm(expected)
-        if feature.compressor is None:
+        if feature.compressor is None or feature.outer == "sparseloco":
             assert error < 1e-9
         else:
             assert 1e-4 < error < 0.1  # messages were rounded to 8 bits, which the isotropic step amplifies

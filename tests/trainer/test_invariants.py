@@ -37,6 +37,9 @@ def all_cases():
         can_stream = outer in SENDING_GRADIENTS or (outer is not None and compressor in (None, "bf16"))
         for turn, dtype in enumerate(DTYPES, start=number):
             yield Case(fronts[turn % len(fronts)], outer, compressor, dtype, can_stream and turn % 4 >= 2)
+    for turn, dtype in enumerate(DTYPES):
+        outer = ("sparseloco", "sparse-isoloco")[turn // 2]
+        yield Case(fronts[turn % len(fronts)], outer, "sparse:0.25", dtype, streamed=turn in (1, 2))
 
 
 ALL = tuple(case for case in all_cases() if case not in DIAGONAL)

@@ -27,6 +27,7 @@ ON_RANKS = {
     "all-reduce": (by_calls, {"outer": OuterStep("isoloco", offload=True), "every": 2, "broadcast": False}, SINGLE),
     "period": (by_calls, {"outer": OuterStep("gossip-isoloco", **STREAMED), "every": 4, "compressor": "int:8"}, SINGLE),
     "trees": (by_calls, {"schedule": random_trees(2, 3, 0), "every": 2, "compressor": "int:4"}, HALF),
+    "sparse": (by_calls, {"outer": OuterStep("sparseloco", **STREAMED), "every": 4}, SINGLE),
     "callbacks": (as_callbacks, {"outer": OuterStep("diloco", **STREAMED), "every": 4, "compressor": "int:8"}, SINGLE),
 }
 ON_SITES = {

@@ -26,6 +26,7 @@ from elastic_threads import (
 )
 from mixer_workers import run_all
 from numpy.testing import assert_allclose, assert_array_equal
+from sparse_oracle import sparse_round
 from torch import nn
 
 from topokit.network import Host, Link, Network
@@ -38,7 +39,9 @@ from topokit_trainer.transport.outbox import Outbox
 
 COMPRESSORS = (None, "bf16", "fp16", "int:4", "qsgd:16", "sign", "top-k:0.25", "rand-k:0.25", "low-rank:2")
 DIAGONAL = (("isoloco", "int:4"), ("gasloc", "low-rank:2"), ("isotropic", "rand-k:0.25"))
-OTHERS = tuple(case for case in product(METHODS, COMPRESSORS) if case not in DIAGONAL)
+DENSE = tuple(name for name in METHODS if not OuterStep(name).is_sparse)
+SPARSE = (("sparseloco", None), ("sparse-isoloco", "sparse:0.25,3"))
+OTHERS = (*(case for case in product(DENSE, COMPRESSORS) if case not in DIAGONAL), *SPARSE)
 STREAMED = {"fragments": 2, "overlap": 1}
 
 
@@ -94,7 +97,7 @@ def tall():
     return model
 
 
-@pytest.mark.parametrize("method", [name if name == "auto" else slow(name) for name in METHODS])
+@pytest.mark.parametrize("method", [name if name == "auto" else slow(name) for name in DENSE])
 def test_the_exact_mean_follows_the_equations(method):
     sites = run_sites("abc", model=tall, topology="tree-packing", outer=method)
     assert_equations(method, sites, tall)
@@ -137,6 +140,20 @@ def test_a_site_counts_as_much_as_it_has_trained():
     assert_allclose(sites["b"].model.weight.detach(), np.average(ends, axis=0, weights=[EVERY, 1]), atol=1e-12)
 
 
+def test_the_senders_of_a_sparse_entry_count_as_much_as_they_have_trained():
+    options = {"outer": "sparseloco", "compressor": "sparse:0.5", "steps": EVERY}
+    sites = run_sites("ab", {"b": {"seconds": 1e-9}}, model=tall, **options)
+    gradients = []
+    for site, steps in (("a", EVERY), ("b", 1)):
+        fast = np.ones((32, 4))
+        for step in range(steps):
+            fast = fast - LR * (DECAY * fast + noise(site, step, 0, fast.shape))
+        gradients.append(1 - fast)
+    mean, _ = sparse_round(np.array(gradients), 0, density=0.5, weights=[EVERY, 1])
+    assert_allclose(sites["b"].model.weight.detach(), 1 - mean, atol=1e-12)
+    assert are_equal(sites.values(), EVERY)
+
+
 # Faults
 
 FAULTY = [
@@ -146,6 +163,8 @@ FAULTY = [
     slow({"outer": "diloco", "compressor": "sign", "model": partial(two_layers, dtype=torch.bfloat16)}, id="bfloat16"),
     slow({"outer": OuterStep("diloco", overlap=2), "compressor": "int:4"}, id="overlap"),
     slow({"outer": OuterStep("isoloco", **STREAMED), "compressor": "int:4"}, id="streamed"),
+    slow({"outer": "sparseloco"}, id="sparse"),
+    slow({"outer": OuterStep("sparse-isoloco", **STREAMED), "compressor": "sparse:0.25"}, id="streamed sparse"),
 ]
 
 
@@ -164,8 +183,11 @@ def disagreements(log):
 @pytest.mark.parametrize("options", FAULTY)
 @pytest.mark.parametrize("after", [slow(0), 1])
 def test_a_lost_message_is_repaired_and_replayed(tmp_path, options, after):
-    """Low-rank blocks travel along one tree at a time, and in round 3 that of site c has one message for site a."""
-    if options.get("compressor") == "low-rank:2":
+    """Low-rank blocks travel along one tree at a time, and in round 3 that of site c has one message for site a.
+
+    A sparse round, too, has one message for each site.
+    """
+    if options.get("compressor") == "low-rank:2" or "sparse" in str(options["outer"]):
         after = 0
 
     def hook(site):
@@ -184,6 +206,9 @@ def test_a_lost_message_is_repaired_and_replayed(tmp_path, options, after):
 @pytest.mark.parametrize("options", FAULTY)
 @pytest.mark.parametrize("sent", [slow(0), slow(1), 3])
 def test_a_site_that_is_killed_during_an_exchange_is_repaired_and_replayed(tmp_path, options, sent):
+    if "sparse" in str(options["outer"]):
+        sent = min(sent, 1)  # of two messages
+
     def die():
         raise Killed
 
@@ -282,6 +307,8 @@ def with_momentum(model):
         slow({"outer": "noloco", "compressor": "low-rank:2"}, id="low-rank mean"),
         slow({"outer": OuterStep("diloco", overlap=3), "compressor": "rand-k:0.25"}, id="overlapped mean"),
         slow({"outer": OuterStep(**STREAMED)}, id="streamed gossip"),
+        slow({"outer": "sparseloco"}, id="sparse"),
+        slow({"outer": OuterStep("sparse-isoloco", **STREAMED)}, id="streamed sparse"),
     ],
 )
 @pytest.mark.parametrize("first", ["ab", slow("a")])
@@ -352,6 +379,27 @@ def test_trees_are_designed_for_the_links_of_each_quorum(tmp_path, monkeypatch, 
     assert are_equal(sites.values(), 12)
     assert sent.get(("a", "b"), 0) + sent.get(("b", "a"), 0) < 0.05 * sum(sent.values())
     assert_replays(tmp_path, sites, own, **options)
+
+
+@pytest.mark.slow
+def test_sparse_messages_avoid_a_slow_link_and_give_the_same_bits(tmp_path, monkeypatch):
+    hosts = tuple(Host(name, (k,)) for k, name in enumerate("dcba"))
+    links = Network(hosts, (Link(None, None, 1e9), Link("a", "b", 1.0), Link("b", "a", 1.0)))
+    options = {"model": partial(two_layers, 96), "outer": "sparseloco"}
+    direct = run_sites("abcd", **options)
+    pairs = set()
+    send = Outbox.send
+
+    def noted(self, peer, message):
+        pairs.add(threading.current_thread().name + peer)
+        send(self, peer, message)
+
+    monkeypatch.setattr(Outbox, "send", noted)
+    sites = run_sites("abcd", links=links, log=tmp_path, **options)
+    assert len(pairs) >= 6
+    assert not pairs & {"ab", "ba"}
+    assert are_equal([*sites.values(), *direct.values()], 12)
+    assert_replays(tmp_path, sites, links=links, **options)
 
 
 def test_sites_with_different_trees_get_no_messages_instead_of_waiting(tmp_path):

@@ -20,8 +20,11 @@ DIAGONAL = (("gossip-diloco", None, "bfloat16", True), ("isoloco", "int:4", "flo
 
 def all_cases():
     """Yield every method with every compressor; dtypes and streaming take turns."""
-    for number, (method, compressor) in enumerate(product(METHODS, COMPRESSORS)):
+    dense = [name for name in METHODS if not OuterStep(name).is_sparse]
+    for number, (method, compressor) in enumerate(product(dense, COMPRESSORS)):
         yield method, compressor, DTYPES[number % 4], number % 8 >= 4
+    yield "sparseloco", "sparse:0.25", "bfloat16", False
+    yield "sparse-isoloco", "sparse:0.25", "float32", True
 
 
 def as_parameter(case, fast):
@@ -52,9 +55,9 @@ def precision(case):
 def test_weights_without_gradients_come_to_rest(case):
     if case[1] == "sign":
         pytest.xfail("error feedback needs far more rounds to pay out what one bit a value has dropped")
-    settles_slowly = case[0] == "gasloc" or case[1] in ("top-k:0.25", "rand-k:0.25", "low-rank:8")
+    settles_slowly = case[0] == "gasloc" or case[1] in ("top-k:0.25", "rand-k:0.25", "low-rank:8", "sparse:0.25")
     rounds = 80 if settles_slowly else 20
-    options = options_of(case, momentum=0.5)
+    options = options_of(case, momentum=0.0 if OuterStep(case[0]).is_sparse else 0.5)
     sites = run_sites("ab", steps=(rounds + 10) * EVERY, learns=range(2 * EVERY), **options).values()
     moved = [(site.last - site.weights[rounds * EVERY]) / np.linalg.norm(site.last) for site in sites]
     limit = max(1e-5, precision(case) / 2)  # some values may still cross a rounding boundary
