@@ -28,6 +28,7 @@ nav:
   - Train across sites:
       - Hugging Face and Lightning: callbacks.md
       - Outer steps for slow links: outer-steps.md
+      - Sparse outer steps: sparse.md
       - The exact mean along trees: trees.md
       - Sites that join and leave: elastic.md
   - Reference:
