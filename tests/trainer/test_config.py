@@ -217,7 +217,7 @@ def test_a_run_from_a_file(tmp_path, monkeypatch, capsys):
     assert losses[0] != pytest.approx(losses[2], rel=1e-5)
     capsys.readouterr()
     assert main(["train", "one/run.toml"]) == 0
-    assert "the run is finished already, with 2 steps" in capsys.readouterr().err
+    assert "the run is already finished, with 2 steps" in capsys.readouterr().err
     assert main(["train", "one/run.toml", "--config", "short.toml"]) == 2
     assert "one/run.toml is a second settings file: with --config, pass a schedule" in capsys.readouterr().err
 

@@ -81,7 +81,7 @@ def test_a_search_goes_on_where_it_was(tmp_path):
     lines = []
     again = search_active(SCHEDULE, config, report=lines.append, **PARTS)
     assert again.candidates == first.candidates
-    assert sum("finished already" in line for line in lines) == 2
+    assert sum("already finished" in line for line in lines) == 2
     assert len(read_metrics(tmp_path / "search" / "together")) == 2
 
 
@@ -120,17 +120,17 @@ def test_a_search_and_a_run_do_not_share_a_folder(tmp_path):
     config = settings(steps=4, out=tmp_path / "one", checkpoint_every=2)
     Trainer(SCHEDULE, config, **PARTS).run()
     before = (tmp_path / "one" / "averaged-model.pt").read_bytes()
-    with pytest.raises(InputError, match="holds a run of its own; give the search another --out"):
+    with pytest.raises(InputError, match="already holds a single run; pass a different --out for the search"):
         search_active(SCHEDULE, config, **PARTS)
     assert (tmp_path / "one" / "averaged-model.pt").read_bytes() == before
     other = replace(config, out=tmp_path / "two")
     search_active(SCHEDULE, other, **PARTS)
-    with pytest.raises(InputError, match="holds a search for active nodes; give this run another --out"):
+    with pytest.raises(InputError, match="holds a search for active nodes; pass a different --out for this run"):
         Trainer(SCHEDULE, other, **PARTS)
 
 
 def test_a_single_run_does_not_search():
-    with pytest.raises(InputError, match="a search is several runs"):
+    with pytest.raises(InputError, match="search_active needs several runs"):
         Trainer(design("teleportation", 8, active=[2]), settings(search_active=True), **PARTS)
 
 

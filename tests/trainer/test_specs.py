@@ -36,8 +36,8 @@ def test_compressors_are_read():
         ("top-k:0.1,0.2", "top-k takes a fraction above 0, at most 1; got '0.1,0.2'"),
         ("qsgd:2.5", "levels.*; got 2.5"),
         ("qsgd:4,0", "bucket.*; got 0"),
-        ("sign+bf16", "before the plus belongs one of top-k, rand-k, low-rank"),
-        ("low-rank:1+sign", "after low-rank belongs one of bf16, fp16"),
+        ("sign+bf16", "before the plus must be one of top-k, rand-k, low-rank"),
+        ("low-rank:1+sign", "after low-rank must be one of bf16, fp16"),
         ("top-k:0.1+sign+bf16", "has 3 parts"),
     ],
 )
@@ -66,7 +66,7 @@ def test_thresholds_of_triggers(text, steps, thresholds):
     ("text", "message"),
     [
         ("always", "--trigger must be one of none, constant, step, power; got 'always'"),
-        ("step:1,2", r"step takes a first threshold .* between increments \(and, if wanted, a step"),
+        ("step:1,2", r"step takes a first threshold .* between increments \(and optionally a step"),
         ("step:1,2,0", r"takes a number of steps \(at least 1\) between increments; got 0"),
         ("power:1,1", "takes an exponent from 0 to below 1; got 1"),
     ],

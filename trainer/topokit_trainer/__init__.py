@@ -1,4 +1,4 @@
-"""Decentralized training along mixing schedules, on torch.distributed or with many nodes in one process."""
+"""Decentralized training with mixing schedules, on torch.distributed or with many nodes in one process."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _HOMES |= {"Runs": "record.runs", "compare_runs": "record.runs", "plot_runs": "r
 
 
 def __getattr__(name: str) -> Any:
-    # PyTorch is loaded when something that needs it is asked for: the command line lists options without it.
+    # Import lazily, so that the command line can list its options without loading PyTorch.
     if name in _HOMES:
         return getattr(import_module(f"topokit_trainer.{_HOMES[name]}"), name)
     raise AttributeError(f"module 'topokit_trainer' has no attribute {name!r}")

@@ -3,17 +3,17 @@
 import os
 import sys
 
-# PyTorch, which is not imported yet, would warn of every wait in the store that times out; ranks without work
-# wait long.
+# Set before PyTorch is imported. Otherwise it warns each time a wait on the store times out, which is normal for idle
+# ranks.
 os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
 try:
     from topokit_trainer.launch.command import main
 
     status = main()
-except KeyboardInterrupt:  # while modules are still loaded
+except KeyboardInterrupt:  # during the imports
     status = 130
 sys.stdout.flush()
 sys.stderr.flush()
-# Not `sys.exit`: everything is on disk, and during the interpreter's shutdown a thread of PyTorch that still wants it
-# can abort the process, which would make a finished run look failed.
+# `sys.exit` is avoided: during interpreter shutdown, a PyTorch thread can abort the process, which would make a
+# finished run look failed. Everything is already on disk.
 os._exit(status)

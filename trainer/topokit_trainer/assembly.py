@@ -1,4 +1,4 @@
-"""From settings to nodes that can be trained: data, model, optimizer and gradient engine, put together on this rank."""
+"""Build this rank's nodes from the settings: data, model, optimizer and gradient engine."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ from topokit_trainer.record.telemetry import Observer
 
 @dataclass(frozen=True)
 class Overrides:
-    """What a program gives instead of the configuration's; the attributes are those of `topokit_trainer.Trainer`."""
+    """Objects that a script passes to replace configured ones; see the parameters of `topokit_trainer.Trainer`."""
 
     data: Data | tuple[Any, Any] | Callable[[], Any] | None = None
     model: ModelFactory | None = None
@@ -61,14 +61,14 @@ class Assembly:
     data: Data
     nodes: Nodes
     evaluator: Evaluator
-    engine_for: Callable[[str], tuple[GradientEngine, str]]  # another gradient engine by name, and the reason for it
+    engine_for: Callable[[str], tuple[GradientEngine, str]]  # returns a gradient engine by name, and why it was chosen
     reason: str
     notes: list[str]
-    given: dict[str, str]  # names of what a program gave instead of the configuration's
+    given: dict[str, str]  # names of the objects that the script passed
 
 
 def misplaced(schedule: Schedule, world: World) -> str | None:
-    """Say which node runs on another rank than the schedule's placement has it on; None where all are in their places.
+    """Describe the first node that runs on a different rank than its placement says, or return None.
 
     Examples
     --------
@@ -79,7 +79,7 @@ def misplaced(schedule: Schedule, world: World) -> str | None:
     >>> misplaced(there, World(size=4)) is None
     True
     >>> misplaced(there, World(size=2))
-    'the schedule places node 1 on rank 1, and it runs on rank 0 of 2: its seconds were predicted for 4 ranks'
+    'the schedule places node 1 on rank 1, but it runs on rank 0 of 2: the predicted seconds assume 4 ranks'
     """
     if schedule.placement is None or world.size == 1:
         return None
@@ -88,8 +88,8 @@ def misplaced(schedule: Schedule, world: World) -> str | None:
     for node, rank in sorted(wanted.items()):
         if node // share != rank:
             return (
-                f"the schedule places node {node} on rank {rank}, and it runs on rank {node // share} of "
-                f"{world.size}: its seconds were predicted for {max(wanted.values()) + 1} ranks"
+                f"the schedule places node {node} on rank {rank}, but it runs on rank {node // share} of "
+                f"{world.size}: the predicted seconds assume {max(wanted.values()) + 1} ranks"
             )
     return None
 
@@ -97,7 +97,7 @@ def misplaced(schedule: Schedule, world: World) -> str | None:
 def assemble(
     schedule: Schedule, config: TrainConfig, world: World, given: Overrides, algorithm: Algorithm, engine: str = ""
 ) -> Assembly:
-    """Put together what the nodes of this rank need; waits for no other rank. A resumed run names its engine."""
+    """Build the nodes of this rank without waiting for other ranks. A resumed run passes its saved `engine`."""
     data = load_data(config) if given.data is None else given_data(given.data)
     make_optimizer = given.optimizer or configured_optimizer(config, schedule.nodes)
     make_scheduler = given.scheduler or configured_scheduler(config)
@@ -133,7 +133,7 @@ def assemble(
         return choose_engine(name, stacks, loss, traits, first_batch, random_key, optimizer.needs_closure)
 
     chosen, reason = engine_for(engine or config.gradients)
-    # Ranks that may go on without others break connections, which shared memory has none of.
+    # Recovery from a lost rank relies on broken connections, so it cannot use shared memory.
     sharing = None if config.on_failure == "reweight" else config.timeout
     nodes = Nodes(stacks, chosen, optimizer, batches, schedule, world, config.clip, sharing)
     evaluator = Evaluator(stacks, loss, data.test, world, dtype)
@@ -142,22 +142,23 @@ def assemble(
     notes = []
     if traits.changing_buffers:
         buffer = traits.changing_buffers[0]
-        notes.append(f"each node keeps its own {buffer} (BatchNorm); the averaged model takes the mean")
+        notes.append(f"each node keeps its own {buffer} (BatchNorm); the averaged model uses their mean")
     used = {"data": data.train, "model": model, "optimizer": template, "scheduler": given.scheduler, "loss": given.loss}
     names = {what: _name(part) for what, part in used.items() if getattr(given, what) is not getattr(Overrides, what)}
     return Assembly(data, nodes, evaluator, engine_for, reason, notes, names)
 
 
 def _warn_about(schedule: Schedule, world: World) -> None:
-    """Warn where a schedule runs on other ranks than it was placed on, or its rounds enlarge errors."""
+    """Warn if the ranks do not match the schedule's placement, or if its rounds amplify errors."""
     doubt = misplaced(schedule, world)
     if doubt is not None:
         warnings.warn(doubt, RuntimeWarning, stacklevel=3)
     amplification = schedule.provenance.get("search", {}).get("amplification", 1.0)
     if amplification > 1 + 1e-9:
         warnings.warn(
-            f"single rounds of this schedule enlarge errors up to {amplification:.3g}-fold, and what gradient steps "
-            "add between them, too: it needs a smaller --lr, or nonnegative weights (design --learn --weights fmmc)",
+            f"single rounds of this schedule amplify the consensus error up to {amplification:.3g}-fold, including "
+            "the error that gradient steps add: use a smaller --lr, or nonnegative weights (design --learn --weights "
+            "fmmc)",
             RuntimeWarning,
             stacklevel=3,
         )
@@ -170,7 +171,7 @@ def _traits(model: nn.Module, inputs: Any) -> ModelTraits:
     except (RuntimeError, TypeError, ValueError) as error:
         named = isinstance(inputs, NamedTensors)
         batch = f"with {', '.join(inputs.tensors)}" if named else f"of shape {tuple(inputs.shape)}"
-        raise InputError(f"the model cannot take a batch {batch}: {str(error).splitlines()[0]}") from error
+        raise InputError(f"the model cannot process a batch {batch}: {str(error).splitlines()[0]}") from error
 
 
 def _name(part: Any) -> str:
@@ -185,10 +186,10 @@ def _named_model(name: str, data: Data, inputs: Any) -> ModelFactory:
         return import_object(name, "--model")  # type: ignore[no-any-return]
     if isinstance(inputs, NamedTensors) or inputs.is_floating_point() == (name == "gpt"):
         wanted, other = (
-            ("tokens", "no tokens; try --data text") if name == "gpt" else ("images", "tokens, which --model gpt takes")
+            ("tokens", "no tokens; try --data text") if name == "gpt" else ("images", "tokens; try --model gpt")
         )
         found = "several inputs" if isinstance(inputs, NamedTensors) else other
-        raise InputError(f"--model {name} takes {wanted}, and the data has {found}")
+        raise InputError(f"--model {name} expects {wanted}, but the data has {found}")
     shape, classes = data.sample_shape, data.classes
     if name == "cnn" and len(shape) != 3:
         raise InputError(f"--model cnn needs images (channels, height, width); the data has shape {shape}")
@@ -204,14 +205,14 @@ def _fresh(make: ModelFactory, config: TrainConfig, device: torch.device, dtype:
         torch.manual_seed(keyed_seed(config.seed, "model"))
         model = make()
     if not isinstance(model, nn.Module):
-        raise InputError(f"the model factory gave {type(model).__name__}, not a torch module")
+        raise InputError(f"the model factory returned {type(model).__name__}, not a torch module")
     if not any(p.requires_grad for p in model.parameters()):
         raise InputError("the model has no parameters to train")
     return model.to(device, dtype).train()
 
 
 def perturb(nodes: Nodes, config: TrainConfig) -> None:
-    """Add to each node's starting point the noise that the configuration asks for, drawn by node."""
+    """Add the noise of ``--perturb`` to each node's initial parameters, with a separate seed per node."""
     if not config.perturb:
         return
     for row, key in enumerate(nodes.keys):

@@ -45,10 +45,10 @@ Result = TypeVar("Result")
 
 
 def train(schedule: Schedule | str | Path, config: TrainConfig | None = None, **parts: Any) -> RunResult:
-    """Train along a schedule; under a launcher every rank calls this with the same arguments.
+    """Train with a schedule. Under a launcher, every rank calls this with the same arguments.
 
-    A process group that the program has made is used and left open. Without one, the ranks make their own for the time
-    of the run. A program may train any number of times.
+    If the program has already created a process group, it is used and left open. Otherwise the ranks create one for the
+    duration of the run. A program may call `train` any number of times.
 
     Parameters
     ----------
@@ -80,7 +80,7 @@ def train(schedule: Schedule | str | Path, config: TrainConfig | None = None, **
         with open_world(config) as world:
             return Trainer(schedule, config, world, **parts).run()
     except TopokitError as error:
-        raise error.with_traceback(None) from None  # its sentence tells all, and should not be lost among others
+        raise error.with_traceback(None) from None  # the message is enough; a traceback would bury it
 
 
 class Trainer:
@@ -91,30 +91,30 @@ class Trainer:
     schedule : Schedule
     config : TrainConfig
     world : World, optional
-    data : Data or pair of datasets, or callable that gives one, optional
-        Training and test set, instead of the configuration's.
+    data : Data or pair of datasets, or callable that returns one, optional
+        The training and test sets. Replaces the configured dataset.
     model : callable, optional
-        Makes a fresh model, instead of the configuration's.
+        Returns a new model. Replaces the configured model.
     optimizer : callable, optional
-        Makes a torch optimizer for a model, as in a script for one model.
+        ``optimizer(model)`` returns a torch optimizer, as in a single-model script.
     scheduler : callable, optional
-        Makes a torch learning-rate scheduler for an optimizer; it steps after every optimizer step.
+        ``scheduler(optimizer)`` returns a torch learning-rate scheduler, which is stepped after every optimizer step.
     loss : callable, optional
         ``loss(logits, targets)``, a mean over the batch. Default: the loss that the model returns, or cross entropy.
     evaluate : callable, optional
-        ``evaluate(model)`` gets the averaged model at every evaluation, on every rank, and returns a dictionary of
-        numbers, which is written with the others.
+        ``evaluate(model)`` is called with the averaged model at every evaluation, on every rank. It returns a
+        dictionary of numbers, which are logged with the other metrics.
     on_evaluation : callable, optional
-        ``on_evaluation(row)`` gets each evaluation on rank 0, as the dictionary that is written to ``metrics.jsonl``.
+        ``on_evaluation(row)`` is called on rank 0 with the metrics of each evaluation, as written to ``metrics.jsonl``.
     on_step : callable, optional
-        ``on_step(step)`` gets the number of steps done, after each of them, on rank 0.
+        ``on_step(step)`` is called on rank 0 after each step, with the number of steps done.
     report : callable, optional
-        Gets the log lines, on rank 0.
+        Called on rank 0 with each log line.
 
     Raises
     ------
     InputError
-        Before any training, on all ranks alike, when something does not fit together.
+        If the arguments are incompatible. It is raised on all ranks, before training starts.
     """
 
     def __init__(
@@ -134,7 +134,9 @@ class Trainer:
         report: Reporter | None = None,
     ) -> None:
         if config.search_active:
-            raise InputError("a search is several runs: use topokit_trainer.search.search_active, or topokit train")
+            raise InputError(
+                "search_active needs several runs: use topokit_trainer.search.search_active, or topokit train"
+            )
         if config.algorithm == "auto":
             config = replace(config, algorithm=algorithm_for(schedule))
         self.schedule, self.config, self.world = schedule, config, world or World()
@@ -162,7 +164,7 @@ class Trainer:
         assembly = assemble(schedule, config, world, given, self.algorithm, self.progress.engine)
         self.data, self.nodes, self.evaluator = assembly.data, assembly.nodes, assembly.evaluator
         self._engine_for, self.given = assembly.engine_for, assembly.given
-        if config.algorithm not in ASYNCHRONOUS:  # others draw when gradients happen from the speeds
+        if config.algorithm not in ASYNCHRONOUS:  # asynchronous algorithms apply the speeds to their clock
             self.nodes.pace = pace_of(config, schedule.nodes, world)
         self.engine_reason = f"{self.nodes.engine.name} ({'as before' if saved else assembly.reason})"
         self.progress.engine = self.nodes.engine.name
@@ -170,18 +172,19 @@ class Trainer:
         perturb(self.nodes, config)
         self.algorithm.prepare(self.nodes, self.progress.step)
         notes = assembly.notes
-        in_rounds = schedule.nodes > 1 and config.algorithm not in ASYNCHRONOUS  # others count theirs by an all-gather
+        # Asynchronous algorithms need an all-gather to count rounds.
+        in_rounds = schedule.nodes > 1 and config.algorithm not in ASYNCHRONOUS
         if in_rounds and self.algorithm.local_steps > config.steps and not self.algorithm.rounds(config.steps):
-            notes.append(f"nodes never average: --local-steps {config.local_steps} are more than --steps")
+            notes.append(f"the nodes never average, because --local-steps {config.local_steps} is more than --steps")
         if schedule.trees is not None and not self.algorithm.uses_trees:
-            notes.append(f"{config.algorithm} does not send along the trees; local-sgd and outer steps do")
+            notes.append(f"{config.algorithm} does not use the schedule's trees; local-sgd and outer steps do")
         notes += self.algorithm.notes()
         if saved and self.checkpoints:
             revived = self.checkpoints.load(self.nodes)
             notes += notes_on_more_steps(self.checkpoints.planned, config, self.given)
             if revived:
                 who = " and ".join(f"node {node}" for node in revived)
-                notes.append(f"{who}, lost before: restarted from the mean of the others")
+                notes.append(f"{who} had been lost: restarted from the mean of the others")
         for note in notes:
             self.report(f"note: {note}")
 
@@ -207,21 +210,21 @@ class Trainer:
             for rank, other in enumerate(everyone):
                 if other[what] != everyone[0][what]:
                     raise InputError(
-                        f"rank {rank} has {what} {other[what]}, rank 0 has {everyone[0][what]}; "
-                        "give all ranks the same files, on a folder they share"
+                        f"rank {rank} has {what} {other[what]}, rank 0 has {everyone[0][what]}; pass the same files "
+                        "to all ranks, and use a shared folder"
                     )
-        # Which engine is faster is measured, and may come out differently here and there.
+        # The faster engine is found by timing, so ranks may have chosen differently.
         if progress.engine != everyone[0]["engine"]:
             self.nodes.engine, _ = self._engine_for(everyone[0]["engine"])
             progress.engine = self.nodes.engine.name
 
     def run(self) -> RunResult:
-        """Train to the last step and give the result; a run that was interrupted resumes from its checkpoint.
+        """Train to the last step and return the result. An interrupted run resumes from its checkpoint.
 
         Raises
         ------
         KeyboardInterrupt
-            On SIGINT; alone, after the step under way (with AWC the round) is done and saved.
+            On SIGINT. A single process first finishes and saves the current step (with AWC, the current round).
         """
         if self.config.on_failure != "reweight" or self.world.size == 1:
             return self._run()
@@ -231,7 +234,7 @@ class Trainer:
 
     def _run(self) -> RunResult:
         self._begin()
-        # Alone, the step (or round) under way is done and saved; several ranks stop at once.
+        # A single process finishes and saves the current step or round; several ranks stop immediately.
         signals = [signal.SIGINT] if self.world.size == 1 else []
         with stop_request(*signals) as stop:
             self._since = time.perf_counter()
@@ -262,7 +265,7 @@ class Trainer:
         if self.world.why:
             self.report(f"messages: {self.world.backend}, {self.world.why}")
         if self.progress.step == config.steps:
-            self.report(f"the run is finished already, with {config.steps} steps")
+            self.report(f"the run is already finished, with {config.steps} steps")
         elif self.progress.step:
             self.report(f"resuming after step {self.progress.step}")
         else:
@@ -285,7 +288,7 @@ class Trainer:
 
     @contextmanager
     def _untimed(self) -> Iterator[None]:
-        """Bring the time spent training up to date, and leave out of it what is done in here."""
+        """Exclude the time spent in this block from the training time."""
         self.progress.seconds += seconds_when_done() - self._since
         yield
         self._since = seconds_when_done()
@@ -299,7 +302,7 @@ class Trainer:
         return self._is_due(min((step // local + 1) * local, self.config.steps), self.config.eval_every)
 
     def _collectively(self, act: Callable[[], Result]) -> Result:
-        """Run a collective operation; again without the ranks that are lost meanwhile, where the run goes on."""
+        """Run a collective operation. With recovery enabled, repeat it without any ranks that are lost meanwhile."""
         return act() if self.recovery is None else self.recovery.run(act)
 
     def _evaluate(self) -> None:
@@ -351,7 +354,7 @@ class Trainer:
             row["living"] = nodes.living
             self.folder.truncate(step - 1)  # an evaluation may be repeated after a loss
         row |= self.evaluator.own_figures(row)
-        # Any rank may come to be the one that writes, where others may be lost.
+        # With recovery, any rank may later become the writer.
         if self.world.rank == 0 or self.recovery is not None:
             self.folder.add(row)
         return row
@@ -362,7 +365,7 @@ class Trainer:
             self.world.meet(f"{purpose} {self.progress.step}")
 
     def _predicted(self, round_number: int | None) -> Metrics:
-        """Return the contraction of a round: at worst, and of differences in random directions."""
+        """Return the predicted contraction of a round: in the worst case, and for errors in random directions."""
         if round_number is None or self.world.rank or self.algorithm.packs:
             return {"contraction_bound": None, "contraction_expected": None}
         matrix = self.nodes.rounds.round(round_number)
@@ -397,7 +400,7 @@ class Trainer:
         self.folder.rows = self.world.first(self.folder.rows)
 
     def _go_on_without(self, world: World, left: Survivors, seconds: float) -> None:
-        """Take over the ranks and rounds that are left; rank 0's work, where this one is the lowest now."""
+        """Continue with the surviving ranks and their rounds. If this rank is now the lowest, it replaces rank 0."""
         if world.rank == 0 and self.world.rank > 0:
             self.report = self._say
             self.folder.take_over(self.config.out)
@@ -412,6 +415,6 @@ class Trainer:
             self.lost.append({"step": step, "ranks": ranks, "nodes": nodes, "seconds": seconds, "sentence": sentence})
             who = " and ".join(f"rank {rank}" for rank in ranks)
             self.report(
-                f"note: {who} {'is' if len(ranks) == 1 else 'are'} lost in step {step}, the others went on after "
+                f"note: {who} {'was' if len(ranks) == 1 else 'were'} lost in step {step}; the others continued after "
                 f"{seconds:.2f} s; {sentence}"
             )

@@ -1,4 +1,4 @@
-"""The nodes of this rank, with the verbs that algorithms are written in: descend, mix, average."""
+"""The nodes of this rank, and the operations that algorithms use: descend, mix and average."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from topokit_trainer.transport.exchange import Exchange
 
 @dataclass(frozen=True)
 class Losses:
-    """Training losses since the last evaluation: their sum, in float64, and number."""
+    """The sum (in float64) and the count of the training losses since the last evaluation."""
 
     total: Tensor | float = 0.0
     count: int = 0
@@ -39,18 +39,18 @@ class Losses:
 
 @dataclass(frozen=True)
 class State:
-    """What an algorithm keeps besides the parameters, and which rows of it belong to each local node."""
+    """An algorithm's state other than the parameters, and the rows of it that belong to each local node."""
 
     tensors: list[Tensor]
     rows: list[slice]
 
     def of(self, row: int) -> list[Tensor]:
-        """Return the part of one local node."""
+        """Return the state of one local node."""
         return [tensor[self.rows[row]] for tensor in self.tensors]
 
 
 class Nodes(RoundEngine):
-    """Everything the nodes of this rank own, and what they can do."""
+    """The parameters, optimizers and data of this rank's nodes, with the operations on them."""
 
     def __init__(
         self,
@@ -68,7 +68,7 @@ class Nodes(RoundEngine):
         self.schedule, self.clip = schedule, clip  # of the whole run; `rounds` are those of the nodes not `lost`
         self.losses = Losses()
         self.measure = False  # whether the next round is to measure its contraction
-        self.contraction: float | None = None  # what that round has left of the consensus distance
+        self.contraction: float | None = None  # the factor by which that round shrank the consensus distance
         self.keys: Sequence[int] = batches.local  # of the rows, in checkpoints: the local nodes, or their tokens
         self.draw: Callable[[int], tuple[Any, Tensor]] = batches  # the batches of a step, one for each row
         self.states: dict[str, State] = {}
@@ -77,7 +77,7 @@ class Nodes(RoundEngine):
         self.lost: tuple[int, ...] = ()
         self._overlap: Overlap | None = None
 
-    # What an algorithm keeps
+    # Algorithm state
 
     @property
     def parameters(self) -> list[Tensor]:
@@ -85,32 +85,35 @@ class Nodes(RoundEngine):
         return [stack.detach() for stack in self.stacks.stacks]
 
     def keep(self, name: str, tensors: Sequence[Tensor], rows: Sequence[slice] | None = None) -> list[Tensor]:
-        """Keep tensors under a name, a row for each local node (or those that `rows` says); give them back."""
+        """Register tensors as named state that checkpoints save, and return them.
+
+        Each local node owns one row of each tensor, unless `rows` assigns other slices.
+        """
         each = [slice(row, row + 1) for row in range(self.stacks.rows)]
         self.states[name] = State(list(tensors), list(rows or each))
         return self.states[name].tensors
 
     def keep_zeros(self, name: str, wide: bool = False) -> list[Tensor]:
-        """Keep zeros in the form of the parameters; for long sums, in float32 where those have half precision."""
+        """Register and return zeros shaped like the parameters. `wide` uses float32 for half-precision models."""
         return self.keep(
             name, [torch.zeros_like(x, dtype=sum_type(x.dtype) if wide else None) for x in self.parameters]
         )
 
     @property
     def uniform(self) -> Tensor:
-        """Weights of the plain mean over all nodes, one for each local node."""
+        """The weight of each local node in the unweighted mean over all nodes."""
         return torch.full((self.stacks.rows,), 1 / self.living, dtype=torch.float64, device=self.world.device)
 
     # The gradient step
 
     def compute_gradients(self, step: int) -> None:
-        """Leave every node's gradient, on its own batch, in the stacks."""
+        """Compute each node's gradient on its own batch, and store it in ``stacks.gradients``."""
         inputs, targets = self.draw(step)
         with self.pace:
             self.losses += self.engine(inputs, targets, step)
 
     def apply_gradients(self) -> None:
-        """Clip, then take one optimizer step on every node."""
+        """Clip the gradients, then take one optimizer step on every node."""
         self.clip_gradients()
         self.optimizer.step()
 
@@ -142,7 +145,7 @@ class Nodes(RoundEngine):
         self.losses += torch.stack(list(first_losses.values()))
 
     def _rolled_back(self) -> bool:
-        """Before values change: whether the last round was done again, because ranks were lost in it."""
+        """Return whether the last round was repeated because ranks were lost. Call this before changing values."""
         if self.recovery is None or not self.recovery.settle():
             return False
         if self._overlap is not None:
@@ -150,7 +153,7 @@ class Nodes(RoundEngine):
         return True
 
     def clip_gradients(self, rows: slice = slice(None)) -> None:
-        """Scale the gradient of each node down to the norm `clip`, over all its parameters."""
+        """Scale each node's gradient so that its norm over all parameters is at most `clip`."""
         if self.clip is None:
             return
         gradients = [gradient[rows] for gradient in self.stacks.gradients]
@@ -161,7 +164,7 @@ class Nodes(RoundEngine):
     # The communication step
 
     def mix(self, round_number: int, *others: Sequence[Tensor]) -> None:
-        """Average with the neighbours of one round: X <- W X; in the same messages, other stacks likewise."""
+        """Average with the neighbours of one round: X <- W X. The stacks in `others` are mixed in the same messages."""
         tensors = [*self.parameters, *(tensor for stack in others for tensor in stack)]
 
         def act() -> None:
@@ -171,14 +174,14 @@ class Nodes(RoundEngine):
         self.run_round(act, tensors)
 
     def run_round(self, act: Callable[[], None], tensors: Sequence[Tensor]) -> None:
-        """Do a round, which changes some tensors in place; again without the ranks that are lost, where it may."""
+        """Run a round that changes `tensors` in place. With recovery, repeat it without any lost ranks."""
         if self.recovery is None:
             act()
         else:
             self.recovery.round(act, [*tensors, *self.stacks.buffers.values()])
 
     def go_on_without(self, world: World, left: Survivors) -> None:
-        """Take over the ranks and the rounds that are left when others are lost."""
+        """Switch to the surviving ranks and their rounds, after other ranks were lost."""
         exchange = Exchange(world)
         exchange.bytes_sent = self.exchange.bytes_sent
         self.take_over(left, exchange)
@@ -186,26 +189,26 @@ class Nodes(RoundEngine):
 
     @contextmanager
     def measured(self) -> Iterator[None]:
-        """Around a round, note what it leaves of the consensus distance, where that is wanted."""
+        """Wrap a round to record its contraction of the consensus distance, if `measure` is set."""
         before = self._distance(self.parameters) if self.measure else None
         yield
         if before is not None:
             self._note_contraction(before, self._distance(self.parameters))
 
     def start_mixing(self, round_number: int) -> Overlap:
-        """Start a round on the values as they are now; gradients can be computed while messages are under way."""
+        """Start a round with the current parameters. Gradients can be computed while its messages are in flight."""
         self._overlap = Overlap(self, round_number)
         return self._overlap
 
     def count_all_reduce(self, size: int | None = None) -> None:
-        """Count what a ring all-reduce of so many bytes (one model) sends: each node, and each rank on the wire."""
+        """Count the bytes that a ring all-reduce of `size` bytes (default: one model) sends, per node and per rank."""
         size = size or self.stacks.bytes_per_node
         self.bytes_per_node += ring_bytes(self.living, size)
         self.exchange.bytes_sent += round(ring_bytes(self.world.size, size))
 
     def _note_contraction(self, before: float, after: float) -> None:
         if self.stacks.rows:
-            # Nodes that agree are apart by no more than the rounding of their mean.
+            # A distance below the rounding error of the mean counts as consensus.
             size = torch.stack([x[0].norm().double() * torch.finfo(x.dtype).eps for x in self.parameters]).sum()
             self.contraction = after / before if before > float(size) else None
 
@@ -214,10 +217,10 @@ class Nodes(RoundEngine):
 
 
 class Overlap:
-    """A round of mixing under way; `finish` adds what it changes, sum_j w_ij (x_j - x_i) of the values at its start.
+    """A mixing round in flight. `finish` adds its change, sum_j w_ij (x_j - x_i), for the values at its start.
 
-    Adding the change after the optimizer step, instead of mixing before it, gives x+ = W x - eta u(x) for every
-    optimizer: also where the step depends on the parameters themselves (weight decay), which then are still x.
+    The change is added after the optimizer step, instead of mixing before the step. This gives x+ = W x - eta u(x) for
+    every optimizer, even if the step depends on the parameters (weight decay), because the step still sees x.
     """
 
     def __init__(self, nodes: Nodes, round_number: int) -> None:
@@ -225,15 +228,15 @@ class Overlap:
         self.begin()
 
     def begin(self) -> None:
-        """Start with the values as they are now."""
+        """Send the current parameters."""
         self.start: Sequence[Tensor] = self.nodes.parameters
-        self.world: World | None = None  # that of the ranks which the messages went to
+        self.world: World | None = None  # the ranks that the messages were sent to
         if self.nodes.recovery is None:
             self._send(keep=True)
             self.start = self._under_way.start
             return
         self.start = [values.clone() for values in self.start]
-        with suppress(PeerLostError):  # `finish` will send again, and come to know who is lost
+        with suppress(PeerLostError):  # `finish` sends again, and finds out which rank was lost
             self._send()
 
     def _send(self, keep: bool = False) -> None:
@@ -250,7 +253,7 @@ class Overlap:
     def _finish(self) -> None:
         nodes = self.nodes
         if self.world is not nodes.world:
-            self._send()  # the messages went to ranks of which some are lost
+            self._send()  # some of the original receivers were lost
         with self._under_way as under_way:
             under_way.add_to(nodes.parameters)
             if self.measure:

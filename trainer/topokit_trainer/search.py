@@ -1,8 +1,8 @@
-"""The search for the number of active nodes of TELEPORTATION, in the time of two runs.
+"""Search for TELEPORTATION's best number of active nodes, at the cost of two runs.
 
-Candidates 1, 2, 4, ... train side by side on disjoint nodes, all in one run; then all nodes are active in a second one.
-Their numbers add up to at most n, so the first run is no more work than one of plain decentralized SGD. A candidate is
-within a factor of two of every number up to half of n, which changes the bound on the error by a constant only.
+In the first run, the candidates 1, 2, 4, ... train side by side on disjoint nodes. In the second, all nodes are active.
+The candidates add up to at most n nodes, so the first run costs no more than plain decentralized SGD. Every number up
+to n/2 is within a factor of two of a candidate, which changes the error bound only by a constant.
 
 References
 ----------
@@ -32,7 +32,7 @@ __all__ = ["Candidate", "SearchPlan", "SearchResult", "plan_search", "search_act
 
 @dataclass(frozen=True)
 class Candidate:
-    """A number of active nodes, and the last evaluation of its averaged model; None where it is not finite."""
+    """A number of active nodes, and the final metrics of its averaged model. Non-finite metrics are None."""
 
     active: int
     loss: float | None
@@ -48,16 +48,16 @@ class SearchPlan:
     inner: str  # the topology among the active nodes
     seed: int
     together: Schedule  # all candidates side by side
-    everyone: Schedule | None  # all nodes active; None where the topology does not exist for so many
+    everyone: Schedule | None  # all nodes active; None if the topology does not exist for n nodes
 
     def schedule(self, active: int) -> Schedule:
-        """Return the schedule with one number of active nodes."""
+        """Return the schedule for a given number of active nodes."""
         return design("teleportation", self.nodes, active=[active], inner=self.inner, seed=self.seed)
 
 
 @dataclass(frozen=True)
 class SearchResult:
-    """All candidates, by their active nodes; the one with the least loss, its schedule and its evaluations."""
+    """All candidates, ordered by active nodes, and the one with the lowest loss with its schedule and metrics."""
 
     candidates: list[Candidate]
     best: Candidate
@@ -66,7 +66,7 @@ class SearchResult:
 
 
 def plan_search(schedule: Schedule) -> SearchPlan:
-    """Work out the runs of a search from a teleport schedule, or from any named topology that tokens could use.
+    """Plan the runs of a search, from a teleportation schedule or from a named topology for the active nodes.
 
     Examples
     --------
@@ -86,14 +86,14 @@ def plan_search(schedule: Schedule) -> SearchPlan:
         )
     if own := [key for key, value in parameters.items() if value != usual.get(key)]:
         raise InputError(
-            f"--search-active cannot give {name} its {' and '.join(own)} for other numbers of nodes; design a "
+            f"--search-active cannot reuse the {' and '.join(own)} of {name} for other numbers of nodes; design a "
             "schedule with --topology teleportation --param inner=NAME"
         )
     n, weights = schedule.nodes, schedule.provenance.get("weights")
     if weights is not None and weights != design(name, n).provenance.get("weights"):
         raise InputError(
-            f"--search-active takes {name} with its usual weights for other numbers of nodes, and {schedule.name} has "
-            f"{weights} weights; design a schedule with --topology teleportation --param inner={name}"
+            f"--search-active uses {name} with its default weights for other numbers of nodes, but {schedule.name} "
+            f"has {weights} weights; design a schedule with --topology teleportation --param inner={name}"
         )
     together = design("teleportation", n, active=list(search_plan(n)), inner=name, seed=seed)
     try:
@@ -110,30 +110,30 @@ def search_active(
     report: Callable[[str], None] | None = None,
     **parts: Any,
 ) -> SearchResult:
-    """Find the number of active nodes; under a launcher every rank calls this with the same arguments.
+    """Find the best number of active nodes. Under a launcher, every rank calls this with the same arguments.
 
     Parameters
     ----------
     schedule : Schedule
         See `plan_search`.
     config : TrainConfig
-        Of each of the two runs. Their folders ``together`` and ``everyone`` go into ``out``, beside ``search.json``,
-        the schedule with the best number, and its averaged model.
+        The settings of both runs. The folder ``out`` receives their subfolders ``together`` and ``everyone``, the file
+        ``search.json``, and the schedule and averaged model of the best candidate.
     world, report, **parts
         As for `topokit_trainer.Trainer`.
 
     Notes
     -----
-    The best candidate is the one whose averaged model has the least loss on the test set; that set is then no longer
-    an independent test of the model.
+    The best candidate is the one whose averaged model has the lowest loss on the test set. That set is therefore no
+    longer an independent test of the model.
     """
     world, say = world or World(), report or (lambda line: None)
     with world.agreed():
         if config.algorithm not in ("auto", "teleportation"):
-            raise InputError(f"--search-active belongs to teleportation; {config.algorithm} would ignore it")
+            raise InputError(f"--search-active only applies to teleportation; {config.algorithm} would ignore it")
         plan = plan_search(schedule)
         if config.out and (config.out / "metrics.jsonl").exists():
-            raise InputError(f"{config.out} holds a run of its own; give the search another --out")
+            raise InputError(f"{config.out} already holds a single run; pass a different --out for the search")
     runs = {"together": plan.together} | ({"everyone": plan.everyone} if plan.everyone else {})
     metrics: dict[str, list[Metrics]] = {}
     for name, part in runs.items():
@@ -144,7 +144,7 @@ def search_active(
         settings = replace(config, search_active=False, algorithm="teleportation", out=folder)
         metrics[name] = Trainer(part, settings, world, report=report, **parts).run().metrics
     if plan.everyone is None and world.rank == 0:
-        say(f"note: {plan.inner} does not exist for all {plan.nodes} nodes, so that they were not all active at once")
+        say(f"note: {plan.inner} does not exist for {plan.nodes} nodes, so the run with all nodes active was skipped")
     candidates = _candidates(plan, metrics)
     best = min(candidates, key=lambda c: inf if c.loss is None else c.loss)
     if best.loss is None:

@@ -1,7 +1,8 @@
-"""What compressors, triggers, speeds and own algorithms are asked for in words, read without loading PyTorch.
+"""Parse the text form of compressors, triggers, speeds and user-defined algorithms, without loading PyTorch.
 
-A compressor is ``name``, ``name:number`` or ``name:number,number``; two are joined by a plus: the first chooses what is
-sent, the second how its values are written (``top-k:0.01+sign``). A trigger has the same form.
+A compressor is written ``name``, ``name:number`` or ``name:number,number``. Two can be joined by a plus, as in
+``top-k:0.01+sign``: the first selects the entries to send, and the second encodes their values. Triggers use the same
+syntax.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from topokit_trainer.catalog import COMPRESSORS
 
 @dataclass(frozen=True)
 class Stage:
-    """One named step with its numbers."""
+    """One stage of a compressor or trigger: its name and its numeric arguments."""
 
     name: str
     numbers: tuple[float, ...] = ()
@@ -25,7 +26,7 @@ class Stage:
 
 @dataclass(frozen=True)
 class Number:
-    """A number of a stage: what it has to be, in words and as a condition."""
+    """A numeric argument of a stage: its requirement, as text for error messages and as a predicate."""
 
     words: str
     fits: Callable[[float], bool] = lambda value: value >= 0
@@ -50,23 +51,26 @@ NUMBERS: Mapping[str, tuple[Number, ...]] = {
         Number("a decay from 0 to 1", lambda value: 0 <= value <= 1, optional=True),
     ),
 }
-CHOOSING = ("top-k", "rand-k", "low-rank")  # what can be followed by a way to write the values
-WRITING = {"low-rank": ("bf16", "fp16")}  # where not every one makes sense
+CHOOSING = ("top-k", "rand-k", "low-rank")  # compressors that can be followed by an encoding of the values
+WRITING = {"low-rank": ("bf16", "fp16")}  # compressors that only support some encodings
 
 
 def parse_compressor(text: str, option: str = "--compressor") -> tuple[Stage, ...]:
-    """Read a compressor."""
+    """Parse a compressor."""
     stages = tuple(_stage(part, option, COMPRESSORS, NUMBERS) for part in text.split("+"))
     if len(stages) > 2:
-        raise InputError(f"{option} {text!r} has {len(stages)} parts; at most one that chooses and one that writes")
+        raise InputError(
+            f"{option} {text!r} has {len(stages)} parts; expected at most two: one that selects entries and one that "
+            "encodes them"
+        )
     if len(stages) == 2:
         first, second = stages
         if first.name not in CHOOSING:
-            raise InputError(f"{option} {text!r}: before the plus belongs one of {', '.join(CHOOSING)}")
+            raise InputError(f"{option} {text!r}: the part before the plus must be one of {', '.join(CHOOSING)}")
         others = tuple(name for name in COMPRESSORS if name not in (*CHOOSING, "identity", "sparse"))
         writers = WRITING.get(first.name, others)
         if second.name not in writers:
-            raise InputError(f"{option} {text!r}: after {first.name} belongs one of {', '.join(writers)}")
+            raise InputError(f"{option} {text!r}: the part after {first.name} must be one of {', '.join(writers)}")
     return stages
 
 
@@ -140,7 +144,7 @@ TRIGGERS: Mapping[str, tuple[Number, ...]] = {
         Number("a first threshold of at least 0"),
         Number("an increment of at least 0"),
         Number("a number of steps (at least 1) between increments", lambda value: value >= 1),
-        Number("a step after which it stays", optional=True),
+        Number("a step after which it stays constant", optional=True),
     ),
     "power": (
         Number("a first threshold of at least 0"),
@@ -150,13 +154,13 @@ TRIGGERS: Mapping[str, tuple[Number, ...]] = {
 
 
 def parse_trigger(text: str) -> Trigger:
-    """Read a trigger."""
+    """Parse a trigger."""
     stage = _stage(text, "--trigger", TRIGGERS, TRIGGERS)
     return Trigger(stage.name, stage.numbers)
 
 
 def parse_consensus_step(text: str) -> float | None:
-    """Read a consensus step size: a number, or None for the words ``tuned`` and ``theory``."""
+    """Parse a consensus step size. Return None for ``tuned`` and ``theory``."""
     if text in ("tuned", "theory"):
         return None
     with suppress(ValueError):
@@ -174,7 +178,7 @@ def _stage(text: str, option: str, known: Collection[str], numbers: Mapping[str,
     needed = [number.words for number in taken if not number.optional]
     if not len(needed) <= len(given) <= len(taken):
         wanted = f"takes {', '.join(needed) or 'no number'}"
-        wanted += "".join(f" (and, if wanted, {number.words})" for number in taken[len(needed) :])
+        wanted += "".join(f" (and optionally {number.words})" for number in taken[len(needed) :])
         raise InputError(f"{option}: {name} {wanted}; got {rest!r}" if given else f"{option}: {name} {wanted}")
     return Stage(name, tuple(_value(f"{option}: {name}", *pair) for pair in zip(taken, given, strict=False)))
 
@@ -188,7 +192,7 @@ def _value(stage: str, number: Number, text: str) -> float:
 
 
 def parse_outer_step(text: str) -> tuple[float | None, float | None]:
-    """Read learning rate and momentum of outer steps; None where they are those of the method."""
+    """Parse the learning rate and the momentum of outer steps. ``auto`` returns None for both."""
     if text == "auto":
         return None, None
     with suppress(ValueError):
@@ -196,12 +200,12 @@ def parse_outer_step(text: str) -> tuple[float | None, float | None]:
         if 0 < lr < inf and 0 <= momentum < 1:
             return lr, momentum
     raise InputError(
-        f"--outer-step is auto, or a learning rate above 0 and a momentum from 0 to below 1 (0.7,0.9); got {text!r}"
+        f"--outer-step must be auto, or a learning rate above 0 and a momentum in [0, 1), such as 0.7,0.9; got {text!r}"
     )
 
 
 def parse_speeds(text: str) -> tuple[float, dict[int, float]]:
-    """Read how fast nodes compute: the speed of most, and those of some."""
+    """Parse compute speeds. Return the default speed, and the speeds of individual nodes."""
     words = text.split(",")
     with suppress(ValueError):
         common = 1.0 if ":" in words[0] else float(words.pop(0))
@@ -213,7 +217,7 @@ def parse_speeds(text: str) -> tuple[float, dict[int, float]]:
 
 
 def parse_algorithm(text: str) -> tuple[str, dict[str, bool | int | float | str]]:
-    """Read the name of an algorithm and the settings of its own, each a number, true or false, or text."""
+    """Parse an algorithm's name and its own settings. Each setting is a number, true or false, or text."""
     path, *words = text.split(",")
     settings: dict[str, bool | int | float | str] = {}
     for word in words:
@@ -234,7 +238,7 @@ def _plain_value(text: str) -> bool | int | float | str:
 
 
 def text_length(data: str) -> int | None:
-    """Return how many characters a sample has by ``--data text`` or ``--data text:LENGTH``; None for other data."""
+    """Return the characters per sample for ``--data text`` or ``--data text:LENGTH``, and None for other data."""
     name, _, length = data.partition(":")
     if name != "text" or not (length.isdecimal() or data == name):
         return None

@@ -31,13 +31,13 @@ def abort_process_group(group: Any) -> None:
 
 
 def timeout_of(group: Any, device: torch.device) -> float | None:
-    """Return the time-out of a process group in seconds, where this PyTorch tells it."""
+    """Return the time-out of a process group in seconds, or None if this PyTorch does not expose it."""
     timeout = getattr(getattr(group._get_backend(device), "options", None), "_timeout", None)
     return None if timeout is None else timeout.total_seconds()
 
 
 def set_group_timeout(group: Any, timeout: timedelta) -> None:
-    """Change the time-out of a process group, where this PyTorch can."""
+    """Change the time-out of a process group, if this PyTorch supports that."""
     set_timeout = getattr(torch.distributed.distributed_c10d, "_set_pg_timeout", None)
     if set_timeout is not None:
         set_timeout(timeout, group)

@@ -186,9 +186,7 @@ def test_dictionaries_and_losses_of_the_model_give_the_same_run(gradients, as_pa
 def test_labels_of_sequences_are_the_data_sets_own():
     train_set, test = tokens()
     config = settings(partition="sorted")
-    with pytest.raises(
-        InputError, match=r"targets have shape \(5,\): give the training set an attribute labels with 90"
-    ):
+    with pytest.raises(InputError, match=r"targets have shape \(5,\): add an attribute labels with 90"):
         Trainer(design("ring", 4), config, data=(train_set, test), model=Bigrams)
     with pytest.raises(InputError, match="attribute labels"):
         labels_of(Named(train_set))
@@ -233,7 +231,7 @@ def test_figures_of_the_user_are_those_of_the_best_team():
     [
         (lambda model: 0.5, "evaluate must return a dictionary of numbers: 'float' object has no attribute 'items'"),
         (lambda model: {"text": "abc"}, "evaluate must return a dictionary of numbers: could not convert"),
-        (lambda model: {"loss": 0.5}, "evaluate returns 'loss', which every evaluation has already; choose another"),
+        (lambda model: {"loss": 0.5}, "evaluate returns 'loss', which is already a built-in metric; choose another"),
     ],
 )
 def test_what_evaluate_must_not_return(evaluate, message):
@@ -244,8 +242,8 @@ def test_what_evaluate_must_not_return(evaluate, message):
 @pytest.mark.parametrize(
     ("data", "model", "message"),
     [
-        (tokens(), lambda: nn.LSTM(5, 3), "the model cannot take a batch of shape"),
-        (named(), small_gpt, "the model cannot take a batch with input_ids, labels: "),
+        (tokens(), lambda: nn.LSTM(5, 3), "the model cannot process a batch of shape"),
+        (named(), small_gpt, "the model cannot process a batch with input_ids, labels: "),
         (blobs(), lambda: nn.GRU(5, 3), "the model returns tuple; it should return logits, a pair"),
     ],
 )

@@ -120,7 +120,7 @@ def test_what_cannot_be_is_refused_in_a_sentence():
         Trainer(design("ring", NODES), settings(algorithm="ad-psgd"), model=linear, data=blobs())
     with pytest.raises(InputError, match="--speeds names node 8, but the schedule has nodes 0 to 7"):
         made(config_of("gossip", speeds="1,8:2"))
-    with pytest.raises(InputError, match=r"--clock real needs one process for each node \(--processes 8\); one"):
+    with pytest.raises(InputError, match=r"--clock real needs one process per node \(--processes 8\); in a single"):
         made(config_of("gossip", clock="real"))
     with pytest.raises(InputError, match=r"it needs a closure\); use --algorithm dsgd or another optimizer"):
         made(config_of("gossip"), optimizer=lambda model: torch.optim.LBFGS(model.parameters()))

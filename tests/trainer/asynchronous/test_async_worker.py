@@ -89,7 +89,7 @@ def test_an_interrupted_run_goes_on_and_a_finished_one_says_so(tmp_path):
             ranks.signal(rank, signal.SIGINT if rank % 2 else signal.SIGTERM)
         first = ranks.results()
     assert [result["error"] for result in first] == ["interrupted"] * 4
-    assert "the same command again to resume" in first[0]["lines"][-1]
+    assert "repeat the command to resume" in first[0]["lines"][-1]
     stopped = [torch.load(config.out / "marks" / "stopped" / f"rank-0000{r}.pt", weights_only=True) for r in range(4)]
     before = read_metrics(config.out)
     second, third, longer, fourth = (
@@ -104,7 +104,7 @@ def test_an_interrupted_run_goes_on_and_a_finished_one_says_so(tmp_path):
     assert sum(summary["gradients"]) < 4 * 180 + 4 * 120, "counts go on where they stood"
     assert rows[-1]["seconds"] > max(snapshot["seconds"] for snapshot in stopped)
     assert rows[-1]["accuracy"] > 0.8  # 0.06 at the start; how far it gets depends on when averagings come
-    assert third[0]["lines"] == ["the run is finished already, with 150 steps"]
+    assert third[0]["lines"] == ["the run is already finished, with 150 steps"]
     assert third[3]["metrics"] == rows[:-1]
     assert longer[0]["lines"][0].startswith("note: the run was started with 150 steps")
     assert all("holds a run with seed 0, not 1" in result["error"] for result in fourth)
@@ -173,7 +173,7 @@ def test_a_slow_rank_slows_nobody_down(tmp_path, by):
 @pytest.mark.parametrize(
     ("size", "options", "message"),
     [
-        (1, {}, "the schedule has 4 nodes, and there is 1 process; start it with --processes 4"),
+        (1, {}, "the schedule has 4 nodes, but there is 1 process; start it with --processes 4"),
         (4, {"out": None}, "a real clock needs --out"),
         (4, {"backend": "nccl"}, "a real clock needs --backend gloo"),
     ],

@@ -63,5 +63,5 @@ def test_silence_ends_the_wait(ends):
 
 def test_strangers_are_not_understood(ends):
     ends[0]._write(b"GET / HTTP/1.1\r\n")
-    with pytest.raises(ConnectionError, match="no rank of this run"):
+    with pytest.raises(ConnectionError, match="not a rank of this run"):
         ends[1].receive_json()

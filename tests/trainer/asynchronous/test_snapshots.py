@@ -66,7 +66,7 @@ def test_a_damaged_snapshot_is_named(snapshots):
 def test_only_the_same_run_goes_on(snapshots):
     assert not snapshots.begin({"steps": 10, "seed": 0}, overwrite=False)
     assert snapshots.begin({"steps": 10, "seed": 0}, overwrite=False)
-    with pytest.raises(InputError, match=r"holds a run with seed 0, not 1; give the settings it was started with"):
+    with pytest.raises(InputError, match=r"holds a run with seed 0, not 1; pass its original settings"):
         snapshots.begin({"steps": 10, "seed": 1}, overwrite=False)
     snapshots.write(0, 0, snapshot(0, 0))
     (snapshots.out / "summary.json").write_text("{}")

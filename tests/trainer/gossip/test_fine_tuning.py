@@ -130,7 +130,7 @@ def test_an_undone_round_is_reported_once(done, name):
 @pytest.mark.parametrize(
     ("masters", "told"),
     [
-        ([torch.ones(2, 3)], "has 1 tensors, and the model trains 2"),
+        ([torch.ones(2, 3)], "has 1 tensors, but the model trains 2"),
         ([torch.ones(2), torch.ones(2, 3)], r"of shape \(2, 3\) has shape \(2,\)"),
         ({"weight": torch.ones(2, 3)}, "not their names"),
         (True, "got bool"),

@@ -211,7 +211,7 @@ MISTAKES = {
     "version": "rank 1 has topokit 9.9, rank 0 has 1.0",
     "sharded over all": "the model is sharded over the ranks that are to gossip",
     "another GPU": "the model is on cuda:1, and this process works on cuda:0",
-    "a new layer": "the model has other parameters than when the mixer was made",
+    "a new layer": "the model's parameters were replaced after the mixer was created",
     "mix the average": "inside averaged() the model is the mean of all ranks",
     "no finish": "the optimizer has stepped while a round was under way; call finish()",
     "loaded too early": "the model that was loaded was replaced by that of rank 0 when the mixer was made",
@@ -228,7 +228,7 @@ def test_mistakes_are_told():
 @pytest.mark.parametrize(
     ("arguments", "told"),
     [
-        ((torch.optim.SGD([nn.Parameter(torch.ones(2))]), "ring"), r"first argument is the model, .* got SGD"),
+        ((torch.optim.SGD([nn.Parameter(torch.ones(2))]), "ring"), r"first argument must be the model, .* got SGD"),
         ((list(nn.Linear(2, 2).named_parameters()), "ring"), "got tuple"),
         ((nn.Linear(2, 2), "fast.npz"), "fast.npz"),
     ],

@@ -64,7 +64,7 @@ def test_a_rank_that_is_killed_is_named_and_the_run_goes_on(schedule, tmp_path, 
     assert errors.count("error") == 1, errors
     last = errors.splitlines()[-1]
     assert last.startswith("error: rank 0 was killed by SIGKILL")
-    assert last.endswith("give the same command again to resume from the last checkpoint")
+    assert last.endswith("repeat the command to resume from the last checkpoint")
     again = TrainConfig(**SETTINGS, model=model, checkpoint_every=10, out=out)
     assert all(begun > 0 for _, _, begun, *_ in run_ranks(train_on, 2, design("ring", 4), again, {}))
     check_result(out, model=model)
@@ -85,9 +85,9 @@ def test_the_advice_is_what_there_is(tmp_path):
     config, unfinished = TrainConfig(out=tmp_path), tmp_path / "checkpoints" / ".step-00000050.tmp"
     unfinished.mkdir(parents=True)
     (unfinished / "rank-00000.pt").touch()
-    assert how_to_resume(config) == "there was no checkpoint yet; the same command starts the run anew"
+    assert how_to_resume(config) == "there was no checkpoint yet; the same command restarts the run from the beginning"
     unfinished.rename(tmp_path / "checkpoints" / "step-00000050")
-    assert how_to_resume(config) == "give the same command again to resume from the last checkpoint"
+    assert how_to_resume(config) == "repeat the command to resume from the last checkpoint"
     assert "command without --overwrite again" in how_to_resume(TrainConfig(out=tmp_path, overwrite=True))
 
 

@@ -106,10 +106,10 @@ def test_a_process_group_of_the_script_is_used_and_left_open(tmp_path, alone, gr
 def test_what_the_process_group_of_the_script_cannot_do_is_refused():
     of_gloo = {
         "--backend nccl cannot be set in a program whose process group has gloo": {"backend": "nccl"},
-        "--timeout 7 cannot be set in a program whose process group has a time-out of its": {"timeout": 7},
-        "--on-failure reweight makes new process groups": {"on_failure": "reweight"},
+        "--timeout 7 cannot be set in a program whose process group has its own time-out": {"timeout": 7},
+        "--on-failure reweight creates new process groups": {"on_failure": "reweight"},
     }
-    of_cuda = {"the process group of this program carries no tensors of --device cpu; take --device cuda": {}}
+    of_cuda = {"the process group of this program does not support tensors on --device cpu; use --device cuda": {}}
     # On new ranks: a second group can find the first's addresses in the store.
     for backend, cases in (("gloo", of_gloo), ("cuda:gloo", of_cuda)):
         run_ranks(check_refusals, 2, backend, RING, {words: settings(**asked) for words, asked in cases.items()})

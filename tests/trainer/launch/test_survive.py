@@ -85,8 +85,8 @@ def test_a_rank_that_dies_is_started_again_so_many_times(tmp_path):
     assert run.of(1) == run.of(2) == ["started"]
     assert run.of(0, "signal") == ["SIGKILL", "SIGTERM"]
     assert run.said == [
-        "rank 0 was killed by SIGKILL; it is restarted in 0 s (1 of 1)",
-        "rank 0 was killed by SIGTERM and has used all its restarts (1); the others go on without it",
+        "rank 0 was killed by SIGKILL; restarting it in 0 s (1 of 1)",
+        "rank 0 was killed by SIGTERM and has used all its restarts (1); the others continue without it",
     ]
     assert whole_lines(tmp_path / "launcher.jsonl") == run.launcher.events
     summary = summary_of(tmp_path)
@@ -100,7 +100,7 @@ def test_without_a_rank_left_the_run_has_failed_whatever_an_earlier_one_left(tmp
         for rank in range(2):
             run.send(rank, signal.SIGKILL)
         run.thread.join(timeout=30)
-    assert "no rank is left" in str(run.outcome)
+    assert "all ranks have exited" in str(run.outcome)
 
 
 def test_what_the_ranks_refuse_is_said_once_and_not_tried_again(tmp_path):
@@ -131,7 +131,7 @@ def test_a_stopped_rank_may_come_back_but_does_not_hold_up_the_end(tmp_path):
         time.sleep(0.5)
         assert run.of(1) == ["started"]
     assert run.outcome == 0
-    assert run.said == ["rank 1 was killed by SIGKILL when the run was over"]
+    assert run.said == ["rank 1 was killed by SIGKILL after the run had finished"]
 
 
 @LINUX
@@ -192,7 +192,7 @@ def test_what_becomes_of_ranks_in_trouble():
         ("async-gossip", {}, 1, None, "needs several ranks"),
         ("async-gossip", {"clock": "simulated"}, 4, None, "this one is async-gossip with a simulated clock"),
         ("push-sum", {}, 4, None, "this one is push-sum$"),
-        ("dsgd", {"on_failure": "reweight"}, 4, 2, "--restarts is for asynchronous runs"),
+        ("dsgd", {"on_failure": "reweight"}, 4, 2, "--restarts only applies to asynchronous runs"),
         ("ad-psgd", {}, 4, -1, "--restarts must be at least 0"),
     ],
 )
@@ -206,7 +206,7 @@ def test_runs_that_cannot_survive_a_rank_are_refused(algorithm, options, process
     [
         (["--survive", "--on-failure", "reweight", "--processes", "3"], "which 3 ranks cannot share evenly"),
         (["--restarts", "2"], "--restarts requires --survive"),
-        (["--survive", "--search-active", "--algorithm", "teleportation"], "--search-active is several"),
+        (["--survive", "--search-active", "--algorithm", "teleportation"], "not to --search-active"),
     ],
 )
 def test_the_command_line_refuses_in_one_sentence(tmp_path, capsys, options, message):

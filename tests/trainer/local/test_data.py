@@ -149,7 +149,7 @@ def test_random_augmentation_is_the_same_on_whatever_rank():
     ("samples", "message"),
     [
         (3, "3 samples are too few for 4 nodes"),
-        (40, r"each of 4 nodes has 10 of 40 samples, fewer than --batch-size 16; take at most 10 \(or fewer nodes\)"),
+        (40, r"each of 4 nodes has 10 of 40 samples, fewer than --batch-size 16; use at most 10 \(or fewer nodes\)"),
     ],
 )
 def test_too_few_samples(samples, message):
@@ -166,11 +166,11 @@ class Stream(IterableDataset):
 
 
 def test_iterable_data_sets_are_refused():
-    with pytest.raises(InputError, match="training data is an iterable data set; give a map-style one"):
+    with pytest.raises(InputError, match="training data is an iterable dataset; pass a map-style dataset"):
         Data(Stream(), numbered(5))
     with pytest.raises(InputError, match="test data is empty"):
         Data(numbered(5), numbered(0))
-    with pytest.raises(InputError, match="test data is an iterable data set"):
+    with pytest.raises(InputError, match="test data is an iterable dataset"):
         Trainer(design("ring", 4), settings(), data=(numbered(50), Stream()), model=linear)
 
 
@@ -279,7 +279,9 @@ def test_damaged_gzip_is_named(tmp_path):
 def test_missing_mnist_folder_or_files(tmp_path):
     with pytest.raises(InputError, match="is not a folder"):
         load_data(settings(data="mnist", data_path=tmp_path / "nowhere"))
-    with pytest.raises(InputError, match="--data digits reads no files: add --data text or mnist for those in "):
+    with pytest.raises(
+        InputError, match=r"--data digits reads no files: to use those in .*, add --data text or --data mnist"
+    ):
         load_data(settings(data_path=tmp_path))
     with pytest.raises(InputError, match="holds no train-images-idx3-ubyte or t10k-images-idx3-ubyte file"):
         load_data(settings(data="mnist", data_path=tmp_path))

@@ -193,7 +193,7 @@ def loss_of_a_number(outputs, targets):
         (Branching, cross_entropy, "vmap does not support it"),
         (Recurrent, cross_entropy, "vmap does not support it"),
         (linear, loss_of_a_number, "vmap does not support it"),
-        (InList, cross_entropy, "vmap gives other gradients than the model alone"),
+        (InList, cross_entropy, "vmap computes different gradients than the plain model"),
     ],
 )
 def test_what_vmap_cannot_carry_is_looped_or_refused_with_a_reason(make, loss, reason):

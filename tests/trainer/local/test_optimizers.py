@@ -170,7 +170,7 @@ class Replacing(RowCoupled):
 def test_optimizers_that_cannot_be_used_are_refused():
     other = model()
     for factory, words in (
-        (lambda m: Replacing(m.parameters()), "Replacing gives parameters new memory"),
+        (lambda m: Replacing(m.parameters()), "Replacing replaces the parameters' storage"),
         (lambda m: optim.SGD(other.parameters(), 0.1), "parameters that are not the model's; build it from the model"),
     ):
         with pytest.raises(InputError, match=words):
@@ -224,5 +224,5 @@ def test_schedules_of_the_configuration():
 def test_a_schedule_that_wants_a_measured_value_is_refused():
     parts = {"model": model, "data": blobs(), "scheduler": lr_scheduler.ReduceLROnPlateau}
     for optimizer in ("sgd", "lbfgs"):
-        with pytest.raises(InputError, match=r"ReduceLROnPlateau wants a value \(metrics\) at every step"):
+        with pytest.raises(InputError, match=r"ReduceLROnPlateau needs a value \(metrics\) at every step"):
             Trainer(design("ring", NODES), settings(), optimizer=ALL[optimizer], **parts)

@@ -73,7 +73,7 @@ def test_nodes_that_share_a_rank_take_what_they_would_one_after_the_other():
 
 @pytest.mark.parametrize(
     ("speeds", "message"),
-    [("1,2:3", "a node of speed 3; between ranks nodes can be slowed down only"), ("1,4:0.1", "names node 4")],
+    [("1,2:3", "a node of speed 3, but real ranks can only be slowed down"), ("1,4:0.1", "names node 4")],
 )
 def test_speeds_that_cannot_be_had(speeds, message):
     with pytest.raises(InputError, match=message):
@@ -81,7 +81,7 @@ def test_speeds_that_cannot_be_had(speeds, message):
 
 
 def test_one_process_takes_the_steps_of_its_nodes_together():
-    with pytest.raises(InputError, match="--speeds means nothing to dsgd in one process"):
+    with pytest.raises(InputError, match="--speeds has no effect on dsgd in one process"):
         Trainer(design("ring", 4), TrainConfig(speeds="1,0:0.1", **RUN))
     Trainer(design("pairwise", 4), TrainConfig(algorithm="async-gossip", speeds="1,0:0.1", **RUN), World())
 

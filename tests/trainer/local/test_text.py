@@ -104,9 +104,9 @@ def test_settings_that_do_not_go_together(folder):
         TrainConfig(data="text:32")
     with pytest.raises(InputError, match="--data text takes a length of at least 1, got 0"):
         TrainConfig(data="text:0", data_path=folder)
-    with pytest.raises(InputError, match="--model mlp takes images, and the data has tokens, which --model gpt takes"):
+    with pytest.raises(InputError, match="--model mlp expects images, but the data has tokens; try --model gpt"):
         Trainer(design("ring", 4), settings(data="text:8", data_path=folder))
-    with pytest.raises(InputError, match="--model gpt takes tokens, and the data has no tokens"):
+    with pytest.raises(InputError, match="--model gpt expects tokens, but the data has no tokens"):
         Trainer(design("ring", 4), settings(model="gpt"))
 
 

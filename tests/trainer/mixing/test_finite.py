@@ -83,5 +83,8 @@ def test_a_rank_that_is_not_finite_for_long_is_named_again(recwarn):
     for number in range(1, 15):
         finite.note(torch.tensor([[False]]), number)
     first, second = (str(one.message) for one in recwarn)
-    assert "rank 3 are not finite in round 1 of gossip; they are left out" in first
-    assert "in round 10 of gossip, for the 10th time in a row; they are left out and replaced; its steps" in second
+    assert "rank 3 are not finite in round 1 of gossip; peers ignore them" in first
+    assert (
+        "in round 10 of gossip, for the 10th time in a row; peers ignore them, and they are replaced; its steps"
+        in second
+    )

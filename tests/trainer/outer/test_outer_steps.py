@@ -71,7 +71,7 @@ def test_packed_messages_are_smaller_and_keep_the_mean(compressor, name):
     [
         ({"fragments": 3}, "3 fragments cannot take turns within 4 local steps"),
         ({"outer_overlap": 4}, "an exchange can go on for 0 to 3 local steps, .* got 4"),
-        ({"outer_step": "0.7"}, "--outer-step is auto, or a learning rate above 0 and a momentum .*; got '0.7'"),
+        ({"outer_step": "0.7"}, "--outer-step must be auto, or a learning rate above 0 and a momentum .*; got '0.7'"),
         ({"outer_compressor": "sign", "fragments": 2}, "a replica of the whole model, which rules out fragments"),
         ({"outer_compressor": "sgn"}, "--outer-compressor"),
     ],

@@ -85,7 +85,7 @@ def test_a_silent_rank_is_left_behind_and_learns_of_it():
         beats.lose(2, rank)
     assert reach(beats, (0, 1, 3)) == [Outcome(1, (0, 1, 3), 0)] * 3
     beats.lost.clear()
-    with pytest.raises(TopokitError, match=r"rank 2 was silent for too long, and the others go on without it"):
+    with pytest.raises(TopokitError, match=r"rank 2 was silent for too long, and the others continue without it"):
         beats.agreements[2].reach((0, 1, 2, 3), 0, 0)
 
 
@@ -106,7 +106,7 @@ def test_of_two_halves_the_one_with_the_first_rank_goes_on():
     assert zero == one == Outcome(zero.generation, (0, 1), 0)
     for error in others:
         assert isinstance(error, TopokitError)
-        assert "too few to go on" in str(error) or "go on without it" in str(error)
+        assert "too few to continue" in str(error) or "continue without it" in str(error)
 
 
 def test_views_that_differ_are_settled_in_the_next_generation():

@@ -77,7 +77,7 @@ def test_the_command_without_a_launcher(capsys):
     assert main(["measure"]) == 1
     out, err = capsys.readouterr()
     assert out == ""
-    assert err.startswith("error: a network is measured by several ranks, and this process is alone; start it")
+    assert err.startswith("error: measuring a network needs several ranks, but this process is alone; start it")
     assert main(["measure", "--size", "10G"]) == 1
     assert "--size is '10G'; expected a number with B" in capsys.readouterr().err
 
@@ -118,7 +118,7 @@ def test_mistakes_are_said_on_all_ranks(measured):
     for _, of_model, of_folder, of_time in ranks:
         assert of_model == f"rank 1: {model}"
         assert of_folder.startswith(f"rank 0: cannot write {folder / 'no' / 'links.csv'}: the folder")
-        assert of_time.startswith("--time-limit is 0.01 s, and measuring 2 steps takes at least")
+        assert of_time.startswith("--time-limit is 0.01 s, but measuring 2 steps takes at least")
 
 
 def test_a_training_step_in_one_process(capsys, monkeypatch, tmp_path):

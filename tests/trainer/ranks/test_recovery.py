@@ -57,7 +57,7 @@ def test_a_rank_that_hangs_is_waited_for_and_then_left_behind():
     with mortal_ranks(train_and_note, 3, "ring", 3, settings, [(1, 7, "sent", STOP)], timeout=40) as group:
         results = group.results(0, 2)
         group.signal(1, signal.SIGCONT)
-        with pytest.raises(AssertionError, match=r"rank 1 was silent for too long, and the others go on without it"):
+        with pytest.raises(AssertionError, match=r"rank 1 was silent for too long, and the others continue without it"):
             group.results(1)
     assert check_rounds(design("ring", 3), results) == 3
 
@@ -111,5 +111,5 @@ def test_what_cannot_go_on_is_refused_before_the_run(settings, backend, message)
 
 def test_ranks_that_all_end_with_the_first_cannot_go_on(tmp_path):
     design("ring", 4).save(tmp_path / "ring.json")
-    with pytest.raises(InputError, match="--on-failure reweight needs --survive, too"):
+    with pytest.raises(InputError, match="--on-failure reweight needs --survive: otherwise"):
         start_ranks(str(tmp_path / "ring.json"), TrainConfig(on_failure="reweight"), 2)

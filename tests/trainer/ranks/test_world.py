@@ -55,7 +55,7 @@ def test_a_lost_store_ends_the_wait(monkeypatch):
     server = open_store()
     listener = World(1, 2, store=client(server))
     del server
-    with pytest.raises(TopokitError, match="the store of the run is lost: "):
+    with pytest.raises(TopokitError, match="lost the connection to the rendezvous store: "):
         listener.wait_for("never")
 
 

@@ -189,7 +189,7 @@ def test_a_finished_run_is_not_trained_again(straight, finished):
     lines = []
     again = trainer_for(finished, parts={"report": lines.append, "on_step": pytest.fail})
     found = again.run()
-    assert "the run is finished already, with 10 steps" in lines
+    assert "the run is already finished, with 10 steps" in lines
     assert found.metrics == expected.metrics
     assert found.seconds == expected.seconds
     assert state_of(again) == state_of(first)
@@ -287,11 +287,16 @@ def test_a_run_leaves_what_is_needed_to_use_it(straight):
 @pytest.mark.parametrize(
     ("changes", "parts", "schedule", "message"),
     [
-        ({"batch_size": 5}, {}, SCHEDULE, "holds a run with batch-size 4, not 5; give the settings it was started"),
+        ({"batch_size": 5}, {}, SCHEDULE, "holds a run with batch-size 4, not 5; pass its original settings"),
         ({"steps": 9}, {}, SCHEDULE, "holds a run with steps 10, not 9"),
         ({}, {}, design("ring", 3), "holds a run with schedule 'sha256:"),
-        ({}, {"model": batch_norm}, SCHEDULE, "is of another model or optimizer"),
-        ({}, {"optimizer": lbfgs}, SCHEDULE, r"optimizer \(stacked SGD, not LBFGS for each node\); give those that"),
+        ({}, {"model": batch_norm}, SCHEDULE, "is for a different model or optimizer"),
+        (
+            {},
+            {"optimizer": lbfgs},
+            SCHEDULE,
+            r"optimizer \(stacked SGD, not LBFGS for each node\); pass the original ones",
+        ),
     ],
 )
 def test_another_run_is_refused(broken_off, changes, parts, schedule, message):
@@ -308,7 +313,7 @@ def test_another_learning_rate_of_an_optimizer_given_from_python_is_refused(tmp_
         }
 
     run_until(trainer_for(tmp_path, parts=parts(0.02)), 7, "interrupt")
-    with pytest.raises(InputError, match=r"was started with an optimizer of lr 0\.02, not 0\.01; give the one that it"):
+    with pytest.raises(InputError, match=r"was started with an optimizer with lr 0\.02, not 0\.01; pass the original"):
         trainer_for(tmp_path, parts=parts(0.01))
     assert trainer_for(tmp_path, parts=parts(0.02)).nodes.optimizer.lr == 0.02 / 8
 
@@ -352,7 +357,7 @@ def test_half_written_checkpoints_do_not_count(finished):
 
 def test_a_file_in_the_place_of_the_folder_is_named(tmp_path):
     (tmp_path / "run").touch()
-    with pytest.raises(InputError, match=r"--out .*run cannot be made a folder"):
+    with pytest.raises(InputError, match=r"cannot create the folder --out .*run: "):
         train(SCHEDULE, settings(out=tmp_path / "run", steps=1), model=network, data=blobs())
 
 

@@ -41,7 +41,7 @@ def test_the_picture_of_one_run_shows_measured_and_predicted_contraction(runs, t
     assert main(["compare-runs", str(runs / "ring"), "--label", "ring", "--plot", str(path)]) == 0
     drawn = texts(path)
     assert path.read_bytes().startswith(b"<?xml")
-    for text in ("measured", "predicted at worst", "predicted for random directions", "worst node", "Loss", "ring"):
+    for text in ("measured", "predicted worst case", "predicted for random directions", "worst node", "Loss", "ring"):
         assert text in drawn
 
 
@@ -105,7 +105,7 @@ def test_missing_runs_are_named(runs, tmp_path, count):
     with pytest.raises(InputError, match=r"nowhere holds no run: .*metrics\.jsonl is missing"):
         compare_runs([runs / "ring", tmp_path / "nowhere"][-count:])
     (tmp_path / "metrics.jsonl").write_text("")
-    with pytest.raises(InputError, match="no run holds an evaluation yet"):
+    with pytest.raises(InputError, match="no run has been evaluated yet"):
         plot_runs(compare_runs(tmp_path))
     with pytest.raises(InputError, match="there is no metric 'los'; the runs have step"):
         plot_runs(compare_runs(runs), "los")
@@ -125,5 +125,5 @@ def test_runs_with_gaps_are_drawn_also_over_bytes(runs, tmp_path):
     assert len(content) > 5000
     save_figure(plot_runs(compare_runs(tmp_path), against="bytes"), tmp_path / "both.svg")
     drawn = texts(tmp_path / "both.svg")
-    assert {"diverged", "megabytes sent by a node"} <= set(drawn)
+    assert {"diverged", "megabytes sent per node"} <= set(drawn)
     assert "step" not in drawn

@@ -77,7 +77,7 @@ def test_built_in_models_learn_digits(model, algorithm):
 @pytest.mark.parametrize(
     ("changes", "parts", "message"),
     [
-        ({}, {"model": lambda: "mlp"}, "the model factory gave str, not a torch module"),
+        ({}, {"model": lambda: "mlp"}, "the model factory returned str, not a torch module"),
         ({"model": "cnn"}, {}, r"--model cnn needs images \(channels, height, width\); the data has shape \(5,\)"),
         ({"model": "no_such_package.models:vit"}, {}, "--model no_such_package.models:vit cannot be imported"),
         ({}, {"model": nn.ReLU}, "the model has no parameters to train"),
@@ -92,7 +92,7 @@ def test_parts_that_do_not_fit_are_refused(changes, parts, message):
 @pytest.mark.parametrize(
     ("device", "message"),
     [
-        ("gpu", "--device 'gpu' is no device; use cpu, cuda or cuda:N"),
+        ("gpu", "--device 'gpu' is not a device; use cpu, cuda or cuda:N"),
         ("meta", "--device meta is not supported; use cpu or cuda"),
         pytest.param(
             "cuda",
@@ -151,7 +151,7 @@ def test_own_parts_are_found_in_the_current_folder(own_module):
     ("data", "model", "message"),
     [
         ("single", "fitting", r"--data own_parts:single must return \(training set, test set\), not TensorDataset"),
-        ("pair", "other", r"the model cannot take a batch of shape \(4, 5\): mat1 and mat2"),
+        ("pair", "other", r"the model cannot process a batch of shape \(4, 5\): mat1 and mat2"),
     ],
 )
 def test_own_parts_that_do_not_fit_are_explained(own_module, data, model, message):

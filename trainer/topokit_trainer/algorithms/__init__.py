@@ -1,4 +1,4 @@
-"""One file for each algorithm; `make_algorithm` returns the one of a run, `algorithm_for` names that of a schedule."""
+"""The training algorithms, one per file. `make_algorithm` builds one, and `algorithm_for` picks one for a schedule."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ __all__ = [
 
 
 def algorithm_for(schedule: Schedule) -> str:
-    """Name the algorithm that a schedule asks for by its kind and its sums.
+    """Return the name of the default algorithm for a schedule, based on its kind and its row and column sums.
 
     Examples
     --------
@@ -54,12 +54,12 @@ def algorithm_for(schedule: Schedule) -> str:
 
 
 def make_algorithm(config: TrainConfig) -> Algorithm:
-    """Return the algorithm that the configuration names: one of the catalogue, or a class of the user's own.
+    """Build the configured algorithm: a built-in one, or a user-defined class.
 
     Raises
     ------
     InputError
-        If there is no such class, or it does not take the settings it is given.
+        If the class does not exist, or does not accept the settings.
 
     Examples
     --------
@@ -86,12 +86,12 @@ def own_class(algorithm: str) -> type[Algorithm]:
     if not isinstance(made, type) or not issubclass(made, Algorithm):
         raise InputError(f"--algorithm {path} must be a class derived from {__name__}.Algorithm, not {made!r}")
     if unwritten := sorted(getattr(made, "__abstractmethods__", ())):
-        raise InputError(f"--algorithm {path} does not say what it does: it needs {' and '.join(unwritten)}")
+        raise InputError(f"--algorithm {path} is abstract: it must implement {' and '.join(unwritten)}")
     return made
 
 
 def _checked_class(config: TrainConfig) -> type[Algorithm]:
-    """Import the user's class, and see that it takes the settings of this run."""
+    """Import the user's class, and check that it accepts the settings of this run."""
     path, given = parse_algorithm(config.algorithm)
     made = own_class(config.algorithm)
     config.refuse_ignored(made.options)

@@ -1,18 +1,18 @@
-"""AD-PSGD with a simulated clock: a node averages while its gradient is under way, and applies it late.
+"""AD-PSGD with a simulated clock: a node keeps averaging while it computes a gradient, and applies it late.
 
-Node i works on one gradient at a time, which is done at the ticks of a Poisson clock whose rate is its speed. At a tick
+Node i computes one gradient at a time, which finishes at a tick of a Poisson clock with the node's speed. At a tick:
 
 1. it averages with a neighbour j, drawn in proportion to the rates of its edges: x_i, x_j <- (x_i + x_j) / 2;
-2. it applies the gradient that is done, that of the parameters it read at its last tick (at the start before the
-   first): x_i <- x_i - gamma u, with weight decay and momentum as of now;
-3. it reads its parameters and starts on their gradient, on the next batch of its own.
+2. it applies the finished gradient, which was computed at the parameters of its previous tick (or the initial ones):
+   x_i <- x_i - gamma u, with the current weight decay and momentum;
+3. it reads its parameters, and starts to compute their gradient on its next batch.
 
-In between, others may average with i, and change x_i but not the gradient under way. So a node averages twice for each
-gradient in the mean, once of its own accord and once as another's partner; rates of the schedule say with whom, not how
-often.
+Between ticks, other nodes may average with i. That changes x_i, but not the pending gradient. On average, a node
+therefore averages twice per gradient: once as the initiator and once as a partner. The schedule's rates decide with
+whom it averages, not how often.
 
-The gradient under way is computed when its parameters are read, and stays in the node's row until it is applied, with
-clipping done: no copy of what was read is needed. Losses are counted when they are computed.
+The pending gradient is computed and clipped as soon as its parameters are read, and waits in the node's row until it is
+applied. So no copy of the old parameters is needed. Losses are counted when they are computed.
 
 X. Lian, W. Zhang, C. Zhang, J. Liu, Asynchronous decentralized parallel stochastic gradient descent, ICML 2018.
 """
@@ -30,17 +30,17 @@ class AdPsgd(AsyncGossip):
     partners = True
 
     def prepare(self, nodes: Nodes, step: int) -> None:
-        """Keep the gradients that are under way."""
+        """Register the pending gradients as state."""
         super().prepare(nodes, step)
         nodes.keep("gradient under way", nodes.stacks.gradients)
 
     def step(self, nodes: Nodes, step: int) -> None:
-        """Start on the first gradients, if this is the start; then let everything happen that happens in the unit."""
+        """Simulate one unit of time. At step 0, first start the initial gradients."""
         if step == 0:
             self._compute(nodes, list(range(nodes.stacks.rows)))
         super().step(nodes, step)
 
     def _descend(self, nodes: Nodes, rows: list[int]) -> None:
-        """Apply the gradients under way, and start on the next."""
+        """Apply the pending gradients, and compute the next ones."""
         self._apply(nodes, rows)
         self._compute(nodes, rows)

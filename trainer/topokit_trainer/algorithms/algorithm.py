@@ -1,4 +1,4 @@
-"""The base class of training algorithms, and what they commonly refuse."""
+"""The base class of training algorithms, and common checks of schedules and optimizers."""
 
 from __future__ import annotations
 
@@ -16,26 +16,28 @@ from topokit_trainer.specs import parse_algorithm
 
 
 class Algorithm(ABC):
-    """A training algorithm: what the nodes of this rank do in a step.
+    """The base class of training algorithms. It defines what the nodes of this rank do in a step.
 
-    A subclass has a `name`, refuses in `check` what it would be wrong on, and takes its steps in `step`. What it needs
-    of a node besides its parameters it keeps by `Nodes.keep` in `prepare`: this is saved in checkpoints.
+    A subclass sets `name`, rejects unsupported schedules and optimizers in `check`, and implements `step`. If it needs
+    state other than the parameters, it registers that with `Nodes.keep` in `prepare`, and checkpoints then save it.
 
     Attributes
     ----------
     name : str
-        As in the documentation, for messages.
+        The name used in messages.
     options : tuple of str
-        The settings of `TrainConfig` that the constructor takes, by the same names. Those that belong to other
-        algorithms (`local_steps`) are refused unless they are here.
+        The `TrainConfig` settings that are passed to the constructor under the same names. An algorithm-specific
+        setting, such as `local_steps`, raises an error unless it is listed here.
     local_steps : int
-        Gradient steps of a node between two rounds of communication.
+        Gradient steps per node between two communication rounds.
     idles : bool
-        Whether ranks may be idle for long, so that others must not wait for them with a time-out.
+        Whether ranks may be idle for a long time. Other ranks then wait for them without a time-out.
     packs : bool
-        Whether its messages are counted as they are sent (`Nodes.counts`): the schedule alone does not tell their size.
+        Whether messages are compressed. Their bytes are then counted as they are sent (`Nodes.counts`), because the
+        schedule does not determine their size.
     uses_trees : bool
-        Whether it sends along the trees of such a schedule. Others see only its mixing matrix, the complete graph.
+        Whether the algorithm sends along the trees of a tree schedule. Other algorithms use such a schedule's mixing
+        matrix, which is the complete graph.
     """
 
     name: str
@@ -48,61 +50,61 @@ class Algorithm(ABC):
 
     @classmethod
     def of(cls, config: TrainConfig) -> Algorithm:
-        """Return the algorithm of a run, made from the settings in `options` and those after its name."""
+        """Build the algorithm from the settings in `options` and those that follow its name in ``--algorithm``."""
         _, own = parse_algorithm(config.algorithm)
         return cls(**{name: getattr(config, name) for name in cls.options}, **own)
 
     @abstractmethod
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
-        """Refuse schedules and optimizers with which the algorithm would be wrong."""
+        """Raise `InputError` if the algorithm does not support this schedule or optimizer."""
 
     @abstractmethod
     def step(self, nodes: Nodes, step: int) -> None:
-        """Take step number ``step`` (from 0) on all nodes of this rank."""
+        """Run step number ``step``, counted from 0, on all nodes of this rank."""
 
     def prepare(self, nodes: Nodes, step: int) -> None:  # noqa: B027  # most keep nothing
-        """Set up what the algorithm keeps (`Nodes.keep`), for a run that stands at ``step``.
+        """Create the algorithm's state with `Nodes.keep`, for a run that starts or resumes at ``step``.
 
-        Called once, on nodes that stand at their starting point; what was saved is loaded afterwards.
+        It is called once, while the nodes hold their initial parameters. A checkpoint is loaded afterwards.
         """
 
     def notes(self) -> list[str]:
-        """Return, after `prepare`, what a user should know of how the algorithm treats this schedule."""
+        """Return notes for the user on how the algorithm treats this schedule. It is called after `prepare`."""
         return list(self._notes)
 
     def figures(self) -> dict[str, float]:
-        """Return figures of its own for the line of an evaluation in ``metrics.jsonl``."""
+        """Return additional metrics for each evaluation in ``metrics.jsonl``."""
         return {}
 
     def averages(self, nodes: Nodes) -> Averages:
-        """Return the models that are evaluated, as weights of this rank's nodes: by default the mean of all nodes."""
+        """Return the averaged models to evaluate, as weights of this rank's nodes. Default: the mean of all nodes."""
         return {"": nodes.uniform}
 
     def rounds(self, steps: int) -> int:
-        """Return the number of communication rounds that ``steps`` steps make."""
+        """Return the number of communication rounds in the first ``steps`` steps."""
         return steps // self.local_steps
 
     def at_rest(self, steps: int) -> bool:
-        """Return whether nothing is under way after ``steps`` steps, so that the run can be saved there."""
+        """Return whether no exchange is in flight after ``steps`` steps, so that a checkpoint can be saved."""
         return True
 
-    def finish(self) -> None:  # noqa: B027  # most have nothing under way
-        """Complete what is under way; the run ends."""
+    def finish(self) -> None:  # noqa: B027  # most algorithms have nothing in flight
+        """Complete any exchange in flight, at the end of the run."""
 
     def copies(self, schedule: Schedule) -> int:
-        """Return the number of states that a node keeps and mixes in rounds on copies * n rows (`NodeStacks.wide`)."""
+        """Return the number of model copies per node. Rounds then mix copies * n rows (`NodeStacks.wide`)."""
         return 1
 
     def capacity(self, schedule: Schedule, local: range) -> int:
-        """Return the most rows that this rank needs at once: by default one for each of its nodes."""
+        """Return the maximum number of rows that this rank needs at once. Default: one per node."""
         return len(local)
 
     def activity(self, schedule: Schedule) -> float:
-        """Return the share of the nodes that compute gradients in a step: by default all."""
+        """Return the fraction of nodes that compute gradients in a step. Default: all."""
         return 1.0
 
     def place(self, nodes: Nodes, step: int) -> None:  # noqa: B027  # most leave every node in its row
-        """Settle which node or model is in which row (`Nodes.keys`), before anything is put there."""
+        """Assign nodes or models to rows (`Nodes.keys`), before the rows are filled."""
 
 
 class Configured(Algorithm):
@@ -113,15 +115,15 @@ class Configured(Algorithm):
 
     @classmethod
     def of(cls, config: TrainConfig) -> Algorithm:
-        """Return the algorithm of a run."""
+        """Build the algorithm from the configuration."""
         return cls(config)
 
 
 class LocalUpdates(Configured):
-    """An algorithm whose nodes descend on their own, and communicate after every `local_steps` steps."""
+    """An algorithm whose nodes take local steps, and communicate after every `local_steps` steps."""
 
     def step(self, nodes: Nodes, step: int) -> None:
-        """Descend; communicate when the local steps are done."""
+        """Take a local step, and communicate if it was the last one of the round."""
         self._descend(nodes, step)
         if (step + 1) % self.local_steps == 0:
             self._communicate(nodes, step // self.local_steps)
@@ -134,7 +136,7 @@ class LocalUpdates(Configured):
 
 
 def require_rounds(schedule: Schedule, algorithm: str) -> None:
-    """Refuse schedules that are not run in rounds of all nodes."""
+    """Raise `InputError` unless the schedule consists of rounds in which all nodes take part."""
     if schedule.kind in ("teleport", "pairwise"):
         raise InputError(
             f"{algorithm} runs cyclic, sampled and matchings schedules; {schedule.name} is a {schedule.kind} schedule"
@@ -142,31 +144,31 @@ def require_rounds(schedule: Schedule, algorithm: str) -> None:
 
 
 def require_one_state(schedule: Schedule, algorithm: str) -> None:
-    """Refuse schedules that are not run in rounds of all nodes, or keep several copies."""
+    """Raise `InputError` unless the schedule consists of rounds of all nodes, with one model copy per node."""
     require_rounds(schedule, algorithm)
     if schedule.copies != 1:
-        raise InputError(f"{algorithm} keeps one state a node, {schedule.name} asks for {schedule.copies} copies")
+        raise InputError(f"{algorithm} keeps one model per node, but {schedule.name} needs {schedule.copies} copies")
 
 
 def require_mean_preserving(schedule: Schedule, algorithm: str) -> None:
-    """Refuse schedules that do not keep the mean of the nodes, keep several copies, or are not run in rounds."""
+    """Raise `InputError` unless the schedule has doubly stochastic rounds of all nodes, with one copy per node."""
     require_one_state(schedule, algorithm)
     if schedule.mixing != "doubly-stochastic":
-        raise InputError(f"{algorithm} needs doubly stochastic mixing, {schedule.name} is {schedule.mixing}")
+        raise InputError(f"{algorithm} needs doubly stochastic mixing, but {schedule.name} is {schedule.mixing}")
 
 
 def require_one_matrix(schedule: Schedule, algorithm: str) -> None:
-    """Refuse schedules that do not have the same doubly stochastic matrix in every round."""
+    """Raise `InputError` unless the schedule has the same doubly stochastic matrix in every round."""
     require_mean_preserving(schedule, algorithm)
     if schedule.period != 1:
         raise InputError(
-            f"{algorithm} needs the same matrix in every round, and {schedule.name} has several; gradient-tracking has "
-            "no such limit"
+            f"{algorithm} needs the same matrix in every round, but {schedule.name} has several; gradient-tracking "
+            "has no such limit"
         )
 
 
 def refuse_closures(optimizer: NodeOptimizer, algorithm: str) -> None:
-    """Refuse optimizers that evaluate the loss themselves, where gradients are computed before the step."""
+    """Raise `InputError` if the optimizer needs a closure, for algorithms that compute gradients before the step."""
     if optimizer.needs_closure:
         raise InputError(
             f"{algorithm} needs gradients before the optimizer's step, but this optimizer evaluates the loss itself "

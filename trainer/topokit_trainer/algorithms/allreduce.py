@@ -1,7 +1,7 @@
 """All-reduce SGD, the baseline: every node takes the same step, with the mean of all gradients.
 
-DistributedDataParallel averages them in buckets, while the backward pass still runs. This is the all-reduce that most
-training runs today, and so the one that others are to be compared with.
+DistributedDataParallel averages the gradients in buckets while the backward pass is still running. Most training runs
+use this all-reduce, so it is the baseline for the other algorithms.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from topokit_trainer.torch_private import set_names_ignored_by_ddp
 
 
 class ReducedGradients(LoopGradients):
-    """The engine of a rank's only node, whose gradients come out as the mean over all ranks.
+    """A gradient engine for one node per rank, which returns the mean gradient over all ranks.
 
-    All ranks have to make it, on a batch to try the model on, and to call it, together: both communicate.
+    Creating it (which runs a trial batch) and calling it are collective operations: all ranks must do so together.
     """
 
     def __init__(self, nodes: Nodes, step: int) -> None:
@@ -52,12 +52,12 @@ class ReducedGradients(LoopGradients):
             find_unused_parameters=not everywhere,
             gradient_as_bucket_view=False,  # the gradients lie in the stacks and are to stay there
         )
-        # Whoever lets go of a process group last waits for its threads. The reducer would do so with Python's lock
-        # held, which such a thread may be waiting for, and never end; the group's own Python object lets the lock go.
+        # Whoever releases a process group last joins its threads. The reducer would do that while holding the GIL, and
+        # deadlock with a thread that needs it. The group's own Python object releases the GIL, so it must go last.
         weakref.finalize(self.wrapper.reducer, lambda group: None, self.wrapper.process_group)
         if everywhere:
-            # After the first backward pass the buckets are cut anew, and sums come out in another order: begin with
-            # the second, so that a run that goes on from a checkpoint gets the same bits as one that was not stopped.
+            # DDP rebuilds its buckets after the first backward pass, which changes the order of summation. Run that
+            # pass now, so that a resumed run gives the same bits as an uninterrupted one.
             buffers = {name: buffer.clone() for name, buffer in self.stacks.buffers.items()}
             self(inputs, targets, step)
             for name, buffer in buffers.items():
@@ -91,29 +91,29 @@ def _has_static_graph(model: nn.Module) -> bool:
 
 
 def reducible(nodes: Nodes) -> bool:
-    """Whether each rank has one node, with gradients of a kind that the wrapper can put where they belong."""
+    """Return whether DDP can be used: one node per rank, dense gradients, and no firewall between ranks."""
     sparse = any(getattr(m, "sparse", False) for m in nodes.stacks.template.modules())
     alone = nodes.stacks.rows == 1 and nodes.world.size == nodes.schedule.nodes > 1
     return alone and isinstance(nodes.engine, LoopGradients) and not sparse and nodes.world.firewalled is None
 
 
 class AllReduce(Configured):
-    """Synchronous data-parallel SGD; with one node on each rank, through DistributedDataParallel."""
+    """Synchronous data-parallel SGD. With one node per rank, it uses DistributedDataParallel."""
 
     name = "all-reduce"
     reduced: ReducedGradients | None = None
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
-        """Accept every schedule, and every optimizer that takes gradients as they are."""
+        """Accept any schedule, and any optimizer that needs no closure."""
         refuse_closures(optimizer, self.name)
 
     def rounds(self, steps: int) -> int:
-        """No gossip rounds."""
+        """Return 0, since there are no gossip rounds."""
         return 0
 
     def step(self, nodes: Nodes, step: int) -> None:
-        """Compute gradients, average them over all nodes, take the step."""
-        # A straggler would stretch its wait for the others, too, which is a part of the wrapper's backward pass.
+        """Compute the gradients, average them over all nodes, and step the optimizer."""
+        # A simulated straggler cannot use DDP: its slowdown would also stretch the wait inside the backward pass.
         if self.reduced is None and reducible(nodes) and speeds_of(self.config.speeds, nodes.schedule.nodes).min() == 1:
             self.reduced = ReducedGradients(nodes, step)
         if self.reduced is not None:

@@ -1,9 +1,8 @@
-"""Outer steps without rounds: nodes take local and outer steps at their own pace, pairs average when both are free.
+"""Asynchronous DiLoCo: nodes take local and outer steps at their own speed, and pairs average when both are free.
 
-At each tick of its clock, node i takes ``--local-steps`` steps of its own optimizer from its parameters phi_i. What
-they have made of them, theta_i, gives the gradient phi_i - theta_i of an outer step with momentum, as in DiLoCo.
-All clocks tick as many times more slowly as there are local steps. Averagings are those of asynchronous gossip, with
-A²CiD² where it is asked for.
+At each tick of its clock, node i takes ``--local-steps`` optimizer steps from its parameters phi_i, and reaches
+theta_i. The difference phi_i - theta_i is the gradient of an outer step with momentum, as in DiLoCo. All clock rates
+are divided by the number of local steps. Pairs average as in asynchronous gossip, optionally with A²CiD².
 """
 
 from __future__ import annotations
@@ -25,12 +24,12 @@ class AsyncDiloco(AsyncGossip):
         self.outer_step = OuterStep("gossip-diloco", *config.outer_constants())
 
     def prepare(self, nodes: Nodes, step: int) -> None:
-        """Keep the momentum of the outer steps."""
+        """Create the outer momentum."""
         super().prepare(nodes, step)
         self.momentum = nodes.keep_zeros("outer momentum")
 
     def notes(self) -> list[str]:
-        """Say so where there are no local steps."""
+        """Add a note if the run has no local steps."""
         usual = [] if self.local_steps > 1 else ["every step is an outer step: --local-steps 30 or more is usual"]
         return usual + super().notes()
 

@@ -1,21 +1,22 @@
-"""Asynchronous gossip with a simulated clock, with A²CiD² or without: no rounds, every node at its own pace.
+"""Asynchronous gossip with a simulated clock, optionally with A²CiD². Each node runs at its own speed.
 
-Node i computes gradients at the ticks of a Poisson clock whose rate is its speed, neighbours i and j average at those
-of another whose rate is that of their edge; the unit of time is that of one gradient at speed 1. With u the update
+Node i computes gradients at the ticks of a Poisson clock whose rate is its speed. Neighbours i and j average at the
+ticks of another clock, whose rate is that of their edge. The unit of time is one gradient at speed 1. With u the update
 direction of the node's optimizer and gamma the learning rate,
 
     gradient of i       x_i <- x_i - gamma u(x_i)
     averaging of i, j   x_i, x_j <- (x_i + x_j) / 2
 
-With acceleration (A²CiD²) every node has a second copy of its parameters: `pairwise.dynamics` has the equations. The
-optimizer's momentum, averages and step counter are the node's own, and are never averaged.
+With acceleration (A²CiD²), every node has a second copy of its parameters; `pairwise.dynamics` has the equations. Each
+node has its own optimizer state, which is never averaged.
 
-A step of the trainer is one unit of time. Learning rates follow time: they are the same for all nodes, and are changed
-after each unit. A node goes through its own data in the order of its own gradients. At whole units both copies are
-mixed up to that moment; what is evaluated and saved is that. The averaged model is the mean of the first copies.
+One trainer step is one unit of time. The learning rate is the same for all nodes, and changes after each unit. A node
+uses the next batch of its own data for each gradient. At the end of each unit, both copies are brought up to date, and
+that state is evaluated and saved. The averaged model is the mean of the first copies.
 
-Events of disjoint nodes commute: they are worked off in waves (`topokit_trainer.algorithms.pairwise.events`), gradients
-many at a time. What is drawn depends neither on waves nor on ranks. Pairs on different ranks exchange their parameters.
+Events on disjoint nodes commute, so they are processed in waves (`topokit_trainer.algorithms.pairwise.events`), with
+many gradients at once. The random draws depend on neither waves nor ranks. Pairs that span two ranks exchange their
+parameters.
 
 S. Boyd, A. Ghosh, B. Prabhakar, D. Shah, Randomized gossip algorithms, IEEE Transactions on Information Theory 52(6),
 2006.
@@ -51,14 +52,14 @@ GRADIENTS, AVERAGINGS = 0, 1  # columns of the tally, which counts both for each
 
 
 class AsyncGossip(Configured):
-    """Asynchronous gossip on a pairwise schedule; a real clock takes its rates and equations from here, too."""
+    """Asynchronous gossip on a pairwise schedule. Real-clock runs also use its rates and equations."""
 
     name = "asynchronous gossip"
-    partners = False  # whether an averaging belongs to each gradient, instead of clocks of the edges
+    partners = False  # whether each gradient triggers an averaging, instead of the edges' clocks
     outer_step: OuterStep | None = None
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
-        """Refuse schedules without clocks, nodes that there are not, and optimizers that want the loss."""
+        """Reject schedules that are not pairwise, speeds for unknown nodes, and optimizers that need a closure."""
         if not isinstance(schedule.rule, Pairwise):
             raise InputError(
                 f"{self.name} runs pairwise schedules; {schedule.name} is a {schedule.kind} schedule (design one with "
@@ -70,17 +71,17 @@ class AsyncGossip(Configured):
         self.dynamics = dynamics_of(schedule, self.config.acid, self.local_steps)
 
     def activity(self, schedule: Schedule) -> float:
-        """Gradients of a node in a unit of time, in the mean."""
+        """Return the mean number of gradients per node and unit of time."""
         return float(self.clocks.speeds.mean())
 
     def prepare(self, nodes: Nodes, step: int) -> None:
-        """Let nodes step apart; set up second copies and the tally."""
+        """Set up an optimizer that steps nodes individually, the second copies, and the event counters."""
         if self.config.clock == "real":
             raise InputError(
-                f"--clock real needs one process for each node (--processes {nodes.schedule.nodes}); one process alone "
-                "takes --clock simulated"
+                f"--clock real needs one process per node (--processes {nodes.schedule.nodes}); in a single process, "
+                "use --clock simulated"
                 if nodes.world.size == 1
-                else "Trainer simulates the clock; topokit_trainer.train and topokit train run --clock real"
+                else "Trainer only simulates the clock; for --clock real, use topokit_trainer.train or topokit train"
             )
         self.nodes, stacks = nodes, nodes.parameters
         self.optimizer = nodes.optimizer = row_optimizer(nodes.stacks, nodes.optimizer)
@@ -98,11 +99,11 @@ class AsyncGossip(Configured):
         self.mixed = np.zeros(len(rows))  # the time within the unit up to which each pair is mixed
 
     def notes(self) -> list[str]:
-        """Tell the constants."""
-        lines = ["the clock is simulated: a step is one unit of time, in which a node of speed 1 takes one gradient"]
+        """Return notes on the clock and the constants of A²CiD²."""
+        lines = ["the clock is simulated: a step is one unit of time, in which a node of speed 1 computes one gradient"]
         eta, alpha_tilde = self.dynamics.eta, self.dynamics.alpha_tilde
         if self.dynamics.accelerated:
-            chi1, chi2 = alpha_tilde / eta, 1 / (4 * alpha_tilde * eta)  # as these were made of those
+            chi1, chi2 = alpha_tilde / eta, 1 / (4 * alpha_tilde * eta)  # inverts the formulas for eta and alpha~
             lines.append(f"A2CiD2: eta {eta:.6g}, alpha~ {alpha_tilde:.6g}, from chi_1 {chi1:.6g} and chi_2 {chi2:.6g}")
             if alpha_tilde < 0.5 * (1 + 1e-6):
                 lines.append("chi_1 and chi_2 are equal here: A2CiD2 has nothing to gain on this graph")
@@ -112,7 +113,7 @@ class AsyncGossip(Configured):
         return lines
 
     def step(self, nodes: Nodes, step: int) -> None:
-        """Let everything happen that happens from ``step`` to ``step + 1``."""
+        """Process all events between the times ``step`` and ``step + 1``."""
         events = self.clocks.events(step)
         self.mixed[:] = 0
         for wave in waves(events, nodes.schedule.nodes):
@@ -125,11 +126,11 @@ class AsyncGossip(Configured):
         advance(nodes.optimizer)
 
     def rounds(self, steps: int) -> int:
-        """Averagings of all nodes so far: each is a round of the schedule."""
+        """Return the total number of pairwise averagings so far; each counts as one round."""
         return int(self._totals()[AVERAGINGS]) // 2
 
     def figures(self) -> dict[str, float]:
-        """Tell how many gradients a node has taken, and how many averagings came to each."""
+        """Return the gradients per node, and the averagings per gradient."""
         gradients, averagings = self._totals().tolist()
         return {
             "gradients": gradients / self.nodes.schedule.nodes,

@@ -1,16 +1,16 @@
-"""DSGD-CECA: exact averages in ceil(log2 n) rounds of one message a node, for any n, with two copies of the model.
+"""DSGD-CECA: exact averaging for any n in ceil(log2 n) rounds, with one message per node and two model copies.
 
-Node i keeps x_i (copy 0) and x^_i (copy 1). A round takes the gradients at the copy that is sent in it, z = x or
-z = x^, steps both copies along them, and mixes the 2 n rows by the round's matrix W:
+Node i stores x_i (copy 0) and x^_i (copy 1). A round computes the gradients at the copy that it sends, z = x or z = x^,
+applies them to both copies, and mixes the 2 n rows with the round's matrix W:
 
     (x, x^)+ = W (x - eta u(z), x^ - eta u(z))
 
-u is the update direction of the optimizer, whose state (momentum) a node has once, for both copies; weight decay is
-that of z. x^ starts as a copy of x.
+u is the optimizer's update direction. Both copies share one optimizer state, and weight decay is computed from z. x^
+starts as a copy of x.
 
-Rows of W sum to one, columns need not: what is kept is the mean over the nodes of each copy. Both means are the same at
-every step, and move by the mean of the changes -eta u alone. Without gradients, copy 0 of every node is the mean of the
-start after every period.
+The rows of W sum to one, but its columns need not. A round preserves each copy's mean over the nodes. The two means are
+always equal, and only the mean of the updates -eta u moves them. Without gradients, copy 0 of every node equals the
+initial mean after each period.
 
 L. Ding, K. Jin, B. Ying, K. Yuan, W. Yin, DSGD-CECA: Decentralized SGD with communication-optimal exact consensus
 algorithm, ICML 2023.
@@ -35,30 +35,30 @@ class Ceca(Algorithm):
     name = "DSGD-CECA"
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
-        """Refuse schedules of another kind, and those that would move the mean of a copy."""
+        """Reject schedules of another kind, and those that would change the mean of a copy."""
         found = (schedule.kind, schedule.copies, schedule.mixing)
         if found != ("cyclic", 2, "row-stochastic"):
             copies = "one state" if schedule.copies == 1 else f"{schedule.copies} copies"
             raise InputError(
-                f"{self.name} needs a cyclic, row-stochastic schedule of two copies a node, such as topology ceca-2p; "
-                f"{schedule.name} is {schedule.kind} and {schedule.mixing}, with {copies} a node"
+                f"{self.name} needs a cyclic, row-stochastic schedule with two copies per node, such as topology "
+                f"ceca-2p; {schedule.name} is {schedule.kind} and {schedule.mixing}, with {copies} per node"
             )
         for t, matrix in enumerate(schedule.rounds):
             _require_even(matrix, f"round {t} of {schedule.name}")
 
     def copies(self, schedule: Schedule) -> int:
-        """Return the two copies of a node."""
+        """Return 2, the number of model copies per node."""
         return 2
 
     def prepare(self, nodes: Nodes, step: int) -> None:
-        """Start copy 1 where copy 0 starts; keep it, and find out what each round sends."""
+        """Initialize copy 1 from copy 0, and determine which copy each round sends."""
         self._below = nodes.keep("copy 1", [wide[nodes.stacks.rows :] for wide in nodes.stacks.wide])
         for x, below in zip(nodes.parameters, self._below, strict=True):
             below.copy_(x)
         self._sent = [sent_copy(matrix) for matrix in nodes.schedule.rounds]
 
     def step(self, nodes: Nodes, step: int) -> None:
-        """Let the optimizer step the copy that is sent, in the place of the parameters; step the other alike; mix."""
+        """Step the optimizer on the copy that is sent, apply the same change to the other copy, and mix."""
         sent, pairs = self._sent[step % len(self._sent)], list(zip(nodes.parameters, self._below, strict=True))
         kept = [x.clone() for x, _ in pairs]
         if sent == 1:
@@ -75,7 +75,7 @@ class Ceca(Algorithm):
 
 
 def sent_copy(matrix: MixingMatrix) -> int:
-    """Tell which copy nodes send in a round of 2 n rows; 0 where they send both, or nothing."""
+    """Return which copy the nodes send in a round of 2 n rows; 0 if they send both or neither."""
     n = matrix.nodes // 2
     travels = (matrix.target % n != matrix.source % n) & (matrix.weight != 0)
     return int(set((matrix.source[travels] // n).tolist()) == {1})

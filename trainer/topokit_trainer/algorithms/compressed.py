@@ -1,18 +1,18 @@
-"""CHOCO-SGD, SPARQ-SGD and SQuARM-SGD: D-SGD whose messages are compressed, and may be left out.
+"""CHOCO-SGD, SPARQ-SGD and SQuARM-SGD: D-SGD whose messages are compressed, and may be skipped.
 
-x_i is the model of node i, hat x_i its replica: what its neighbours know of it. Every node takes H steps of its
-optimizer, which make x_i^half of x_i; then, with the threshold c_t, the learning rate eta, the compressor C and the
-consensus step size gamma,
+x_i is the model of node i, and hat x_i is its public estimate: the approximation of x_i that its neighbours hold. Every
+node takes H optimizer steps, from x_i to x_i^half. Then, with the threshold c_t, the learning rate eta, the compressor
+C and the consensus step size gamma,
 
     q_i = C(x_i^half - hat x_i) if ||x_i^half - hat x_i||^2 > c_t eta^2, else nothing
     hat x_j += q_j             for all neighbours j and for i itself
     x_i = x_i^half + gamma sum_j w_ij (hat x_j - hat x_i)
 
-SQuARM-SGD is all of this with Nesterov momentum; SPARQ-SGD has no momentum; CHOCO-SGD has H = 1 and no trigger, and
-here brings replicas up to date before they are mixed, as SPARQ-SGD does. The mean of the x_i is what gradients make it,
-whatever the compressor. Replicas begin at the model that all nodes start from.
+SQuARM-SGD is this update with Nesterov momentum, and SPARQ-SGD has no momentum. CHOCO-SGD has H = 1 and no trigger;
+here it updates the public estimates before mixing them, as SPARQ-SGD does. Only the gradients change the mean of the
+x_i, whatever the compressor. The public estimates start at the initial model.
 
-On rounds that change, a node keeps one replica for each channel (`topokit_trainer.averaging.channels`).
+If the rounds differ, a node keeps one public estimate per channel (`topokit_trainer.averaging.channels`).
 
 A. Koloskova, S. Stich, M. Jaggi, Decentralized stochastic optimization and gossip algorithms with compressed
 communication, ICML 2019 (CHOCO-SGD).
@@ -42,7 +42,7 @@ NAMES = {"choco-sgd": "CHOCO-SGD", "sparq-sgd": "SPARQ-SGD", "squarm-sgd": "SQuA
 
 
 class CompressedGossip(Configured):
-    """The family, as a configuration asks for it; `compressor` takes the place of the configuration's."""
+    """CHOCO-SGD, SPARQ-SGD or SQuARM-SGD, as configured. `compressor` overrides the configured compressor."""
 
     packs = True
 
@@ -54,25 +54,25 @@ class CompressedGossip(Configured):
         self.gamma = 0.0
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
-        """Refuse schedules that are not symmetric, and settings that do not go together."""
+        """Reject asymmetric schedules and incompatible settings."""
         require_mean_preserving(schedule, self.name)
         require_channels(schedule, self.name)
         nesterov = all(g.get("momentum") and g.get("nesterov") for g in optimizer.optimizer.param_groups)
         if self.config.algorithm == "squarm-sgd" and not (nesterov and isinstance(optimizer, StackedOptimizer)):
             raise InputError(
                 "squarm-sgd needs Nesterov momentum: --momentum (0.9 is usual) or, from Python, an SGD with momentum "
-                "and nesterov=True; sparq-sgd takes any optimizer"
+                "and nesterov=True; sparq-sgd accepts any optimizer"
             )
         if self.config.compress_by == "model" and parse_compressor(self.compressor)[0].name == "low-rank":
             raise InputError("--compressor low-rank works on the matrices of a model: it needs --compress-by tensor")
         if self.config.consensus_step == "theory" and schedule.period != 1:
             raise InputError(
-                f"--consensus-step theory is for one matrix in all rounds, and {schedule.name} has several; take tuned "
-                "or a number"
+                f"--consensus-step theory needs the same matrix in all rounds, but {schedule.name} has several; use "
+                "tuned or a number"
             )
 
     def prepare(self, nodes: Nodes, step: int) -> None:
-        """Set up replicas, and settle the consensus step size."""
+        """Create the public estimates, and determine the consensus step size."""
         self.nodes, schedule, config = nodes, nodes.schedule, self.config
         make = make_compressor(self.compressor)
         plans = ChannelPlans(schedule, nodes.world)
@@ -91,7 +91,7 @@ class CompressedGossip(Configured):
         (self.kept_gamma,) = nodes.keep("consensus step", [torch.full((share, 1), self.gamma, dtype=torch.float64)])
 
     def notes(self) -> list[str]:
-        """Tell the consensus step size that was found."""
+        """Return a note with the consensus step size, if it was not given as a number."""
         how = self.config.consensus_step
         if how not in ("tuned", "theory") or not self.gamma:
             return []
@@ -100,8 +100,8 @@ class CompressedGossip(Configured):
         return [f"the consensus step size is {self.gamma:.3g} ({how}){small}"]
 
     def step(self, nodes: Nodes, step: int) -> None:
-        """Descend; when the local steps are done, update the replicas and mix."""
-        eta = nodes.optimizer.lr  # of this step: after it, a schedule may have set the next one's
+        """Take a local step. After the last one of a round, update the public estimates and mix."""
+        eta = nodes.optimizer.lr  # read before the step, since a scheduler then changes it
         nodes.descend(step)
         if (step + 1) % self.local_steps == 0:
             self._mix(nodes, step // self.local_steps, self.trigger.threshold(step) * eta**2)
@@ -113,13 +113,13 @@ class CompressedGossip(Configured):
                 x.add_(change, alpha=self.gamma)
 
     def ready(self) -> tuple[Replicas, float]:
-        """Return the replicas, once ranks agree on them, and the step size."""
+        """Return the public estimates and the step size. The first call synchronizes them between ranks."""
         if not self.settled:
             self._settle(self.nodes)
         return self.replicas, self.gamma
 
     def _settle(self, nodes: Nodes) -> None:
-        """Have all ranks take rank 0's step size and, in a resumed run, send one another their replicas."""
+        """Broadcast rank 0's step size and, in a resumed run, exchange the public estimates."""
         # Rank 0 alone has tuned it, or has it from a checkpoint, which is read after `prepare`.
         self.gamma = nodes.world.first(float(self.kept_gamma[0, 0]))
         self.kept_gamma.fill_(self.gamma)
@@ -130,5 +130,5 @@ class CompressedGossip(Configured):
         self.settled = True
 
     def figures(self) -> dict[str, float]:
-        """Tell the consensus step size."""
+        """Return the consensus step size as a metric."""
         return {"consensus_step": float(self.kept_gamma[0, 0])}

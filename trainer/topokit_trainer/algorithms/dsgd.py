@@ -6,17 +6,17 @@ x_i is the model of node i, u(x) the update direction of its optimizer, eta the 
 - AWC, adapt with combine:  x+ = W x - eta u(x), whose exchange overlaps the gradient (D-PSGD)
 - CTA, combine then adapt:  y = W x,  x+ = y - eta u(y)
 
-With H local steps, H optimizer steps stand between two rounds; CTA's first round is before the first step, and mixes
-the starting points.
+With H local steps, there are H optimizer steps between two rounds. CTA's first round comes before the first step, and
+mixes the initial models.
 
-The momentum of SGD is each node's own (local), or shared. Mixed momentum (DmSGD) travels in the same messages as the
-parameters: with m the momentum buffer, beta the momentum and g the gradient at x, as ATC
+SGD's momentum is either local to each node or shared. Mixed momentum (DmSGD) is sent in the same messages as the
+parameters. With m the momentum buffer, beta the momentum and g the gradient at x, ATC computes
 
     m+ = W (beta m + g),  x+ = W (x - eta (beta m + g))
 
-and as CTA the step starts from W m as it does from W x. The parameters move along the new momentum, as in PyTorch's
-SGD; in another form of the method, x+ = W (x - eta m), they move along the old one, a step later. Quasi-global momentum
-is in `topokit_trainer.algorithms.momentum`.
+With CTA, the step starts from W m and W x. The parameters move along the new momentum, as in PyTorch's SGD. (Another
+form of the method, x+ = W (x - eta m), uses the old momentum, which lags by one step.) Quasi-global momentum is in
+`topokit_trainer.algorithms.momentum`.
 
 X. Lian et al., Can decentralized algorithms outperform centralized algorithms? NeurIPS 2017 (D-PSGD).
 B. Ying et al., Exponential graph is provably efficient for decentralized deep training, NeurIPS 2021 (one-peer rounds,
@@ -37,7 +37,7 @@ from topokit_trainer.nodes import Nodes, Overlap
 
 
 class Dsgd(Configured):
-    """D-SGD in one of its three orders, with momentum of each node's own, or mixed."""
+    """D-SGD in ATC, AWC or CTA order, with local or mixed momentum."""
 
     name = "D-SGD"
 
@@ -45,23 +45,25 @@ class Dsgd(Configured):
         super().__init__(config)
         self.order, self.mixed = config.order, config.momentum_mixing == "mixed"
         if self.mixed and self.order == "awc":
-            raise InputError("--momentum-mixing mixed needs --order atc or cta: awc sends before the momentum is there")
+            raise InputError(
+                "--momentum-mixing mixed needs --order atc or cta: awc sends before the new momentum is computed"
+            )
         self.under_way: Overlap | None = None
 
     @classmethod
     def of(cls, config: TrainConfig) -> Algorithm:
-        """Return D-SGD as the settings ask for it."""
+        """Build D-SGD, with quasi-global momentum if that is configured."""
         made = super().of(config)
         return cast(Algorithm, QuasiGlobalMomentum(made)) if config.momentum_mixing == "quasi-global" else made
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
-        """Refuse schedules that would move the mean, and optimizers without the momentum to mix."""
+        """Reject schedules that would change the mean, and mixed momentum for an optimizer without momentum."""
         require_mean_preserving(schedule, self.name)
         if self.mixed:
             require_momentum(optimizer, "mixed")
 
     def step(self, nodes: Nodes, step: int) -> None:
-        """Descend; mix before the first local step or after the last, or during them all."""
+        """Take a local step. A round mixes before its first step (CTA), after its last (ATC), or meanwhile (AWC)."""
         round_number = step // self.local_steps
         if step % self.local_steps == 0:
             if self.order == "cta":
@@ -78,17 +80,17 @@ class Dsgd(Configured):
         nodes.mix(round_number, momentum_buffers(nodes) if self.mixed else ())
 
     def at_rest(self, steps: int) -> bool:
-        """Between the local steps of a round of AWC its messages are under way."""
+        """Return False between the local steps of an AWC round, while its messages are in flight."""
         return self.under_way is None
 
     def rounds(self, steps: int) -> int:
-        """One round for each ``local_steps`` steps done (ATC) or begun, less the one that is under way."""
+        """Return the completed rounds: one per ``local_steps`` steps finished (ATC) or started (CTA, AWC)."""
         if self.order == "atc":
             return steps // self.local_steps
         return -(-steps // self.local_steps) - (self.under_way is not None)
 
     def finish(self) -> None:
-        """Finish the round under way."""
+        """Finish the round in flight, if there is one."""
         if self.under_way is not None:
             self.under_way.finish()
             self.under_way = None

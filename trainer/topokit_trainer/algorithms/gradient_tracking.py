@@ -1,12 +1,12 @@
 """Gradient tracking: every node steps along a running estimate of the mean gradient.
 
-x_i is the model of node i, g_i its gradient, y_i its tracker, u(x, y) the step of its optimizer from x with y in the
-place of the gradient (eta y for SGD), W the round's matrix. At step t, with y_0 = g_0:
+x_i is the model of node i, g_i its gradient, y_i its tracker, and W the round's matrix. u(x, y) is the optimizer's step
+from x when it uses y as the gradient (eta y for SGD). At step t, with y_0 = g_0:
 
     y_t = W y_{t-1} + g_t - g_{t-1},    x_{t+1} = W (x_t - u(x_t, y_t))
 
-W keeps sums, so the mean of the trackers is the mean of the gradients at every step, and no node rests before that mean
-is zero: non-i.i.d. data does not move the point that constant steps lead to, as it does with D-SGD.
+W preserves sums, so the mean of the trackers always equals the mean of the gradients, and the nodes only stop where
+that mean is zero. With a constant step size, non-i.i.d. data therefore does not bias the limit, unlike in D-SGD.
 
 P. Di Lorenzo, G. Scutari, NEXT: in-network nonconvex optimization, IEEE TSIPN 2(2), 2016.
 S. Pu, A. Nedic, Distributed stochastic gradient tracking methods, Mathematical Programming 187, 2021.
@@ -25,27 +25,27 @@ from topokit_trainer.nodes import Nodes
 class GradientTracking(Algorithm):
     """Gradient tracking, as ATC: both the model and the tracker are mixed after the step, in the same messages.
 
-    Momentum, weight decay and Adam act on the tracker as they would on a gradient. So does clipping, which bounds the
-    step of a node: the tracker itself stays as it is, and with it the mean.
+    Momentum, weight decay, Adam and clipping treat the tracker as the gradient. Clipping only bounds a node's step: it
+    changes neither the tracker nor the trackers' mean.
 
-    What is kept is the correction c = y - g: y_t = g_t + c_t and c_{t+1} = c_t + (W - I) y_t. It sums to zero over the
-    nodes, and stays so to rounding errors of its own size.
+    The stored state is the correction c = y - g, with y_t = g_t + c_t and c_{t+1} = c_t + (W - I) y_t. It sums to zero
+    over the nodes, up to rounding errors relative to its own size.
     """
 
     name = "gradient tracking"
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
-        """Refuse schedules that would move the mean, and optimizers that compute gradients themselves."""
+        """Reject schedules that would change the mean, and optimizers that need a closure."""
         require_mean_preserving(schedule, self.name)
         refuse_closures(optimizer, self.name)
 
     def prepare(self, nodes: Nodes, step: int) -> None:
-        """Start from c = 0, that is y_0 = g_0."""
+        """Initialize c = 0, so that y_0 = g_0."""
         self.correction = nodes.keep_zeros("correction", wide=True)
         self.tracker = [torch.zeros_like(x) for x in nodes.parameters]
 
     def step(self, nodes: Nodes, step: int) -> None:
-        """Track, descend along the tracker, mix both."""
+        """Update the tracker, step along it, and mix both the model and the tracker."""
         nodes.compute_gradients(step)
         for g, c, y in zip(nodes.stacks.gradients, self.correction, self.tracker, strict=True):
             torch.add(g, c, out=y)

@@ -1,6 +1,6 @@
-"""Local SGD, a baseline: every node on its own for a number of steps, then the exact mean of all.
+"""Local SGD, a baseline: each node takes several local steps, and then all nodes average exactly.
 
-What the optimizers keep (momentum, Adam's averages) is each node's own and is not averaged.
+The optimizer state (momentum, Adam's moments) is local to each node, and is not averaged.
 
 S. U. Stich, Local SGD converges fast and communicates little, ICLR 2019.
 """
@@ -17,7 +17,7 @@ from topokit_trainer.nodes import Nodes
 
 
 class LocalSgd(LocalUpdates):
-    """Local SGD; a schedule of trees carries the mean, and any other gives only the number of nodes."""
+    """Local SGD. With a tree schedule, the mean is sent along the trees; other schedules only set the node count."""
 
     name = "local SGD"
     uses_trees = True
@@ -26,7 +26,7 @@ class LocalSgd(LocalUpdates):
         """Accept every schedule and every optimizer."""
 
     def prepare(self, nodes: Nodes, step: int) -> None:
-        """Choose how the mean is taken."""
+        """Choose between an all-reduce and the schedule's trees."""
         super().prepare(nodes, step)
         trees = nodes.schedule.trees
         self._mean = AllReduce(nodes, exact=True) if trees is None else TreeMean(nodes, trees, None)

@@ -1,4 +1,4 @@
-"""Momentum that the nodes share: mixed like the parameters, quasi-global, or that of outer steps (SlowMo)."""
+"""Shared momentum: mixed like the parameters, quasi-global, or on outer steps (SlowMo)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ BUFFER = "momentum_buffer"  # what torch's optimizers call it
 
 
 class Wrapper:
-    """An algorithm around another one, which does whatever is not done here."""
+    """A wrapper that forwards to another algorithm everything that it does not override."""
 
     def __init__(self, base: Algorithm) -> None:
         self.base = base
@@ -29,16 +29,16 @@ class Wrapper:
 
 
 class QuasiGlobalMomentum(Wrapper):
-    """D-SGD whose momentum follows the way that a node went, mixing included (QG-DSGDm).
+    """D-SGD whose momentum tracks a node's total parameter change, including mixing (QG-DSGDm).
 
     With beta the momentum of SGD, eta its learning rate and g the gradient (and weight decay), in its ATC form:
 
         x+ = W (x - eta (beta m + g))
         m+ = beta m + (1 - beta) (x - x+) / eta,  from m = 0
 
-    The other orders change x+ only. m stands in the optimizer's momentum buffer before each step, so that a variant of
-    the step (Nesterov's) is the optimizer's. With H local steps it is the same m before each of them, x - x+ is the way
-    over them all, and eta the sum of their learning rates; where that is zero, m stays as it was.
+    The other orders only change x+. Before each step, m is copied into the optimizer's momentum buffer, so variants
+    such as Nesterov's work as usual. With H local steps, each of them starts from the same m; x - x+ is the change over
+    all of them, and eta is the sum of their learning rates. If that sum is zero, m is unchanged.
 
     T. Lin et al., Quasi-global momentum: accelerating decentralized deep learning on heterogeneous data, ICML 2021.
     """
@@ -51,12 +51,12 @@ class QuasiGlobalMomentum(Wrapper):
         require_momentum(optimizer, "quasi-global")
 
     def prepare(self, nodes: Nodes, step: int) -> None:
-        """Begin with no momentum."""
+        """Initialize the momentum to zero."""
         self.base.prepare(nodes, step)
         self.momentum = nodes.keep_zeros("quasi-global momentum")
 
     def step(self, nodes: Nodes, step: int) -> None:
-        """Step with the quasi-global momentum, and learn it anew where a round ends."""
+        """Step with the quasi-global momentum, and update the momentum at the end of a round."""
         if self.start is None:
             self.start, self.rates = [x.clone() for x in nodes.parameters], [0.0] * len(self.momentum)
         # The optimizer makes its buffers in the first step, as if they had been zero.
@@ -73,11 +73,11 @@ class QuasiGlobalMomentum(Wrapper):
             self.start = None
 
     def at_rest(self, steps: int) -> bool:
-        """Between the local steps of a round, the way since its start is not known to a checkpoint."""
+        """Return False within a round, because checkpoints do not store the parameters at the round's start."""
         return self.start is None and self.base.at_rest(steps)
 
     def finish(self) -> None:
-        """Leave a round that was cut short as it is."""
+        """End an incomplete round without updating the momentum."""
         self.base.finish()
         self.start = None
 
@@ -85,14 +85,14 @@ class QuasiGlobalMomentum(Wrapper):
 class OuterMomentum(Wrapper):
     """Outer steps around another algorithm (SlowMo).
 
-    After every so many steps of the algorithm inside, with xbar the exact mean of all nodes, gamma the learning rate of
-    the last of these steps, and x_0 the model that all nodes had after the outer step before:
+    An outer step follows every ``every`` steps of the inner algorithm. With xbar the exact mean of all nodes, gamma the
+    learning rate of the last inner step, and x_0 the common model after the previous outer step:
 
         u+ = beta u + (x_0 - xbar) / gamma,  from u = 0
         x+ = x_0 - alpha gamma u+, on every node
 
-    x_0 begins as the exact mean of the starting points. The nodes' own optimizers keep their states. With beta = 0 and
-    alpha = 1 these are exact averages at times. Where gamma is zero, u stays as it was and x+ is xbar.
+    x_0 starts as the exact mean of the initial models. The nodes' optimizers keep their states. With beta = 0 and alpha
+    = 1, this is periodic exact averaging. If gamma is zero, u is unchanged and x+ is xbar.
 
     J. Wang et al., SlowMo: improving communication-efficient distributed SGD with slow momentum, ICLR 2020.
     """
@@ -102,22 +102,22 @@ class OuterMomentum(Wrapper):
         self.every, self.beta, self.alpha = every, beta, alpha
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
-        """Refuse outer steps within the local steps of a round, whose messages may be under way."""
+        """Reject outer steps in the middle of a round, whose messages may still be in flight."""
         self.base.check(schedule, optimizer)
         if self.every % self.local_steps:
             raise InputError(
-                f"an outer step ends a round: --outer-every must be a multiple of --local-steps {self.local_steps}, "
-                f"got {self.every}"
+                "an outer step must end a round: --outer-every must be a multiple of --local-steps "
+                f"{self.local_steps}, got {self.every}"
             )
 
     def prepare(self, nodes: Nodes, step: int) -> None:
-        """Begin with no momentum."""
+        """Initialize the outer momentum to zero."""
         self.base.prepare(nodes, step)
         self.anchor = nodes.keep_zeros("outer model")
         self.slow = nodes.keep_zeros("outer momentum")
 
     def step(self, nodes: Nodes, step: int) -> None:
-        """Take a step inside, and the outer step where it is due."""
+        """Take a step of the inner algorithm, followed by an outer step if one is due."""
         if step == 0:
             means = node_mean(nodes.parameters, self.averages(nodes)[""], nodes.world)
             for x0, mean in zip(self.anchor, means, strict=True):
@@ -131,10 +131,10 @@ class OuterMomentum(Wrapper):
     def _outer_step(self, nodes: Nodes, rates: list[float]) -> None:
         weights = self.averages(nodes)[""].unsqueeze(1)
         for x0, u, x, gamma in zip(self.anchor, self.slow, nodes.parameters, rates, strict=True):
-            # As differences from what all nodes have in common: these are small, and little is lost in rounding.
+            # Sum the differences from the common model: they are small, so rounding loses little.
             apart = (x0 - x).to(sum_type(x.dtype))
             way = nodes.world.sum(apart.mul_(weights).sum(0).to(x.dtype))
-            # One row for all: kernels may round the same operation differently from place to place.
+            # Compute one row and copy it, because kernels may round the same operation differently in different rows.
             if gamma > 0:
                 momentum = u[0].mul(self.beta).add_(way, alpha=1 / gamma)
                 model = x0[0].sub(momentum, alpha=self.alpha * gamma)
@@ -146,7 +146,7 @@ class OuterMomentum(Wrapper):
 
 
 def momentum_buffers(nodes: Nodes) -> list[Tensor]:
-    """Return the optimizer's momentum of each stack; none before its first step."""
+    """Return the optimizer's momentum buffer for each stack. The list is empty before the first step."""
     states = [nodes.optimizer.optimizer.state.get(stack, {}) for stack in nodes.stacks.stacks]
     return [state[BUFFER] for state in states if BUFFER in state]
 
@@ -157,7 +157,7 @@ def _setting(nodes: Nodes, name: str) -> list[float]:
 
 
 def require_momentum(optimizer: NodeOptimizer, mixing: str) -> None:
-    """Refuse optimizers whose momentum the nodes could not share."""
+    """Raise `InputError` unless the optimizer has a momentum buffer that nodes can share."""
     option = f"--momentum-mixing {mixing}"
     if not isinstance(optimizer, StackedOptimizer):
         raise InputError(

@@ -1,7 +1,7 @@
-"""Outer steps: DiLoCo, and its relatives that gossip.
+"""Algorithms with outer steps: DiLoCo and its relatives.
 
-Every node takes ``--local-steps`` steps of its own optimizer, whose state it keeps to itself; then an outer step, whose
-result is mixed along the schedule, or averaged exactly (DiLoCo). `outer.methods` has the equations.
+Every node takes ``--local-steps`` steps of its own optimizer, whose state stays local. Then it takes an outer step,
+whose result is either mixed by gossip or averaged exactly. `outer.methods` has the equations.
 """
 
 from __future__ import annotations
@@ -30,7 +30,9 @@ class OuterGossip(Configured):
     def __init__(self, config: TrainConfig) -> None:
         super().__init__(config)
         if config.momentum_mixing == "quasi-global":
-            raise InputError("--momentum-mixing of outer steps is local or mixed; quasi-global belongs to dsgd")
+            raise InputError(
+                "with outer steps, --momentum-mixing must be local or mixed; quasi-global only applies to dsgd"
+            )
         lr, momentum = config.outer_constants()
         mixed = config.momentum_mixing == "mixed"
         self.name = config.algorithm
@@ -41,7 +43,7 @@ class OuterGossip(Configured):
         self._warned = False
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
-        """Refuse schedules that would move the mean, and compressors that do not fit the schedule."""
+        """Reject schedules that would change the mean, and compressors that do not fit the schedule."""
         self.outer_step.check(self.local_steps, self.compressor, schedule)
         if not self.outer_step.all_reduces:
             require_mean_preserving(schedule, self.name)
@@ -53,10 +55,10 @@ class OuterGossip(Configured):
             try:
                 self.packed.check(schedule, optimizer)
             except InputError as error:
-                raise InputError(f"--outer-compressor: {error}; bf16 goes with all schedules") from None
+                raise InputError(f"--outer-compressor: {error}; bf16 works with all schedules") from None
 
     def prepare(self, nodes: Nodes, step: int) -> None:
-        """Begin with slow weights that are the parameters, or their mean where all nodes need the same."""
+        """Initialize the slow weights from the parameters, or from their mean if all nodes must share them."""
         self.nodes = nodes
         packed = None if self.packed is None else self.packed.ready
         averaging = self.outer_step.averaging(nodes.schedule, nodes, self.compressor, packed)
@@ -74,12 +76,12 @@ class OuterGossip(Configured):
             self.packed.prepare(nodes, step)
 
     def notes(self) -> list[str]:
-        """Say so where there are no local steps."""
+        """Add a note if the run has no local steps."""
         usual = [] if self.local_steps > 1 else ["every step is an outer step: --local-steps 30 or more is usual"]
         return usual + (self.packed.notes() if self.packed is not None else [])
 
     def step(self, nodes: Nodes, step: int) -> None:
-        """Take a local step, and what is due of outer steps."""
+        """Take a local step, and any outer step that is due."""
         nodes.descend(step)
         if (step + 1) % self.outer.pace == 0:
             self._repair(nodes, step + 1)
@@ -102,9 +104,9 @@ class OuterGossip(Configured):
             )
 
     def at_rest(self, steps: int) -> bool:
-        """While an exchange is under way, the run cannot be saved."""
+        """Return False while an exchange is in flight, because the run cannot be saved then."""
         return not self.outer.under_way
 
     def finish(self) -> None:
-        """Apply the result of the exchange under way."""
+        """Apply the result of the exchange in flight."""
         self.outer.finish(self.nodes.parameters)

@@ -1,29 +1,31 @@
-"""PowerGossip: neighbours send each other their models as seen along a few directions, and find good ones on the way.
+"""PowerGossip: neighbours exchange low-rank projections of their models, and refine them by power iteration.
 
-A parameter of node i is a matrix X_i of a rows and b columns. The ends i < j of a link keep the same orthonormal block
-V of r directions. In a half step i and j send X_i V and X_j V, so that both know r columns of their difference, and do
+A parameter of node i is a matrix X_i with a rows and b columns. The two ends i < j of a link store the same orthonormal
+block V of r directions. In a half step, i and j send X_i V and X_j V, and both compute
 
     D   = (X_j - X_i) V
     X_i <- X_i + w_ij D V^T,    X_j <- X_j - w_ij D V^T
 
-An orthonormal basis of D is the block of the next half step, which works on the other side: on the transposes. That is
-power iteration on X_j - X_i, which changes little from one half step to the next: the blocks turn towards what the ends
-differ in most. After the optimizer steps, a round has s half steps.
+An orthonormal basis of D becomes the block of the next half step, which works on the transposes. This is power
+iteration on X_j - X_i, which changes little between half steps, so the blocks turn towards the directions in which the
+two models differ most. A round has s half steps, after the optimizer steps.
 
-As in the code of the authors, every half step moves the models. One could also let the first s - 1 of a round improve
-the block alone, and move them in the last: with the same messages, that leaves the nodes further apart.
+As in the authors' code, every half step moves the models. If only the last half step of a round moved them, the same
+messages would leave the nodes further apart.
 
-No step size is needed. In terms of all models a half step is the symmetric map I - sum over links of w_ij (a_ij a_ij^T)
-x (V V^T), with a_ij = e_i - e_j. Projections are between 0 and I and weights not negative: the eigenvalues of the map
-are between the least of W and 1. What i takes is what j gives, so that the mean stays where it is.
+No step size is needed. On all models together, a half step is the symmetric map I - sum over links of w_ij (a_ij
+a_ij^T) x (V V^T), with a_ij = e_i - e_j. Projections lie between 0 and I and weights are nonnegative, so the map's
+eigenvalues lie between the smallest eigenvalue of W and 1. Node i gains exactly what node j loses, so the mean is
+preserved.
 
-Where r directions are all there are, and for parameters of fewer than two dimensions, the parameter itself travels,
-once a round, in the messages of the first half step: X <- W X.
+A parameter with fewer than two dimensions, or with a side of at most r, is sent uncompressed: X <- W X. That happens
+once per round, in the messages of the first half step.
 
-Both ends compute a block from the same numbers by operations on single elements alone, which give the same bits on all
-machines. Matrix products and sums would not, and in directions in which the ends hardly differ that would be fatal.
-(What a node sends may differ in its last bits with the number of threads; it is what was sent that both ends go by.
-Gossip keeps the largest singular values of differences equal, and which direction comes first may hang on such bits.)
+Both ends compute a block from the same numbers with elementwise operations only, which give the same bits on all
+machines. Matrix products and sums would not, and the two ends would then disagree on directions in which their models
+barely differ. (A message's last bits may depend on the number of threads, but both ends use the values that were sent.
+Such bits matter: gossip keeps the largest singular values of the differences nearly equal, so they can decide which
+direction comes first.)
 
 T. Vogels, S. P. Karimireddy, M. Jaggi, Practical low-rank communication compression in decentralized deep learning,
 NeurIPS 2020.
@@ -53,11 +55,11 @@ from topokit_trainer.nodes import Nodes
 from topokit_trainer.transport.exchange import with_received
 
 RIGHT, LEFT = 0, 1  # the side of X on which a block stands: X V, X^T U
-NOISE = 64  # units in the last place of what is sent: what differences of it do not tell from rounding
+NOISE = 64  # differences below this many units in the last place count as rounding noise
 
 
 class Blocks:
-    """Blocks of r directions for several matrices, in one row for each link; `columns` has the place of each."""
+    """Blocks of r directions for several matrices, with one row per link. `columns` locates each matrix's block."""
 
     def __init__(self, rank: int, lengths: Sequence[int], device: torch.device | None = None) -> None:
         ends = [0, *accumulate(rank * n for n in lengths)]
@@ -74,10 +76,10 @@ class Blocks:
             self._groups.append((index.to(device), index.to(device) < self.width))
 
     def turned(self, first: Tensor, second: Tensor, old: Tensor) -> Tensor:
-        """Return orthonormal vectors that span what two ends differ in, by Gram-Schmidt; all shapes are (links, width).
+        """Return an orthonormal basis of the two ends' difference, by Gram-Schmidt. All shapes are (links, width).
 
-        first, second: what the ends of each link sent, that with the lower number first
-        old: orthonormal vectors, which stand in for directions in which the ends differ by rounding only
+        first, second: the messages of the two ends of each link; `first` is from the lower-numbered node
+        old: orthonormal vectors that replace directions in which the ends differ only by rounding
         """
         result = torch.empty_like(first)
         zero = first.new_zeros((len(first), 1), dtype=torch.float64)
@@ -136,7 +138,7 @@ def _norm(values: Tensor) -> Tensor:
 
 
 class HalfStep:
-    """The ends that this rank holds of the open links that stand on one side."""
+    """The local ends of the active links whose current block is on the same side of the matrix."""
 
     def __init__(self, side: int, links: LinkEnds, ends: IntArray, weights: FloatArray, device: torch.device) -> None:
         self.side = side
@@ -150,7 +152,7 @@ class HalfStep:
         self.weight, self.lower = (torch.from_numpy(x[ends]).unsqueeze(1).to(device) for x in (weights, lower))
 
     def look(self, models: Tensor, directions: Tensor, seen: Tensor) -> None:
-        """Multiply models, (nodes, n, m), with directions, (ends, r * n), of their ends, into `seen`, (ends, r * m)."""
+        """Project models (nodes, n, m) onto their ends' directions (ends, r * n), into `seen` (ends, r * m)."""
         n, m = models.shape[1:]
         kind = _product_type(directions.dtype)
         for nodes, ends in self._batches(models):
@@ -161,7 +163,7 @@ class HalfStep:
             seen[ends] = product.view(ends.stop - ends.start, -1)
 
     def add(self, models: Tensor, left: Tensor, right: Tensor) -> None:
-        """Add to models, shape (nodes, a, b), the products of r a numbers to their left and r b to their right."""
+        """Add the rank-r products of `left` (ends, r * a) and `right` (ends, r * b) to models (nodes, a, b)."""
         a, b = models.shape[1:]
         kind = _product_type(left.dtype)
         for nodes, ends in self._batches(models):
@@ -193,9 +195,9 @@ def _product_type(dtype: torch.dtype) -> torch.dtype:
 
 
 class Matrices:
-    """The compressed parameters of one number type; `kept` has the blocks of all ends, to the right and to the left.
+    """The compressed parameters of one dtype. `kept` holds the right and the left blocks of all link ends.
 
-    normal: for each end, a generator for each matrix; its first blocks are drawn from these
+    normal: one random generator per end and matrix, from which the initial blocks are drawn
     """
 
     def __init__(
@@ -220,7 +222,7 @@ class Matrices:
             yield stacks[slot.stack][:, slot.columns].view(-1, *as_matrix(slot.shape)), columns
 
     def seen(self, stacks: Sequence[Tensor], half: HalfStep) -> Tensor:
-        """Return what the ends send: their models as seen along their block, shape (ends, width of the other side)."""
+        """Return the ends' messages: their models projected onto their blocks, shape (ends, other side's width)."""
         block = self.kept[half.side][half.ends]
         result = block.new_empty((len(block), self.sides[1 - half.side].width))
         for X, columns in self._each(stacks):
@@ -228,7 +230,7 @@ class Matrices:
         return result
 
     def move(self, stacks: Sequence[Tensor], half: HalfStep, own: Tensor, other: Tensor) -> None:
-        """From what both ends of the links have sent, add w_ij D V^T to the models, and make the next blocks of D."""
+        """Add w_ij D V^T to the models, given both ends' messages, and compute the next blocks from D."""
         block, change = self.kept[half.side][half.ends], (other - own) * half.weight.to(own)
         right, left = (block, change) if half.side == RIGHT else (change, block)
         for X, columns in self._each(stacks):
@@ -239,25 +241,25 @@ class Matrices:
 
 
 class PowerGossip(LocalUpdates):
-    """Descend; then, in half steps, X_i <- X_i + sum_j w_ij (X_j - X_i) V V^T with V of rank r, kept for each link."""
+    """PowerGossip: after the local steps, X_i <- X_i + sum_j w_ij (X_j - X_i) V V^T, with a rank-r V per link."""
 
     name = "PowerGossip"
     packs = True
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
-        """Refuse schedules that would move the mean, whose links are not known or go one way, and negative weights."""
+        """Reject schedules that change the mean, have unknown or one-way links, or have negative weights."""
         require_mean_preserving(schedule, self.name)
         require_channels(schedule, self.name)
         for W in schedule.rule.connections() or ():
             least = float(W.weight[W.target != W.source].min(initial=0.0))
             if least < -1e-9:  # of weights, as for schedules
                 raise InputError(
-                    f"{self.name} needs weights of at least 0 between nodes, as others can drive them apart where only "
-                    f"a part of their difference is seen; {schedule.name} has {least:.3g}"
+                    f"{self.name} needs nonnegative weights between nodes, because with low-rank updates negative "
+                    f"ones can drive the nodes apart; {schedule.name} has {least:.3g}"
                 )
 
     def prepare(self, nodes: Nodes, step: int) -> None:
-        """Give every link its first blocks, the same at both ends, and keep them with the half steps it has done."""
+        """Draw each link's initial blocks, equal at both ends, and register them and its half-step count as state."""
         self._ends = ends = LinkEnds(nodes.schedule, nodes.world)
         self._made: dict[tuple[int, bytes], list[HalfStep]] = {}
         x, rank, seed = nodes.parameters, self.config.low_rank, self.config.seed

@@ -1,18 +1,18 @@
-"""Push-pull gradient tracking: models are pulled by R, whose rows sum to one, gradients pushed by C, whose columns do.
+"""Push-pull gradient tracking: a row-stochastic R pulls the models, and a column-stochastic C pushes gradients.
 
 y_i tracks the sum of all gradients, g_i is the gradient at x_i, u the update direction of the optimizer:
 
     y(t) = C y(t-1) + g(t) - g(t-1),    y(0) = g(0)
     x(t+1) = R (x(t) - eta u(y(t) / n))
 
-On a tree, node 0 pulls from nobody and gets all that is pushed: y_0 is, in the end, the sum of all gradients, so that
-the division by n makes eta what it is for SGD on all batches together. The optimizer of each node takes y_i / n for its
-gradient: momentum and Adam act on that, clipping cuts it. Weight decay is each node's own, and not tracked: from the
-second level below the root on it shrinks models by a factor 1 - eta lambda a level; where the exact optimum is wanted,
-it belongs into the loss.
+On a tree, node 0 pulls from no one and receives everything that is pushed, so y_0 tends to the sum of all gradients.
+Dividing by n gives eta the same meaning as in SGD on all batches together. Each node's optimizer uses y_i / n as its
+gradient, so momentum, Adam and clipping act on that. Weight decay is local and not tracked: from the second level below
+the root, it shrinks the models by a factor of 1 - eta lambda per level. To reach the exact optimum, put the weight
+decay into the loss.
 
-At every step, sum_i y_i = sum_i g_i. What R leaves alone is u^T x, with u^T R = u^T (of the tree: the model of node 0);
-it is what the method optimizes, and what is evaluated as the averaged model.
+At every step, sum_i y_i = sum_i g_i. R preserves u^T x, where u^T R = u^T; on a tree, that is the model of node 0. The
+method optimizes this model, and it is evaluated as the averaged model.
 
 S. Pu, W. Shi, J. Xu, A. Nedic, Push-pull gradient methods for distributed optimization in networks, IEEE Transactions
 on Automatic Control 66, 2021.
@@ -36,7 +36,7 @@ from topokit_trainer.mixing.rounds import RoundPlans
 from topokit_trainer.nodes import Nodes
 from topokit_trainer.record.evaluation import Averages
 
-MOST_NODES = 2000  # whose period is multiplied out
+MOST_NODES = 2000  # the period's product is computed as a dense matrix
 TOLERANCE = 1e-12
 
 
@@ -46,7 +46,7 @@ class PushPull(Algorithm):
     name = "push-pull"
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
-        """Refuse schedules without pull and push rounds, and those in which the sum of gradients is not what counts."""
+        """Reject schedules without pull and push rounds, and those that would not follow the sum of the gradients."""
         refuse_closures(optimizer, self.name)
         if (schedule.kind, schedule.mixing) != ("cyclic", "push-pull"):
             raise InputError(
@@ -62,15 +62,15 @@ class PushPull(Algorithm):
         pulled = perron_vectors([pull.to_csr() for pull in pulls])
         if pulled is None:
             raise InputError(
-                f"{self.name} needs pull rounds that bring all nodes to one model, whatever the start; "
-                f"those of {schedule.name} never do"
+                f"{self.name} needs pull rounds that bring all nodes to one model from any start; those of "
+                f"{schedule.name} never do"
             )
-        # What columns are to pushing, rows are to pulling, backwards in time.
+        # Pushing is the transpose of pulling, reversed in time.
         pushed = perron_vectors([push.to_csr().T.tocsr() for push in reversed(pushes)])
         if pushed is None:
             raise InputError(
-                f"{self.name} needs push rounds that share out the sum of all gradients in one way, wherever they come "
-                f"from; those of {schedule.name} never do"
+                f"{self.name} needs push rounds that spread every node's gradient over the nodes in the same "
+                f"proportions; those of {schedule.name} never do"
             )
         gain = float(np.mean([u @ pushed[-t % len(pushed)] for t, u in enumerate(pulled)]))
         if gain < TOLERANCE:
@@ -80,13 +80,13 @@ class PushPull(Algorithm):
             )
         if abs(gain - 1) >= 1e-9:  # of sums of weights, as for schedules
             self._notes = [
-                f"push-pull on this schedule steps as SGD does with {gain:.3g} times the learning rate: so much of "
-                "the gradients arrives where models are pulled from"
+                f"on this schedule, push-pull steps like SGD with {gain:.3g} times the learning rate, because only "
+                "that share of the gradients reaches the nodes that models are pulled from"
             ]
         self._pulled = pulled
 
     def prepare(self, nodes: Nodes, step: int) -> None:
-        """Keep C y, the gradient of the step before, and the plans of both kinds of rounds."""
+        """Create the trackers, the previous gradients, and the plans of the pull and push rounds."""
         schedule = nodes.schedule
         self._pull = RoundPlans(lambda t: _parts(schedule.round(t))[0], schedule.period, nodes.world)
         self._push = RoundPlans(lambda t: _parts(schedule.round(t))[1], schedule.period, nodes.world)
@@ -96,7 +96,7 @@ class PushPull(Algorithm):
         self._next = step
 
     def step(self, nodes: Nodes, step: int) -> None:
-        """Track, step along the tracker, pull models and push trackers in one phase of messages."""
+        """Update the tracker and step along it; then pull models and push trackers in one exchange."""
         nodes.compute_gradients(step)
         for gradient, before, y in zip(nodes.stacks.gradients, self._before, self._tracker, strict=True):
             y.add_(gradient).sub_(before)

@@ -1,16 +1,16 @@
-"""Push-sum, or stochastic gradient push (SGP): D-SGD on directed graphs, where columns alone sum to one.
+"""Push-sum, or stochastic gradient push (SGP): D-SGD on directed graphs, where only the columns sum to one.
 
-Node i keeps x_i and a weight w_i, 1 at the start. It computes gradients at z_i = x_i / w_i; z' is what its optimizer
-makes of z, and A the column-stochastic matrix of the round:
+Node i stores x_i and a weight w_i, which starts at 1. It computes gradients at z_i = x_i / w_i. With z' the result of
+an optimizer step from z, and A the round's column-stochastic matrix:
 
     x_half = x + (z' - z),    x+ = A x_half,    w+ = A w,    z+ = x+ / w+
 
-For SGD x_half = x - eta g(z). A step without a round is a round with A = I: this is what local steps are. A keeps the
-sums of x and of w, so sum_i w_i z_i / n is the model that the run is about; without gradients all z tend to it.
+For SGD, x_half = x - eta g(z). A local step is the same update with A = I. A preserves the sums of x and of w, so the
+averaged model is sum_i w_i z_i / n. Without gradients, all z converge to it.
 
-The stacks hold z. The weights of all nodes follow from the schedule alone, so every rank knows them and only models
-travel: w+ z+ = A (w z_half) is z+ = P z_half, where P_ij = a_ij w_j / w+_i has row sums one, and z_half = z + (z' - z)
-/ w. Steps of a node whose weight is small are long ones; weights stay positive where self weights are.
+The stacks hold z. The schedule alone determines all weights, so every rank knows them and only models are sent: w+ z+ =
+A (w z_half) becomes z+ = P z_half, where P_ij = a_ij w_j / w+_i has rows that sum to one, and z_half = z + (z' - z) /
+w. A node with a small weight takes long steps. The weights stay positive if the self weights are positive.
 
 M. Assran, N. Loizou, N. Ballas, M. Rabbat, Stochastic gradient push for distributed deep learning, ICML 2019.
 D. Kempe, A. Dobra, J. Gehrke, Gossip-based computation of aggregate information, FOCS 2003.
@@ -34,21 +34,21 @@ from topokit_trainer.nodes import Nodes
 from topokit_trainer.ranks.world import World
 from topokit_trainer.record.evaluation import Averages
 
-AHEAD = 300  # rounds in which the weights are looked at before training; on graphs that mix they settle in fewer
+AHEAD = 300  # rounds of weights to check before training; on graphs that mix, they settle sooner
 
 
 class PushSum(LocalUpdates):
-    """Push-sum, the stack holding the ratios z; with doubly stochastic rounds all weights stay 1, and it is D-SGD."""
+    """Push-sum, with the ratios z in the stacks. With doubly stochastic rounds, it reduces to D-SGD."""
 
     name = "push-sum"
     weights: FloatArray | None = None  # w of all nodes, from the first round on; `own` has those of this rank
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
-        """Refuse schedules that do not keep sums, or leave a node without weight."""
+        """Reject schedules that do not preserve sums, or that leave a node with zero weight."""
         require_one_state(schedule, self.name)
         if schedule.mixing not in ("column-stochastic", "doubly-stochastic"):
             raise InputError(
-                f"{self.name} needs rounds whose columns sum to one (column-stochastic or doubly stochastic), "
+                f"{self.name} needs rounds whose columns sum to one (column-stochastic or doubly stochastic), but "
                 f"{schedule.name} is {schedule.mixing}"
             )
         w = lowest = np.ones(schedule.nodes)
@@ -59,7 +59,7 @@ class PushSum(LocalUpdates):
         if lowest[node] < 0.1:
             self._notes = [
                 f"the weight of node {node} falls to {lowest[node]:.2g}, which makes its steps up to "
-                f"{1 / lowest[node]:.0f} times as long; should it diverge, lower --lr or take doubly stochastic weights"
+                f"{1 / lowest[node]:.0f} times as long; if it diverges, lower --lr or use doubly stochastic weights"
             ]
 
     def prepare(self, nodes: Nodes, step: int) -> None:
@@ -87,7 +87,7 @@ class PushSum(LocalUpdates):
         if not self.uneven:
             nodes.mix(round_number)
             return
-        if self.weights is None:  # a run that goes on has loaded those of its own nodes only
+        if self.weights is None:  # a resumed run has only loaded the weights of its own nodes
             self.weights = np.concatenate(nodes.world.gather(self.own.flatten().tolist()))
         period = nodes.schedule.period
         plan, self.weights = self.plan(round_number % period if period else round_number, self.weights.tobytes())
@@ -96,7 +96,7 @@ class PushSum(LocalUpdates):
         self.own.copy_(torch.from_numpy(self.weights[local.start : local.stop]).unsqueeze(1))
 
     def averages(self, nodes: Nodes) -> Averages:
-        """Return the model whose value mixing keeps, sum_i w_i z_i / n."""
+        """Return the averaged model that mixing preserves, sum_i w_i z_i / n."""
         if not self.uneven:
             return super().averages(nodes)
         return {"": self.own.flatten() / nodes.schedule.nodes}

@@ -1,24 +1,23 @@
-"""RelaySGD: on a tree, nodes relay sums of models, so that every node has the exact mean of all, some of them delayed.
+"""RelaySGD: nodes relay sums of models along a tree, so each gets the exact mean of all models, with delays.
 
-x_i is the model of node i, u the update direction of its optimizer, N(i) its neighbours in a tree of n nodes. After its
-local steps, x_i(t + 1/2) = x_i(t) - eta u(x_i(t)) for one, node i sends to each neighbour j the sum of the models on
-its own side of the edge, as far as it has heard of them, and takes the mean of what it then knows:
+x_i is the model of node i, u the update direction of its optimizer, and N(i) its neighbours in a tree of n nodes. One
+local step gives x_i(t + 1/2) = x_i(t) - eta u(x_i(t)). After its local steps, node i sends each neighbour j the sum of
+the latest models that it knows from its own side of their edge. Then it averages everything it knows:
 
     m_ij(t)    = x_i(t + 1/2) + sum_{k in N(i), k != j} m_ki(t - 1)
     x_i(t + 1) = (x_i(t + 1/2) + sum_{j in N(i)} m_ji(t)) / n
 
-Put together, x_i(t + 1) = 1/n sum_j x_j(t + 1/2 - delay), where the delay is the distance between i and j less one (0
-for neighbours, and for i itself). Before the first round the messages are those of a tree at rest: each node takes all
-others to stand where it stands itself. All start equal, so that this is true; where they do not (--perturb), a node
-that has not been heard of yet counts with the start of the last node on the way to it that has.
+Together, x_i(t + 1) = 1/n sum_j x_j(t + 1/2 - delay), where the delay is the distance between i and j minus one (0 for
+neighbours, and for i itself). Before the first round, each node assumes that all others have its own model. That is
+true if all start equal. With --perturb, a node whose model has not arrived yet is represented by the initial model of
+the furthest node on the path to it that has been heard from.
 
-The mean of the nodes alone is not kept, because part of the past is still under way in messages. What is kept, and
-moves by n times the sum of the changes of all nodes in a round, is n sum_i x_i plus the sum over all received messages
-m_ji of (number of nodes on i's side of the edge, less one) m_ji: those nodes have still to hear of it.
+The mean of the nodes alone is not preserved, because some past updates are still in the messages. The invariant is n
+sum_i x_i plus the sum, over all received messages m_ji, of (the number of nodes on i's side of the edge, minus one)
+m_ji; those nodes have yet to receive the message. In each round, it moves by n times the sum of all nodes' updates.
 
-Here a message carries m_ij divided by the number of nodes on i's side, a mean, and the equations are written in
-differences from x_i: nodes that agree stay as they are to the last bit, and rounding errors are as small as
-disagreements.
+In this implementation, a message is a mean: m_ij divided by the number of nodes on i's side. The equations use
+differences from x_i, so nodes that agree stay bit-identical, and rounding errors scale with the disagreement.
 
 T. Vogels, L. He, A. Koloskova, T. Lin, S. P. Karimireddy, S. U. Stich, M. Jaggi, RelaySum for decentralized deep
 learning on heterogeneous data, NeurIPS 2021.
@@ -45,7 +44,7 @@ from topokit_trainer.transport.exchange import with_received
 
 
 def rooted_tree(matrix: MixingMatrix, name: str) -> tuple[IntArray, IntArray]:
-    """Read the tree off a named matrix: the parent of each node, with the root 0, and the size of its subtree."""
+    """Return the tree of a matrix, rooted at node 0: the parent of each node, and the size of its subtree."""
     n, adjacency = matrix.nodes, abs(matrix.to_csr()).sign()
     if not is_symmetric(adjacency) or not is_symmetric(matrix, tolerance=1e-9):
         raise InputError(f"RelaySGD needs symmetric weights, because messages go both ways; those of {name} are not")
@@ -68,12 +67,12 @@ class Relay(LocalUpdates):
     name = "RelaySGD"
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
-        """Refuse schedules that are not one symmetric matrix on a tree."""
+        """Require one symmetric matrix whose graph is a tree."""
         require_one_matrix(schedule, self.name)
         rooted_tree(schedule.round(0), schedule.name)
 
     def prepare(self, nodes: Nodes, step: int) -> None:
-        """Keep what was last received along each edge, at first the node's own start."""
+        """Create the last received message of each edge, initialized with the node's own model."""
         schedule, device, ends = nodes.schedule, nodes.world.device, LinkEnds(nodes.schedule, nodes.world)
         parent, size = rooted_tree(schedule.round(0), schedule.name)
         # The number of nodes on the neighbour's side of each edge.

@@ -1,4 +1,4 @@
-"""TELEPORTATION: k models (tokens) travel among n nodes, train on their holders' data, and mix among themselves.
+"""TELEPORTATION: k models (tokens) move among n nodes, train on their holders' data, and mix with each other.
 
 With a_t(j) the node that holds token j in round t, drawn without replacement by (seed, t), W the matrix of the small
 topology among the tokens, and u(x) the update of the optimizer on the holder's data:
@@ -7,15 +7,15 @@ topology among the tokens, and u(x) the update of the optimizer on the holder's 
 - x_j  <-  sum_l W_jl x_l
 - node a_{t+1}(j) takes over token j
 
-The last two are one phase of messages: what a token is after mixing is needed at its next holder only, so node a_t(l)
-sends its model straight to the next holders of all tokens that take part of it.
+The last two steps share one exchange. A mixed token is only needed at its next holder, so node a_t(l) sends its model
+directly to the next holders of all tokens that mix it in.
 
-The state of the optimizer (momentum, Adam's averages) travels with the token, unmixed, or starts anew at every holder.
-A node goes through its own data in the order in which it is visited, and nodes that hold no token do nothing: a rank
-without tokens sleeps in the run's store until a model is on its way to it.
+The optimizer state (momentum, Adam's moments) either moves with the token, unmixed, or is reset at every holder. A node
+uses its next batch each time it is visited. Nodes without a token do nothing: a rank without tokens waits on the run's
+store until a model is sent to it.
 
-Y. Takezawa, S. U. Stich, Scalable decentralized learning with teleportation, ICLR 2025. (How nodes agree on the
-sample, and what becomes of momentum, is left open there.)
+Y. Takezawa, S. U. Stich, Scalable decentralized learning with teleportation, ICLR 2025. (The paper leaves open how
+nodes agree on the sample, and what happens to momentum.)
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from topokit_trainer.transport.exchange import with_received
 
 
 class Relocation:
-    """What one rank does in a round, given each token's rank before and after; its tokens are in ascending order."""
+    """One rank's plan for a round, given each token's rank before and after it. Tokens are in ascending order."""
 
     def __init__(self, matrix: MixingMatrix, before: IntArray, after: IntArray, rank: int) -> None:
         target, source, weight = off_diagonal(matrix)
@@ -65,26 +65,26 @@ class Relocation:
 
 
 class Teleportation(LocalUpdates):
-    """TELEPORTATION on a teleport schedule; several teams train side by side on disjoint nodes."""
+    """TELEPORTATION on a teleport schedule. Several teams of tokens can train side by side on disjoint nodes."""
 
     name = "TELEPORTATION"
     idles = True
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
-        """Accept optimizers whose state is a row for each token."""
+        """Require an elementwise optimizer, whose state has one row per token."""
         if not isinstance(optimizer, StackedOptimizer):
             raise InputError(
-                f"{self.name} hands the optimizer's state over with the model, element by element, which cannot be "
+                f"{self.name} sends the optimizer's state along with the model, element by element, which cannot be "
                 f"done with {optimizer.kind}; use SGD, Adam or another elementwise optimizer"
             )
         if self.config.handover == "reset" and self.local_steps == 1:
             self._notes = [
-                "with --handover reset the optimizer starts anew in every round, and a round is one step: momentum has "
-                "no effect; take --local-steps above 1, or --handover travel"
+                "with --handover reset and one step per round, the optimizer is reset after every step, so momentum "
+                "has no effect; use --local-steps above 1, or --handover travel"
             ]
 
     def capacity(self, schedule: Schedule, local: range) -> int:
-        """As many rows as nodes of this rank can be active at once; refuse what is no teleport schedule."""
+        """Return how many of this rank's nodes can be active at once. Reject other kinds of schedule."""
         if not isinstance(schedule.rule, Teleport):
             raise InputError(
                 f"{self.name} runs teleport schedules; {schedule.name} is a {schedule.kind} schedule (design one with "
@@ -94,11 +94,11 @@ class Teleportation(LocalUpdates):
         return min(self.kind.active, len(local))
 
     def activity(self, schedule: Schedule) -> float:
-        """Share of the nodes that are active."""
+        """Return the fraction of nodes that are active."""
         return self.kind.active / schedule.nodes
 
     def place(self, nodes: Nodes, step: int) -> None:
-        """Find out who holds which token, by drawing all rounds so far again."""
+        """Determine which node holds each token, by redrawing all earlier rounds."""
         rounds = step // self.local_steps
         self.visits = np.zeros(self.kind.nodes, dtype=np.int64)  # gradients of each node before this round
         for t in range(rounds):
@@ -108,7 +108,7 @@ class Teleportation(LocalUpdates):
         self._settle(nodes, np.flatnonzero(self._ranks(nodes, self.holders) == nodes.world.rank))
 
     def prepare(self, nodes: Nodes, step: int) -> None:
-        """Cache the matrices among all tokens over their period."""
+        """Cache the tokens' mixing matrices for one period."""
         self._period = lcm(*(len(team.rounds) for team in self.kind.teams))
         self._matrix = cache(self._token_matrix)
         self._plans = RoundPlans(self._matrix, self._period, nodes.world)
@@ -121,7 +121,7 @@ class Teleportation(LocalUpdates):
         if nodes.stacks.rows:
             nodes.descend(step)
         else:
-            nodes.optimizer.step()  # of no rows: learning rates and counters go on
+            nodes.optimizer.step()  # no rows, but the scheduler and counters must advance
 
     def averages(self, nodes: Nodes) -> Averages:
         """Return the mean over the tokens of each team."""
@@ -174,7 +174,7 @@ class Teleportation(LocalUpdates):
     @torch.no_grad()
     def _relocate(self, nodes: Nodes, plan: Relocation, holding: IntArray, carried: list[Tensor], t: int) -> None:
         world, optimizer = nodes.world, cast(StackedOptimizer, nodes.optimizer)
-        # A rank without tokens learns from the senders that something comes: until then it waits for nothing.
+        # The senders notify a rank without tokens, which waits without a time-out until then.
         for peer in plan.mixed.sends:
             if peer not in holding:
                 world.notify(f"round {t}, {world.rank} to {peer}")

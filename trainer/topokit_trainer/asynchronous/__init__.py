@@ -1,1 +1,1 @@
-"""Training without rounds: every node at its own pace, pairs averaging when both are free."""
+"""Asynchronous training: each node runs at its own speed, and pairs average when both are free."""

@@ -1,13 +1,13 @@
-"""The averagings of one node: with one neighbour at a time, whoever of them is free.
+"""The pairwise averaging of one node, with one free neighbour at a time.
 
-Neighbours find one another without a coordinator. A node asks one neighbour, chosen at random by the rates of its
-edges, and has an answer at once, which is no if that neighbour is itself asking or averaging, or has had its share. So
-nobody waits for a node that itself waits, and there is no deadlock, whatever the graph. When all neighbours have
-refused, a node pauses for a random time that doubles from pass to pass; it may be asked meanwhile.
+Neighbours pair up without a coordinator. A node asks one neighbour, drawn in proportion to the rates of its edges. The
+neighbour answers at once, and declines if it is itself asking or averaging, or has used up its share. So no node waits
+for a node that is waiting, and no graph can deadlock. If all neighbours decline, the node pauses for a random time that
+doubles with each pass. It can still be asked during the pause.
 
-The ratio of averagings to gradients comes from credits: the gradient loop gives some for each gradient, an averaging
-takes one of each partner's. Who has credit asks; who has none may still lend one averaging to a neighbour that asks. In
-AD-PSGD only who asks pays, and whoever is free says yes. Credits that a slow network cannot use expire.
+Credits control the ratio of averagings to gradients: each gradient earns some, and each averaging costs both partners
+one. A node with credit asks its neighbours. A node without credit may still accept one request in advance. In AD-PSGD,
+only the asking node pays, and any free node accepts. Credits that a slow network cannot use expire.
 """
 
 from __future__ import annotations
@@ -27,19 +27,19 @@ from topokit_trainer.ranks.liveness import Peers
 
 ANSWER = 1.0  # seconds that a neighbour has to answer
 SILENCE = 4.0  # seconds without a byte after which an exchange is given up
-FIRST_BACKOFF, LONGEST_BACKOFF = 0.001, 0.05  # seconds, after a pass over all neighbours in vain
+FIRST_BACKOFF, LONGEST_BACKOFF = 0.001, 0.05  # seconds to pause after all neighbours have declined
 AVOIDED = 1.0  # seconds in which a neighbour whose connection has broken is not asked
 
 
 class Gossip:
-    """Averages a node's state with those of its neighbours, in threads of its own."""
+    """Averages a node's state with its neighbours' states, in background threads."""
 
     def __init__(
         self, peers: Peers, state: NodeState, rates: dict[int, float], draw: np.random.Generator, late: bool = False
     ) -> None:
         self.peers, self.state, self.draw = peers, state, draw
         self.rates = rates  # of the edge to each neighbour: averagings in the time of one gradient
-        self.late = late  # whether only who asks pays for an averaging, as in AD-PSGD
+        self.late = late  # whether only the asking node pays, as in AD-PSGD
         self.averagings = 0
         self.error: Exception | None = None  # what has ended a thread
         self._stream = torch.cuda.Stream(state.device) if state.device.type == "cuda" else None
@@ -51,25 +51,25 @@ class Gossip:
         self._backoff, self._resume_at = FIRST_BACKOFF, 0.0
 
     def start(self) -> None:
-        """Begin to average, and to answer others."""
+        """Start the threads that ask and answer neighbours."""
         self._begin(self._accept)
         self._begin(self._ask_neighbours)
 
     def credit(self, averagings: float) -> None:
-        """Allow for averagings, after a gradient."""
+        """Add credit for averagings, after a gradient."""
         with self._turn:
             self._credit = min(self._credit + averagings, max(4.0, 2 * averagings))  # averagings that may pile up
             self._turn.notify_all()
 
     def stop(self) -> None:
-        """Average no more, after the exchange that is under way."""
+        """Stop averaging, and wait for the current exchange to finish."""
         with self._turn:
             self._stopping = True
             self._turn.notify_all()
             self._turn.wait_for(lambda: not self._engaged)
 
     def fetch_from(self, rank: int) -> None:
-        """Take over the state of another node; an OSError tells that it cannot be had."""
+        """Replace this node's state with another node's. Raise `OSError` if that node is unreachable."""
         with self._turn:
             self._turn.wait_for(lambda: not self._engaged)
             self._engaged = True
@@ -84,7 +84,7 @@ class Gossip:
             try:
                 with torch.cuda.stream(self._stream) if self._stream else nullcontext():
                     act(*arguments)
-            except Exception as error:  # the gradient loop looks here: a thread of its own cannot raise there
+            except Exception as error:  # the gradient loop re-raises it in the main thread
                 self.error = error
 
         Thread(target=run, name="topokit gossip", daemon=True).start()

@@ -1,7 +1,7 @@
-"""One node that learns at its own pace: local steps, what the state gets of them, and what is saved of both.
+"""One asynchronous node: its local steps, how they update the shared state, and what is saved.
 
-The stacks of the node are working copies. Local steps begin there at a snapshot of the state; the state, which
-averagings may have changed meanwhile, then moves by what they have come to.
+The node's stacks are working copies. Local steps start from a snapshot of the state. Their total change is then added
+to the state, which averagings may have changed in the meantime.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from topokit_trainer.record.evaluation import MEASURED
 
 
 class Learner:
-    """The node of this rank. Without an outer step its state moves by every local step as it is."""
+    """The node of this rank. Without outer steps, each local step is added to its state unchanged."""
 
     def __init__(self, assembly: Assembly, algorithm: AsyncGossip) -> None:
         self.nodes, self.evaluator = assembly.nodes, assembly.evaluator
@@ -41,13 +41,13 @@ class Learner:
         return [stack[0] for stack in self.nodes.parameters]
 
     def gradient(self) -> None:
-        """Take one local step, and move the state if that is due."""
+        """Take one local step, and update the state after the last step of an interval."""
         if not self._began:
             self._began = self.state.snapshot()
             self._show(self._began)
         self.nodes.compute_gradients(self.count)
         self.nodes.apply_gradients()
-        seconds_when_done()  # work that a GPU has still to do would hold up averagings once the state is changed
+        seconds_when_done()  # otherwise queued GPU work would delay averagings on the updated state
         self.count += 1
         self._taken += 1
         if self._taken == self.local_steps:
@@ -70,21 +70,21 @@ class Learner:
             values.add_(moved - began)
 
     def advance(self, steps: int) -> None:
-        """Bring the learning rate to where an average node has taken so many steps."""
+        """Advance the learning-rate schedulers to the point where the average node has taken `steps` steps."""
         while self._scheduled < steps:
             for scheduler in self._schedulers:
                 scheduler.step()
             self._scheduled += 1
 
     def forget(self) -> None:
-        """Start anew at the state, with the learning rate as it is: the past belongs to other parameters."""
+        """Reset the optimizer and the local steps after the state was replaced. Keep the learning rate."""
         self.nodes.optimizer.forget()
         self._began, self._taken = [], 0
         for momentum in self.momentum:
             momentum.zero_()
 
     def snapshot(self) -> Snapshot:
-        """Return what is to be saved of the node, and its figures on the test set; training losses start anew."""
+        """Return the node's state to save, with its test metrics, and reset the running training loss."""
         nodes, fast = self.nodes, [values.clone() for values in self._fast]
         x, tilde = self.state.pair()
         self._show(x)
@@ -113,7 +113,10 @@ class Learner:
         """Resume from a snapshot of this node."""
         load_node_states(self.nodes, [snapshot | {"parameters": snapshot["x"]}])
         if len(self._schedulers) != len(snapshot["schedulers"]):
-            raise InputError("the run was started with another scheduler; give that one, another --out, or --overwrite")
+            raise InputError(
+                "the run was started with a different scheduler; pass the original one, a different --out, or "
+                "--overwrite"
+            )
         for scheduler, state in zip(self._schedulers, snapshot["schedulers"], strict=True):
             scheduler.load_state_dict(state)
         self._scheduled, self.count = snapshot["scheduled"], snapshot["count"]

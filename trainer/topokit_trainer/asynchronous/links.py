@@ -1,4 +1,4 @@
-"""Tensors between two ranks, over a TCP connection that is made for one exchange and closed after it."""
+"""Send tensors between two ranks, over a TCP connection that lasts for one exchange."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ LONGEST = 4096  # bytes of a line of JSON
 
 
 class Link:
-    """One end of a connection; an OSError tells that it is broken, or that the other end was silent for too long."""
+    """One end of a connection. Its methods raise `OSError` if the connection breaks or times out."""
 
     def __init__(self, connection: socket.socket) -> None:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.connection, self._reader = connection, connection.makefile("rb")
 
     def close(self) -> None:
-        """Close it; the other end notices at once."""
+        """Close the connection, which the other end notices immediately."""
         with suppress(OSError):  # the other end was faster
             self.connection.shutdown(socket.SHUT_RDWR)
         self._reader.close()
@@ -39,7 +39,7 @@ class Link:
         """Receive a short message."""
         with suppress(ValueError, TypeError):
             return dict(json.loads(self._reader.readline(LONGEST)))
-        raise ConnectionError("the other end is closed, or no rank of this run")
+        raise ConnectionError("the other end has closed the connection, or is not a rank of this run")
 
     def send(self, tensors: Sequence[Tensor]) -> None:
         """Send tensors."""
@@ -47,7 +47,7 @@ class Link:
             self._write(as_bytes(values.detach().cpu().contiguous()).numpy())
 
     def receive(self, like: Sequence[Tensor]) -> list[Tensor]:
-        """Receive tensors; ``like`` has their shapes, types and devices."""
+        """Receive tensors with the shapes, dtypes and devices of ``like``."""
         received = [torch.empty(values.shape, dtype=values.dtype) for values in like]
         for values in received:
             if self._reader.readinto(as_bytes(values).numpy().data) < values.nbytes:
@@ -55,10 +55,10 @@ class Link:
         return [values.to(other.device) for values, other in zip(received, like, strict=True)]
 
     def exchange(self, tensors: Sequence[Tensor]) -> list[Tensor]:
-        """Send tensors and receive the other end's, which have the same form, both ways at once.
+        """Send tensors and simultaneously receive the other end's, which have the same shapes.
 
-        Each end then acknowledges. So both get the tensors or neither does, unless the connection breaks while an
-        acknowledgement is under way.
+        Each end then sends an acknowledgement. So either both ends succeed or both fail, unless the connection breaks
+        while an acknowledgement is in flight.
         """
         with ThreadPoolExecutor(1) as pool:
             sending = pool.submit(self.send, tensors)

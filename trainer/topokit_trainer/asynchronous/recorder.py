@@ -1,7 +1,7 @@
-"""What an asynchronous run leaves besides its snapshots: evaluations, the log of who was lost, and a summary.
+"""The outputs of an asynchronous run other than snapshots: evaluations, a log of lost ranks, and a summary.
 
-One rank evaluates. Which rank that is may change at any time: all that is known is in the folder of the run. Each rank
-logs what it sees of others in ``ranks/rank-00003.jsonl``.
+One rank evaluates at a time. Another can take over at any moment, because all state is in the run's folder. Each rank
+logs what it observes of the others, in a file such as ``ranks/rank-00003.jsonl``.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ SENTENCES = {
     "back": "came back",
     "rejoined": "was restarted and has rejoined",
     "left": "left after {gradients} gradients",
-    "fetched": "goes on with the parameters of rank {of}",
-    "kept": "found nobody to give it newer parameters, and goes on with its own",
+    "fetched": "continues with the parameters of rank {of}",
+    "kept": "could not fetch newer parameters from any rank, and continues with its own",
 }
 
 
 class Recorder:
-    """Evaluates the snapshots in a folder; ``epoch`` is the number of batches in an epoch of a node."""
+    """Evaluates the snapshots in a folder. ``epoch`` is the number of batches per epoch of a node."""
 
     def __init__(self, schedule: Schedule, config: TrainConfig, out: Path, evaluator: Evaluator, epoch: int) -> None:
         self.schedule, self.config, self.out, self.evaluator, self.epoch = schedule, config, out, evaluator, epoch
@@ -45,7 +45,7 @@ class Recorder:
         self._averaged = -1  # the step whose mean is in the averaged model
 
     def open(self, store: Store, rank: int, engine: str, given: Mapping[str, str]) -> bool:
-        """Let rank 0 prepare the folder, once in a run however often ranks restart; say whether a run is resumed."""
+        """Let rank 0 prepare the folder, only once even if ranks restart. Return whether the run is resumed."""
         try:
             if rank == 0 and not store.check(["folder"]):
                 store.set("folder", json.dumps(self._prepare(engine, given)))
@@ -56,8 +56,8 @@ class Recorder:
             raise InputError(found["refused"])
         if found["schedule"] != self.schedule.content_hash:
             raise InputError(
-                f"rank {rank} has schedule {self.schedule.content_hash}, rank 0 has {found['schedule']}; give all "
-                "ranks the same files, on a folder they share"
+                f"rank {rank} has schedule {self.schedule.content_hash}, rank 0 has {found['schedule']}; pass the "
+                "same files to all ranks, and use a shared folder"
             )
         if not (self.out / "config.json").exists():
             raise InputError(f"rank {rank} does not see what rank 0 wrote in --out {self.out}: share the folder")
@@ -74,11 +74,11 @@ class Recorder:
 
     @property
     def finished(self) -> bool:
-        """Whether the run has been summed up."""
+        """Whether the run's summary has been written."""
         return (self.out / "summary.json").exists()
 
     def rows(self) -> list[Metrics]:
-        """Return the evaluations so far, also those that another rank has made."""
+        """Return the evaluations so far, including those by other ranks."""
         return read_metrics(self.out) if (self.out / "metrics.jsonl").exists() else []
 
     def last(self) -> int:
@@ -87,7 +87,7 @@ class Recorder:
         return rows[-1]["step"] if rows else -1
 
     def evaluate(self, step: int, ranks: Sequence[int]) -> Metrics | None:
-        """Append the evaluation of a step, of the living ranks; None if another rank has, or none has a snapshot."""
+        """Evaluate the living ranks at a step. Return None if another rank already has, or there is no snapshot."""
         row = self._row(step, ranks)
         if row is None or self.last() >= step:  # this process may have been stopped for any time meanwhile
             return None
@@ -131,9 +131,9 @@ class Recorder:
 
     @torch.no_grad()
     def _average(self, step: int, ranks: Sequence[int]) -> tuple[float, list[Snapshot]]:
-        """Put the mean of the nodes into the averaged model; return their distance, and the figures of the snapshots.
+        """Load the nodes' mean into the averaged model. Return the consensus distance and the snapshots' metrics.
 
-        Mean and squares follow Welford's recurrence, as there is room for a single model.
+        Welford's recurrence computes the mean and the squares with only one snapshot in memory at a time.
         """
         means: list[Tensor] = []
         squares = 0.0
@@ -155,7 +155,7 @@ class Recorder:
         return math.sqrt(squares / len(found)), found
 
     def finish(self, ranks: Sequence[int], engine: str, gradients: Sequence[int]) -> None:
-        """Write the averaged model of some ranks' nodes and, as the last, the summary of all ranks."""
+        """Write the averaged model of the given ranks, and then the summary of all ranks."""
         step, size = self.config.steps, self.schedule.nodes
         if self._averaged != step:
             self._average(step, ranks)
@@ -171,12 +171,12 @@ class Recorder:
         write_json(self.out / "summary.json", self.rows()[-1] | summary)
 
     def load_average(self) -> None:
-        """Take the averaged model that the run left."""
+        """Load the averaged model that the run has saved."""
         state = torch.load(self.out / "averaged-model.pt", map_location=self.evaluator.world.device, weights_only=True)
         self.evaluator.average.load_state_dict(state)
 
     def log(self, by: int, kind: str, rank: int, **details: int) -> str:
-        """Log what one rank has seen of another, and return it in words."""
+        """Log an event that one rank observed about another, and return it as a sentence."""
         (self.out / "ranks").mkdir(exist_ok=True)
         entry = {"time": round(time.time(), 3), "kind": kind, "rank": rank, "by": by, **details}
         append_line(self.out / "ranks" / f"rank-{by:05d}.jsonl", entry)
@@ -184,7 +184,7 @@ class Recorder:
 
 
 def merged_log(out: Path, window: float) -> list[dict[str, Any]]:
-    """Put together what all ranks logged; what several saw of one rank within ``window`` seconds is one entry."""
+    """Merge the logs of all ranks. Reports of the same event within ``window`` seconds become one entry."""
     entries = [entry for path in (out / "ranks").glob("rank-*.jsonl") for entry in read_lines(path)]
     merged: list[dict[str, Any]] = []
     for entry in sorted(entries, key=lambda entry: entry["time"]):

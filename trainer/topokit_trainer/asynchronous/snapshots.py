@@ -1,8 +1,8 @@
-"""Snapshots: what every rank leaves of its node at some steps, to be evaluated and to resume from.
+"""Snapshots of each rank's node at regular steps, for evaluation and for resuming.
 
-A step is counted by what an average node has taken. ``marks/00000050/rank-00003.pt`` is rank 3's snapshot at step 50,
-and ``marks/stopped/rank-00003.pt`` one that it wrote because it was asked to stop. No rank waits for another, and one
-that is slow may leave a step out.
+Steps count the gradients of the average node. ``marks/00000050/rank-00003.pt`` is rank 3's snapshot at step 50, and
+``marks/stopped/rank-00003.pt`` is the one it wrote when it was asked to stop. Ranks do not wait for each other, so a
+slow rank may skip a snapshot.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ Snapshot = dict[str, Any]
 
 
 class Snapshots:
-    """The snapshots of a run, in ``out/marks``; ``planned`` are the steps that a resumed run was to have."""
+    """The snapshots of a run, in ``out/marks``. ``planned`` is the original number of steps of a resumed run."""
 
     def __init__(self, out: Path) -> None:
         self.out, self.folder, self.planned = out, out / "marks", 0
 
     def begin(self, trajectory: dict[str, Any], overwrite: bool) -> bool:
-        """Prepare the folder for a run with these settings, on one rank; say whether a run in it is resumed."""
+        """Prepare the folder for a run with these settings, on one rank. Return whether the run is resumed."""
         make_folder(self.out)
         refuse_search(self.out)
         header, resumed = self.folder / "run.json", False
@@ -59,7 +59,7 @@ class Snapshots:
         return sorted(int(path.name) for path in self.folder.glob("*") if re.fullmatch(r"\d{8,}", path.name))
 
     def write(self, rank: int, step: int | None, snapshot: Snapshot) -> None:
-        """Leave a rank's snapshot at a step; without one, that of a rank that stops between two such steps."""
+        """Write a rank's snapshot at a step. The step is None for a rank that stops between two snapshots."""
         path = self._file(rank, step)
         for last in (False, True):
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -74,12 +74,12 @@ class Snapshots:
             self._file(rank, None).unlink(missing_ok=True)  # what is there is the newest
 
     def newest(self, rank: int) -> Snapshot | None:
-        """Return a rank's newest snapshot, None where there is none."""
+        """Return a rank's newest snapshot, or None if there is none."""
         path = self._file(rank, None) if self._file(rank, None).exists() else self._newest_file(rank)
         return None if path is None else read_state(path, "remove that file to resume from an older one")
 
     def at(self, rank: int, step: int) -> Snapshot | None:
-        """Return a rank's snapshot at a step, or else its newest one; None where none can be read."""
+        """Return a rank's snapshot at a step, falling back to its newest. Return None if neither can be read."""
         for path in (self._file(rank, step), self._newest_file(rank)):
             with suppress(InputError):  # another rank may just be removing it
                 if path is not None:
@@ -87,7 +87,7 @@ class Snapshots:
         return None
 
     def prune(self, keep: int, evaluated: int) -> None:
-        """Remove what is older than the newest snapshots that were evaluated, but not the newest of any rank."""
+        """Remove all but the newest `keep` evaluated steps. Each rank's newest snapshot is always kept."""
         old = [step for step in self.steps() if step <= evaluated][:-keep]
         for step in old:
             folder = self.folder / f"{step:08d}"

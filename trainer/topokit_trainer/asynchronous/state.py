@@ -1,4 +1,4 @@
-"""One node's parameters, which its gradient loop and its averagings change at the same time."""
+"""One node's parameters, which its gradient loop and its averaging threads change concurrently."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class NodeState:
 
     @contextmanager
     def _now(self) -> Iterator[Pair]:
-        """Hold the pair, mixed up to now; a GPU works off what different threads give it in that order."""
+        """Lock the pair and mix it up to the current time. An event keeps the threads' GPU work in that order."""
         with self._lock:
             if self._last is not None:
                 torch.cuda.current_stream(self.device).wait_event(self._last)
@@ -49,7 +49,7 @@ class NodeState:
 
     @contextmanager
     def paused(self) -> Iterator[None]:
-        """Let no time pass for the equations: what is done meanwhile is no part of training."""
+        """Stop the clock of the dynamics, for work that is not part of training."""
         with self._now():
             self._paused = True
         try:
@@ -59,30 +59,30 @@ class NodeState:
                 self._paused = False
 
     def snapshot(self) -> list[Tensor]:
-        """Return a copy of x as it is now, mixed: what a partner is shown, and what a gradient is taken at."""
+        """Return a copy of the current x, for sending to a partner or for computing a gradient."""
         with self._now() as pair:
             return [values.clone() for values in pair.x]
 
     def pair(self) -> tuple[list[Tensor], list[Tensor]]:
-        """Return copies of x and x~ as they are now (x~ is empty without acceleration)."""
+        """Return copies of the current x and x~. Without acceleration, x~ is empty."""
         with self._now() as pair:
             tilde = [x.add(lead, alpha=float(pair.scale[0])) for x, lead in zip(pair.x, pair.lead, strict=False)]
             return [values.clone() for values in pair.x], tilde
 
     def average(self, shown: Sequence[Tensor], seen: Sequence[Tensor]) -> None:
-        """Do one's part of an averaging: move by what was shown to the partner, less what was seen of it."""
+        """Apply this node's half of an averaging, given the values that it sent (`shown`) and received (`seen`)."""
         with self._now() as pair:
             pair.average([mine - theirs for mine, theirs in zip(shown, seen, strict=True)])
 
     @torch.no_grad()
     def step(self, apply: Callable[[list[Tensor]], None]) -> None:
-        """Take a gradient step: ``apply`` changes x in place, and x~ moves by as much."""
+        """Take a gradient step: ``apply`` changes x in place, and x~ moves by the same amount."""
         with self._now() as pair:
             apply(list(pair.x))
 
     @torch.no_grad()
     def adopt(self, x: Sequence[Tensor], tilde: Sequence[Tensor]) -> None:
-        """Take over another node's pair; without a second copy given, x~ starts at x."""
+        """Replace the pair with another node's. If `tilde` is empty, x~ starts at x."""
         with self._now() as pair:
             for mine, values in zip(pair.x, x, strict=True):
                 mine.copy_(values)
@@ -91,6 +91,6 @@ class NodeState:
                 lead.copy_(values - start)
 
     def took(self, seconds: float) -> None:
-        """Note how long a gradient took, from its start to the start of the next."""
+        """Record the time from the start of one gradient to the start of the next."""
         with self._now():
             self.unit = seconds if self.unit == 0 else SMOOTHING * self.unit + (1 - SMOOTHING) * seconds

@@ -1,11 +1,11 @@
-"""Asynchronous training on a real clock: one node a rank, each at its own pace, and no rank needed by the others.
+"""Asynchronous training on a real clock, with one node per rank. The run survives the loss of any rank.
 
-The main thread is the gradient loop; it waits for nobody. Other threads average (`Gossip`), and exchange heartbeats
-(`Peers`). The run ends when all ranks together have taken as many gradients as asked for: the fast take more, and those
-of a lost rank are taken by the others.
+The main thread runs the gradient loop, and never waits for another rank. Other threads average (`Gossip`) and exchange
+heartbeats (`Peers`). The run ends when all ranks together have computed the requested number of gradients. Fast ranks
+compute more of them, and the survivors make up for a lost rank.
 
-At some steps every rank leaves a snapshot (`Snapshots`). The lowest living rank evaluates them and writes what the run
-leaves (`Recorder`); should it be lost, the next one goes on with that.
+Every rank writes snapshots at regular steps (`Snapshots`). The lowest living rank evaluates them and writes the run's
+outputs (`Recorder`). If that rank is lost, the next one takes over.
 """
 
 from __future__ import annotations
@@ -36,33 +36,35 @@ from topokit_trainer.ranks.world import World
 from topokit_trainer.record.checkpoint import notes_on_more_steps
 from topokit_trainer.record.telemetry import Reporter, RunResult, describe, interruption, observers
 
-POLL = 0.2  # seconds between two looks at what others have done, when there is nothing else to do
-SNAPSHOT_TIMEOUT = 10.0  # seconds that a step waits for the snapshot of a slow rank; then an older one has to do
+POLL = 0.2  # seconds between checks on the other ranks while idle
+SNAPSHOT_TIMEOUT = 10.0  # seconds to wait for a slow rank's snapshot, before an older one is used
 
 
 def on_real_clock(schedule: Schedule, config: TrainConfig, ranks: int) -> bool:
-    """Say whether a run is one of real time: one node a rank, without rounds."""
+    """Return whether a run is asynchronous on a real clock, with one node per rank."""
     name = algorithm_for(schedule) if config.algorithm == "auto" else config.algorithm
     return name in ASYNCHRONOUS and (config.clock == "real" or (config.clock == "auto" and ranks > 1))
 
 
 def check_real_clock(schedule: Schedule, config: TrainConfig, ranks: int) -> Path:
-    """Refuse what cannot be run in real time; return the folder of the run."""
+    """Raise `InputError` if the run cannot use a real clock. Return the run's folder."""
     if ranks != schedule.nodes:
         are = "is 1 process" if ranks == 1 else f"are {ranks} processes"
         raise InputError(
-            f"a real clock takes one process for each node: the schedule has {schedule.nodes} nodes, and there {are}; "
-            f"start it with --processes {schedule.nodes}, or take --clock simulated"
+            f"a real clock needs one process per node: the schedule has {schedule.nodes} nodes, but there {are}; "
+            f"start it with --processes {schedule.nodes}, or use --clock simulated"
         )
     if config.backend == "nccl":
-        raise InputError("a real clock needs --backend gloo: its ranks average in pairs, each of which may break off")
+        raise InputError(
+            "a real clock needs --backend gloo, because pairwise exchanges must be able to fail individually"
+        )
     if config.out is None:
         raise InputError("a real clock needs --out, a folder that all ranks share")
     return config.out
 
 
 class Worker:
-    """One rank of the run, in a world without a process group: ``open_world(config, grouped=False)``."""
+    """One rank of the run. It needs a world without a process group: ``open_world(config, grouped=False)``."""
 
     def __init__(
         self, schedule: Schedule, config: TrainConfig, world: World, given: Overrides, report: Reporter | None
@@ -97,13 +99,13 @@ class Worker:
         self._looked = 0.0  # when it last looked for a summary
 
     def run(self, finish: Callable[[Path], None] | None = None) -> RunResult:
-        """Join the others and train; the rank that writes the summary then calls ``finish`` with the folder."""
+        """Join the other ranks and train. The rank that writes the summary then calls ``finish`` with the folder."""
         config, store = self.config, self.world.store
         assert store is not None
         resumed = self.recorder.open(store, self.rank, self.learner.nodes.engine.name, self.given)
         if self.recorder.finished:
             if self.rank == 0:
-                self.report(f"the run is finished already, with {config.steps} steps")
+                self.report(f"the run is already finished, with {config.steps} steps")
             return self._result()
         saved = self.snapshots.newest(self.rank)
         if saved is not None:
@@ -171,7 +173,7 @@ class Worker:
     def _over(self) -> bool:
         self.counts = [max(n, self.peers.status_of(rank).get("count", 0)) for rank, n in enumerate(self.counts)]
         self._known = sum(self.counts)
-        if self._reached("trained"):  # who has come to the goal has heard of gradients that this rank has not
+        if self._reached("trained"):  # that rank knows of gradients that this rank has not heard of
             self._known = max(self._known, self.goal)
         return self._known >= self.goal or self._finished_elsewhere()
 
@@ -228,8 +230,8 @@ class Worker:
         found = self.recorder.rows()[-1]["averagings_per_gradient"]
         if found is not None and found < 0.8 * self.rate:
             self.report(
-                f"note: {found:.2g} averagings for each gradient, against a target of {self.rate:.2g}: gradients "
-                "were faster than averagings can be; processes that share few cores, and small models, make it so"
+                f"note: {found:.2g} averagings per gradient, against a target of {self.rate:.2g}: averaging could not "
+                "keep up with the gradients, which happens with small models or when processes share few cores"
             )
 
     def _result(self) -> RunResult:
@@ -278,7 +280,7 @@ class Worker:
     def _is_ready(self, step: int) -> bool:
         """Say whether the living have left their snapshots of a step, or have had their time."""
         living, size, waited = self._living(), self.world.size, time.monotonic() - self._since
-        # Who hears of fewer than half of the ranks may have been cut off from others who go on, and evaluate.
+        # A rank that hears fewer than half of the ranks may be cut off from a majority that is still evaluating.
         if 2 * len(living) < size or (2 * len(living) == size and living[0] > 0):
             return waited > 2 * self.config.lost_after
         return waited > SNAPSHOT_TIMEOUT or all(self.peers.status_of(rank).get("step", -1) >= step for rank in living)

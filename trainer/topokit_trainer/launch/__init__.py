@@ -1,1 +1,1 @@
-"""Starting ranks, and outliving them."""
+"""Start ranks, and supervise them when they fail."""

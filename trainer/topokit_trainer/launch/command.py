@@ -1,4 +1,4 @@
-"""One rank of a run: `python -m topokit_trainer`. PyTorch is loaded only when the options have been read."""
+"""The entry point of one rank: `python -m topokit_trainer`. It loads PyTorch only after parsing the options."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from topokit_trainer.record.telemetry import Metrics, Reporter, how_to_resume
 
 FAILED, REFUSED, INTERRUPTED = 1, 2, 130  # exit statuses; REFUSED tells the launcher that a restart is useless
 LAUNCHED = "TOPOKIT_LAUNCHED"  # in the environment of a rank whose launcher reports its errors
-SILENCE = 2.0  # seconds in which a launcher sees the end of a rank and ends the others
+SILENCE = 2.0  # seconds that a launcher needs to notice that a rank has exited, and to stop the others
 
 
 def run_schedule(source: str | Schedule, config: TrainConfig, report: Reporter | None) -> list[Metrics]:
-    """Train along a schedule or its file, as the rank that the environment names; return the evaluations."""
+    """Train with a schedule or schedule file, as the rank that the environment sets. Return the evaluations."""
     from topokit_trainer.assembly import Overrides
     from topokit_trainer.asynchronous.worker import Worker, on_real_clock
     from topokit_trainer.loop import Trainer
@@ -36,7 +36,7 @@ def run_schedule(source: str | Schedule, config: TrainConfig, report: Reporter |
         return source if isinstance(source, Schedule) else Schedule.load(source)
 
     early: Schedule | None = None
-    with suppress(TopokitError):  # which is said below, by all ranks as one
+    with suppress(TopokitError):  # all ranks raise this error together below
         early = load()
     with closing(ProgressLine(report, config.steps)) as line:
         if early is not None and on_real_clock(early, config, count_ranks()):
@@ -51,11 +51,11 @@ def run_schedule(source: str | Schedule, config: TrainConfig, report: Reporter |
             else:
                 trainer = Trainer(schedule, config, world, on_step=line.show, report=line.say)
                 metrics = trainer.run().metrics
-                world = trainer.world  # others may be lost, and another rank be the first
+                world = trainer.world  # if ranks were lost, another rank may now be rank 0
             if world.rank == 0 and config.out:
                 for summary in config.out.glob("*/summary.json" if config.search_active else "summary.json"):
                     plot_run(summary.parent, line.say)
-            if config.on_failure == "stop":  # otherwise a rank that is lost now is no one's loss
+            if config.on_failure == "stop":  # with reweight, a rank that is lost at this point does not matter
                 world.barrier()
         return metrics
 
@@ -64,12 +64,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run one rank; the options are those of `topokit train`."""
     parser = argparse.ArgumentParser(
         prog="python -m topokit_trainer",
-        description="Train along a mixing schedule; start it with torchrun for several ranks.",
+        description="Train with a mixing schedule. For several ranks, start this module with torchrun.",
         epilog="example: torchrun --standalone --nproc-per-node 4 -m topokit_trainer schedule.json --out run",
     )
-    parser.add_argument("schedule", help="schedule file, topology with --nodes, or a file of settings (.toml)")
-    parser.add_argument("--nodes", type=int, help="number of nodes, for the name of a topology")
-    parser.add_argument("--weights", help="weights, for the name of a graph")
+    parser.add_argument("schedule", help="schedule file, topology name (with --nodes), or settings file (.toml)")
+    parser.add_argument("--nodes", type=int, help="number of nodes; required with a topology name")
+    parser.add_argument("--weights", help="edge weights of a named graph")
     parser.add_argument("--quiet", action="store_true", help="report errors only")
     add_arguments(parser)
     parsed = parser.parse_args(arguments)
@@ -100,7 +100,7 @@ def _named(source: str, nodes: int | None, weights: str | None) -> str | Schedul
     if nodes is None and weights is None:
         return source
     if nodes is None or os.path.isfile(source):
-        raise InputError("--nodes and --weights are for the name of a topology, as in: ring --nodes 8")
+        raise InputError("--nodes and --weights only apply to a topology name, as in: ring --nodes 8")
     from topokit.names import Name
 
     return Name.read(source).schedule(nodes, weights=weights)
@@ -111,14 +111,14 @@ def _report(line: str) -> None:
 
 
 def _explain(error: Exception) -> int:
-    """Say why this rank fails, unless that is for another rank or the launcher to say; return the exit status."""
+    """Report why this rank failed, unless another rank or the launcher will. Return the exit status."""
     from topokit_trainer.ranks.error_file import record_reason
     from topokit_trainer.ranks.world import is_lost_contact, reason_of
 
     if not isinstance(error, TopokitError):
         if not is_lost_contact(error):
             raise error
-        error = TopokitError(f"a rank is lost, or others waited for it longer than --timeout ({reason_of(error)})")
+        error = TopokitError(f"a rank was lost, or did not respond within --timeout ({reason_of(error)})")
     rank, refused = int(os.environ.get("RANK", "0")), isinstance(error, InputError)
     if not refused and "RANK" in os.environ:
         time.sleep(SILENCE / 2 + 0.25 * min(rank, 20))  # if another rank has died, the launcher names it meanwhile
@@ -126,7 +126,7 @@ def _explain(error: Exception) -> int:
         record_reason(str(error))
         return REFUSED if refused else FAILED
     if refused and rank:
-        time.sleep(SILENCE)  # the launcher ends all ranks with the first that ends: let rank 0 speak
+        time.sleep(SILENCE)  # the launcher stops all ranks when one exits, so let rank 0 print the error first
     else:
         _report(f"error: {error}")
         record_reason(str(error))

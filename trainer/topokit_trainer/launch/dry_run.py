@@ -1,4 +1,4 @@
-"""Whether a run can start, found out without training and without writing anything."""
+"""Check whether a run can start, without training and without writing anything."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from topokit_trainer.record.telemetry import observers
 
 
 def check_run(schedule: Schedule, config: TrainConfig, processes: int, survive: bool, restarts: int | None) -> None:
-    """Raise the `InputError` with which a run would be refused; its nodes are put together once, on the CPU."""
+    """Raise the `InputError` that the run would raise at its start. This builds its nodes once, on the CPU."""
     if config.algorithm == "auto":
         config = replace(config, algorithm=algorithm_for(schedule))
     check_launch(schedule, config, processes, survive, restarts)

@@ -1,4 +1,4 @@
-"""Python programs forked from one process that has loaded PyTorch: many ranks start in the time that one would take."""
+"""Fork Python programs from one process that has loaded PyTorch, so that many ranks start as fast as one."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ LINUX = sys.platform == "linux"  # elsewhere there is no fork server, and each p
 
 
 def start_program(words: Sequence[str], environment: Mapping[str, str]) -> BaseProcess:
-    """Start ``python WORDS``, a file or ``-m MODULE`` with its arguments; it ends with this process."""
+    """Start ``python WORDS``: a file or ``-m MODULE``, with arguments. The program exits when this process does."""
     start_server()
     context = multiprocessing.get_context("forkserver") if LINUX else multiprocessing.get_context("spawn")
     process = context.Process(target=_run, args=(words, dict(environment), os.getpid()))
-    # A new process runs the main script again, for what it defines; this one has a program of its own.
+    # multiprocessing would run the main script again in the child, which has its own program instead.
     main, sys.modules["__main__"] = sys.modules["__main__"], ModuleType("__main__")
     try:
         process.start()
@@ -38,19 +38,19 @@ def start_program(words: Sequence[str], environment: Mapping[str, str]) -> BaseP
 
 
 def start_server(*modules: str) -> None:
-    """Start the fork server, without waiting while it loads PyTorch and more modules; it ends with this thread."""
+    """Start the fork server, which loads PyTorch and `modules` in the background. It exits with this thread."""
     if LINUX:
         multiprocessing.get_context("forkserver").set_forkserver_preload([*PRELOADED, *modules])
         forkserver.ensure_running()
 
 
 def die_with_parent() -> None:
-    """Have Linux kill this process, also while it is stopped, when the thread that started it ends."""
+    """Ask Linux to kill this process, even if it is stopped, when the thread that started it exits."""
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
 def end_with(parent: int) -> None:
-    """End this process when its parent is gone: orphans would go on writing where a restarted run writes."""
+    """Exit when the parent is gone. Otherwise an orphan would keep writing to the files of a restarted run."""
 
     def watch() -> None:
         while os.getppid() == parent:

@@ -1,4 +1,4 @@
-"""The constants of a run's data that bounds of convergence need: the noise and the heterogeneity of its gradients."""
+"""Estimate the gradient noise and heterogeneity of a run's data, which convergence bounds need."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from topokit_trainer.record.runs import read_record
 
 
 def gradient_spread(folder: Path, batches: int = 16) -> dict[str, float]:
-    """Estimate sigma and zeta at the averaged model of a finished run, on the CPU, from some batches of each node.
+    """Estimate sigma and zeta at the averaged model of a finished run, on the CPU, from `batches` per node.
 
     sigma^2 = E||g_i - grad f_i||^2 and zeta^2 = ||grad f_i - grad f||^2, both averaged over the nodes i.
     """
     run = read_record(folder)
     if not run.finished or run.schedule is None or run.given:
-        raise InputError(f"{folder} is no finished run of `topokit train`; give --sigma and --zeta instead")
+        raise InputError(f"{folder} is not a finished run of `topokit train`; pass --sigma and --zeta instead")
     made = assemble(run.schedule, replace(run.config, gradients="loop"), World(), Overrides(), AllReduce(run.config))
     nodes, state = made.nodes, torch.load(folder / "averaged-model.pt", map_location="cpu")
     for model in nodes.stacks.modules:

@@ -1,7 +1,7 @@
-"""`topokit train --processes`: ranks of this machine, which end with the first that fails, or `--survive` it.
+"""`topokit train --processes`: supervise local ranks. One failure ends the run, unless `--survive` is set.
 
-The launcher knows only how processes end. Who is alive, the ranks find out themselves. A stopped rank is killed in
-synchronous runs, where its open connections would keep the others waiting.
+The launcher only sees how processes exit; the ranks find out for themselves which peers are alive. In synchronous runs,
+a stopped rank is killed, because its open connections would keep the others waiting.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ from topokit_trainer.ranks.world import World
 from topokit_trainer.record.telemetry import Reporter, how_to_resume, make_folder, write_json
 
 RESTARTS = 3  # of each rank of an asynchronous run
-FIRST_BACKOFF = 1.0  # seconds before a rank is restarted: each time twice as long
+FIRST_BACKOFF = 1.0  # seconds before a rank's first restart; doubles with each restart
 DOUBLINGS = 5  # at most
 MARGIN = 1.0  # seconds beyond --lost-after that a stopped rank has to come back
 
 
 class Survival(NamedTuple):
-    """How often each rank is restarted, and after how many seconds a stopped one is killed."""
+    """The maximum restarts per rank, and the seconds after which a stopped rank is killed."""
 
     restarts: int = 0
     kill_stopped_after: float | None = None
@@ -48,12 +48,12 @@ def start_ranks(
     survive: bool = False,
     restarts: int | None = None,
 ) -> int:
-    """Run ranks on this machine; return the exit status. Without ``report`` they are quiet."""
+    """Run ranks on this machine and return the exit status. Without ``report``, the ranks are quiet."""
     schedule, say = Schedule.load(schedule_path), report or (lambda line: None)
     survival = check_launch(schedule, config, processes, survive, restarts)
     words = ["-m", "topokit_trainer", schedule_path, *arguments_from_config(config), *([] if report else ["--quiet"])]
     status = Launcher(words, processes, config, survival, say).run()
-    if status == INTERRUPTED and not on_real_clock(schedule, config, processes):  # whose ranks tell themselves
+    if status == INTERRUPTED and not on_real_clock(schedule, config, processes):  # there, the ranks report it
         say(how_to_resume(config))
     return status
 
@@ -61,7 +61,7 @@ def start_ranks(
 def check_launch(
     schedule: Schedule, config: TrainConfig, processes: int, survive: bool, restarts: int | None
 ) -> Survival | None:
-    """Refuse a run that these processes cannot do; return what ``--survive`` means in it."""
+    """Raise an error if these processes cannot do the run. Return the `Survival` policy, or None."""
     kind_of_device(config)
     algorithm = algorithm_for(schedule) if config.algorithm == "auto" else config.algorithm
     survival = survival_of(algorithm, config, processes, restarts) if survive else None
@@ -69,32 +69,31 @@ def check_launch(
         check_real_clock(schedule, config, processes)
     World(size=processes).nodes_of(0, schedule.nodes)
     if config.on_failure == "reweight" and not survive:
-        raise InputError(
-            "--on-failure reweight needs --survive, too: otherwise the death of a rank ends all that were started "
-            "with it"
-        )
+        raise InputError("--on-failure reweight needs --survive: otherwise the launcher stops all ranks when one dies")
     return survival
 
 
 def survival_of(algorithm: str, config: TrainConfig, processes: int, restarts: int | None = None) -> Survival:
-    """Return what ``--survive`` means in a run of this algorithm."""
+    """Return the policy that ``--survive`` sets for this algorithm."""
     if config.search_active:
-        raise InputError("--survive is for single runs, and --search-active is several")
+        raise InputError("--survive only applies to single runs, not to --search-active")
     if processes == 1:
-        raise InputError("--survive needs several ranks, of which some may be lost: give --processes, at least 2")
+        raise InputError("--survive needs several ranks: pass --processes 2 or more")
     if restarts is not None and restarts < 0:
         raise InputError(f"--restarts must be at least 0, got {restarts}")
     if algorithm in ASYNCHRONOUS and config.clock != "simulated":
         return Survival(RESTARTS if restarts is None else restarts)
     if algorithm == "dsgd" and config.on_failure == "reweight":
         if restarts:
-            raise InputError("--restarts is for asynchronous runs: a synchronous one goes on without the ranks it lost")
+            raise InputError(
+                "--restarts only applies to asynchronous runs: a synchronous run continues without its lost ranks"
+            )
         return Survival(0, config.lost_after + MARGIN)
     way = f" with --on-failure {config.on_failure}" if algorithm == "dsgd" else ""
     way = " with a simulated clock" if algorithm in ASYNCHRONOUS else way
     raise InputError(
-        f"--survive is for runs that go on without a rank: {listed(ASYNCHRONOUS)} with a real clock, or dsgd with "
-        f"--on-failure reweight; this one is {algorithm}{way}"
+        f"--survive needs a run that can continue without a rank: {listed(ASYNCHRONOUS)} with a real clock, or dsgd "
+        f"with --on-failure reweight; this one is {algorithm}{way}"
     )
 
 
@@ -152,7 +151,7 @@ class Launcher:
             self._note("started" if self._starts[rank] == 1 else "restarted", rank=rank, pid=self.ranks.start(rank))
 
     def _fail(self, first: Exit) -> int:
-        """End all ranks and raise what has ended the run; return the exit status where the rank has said it itself."""
+        """Stop all ranks and raise the cause. If the rank has printed the cause itself, return its exit status."""
         stopped = self.ranks.stopped()
         self.ranks.end(signal.SIGTERM)
         if first.status == REFUSED:
@@ -162,7 +161,7 @@ class Launcher:
             if first.reason:
                 raise TopokitError(first.reason)
             return first.status
-        hint = " (as the system does when memory runs out)" if first.signal_name == "SIGKILL" else ""
+        hint = " (possibly because memory ran out)" if first.signal_name == "SIGKILL" else ""
         lost = f"rank {min(stopped)} was stopped by a signal" if stopped and first.status > 0 else f"{first}{hint}"
         raise TopokitError(f"{lost}, which ended the run; {how_to_resume(self.config)}")
 
@@ -170,34 +169,35 @@ class Launcher:
         who, starts = f"{one} ({one.reason})" if one.reason and one.status > 0 else str(one), self._starts[one.rank]
         self._note("lost", rank=one.rank, **({"signal": one.signal_name} if one.status < 0 else {"status": one.status}))
         if self._finished is not None:
-            self.report(f"{who} when the run was over")
+            self.report(f"{who} after the run had finished")
         elif starts <= restarts:
             backoff = FIRST_BACKOFF * 2 ** min(starts - 1, DOUBLINGS)
             self._due[one.rank] = time.monotonic() + backoff
-            self.report(f"{who}; it is restarted in {backoff:.0f} s ({starts} of {restarts})")
+            self.report(f"{who}; restarting it in {backoff:.0f} s ({starts} of {restarts})")
         else:
             used = f" and has used all its restarts ({restarts})" if restarts else ""
-            self.report(f"{who}{used}; the others go on without it")
+            self.report(f"{who}{used}; the others continue without it")
 
     def _kill_hung(self, now: float, after: float | None) -> None:
         if self._finished is not None:
-            self.ranks.kill(self._stopped)  # they would miss the end for ever; the others have something to finish
+            # Stopped ranks would never see the end of the run; the others get time to finish.
+            self.ranks.kill(self._stopped)
             if now > self._finished + self.config.timeout:
                 self.ranks.end(signal.SIGTERM)
             return
         for rank, since in self._stopped.items():
             if after is not None and now > since + after:
                 self._note("hung", rank=rank)
-                self.report(f"rank {rank} has been stopped for {now - since:.0f} s and is killed")
+                self.report(f"rank {rank} has been stopped for {now - since:.0f} s; killing it")
                 self.ranks.kill([rank])
 
     def _finish(self) -> int:
-        """Make sure that a run which may lose ranks has come to its end, and add the losses to its summary."""
+        """Check that a run with ``--survive`` has finished, and add the lost ranks to its summary."""
         if self._log is None:
             return 0
         path = self._log.with_name("summary.json")
         if self._finished is None or not path.exists():
-            raise TopokitError("no rank is left, and the run is not finished")
+            raise TopokitError("all ranks have exited, but the run is not finished")
         self._note("finished")
         if told := [event for event in self.events if event["kind"] in ("lost", "restarted", "hung")]:
             write_json(path, json.loads(path.read_text()) | {"launcher": told})

@@ -1,8 +1,8 @@
-"""Imported first by the process that ranks are forked from: it ends with the launcher, whose signals are not for it."""
+"""The fork server's first import. It makes the server exit with the launcher, and ignore the launcher's signals."""
 
 import os
 
 from topokit_trainer.launch.forked import die_with_parent
 
 die_with_parent()
-os.setsid()  # `timeout`, for one, signals a whole group, and it is for the launcher to tell the ranks
+os.setsid()  # tools such as `timeout` signal a whole process group, but only the launcher should notify the ranks

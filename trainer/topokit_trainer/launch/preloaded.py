@@ -1,7 +1,7 @@
-"""Imported by the process that ranks are forked from: what each of them would otherwise load for itself.
+"""Modules that the fork server preloads, so that each rank does not have to.
 
-PyTorch's optimizers load a part of its compiler at their first step, and the mixing kernel is read from its cache at
-its first call. No thread may be started here, nor a GPU be asked for: neither outlives a fork.
+PyTorch's optimizers load part of its compiler at their first step, and the mixing kernel is read from its cache at its
+first call. Do not start threads or query a GPU here: neither survives a fork.
 """
 # ruff: noqa: E402, F401
 

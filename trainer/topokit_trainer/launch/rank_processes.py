@@ -1,7 +1,7 @@
-"""The ranks of a run as processes of this machine: starting them, seeing how they end, ending them.
+"""Start, watch and stop the ranks of a run as local processes.
 
-torchrun would end all ranks with the first, and load PyTorch in each. Here each rank is a failure domain of its own,
-and the store lives in the launcher. Ranks get the environment and the error file that torchrun would give them.
+torchrun would stop all ranks when one fails, and load PyTorch in each. Here a rank can fail alone, and the launcher
+hosts the store. Ranks get the same environment and error file as under torchrun.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from topokit_trainer.ranks.error_file import FILE, read_reason
 from topokit_trainer.ranks.run_store import require_ranks
 
 POLL = 0.05  # seconds
-# Seconds for a process to end after a signal, before it gets a stronger one: whoever is interrupted may save its work.
+# Seconds that a process gets to exit after a signal, before a stronger one is sent. This lets it save its work.
 GRACE = {signal.SIGINT: 10.0, signal.SIGTERM: 3.0}
 
 
@@ -33,12 +33,12 @@ class Exit(NamedTuple):
     """How a rank ended."""
 
     rank: int
-    status: int  # below 0 the number of the signal that killed it
+    status: int  # negative: the number of the signal that killed the rank
     reason: str  # from its error file
 
     @property
     def signal_name(self) -> str | None:
-        """What killed it; None if it ended by itself."""
+        """The name of the signal that killed the rank, or None if it exited by itself."""
         with suppress(ValueError):
             return signal.Signals(-self.status).name
         return f"signal {-self.status}" if self.status < 0 else None
@@ -49,7 +49,7 @@ class Exit(NamedTuple):
 
 
 class RankProcesses:
-    """Processes that all run ``python WORDS``; ``running`` are those that `exits` has not seen end."""
+    """Processes that all run ``python WORDS``. ``running`` holds those that `exits` has not yet reported."""
 
     def __init__(self, words: Sequence[str], size: int) -> None:
         require_ranks()
@@ -80,7 +80,7 @@ class RankProcesses:
         return self.running[rank].pid
 
     def exits(self) -> list[Exit]:
-        """Return the ranks that have ended since the last call; killed ones first, as the likely cause of the rest."""
+        """Return the ranks that exited since the last call. Killed ranks come first, as the likely cause."""
         ended = {rank: status for rank, process in self.running.items() if (status := process.exitcode) is not None}
         for rank in ended:
             del self.running[rank]
@@ -88,7 +88,7 @@ class RankProcesses:
         return sorted(found, key=lambda one: (one.status >= 0, one.status == -signal.SIGABRT, one.rank))
 
     def stopped(self) -> list[int]:
-        """Return the ranks that a signal such as SIGSTOP has stopped, never one that is only slow (Linux only)."""
+        """Return the ranks that a signal such as SIGSTOP has stopped; slow ranks do not count. Linux only."""
         found = []
         for rank, process in self.running.items():
             with suppress(OSError, IndexError):
@@ -98,12 +98,12 @@ class RankProcesses:
         return found
 
     def kill(self, ranks: Iterable[int]) -> None:
-        """Kill ranks at once, stopped ones too."""
+        """Kill ranks immediately, including stopped ones."""
         for rank in ranks:
             self.running[rank].kill()
 
     def end(self, *signals: signal.Signals) -> None:
-        """End all ranks: by the signals one after the other, each with a grace period, then by SIGKILL."""
+        """Stop all ranks: send each signal in turn with a grace period, then SIGKILL."""
         for number in signals:
             for process in self.running.values():
                 with suppress(ProcessLookupError):
@@ -116,7 +116,7 @@ class RankProcesses:
         self.kill(self.running)
 
     def close(self) -> None:
-        """Leave no process and no error file behind."""
+        """Kill all processes and remove the error files."""
         self.kill(self.running)
         for process in self.running.values():
             process.join()

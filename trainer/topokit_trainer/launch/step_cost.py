@@ -1,4 +1,4 @@
-"""What a training step costs without messages: its seconds, the bytes of the model, and the gradient noise scale."""
+"""Measure a training step without communication: its time, the model size, and the gradient noise scale."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ BATCHES = 256  # whose gradients are compared
 
 
 def measure_step(config: TrainConfig, world: World, noise_seconds: float = 0.0) -> StepCost:
-    """Time a step of one node on each rank, while all ranks take such steps.
+    """Time the steps of one node on each rank, with all ranks computing at the same time.
 
-    config: its data, model, optimizer and batch size
-    noise_seconds: the time limit for the gradient noise scale; 0 leaves it out
+    config: sets the data, model, optimizer and batch size
+    noise_seconds: the time limit for measuring the gradient noise scale; 0 skips it
     """
     alone = Schedule.cyclic([MixingMatrix.from_matrix(np.ones((1, 1)))])
 
@@ -59,11 +59,11 @@ def measure_step(config: TrainConfig, world: World, noise_seconds: float = 0.0) 
 
 
 def noise_ratio(nodes: Nodes, steps: int, seconds: float) -> float | None:
-    """Train one node; return the variance of a batch's gradient over the squared norm of the true gradient.
+    """Train one node, and return the variance of a batch's gradient divided by the true gradient's squared norm.
 
-    This is the simple noise scale of McCandlish et al. (2018), in batches, but at a running average of the weights. At
-    the last weights, most of the true gradient only undoes the noise of the last steps. None if the run diverges, or
-    noise hides the mean.
+    This is the simple noise scale of McCandlish et al. (2018), in batches, but measured at a running average of the
+    weights. At the latest weights, most of the true gradient only undoes the noise of the last steps. The result is
+    None if the run diverges, or if noise hides the mean gradient.
     """
     began = time.monotonic()
     averages = [x.detach().to(torch.float32, copy=True) for x in nodes.parameters]

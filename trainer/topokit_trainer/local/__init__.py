@@ -1,1 +1,1 @@
-"""The nodes of one rank: their parameters as rows, gradients, optimizers, data."""
+"""The nodes of one rank: their parameters (one row per node), gradients, optimizers and data."""

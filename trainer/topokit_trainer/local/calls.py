@@ -1,4 +1,4 @@
-"""What goes into a model and what comes out: one tensor, or several by name; logits, or these with a loss."""
+"""Model inputs (one tensor, or several named ones) and outputs (logits, optionally with a loss)."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from topokit.errors import InputError
 
 Outputs = Tensor | tuple[Tensor, ...]
 
-TARGETS = ("labels", "targets")  # their names in a dictionary
+TARGETS = ("labels", "targets")  # the keys that hold the targets in a dictionary sample
 
 
 class NamedTensors:
-    """Tensors that are indexed and moved together: the inputs of a model that takes several."""
+    """Named tensors that are indexed and moved together, as the inputs of a model with several inputs."""
 
     def __init__(self, tensors: dict[str, Tensor]) -> None:
         self.tensors = tensors
@@ -36,14 +36,14 @@ def stacked(parts: Sequence[Any]) -> Any:
 
 
 def placed(inputs: Any, device: torch.device, dtype: torch.dtype) -> Any:
-    """Put inputs on a device; floating-point ones take the dtype of the parameters."""
+    """Move inputs to a device, and cast floating-point inputs to the parameters' dtype."""
     if isinstance(inputs, NamedTensors):
         return NamedTensors({name: placed(tensor, device, dtype) for name, tensor in inputs.tensors.items()})
     return inputs.to(device, dtype if inputs.is_floating_point() else inputs.dtype)
 
 
 def take_by_name(model: nn.Module) -> None:
-    """Let a model take `NamedTensors`, or a dictionary, as its only argument: as ``model(**tensors)``."""
+    """Make a model accept `NamedTensors` or a dictionary as its only argument, unpacked as keyword arguments."""
 
     def spread(module: nn.Module, args: Any, named: dict[str, Any]) -> Any:
         if not args or not isinstance(args[0], dict | NamedTensors):
@@ -54,9 +54,9 @@ def take_by_name(model: nn.Module) -> None:
 
 
 def answer(outputs: Any) -> Outputs:
-    """Return the logits that a model has returned, and its loss as well where there is one.
+    """Extract the logits from a model's output, together with the loss if the output has one.
 
-    outputs: logits; a pair of logits and loss; or an object with the attribute `loss`, and `logits` where it has them
+    outputs: logits, a pair (logits, loss), or an object with a `loss` attribute and optionally `logits`
     """
     if isinstance(outputs, Tensor):
         return outputs
@@ -76,8 +76,8 @@ def answer(outputs: Any) -> Outputs:
 def collate(samples: Sequence[Any]) -> tuple[Any, Tensor]:
     """Stack samples into a batch: the inputs of a model (Tensor or `NamedTensors`) and its targets.
 
-    Samples are pairs of an input and a target, or dictionaries. A dictionary goes to the model as a whole, and its
-    ``labels`` or ``targets`` are the targets; without them those are NaN.
+    Samples are (input, target) pairs or dictionaries. A dictionary is passed to the model whole. Its ``labels`` or
+    ``targets`` entry supplies the targets, which are NaN if it has neither.
     """
     try:
         if not isinstance(samples[0], Mapping):
@@ -85,6 +85,8 @@ def collate(samples: Sequence[Any]) -> tuple[Any, Tensor]:
             return inputs, targets
         batch = {name: torch.stack([torch.as_tensor(s[name]) for s in samples]) for name in samples[0]}
     except RuntimeError as error:
-        raise InputError(f"samples cannot be stacked into a batch, give them one shape: {error}") from error
+        raise InputError(
+            f"samples cannot be stacked into a batch; they must all have the same shape: {error}"
+        ) from error
     named = [batch[name] for name in TARGETS if name in batch]
     return NamedTensors(batch), named[0] if named else torch.full((len(samples),), nan)

@@ -1,4 +1,4 @@
-"""The data: built-in sets, a user's own, and which batch a node sees at which step."""
+"""Built-in and user-defined datasets, their split across nodes, and each node's batches."""
 
 from __future__ import annotations
 
@@ -37,10 +37,12 @@ class Data:
     test: Dataset[Any]
 
     def __post_init__(self) -> None:
-        """Refuse data sets without a length (nodes get equal shares of what can be counted), or without samples."""
+        """Reject empty datasets, and datasets without a length, which cannot be split into equal shares."""
         for name, part in (("training", self.train), ("test", self.test)):
             if isinstance(part, IterableDataset) or not hasattr(part, "__len__"):
-                raise InputError(f"the {name} data is an iterable data set; give a map-style one, with a length")
+                raise InputError(
+                    f"the {name} data is an iterable dataset; pass a map-style dataset, which has a length"
+                )
             if not len(part):
                 raise InputError(f"the {name} data is empty")
 
@@ -59,7 +61,9 @@ def load_data(config: TrainConfig) -> Data:
     """Load the data set that the configuration names."""
     if config.data == "digits":
         if config.data_path is not None:
-            raise InputError(f"--data digits reads no files: add --data text or mnist for those in {config.data_path}")
+            raise InputError(
+                f"--data digits reads no files: to use those in {config.data_path}, add --data text or --data mnist"
+            )
         return digits()
     if config.data == "mnist":
         return mnist(cast(Path, config.data_path))
@@ -69,7 +73,7 @@ def load_data(config: TrainConfig) -> Data:
 
 
 def given_data(data: Any, wanted: str = "data must be a pair") -> Data:
-    """Take what a caller gives for data: `Data`, a pair of map-style datasets, or a function that returns either."""
+    """Convert to `Data` from a `Data`, a pair of map-style datasets, or a function that returns either."""
     made = data() if callable(data) else data
     if isinstance(made, Data):
         return made
@@ -80,7 +84,7 @@ def given_data(data: Any, wanted: str = "data must be a pair") -> Data:
 
 def digits() -> Data:
     """Scikit-learn's digits, scaled to [0, 1]; every fifth image is for testing."""
-    # Read from its file: importing the package costs every rank half as much as PyTorch does.
+    # Read the file directly: importing scikit-learn takes each rank half as long as importing PyTorch.
     package = find_spec("sklearn")
     path = Path(package.origin).parent / "datasets/data/digits.csv.gz" if package and package.origin else None
     if path and path.is_file():
@@ -94,7 +98,7 @@ def digits() -> Data:
 
 
 def mnist(folder: Path) -> Data:
-    """Read MNIST-format files: train and t10k where both are there, else every fifth image of the one is held out."""
+    """Read MNIST-format files. If only one of train and t10k exists, every fifth image is held out for testing."""
     if not folder.is_dir():
         raise InputError(f"--data-path {folder} is not a folder")
     folder = next((raw for raw in (folder / "MNIST" / "raw", folder / "raw") if raw.is_dir()), folder)  # torchvision's
@@ -141,7 +145,7 @@ def hold_out_fifth(images: Tensor, labels: Tensor) -> Data:
 
 
 def split_validation(data: Data) -> Data:
-    """Split the training set: a tenth is for validation, at most the size of the test set, the same for every seed."""
+    """Hold out 10 % of the training set for validation, at most the test set's size, for any seed."""
     order = keyed_generator(0, "validation").permutation(len(cast(Sized, data.train)))
     held = min(-(-len(order) // 10), len(cast(Sized, data.test)))
 
@@ -170,7 +174,7 @@ def _stored_targets(dataset: Dataset[Any]) -> Any:
 
 
 def labels_of(dataset: Dataset[Any]) -> IntArray:
-    """Return one label a sample: its target, or the data set's own `labels` where samples have several targets."""
+    """Return one label per sample: its target, or the dataset's `labels` if samples have several targets."""
     if isinstance(dataset, Subset):
         return np.take(labels_of(dataset.dataset), dataset.indices)
     size = len(cast(Sized, dataset))
@@ -181,28 +185,28 @@ def labels_of(dataset: Dataset[Any]) -> IntArray:
     labels = np.asarray(getattr(dataset, "labels", ()))
     if labels.shape != (size,):
         raise InputError(
-            f"--partition sorted and dirichlet need one label a sample, and targets have shape {target.shape}: "
-            f"give the training set an attribute labels with {size} numbers, such as the document that each sample is "
-            "from, or take --partition iid"
+            f"--partition sorted and dirichlet need one label per sample, but targets have shape {target.shape}: add "
+            f"an attribute labels with {size} numbers to the training set, such as each sample's document, or use "
+            "--partition iid"
         )
     return np.unique(labels, return_inverse=True)[1].astype(np.int64)
 
 
 def iid_partition(samples: int, nodes: int, seed: int) -> IntArray:
-    """Deal shuffled samples out in equal shares."""
+    """Shuffle the samples and split them into equal shares."""
     return _shares(keyed_generator(seed, "partition").permutation(samples), nodes)
 
 
 def sorted_partition(labels: IntArray, nodes: int) -> IntArray:
-    """Sort samples by label and cut them into equal parts, so that most nodes see one class: the hardest partition."""
+    """Sort the samples by label and split them into equal shares, so that most nodes see one class."""
     return _shares(np.argsort(labels, kind="stable"), nodes)
 
 
 def dirichlet_partition(labels: IntArray, nodes: int, alpha: float, seed: int) -> IntArray:
-    """Deal samples out unevenly by class, in equal shares; a small alpha is very uneven.
+    """Split the samples into equal shares with skewed classes. A smaller alpha gives more skew.
 
-    Each class is spread over the nodes by one draw from a symmetric Dirichlet distribution; the nodes' lists, one after
-    the other, are then cut again into equal parts, slightly less skewed than the draws. This is the partition of the
+    Each class is distributed over the nodes by one draw from a symmetric Dirichlet distribution. The nodes' lists are
+    then concatenated and split again into equal shares, which reduces the skew slightly. This is the partition of the
     RelaySGD and quasi-global-momentum experiments, without their grouping of nodes by ten (Lin et al., ICML 2021).
     """
     rng = keyed_generator(seed, "partition")
@@ -217,7 +221,7 @@ def dirichlet_partition(labels: IntArray, nodes: int, alpha: float, seed: int) -
 
 
 def _shares(order: IntArray, nodes: int) -> IntArray:
-    """Cut samples into a row for each node; the remainder is left out."""
+    """Split the samples into one row per node, and drop the remainder."""
     share = len(order) // nodes
     return order[: share * nodes].reshape(nodes, share)
 
@@ -225,8 +229,8 @@ def _shares(order: IntArray, nodes: int) -> IntArray:
 class NodeBatches:
     """Batches of the nodes on this rank, a pure function of (seed, node, step).
 
-    Every node owns an equal share of the training data and goes through it in a fresh order each epoch; what is left of
-    an epoch after the last whole batch is left out of that epoch. A `TensorDataset` is put on the device as a whole.
+    Each node owns an equal share of the training data, and reshuffles it every epoch. An incomplete last batch is
+    dropped. A `TensorDataset` is moved to the device whole.
     """
 
     def __init__(
@@ -243,7 +247,7 @@ class NodeBatches:
         if share < config.batch_size:
             raise InputError(
                 f"each of {nodes} nodes has {share} of {size} samples, fewer than --batch-size {config.batch_size}; "
-                f"take at most {share} (or fewer nodes)"
+                f"use at most {share} (or fewer nodes)"
                 if share
                 else f"{size} samples are too few for {nodes} nodes"
             )
@@ -263,11 +267,11 @@ class NodeBatches:
         self._orders: dict[int, tuple[int, IntArray]] = {}
 
     def indices(self, step: int) -> IntArray:
-        """Sample numbers of the batches of one step, shape (nodes on this rank, batch size)."""
+        """Return the sample indices of one step's batches, with shape (nodes on this rank, batch size)."""
         return np.stack([self.samples(node, step) for node in self.local])
 
     def samples(self, node: int, number: int) -> IntArray:
-        """Sample numbers of the batch that a local node sees when it takes its gradient number ``number`` (from 0)."""
+        """Return the sample indices of a local node's batch number ``number``, counted from 0."""
         epoch, batch = divmod(number, self.batches_per_epoch)
         if self._orders.get(node, (-1,))[0] != epoch:
             share = self.shares[node]
@@ -280,14 +284,14 @@ class NodeBatches:
         return self.of(self.local, [step] * len(self.local))
 
     def of(self, nodes: Sequence[int], numbers: Sequence[int]) -> tuple[Any, Tensor]:
-        """Return batches of some local nodes, each of its own number: inputs and targets (len(nodes), batch, ...)."""
+        """Return batch ``numbers[k]`` of each local node ``nodes[k]``: inputs and targets (len(nodes), batch, ...)."""
         chosen = np.stack([self.samples(node, number) for node, number in zip(nodes, numbers, strict=True)])
         if self.tensors is not None:
             index = copied(torch.from_numpy(chosen), self.device)
             return _rows(self.tensors[0], index), _rows(self.tensors[1], index)
         inputs, targets = [], []
         for node, number, row in zip(nodes, numbers, chosen, strict=True):
-            # Random augmentation draws from PyTorch's generator: keyed, it is the same on whatever rank it runs.
+            # Random augmentation uses PyTorch's generator. Seeding it by node makes it independent of the rank.
             with seeded(keyed_seed(self.config.seed, "augmentation", node, number), self.device):
                 x, y = collate([self.dataset[int(i)] for i in row])
             inputs.append(x)

@@ -1,4 +1,4 @@
-"""A small GPT: the decoder of GPT-2 for a vocabulary of characters, without dropout, so that vmap carries it."""
+"""A small character-level GPT-2. It has no dropout, so that it works with vmap."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from torch.nn.functional import scaled_dot_product_attention
 
 
 class Block(nn.Module):
-    """Causal self-attention, then an MLP; each is fed normalised and added to its input."""
+    """Causal self-attention followed by an MLP, each with pre-normalization and a residual connection."""
 
     def __init__(self, width: int, heads: int) -> None:
         super().__init__()
@@ -30,7 +30,7 @@ class Block(nn.Module):
 
 
 class GPT(nn.Module):
-    """Predicts the next token at every position; the embedding of tokens is the output layer, too."""
+    """A model that predicts the next token at every position. The output layer is tied to the token embedding."""
 
     def __init__(self, vocabulary: int, context: int, layers: int = 3, heads: int = 4, width: int = 64) -> None:
         super().__init__()
@@ -41,7 +41,7 @@ class GPT(nn.Module):
         self.head.weight = self.tokens.weight
         for name, parameter in self.named_parameters():
             if parameter.ndim == 2:
-                # Every block adds two terms to the same sum, whose variance is to stay what it is.
+                # Each block adds two terms to the residual stream; scaling them keeps its variance constant.
                 added = name.endswith(("attended.weight", "mlp.2.weight"))
                 nn.init.normal_(parameter, std=0.02 / sqrt(2 * layers) if added else 0.02)
             elif name.endswith("bias"):

@@ -1,8 +1,8 @@
-"""Gradients of all nodes on this rank: one module after the other, or all at once under vmap.
+"""Compute the gradients of all nodes on this rank, in a loop over modules or all at once with vmap.
 
-vmap turns n small matrix products into one batched product and saves n times the overhead; but a vmapped convolution
-becomes a grouped one, which can be slower than the loop on a CPU. So both are tried once on a real batch, and the
-faster is kept for the whole run.
+vmap turns n small matrix products into one batched product, which saves overhead. But a vmapped convolution becomes a
+grouped convolution, which can be slower than the loop on a CPU. So both are timed on a real batch, and the faster one
+is used for the whole run.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ from topokit_trainer.torch_private import compile_error
 
 
 class LoopGradients:
-    """One node after the other, each a module whose parameters are views of the stacks."""
+    """Compute gradients node by node. Each node is a module whose parameters are views of the stacks."""
 
     name = "loop"
-    wrapper: nn.Module | None = None  # called in the place of the module of a rank's only node
+    wrapper: nn.Module | None = None  # if set, called instead of the module of a rank's only node
 
     def __init__(
         self, stacks: NodeStacks, loss: LossFunction, random_key: Callable[[int, int], int] | None = None
@@ -41,19 +41,19 @@ class LoopGradients:
         self.random_key = random_key  # seeds the forward pass of a row at a step, where the model draws random numbers
 
     def __call__(self, inputs: Any, targets: Tensor, step: int) -> Tensor:
-        """Return the losses and leave the gradients in the stacks."""
+        """Return the losses, and store the gradients in the stacks."""
         return torch.stack([self.compute(row, inputs[row], targets[row], step) for row in range(self.stacks.rows)])
 
     def some(self, rows: Sequence[int], inputs: Any, targets: Tensor, numbers: Sequence[int]) -> Tensor:
-        """Return the losses of some rows and leave their gradients in the stacks."""
+        """Return the losses of the selected rows, and store their gradients in the stacks."""
         batches = zip(rows, inputs, targets, numbers, strict=True)
         return torch.stack([self.compute(*batch) for batch in batches])
 
     def compute(self, row: int, x: Any, y: Tensor, step: int) -> Tensor:
-        """Return the loss of one row and leave its gradient in the stacks."""
+        """Return the loss of one row, and store its gradient in the stacks."""
         module = self.wrapper or self.stacks.modules[row]
         for gradient in self.stacks.gradients:
-            gradient[row].zero_()  # where the module's are: the backward pass adds to them
+            gradient[row].zero_()  # the module's gradients are views of these, and backward accumulates
         with torch.enable_grad():
             with nullcontext() if self.random_key is None else seeded(self.random_key(row, step), y.device):
                 loss = self.loss(module(x), y)
@@ -64,8 +64,9 @@ class LoopGradients:
 class FriendlyToVmap(TorchFunctionMode):
     """Computes a linear layer as (W xᵀ)ᵀ, so that the gradient of W comes out in the layout of W.
 
-    Under vmap PyTorch's own form gives it transposed, and copying that into the gradient stack took a third of a step
-    of 64 small models. Attention on a CPU is computed by operations that vmap knows; the fused one runs node by node.
+    Under vmap, PyTorch's own form returns that gradient transposed, and copying it into the gradient stack takes a
+    third of a step of 64 small models. On a CPU, attention uses the math backend, because vmap would run the fused
+    kernel node by node.
     """
 
     def __torch_function__(
@@ -82,7 +83,7 @@ class FriendlyToVmap(TorchFunctionMode):
 
 
 class VmapGradients:
-    """All nodes at once: one vmapped forward pass, one backward pass of the sum of the losses."""
+    """Compute all gradients at once, with one vmapped forward pass and one backward pass of the summed losses."""
 
     name = "vmap"
 
@@ -96,18 +97,18 @@ class VmapGradients:
         self._losses = vmap(node_loss)
 
     def __call__(self, inputs: Any, targets: Tensor, step: int) -> Tensor:
-        """Return the losses and leave the gradients in the stacks."""
+        """Return the losses, and store the gradients in the stacks."""
         return self._differentiate(slice(None), inputs, targets)
 
     def some(self, rows: Sequence[int], inputs: Any, targets: Tensor, numbers: Sequence[int]) -> Tensor:
-        """Return the losses of some rows and leave their gradients in the stacks."""
+        """Return the losses of the selected rows, and store their gradients in the stacks."""
         return self._differentiate(torch.tensor(rows, device=targets.device), inputs, targets)
 
     def _differentiate(self, rows: slice | Tensor, inputs: Any, targets: Tensor) -> Tensor:
         leaves = {name: x[rows].requires_grad_() for name, x in self.stacks.views(self.stacks.stacks).items()}
         with torch.enable_grad():
             losses = self._forward(leaves, inputs.tensors if isinstance(inputs, NamedTensors) else inputs, targets)
-        # Nodes do not see one another's parameters, so the gradient of the sum is every node's own.
+        # Nodes share no parameters, so the gradient of the sum gives each node its own gradient.
         gradients = torch.autograd.grad(losses.sum(), list(leaves.values()), allow_unused=True)
         for place, gradient in zip(self.stacks.views(self.stacks.gradients).values(), gradients, strict=True):
             place[rows] = 0 if gradient is None else gradient
@@ -151,7 +152,7 @@ def choose_engine(
     random_key: Callable[[int, int], int],
     closures: bool = False,
 ) -> tuple[GradientEngine, str]:
-    """Return the engine that ``--gradients`` asks for, and the reason for it; ``closures`` are for LBFGS."""
+    """Return the engine for ``--gradients``, and why it was chosen. Set ``closures`` for optimizers like LBFGS."""
     loop = LoopGradients(stacks, loss, random_key if traits.random else None)
     if wanted == "loop":
         return loop, "asked for"
@@ -179,8 +180,8 @@ def _vmap_obstacle(
     if traits.changing_buffers:
         return f"its forward pass changes the buffer {traits.changing_buffers[0]}"
     if traits.random:
-        return "its forward pass draws random numbers, which must be each node's own"
-    # Two rows suffice to try, on unlike parameters so that a row mixed up shows.
+        return "its forward pass draws random numbers, which need a separate seed per node"
+    # Two rows are enough for the trial. Their parameters differ, so that swapped rows are detected.
     trial = NodeStacks(copy.deepcopy(stacks.template), 2, stacks.groups)
     with torch.no_grad():
         for stack in trial.stacks:
@@ -195,7 +196,7 @@ def _vmap_obstacle(
     for a, b in zip(vmapped, trial.gradients, strict=True):
         tolerance = 0.05 if a.dtype in (torch.bfloat16, torch.float16) else 1e-3
         if not (a - b).abs().max() <= tolerance * b.abs().max() + 1e-12:
-            return "vmap gives other gradients than the model alone"
+            return "vmap computes different gradients than the plain model"
     return None
 
 

@@ -1,4 +1,4 @@
-"""The default loss, and which outputs of a model a loss compares with which targets."""
+"""The default loss, and the detection of which model outputs a loss compares with which targets."""
 
 from __future__ import annotations
 
@@ -16,11 +16,10 @@ Reading = Callable[[Tensor, Tensor], tuple[Tensor, Tensor]]
 
 
 def cross_entropy(outputs: Any, targets: Tensor) -> Tensor:
-    """Return the loss that the model has returned itself, or else the mean cross entropy over all targets.
+    """Return the model's own loss if it returned one, and otherwise the mean cross entropy over all targets.
 
-    Classes are where torch has them, on the second axis, or on the last one, as language models have them. Where both
-    would fit, they are on the last axis for sequences, whose targets have shape (batch, length), and on the second one
-    for images.
+    Classes may be on the second axis, as in PyTorch, or on the last axis, as in language models. If both fit, the last
+    axis is used for sequences, whose targets have shape (batch, length), and the second axis for images.
     """
     found = answer(outputs)
     return found[1] if isinstance(found, tuple) else _on_any_axis(found, targets, prefer_last=targets.ndim == 2)
@@ -47,7 +46,7 @@ def logits_of(outputs: Any) -> Tensor:
 
 
 def loss_of_logits(loss: LossFunction) -> LossFunction:
-    """Make a loss function one of all that a model may return; a user's own gets the logits."""
+    """Wrap a loss function so that it accepts any model output. A user-defined loss receives the logits."""
     if loss is cross_entropy:
         return loss
     own = _on_any_axis if loss is functional.cross_entropy else loss
@@ -57,7 +56,7 @@ def loss_of_logits(loss: LossFunction) -> LossFunction:
 def _last(values: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
     """Classes on the last axis."""
     values, targets = values.flatten(0, -2), targets.flatten()
-    counted = (targets >= 0) & (targets < values.shape[1])  # others, like -100, say that there is nothing to predict
+    counted = (targets >= 0) & (targets < values.shape[1])  # other targets, such as -100, mark positions to ignore
     return (values, targets) if counted.all() else (values[counted], targets[counted])
 
 
@@ -72,9 +71,10 @@ def _next(values: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def find_reading(outputs: Any, targets: Tensor, loss: LossFunction) -> Reading | None:
-    """Find out which logits a loss compares with which targets: it falls when the logit of a right class rises.
+    """Detect which logits a loss compares with which targets, by checking that a higher correct logit lowers it.
 
-    A reading makes of both those of single predictions, without those whose target is no class. None where none fits.
+    The returned function flattens logits and targets into single predictions, and drops those whose target is not a
+    class. The result is None if no layout fits.
     """
     outputs = answer(outputs)
     logits = logits_of(outputs)

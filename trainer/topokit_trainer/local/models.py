@@ -1,4 +1,4 @@
-"""The models that come with the trainer, and a user's own by name."""
+"""The built-in models, and the import of user-defined ones."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def mlp(shape: tuple[int, ...], classes: int, hidden: int = 128) -> nn.Module:
 def cnn(shape: tuple[int, ...], classes: int, width: int = 16) -> nn.Module:
     """Two 3 x 3 convolutions with GroupNorm and pooling, then a linear layer.
 
-    GroupNorm and not BatchNorm: batch statistics of unlike local data make replicas diverge in what they normalise by.
+    It uses GroupNorm, because BatchNorm's statistics would diverge between nodes with heterogeneous data.
     """
     channels, height, breadth = shape
     return nn.Sequential(
@@ -49,7 +49,7 @@ def cnn(shape: tuple[int, ...], classes: int, width: int = 16) -> nn.Module:
 
 
 def import_object(path: str, option: str) -> Any:
-    """Import ``package.module:name``; the message of a failure names the command-line option."""
+    """Import ``package.module:name``. If that fails, the error names the command-line option."""
     module, _, name = path.partition(":")
     here = os.getcwd()
     if here not in sys.path:

@@ -12,12 +12,12 @@ from topokit.errors import InputError
 
 
 def embeddings_of(model: nn.Module) -> set[Tensor]:
-    """Return the embedding tables of a model, and with them the output layers that are tied to one."""
+    """Return a model's embedding tables, which include output layers that are tied to them."""
     return {module.weight for module in model.modules() if isinstance(module, nn.Embedding | nn.EmbeddingBag)}
 
 
 class MuonWithAdamW(Optimizer):
-    """One parameter group for each of the two; Muon's steps are scaled so that one learning rate serves both."""
+    """Muon and AdamW, with one parameter group each. Muon's steps are scaled so that both share a learning rate."""
 
     def __init__(self, model: nn.Module, lr: float, weight_decay: float, betas: tuple[float, float]) -> None:
         if not hasattr(torch.optim, "Muon"):
@@ -32,7 +32,7 @@ class MuonWithAdamW(Optimizer):
         super().__init__([part.param_groups[0] for part in self._parts], {})
 
     def step(self, closure: Any = None) -> Any:
-        """Take a step of both."""
+        """Step both optimizers."""
         loss = None if closure is None else closure()
         for part, group in zip(self._parts, self.param_groups, strict=True):
             part.param_groups, part.state = [group], self.state  # load_state_dict replaces both

@@ -1,8 +1,8 @@
-"""Torch optimizers on node stacks: those that change parameters in place.
+"""Run torch optimizers on node stacks. The optimizers must update parameters in place.
 
-An elementwise optimizer (SGD, Adam ...) treats the stack of all nodes as one big parameter and gives every node what it
-would have got alone. Others (LBFGS, Muon, Adafactor: they look at whole tensors) run once for each node. Which kind a
-user's own is, is found out by trying, not from a list of names.
+An elementwise optimizer, such as SGD or Adam, treats the stack of all nodes as one large parameter, which gives each
+node the same result as on its own. Optimizers that look at whole tensors (LBFGS, Muon, Adafactor) run once per node. A
+user's optimizer is classified by a trial, not by its name.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ Closure = Callable[[], Tensor]
 
 
 class NodeOptimizer:
-    """Torch optimizers and schedulers with the same settings: one for all nodes, or one for each."""
+    """Torch optimizers and schedulers with equal settings: either one for all nodes, or one per node."""
 
-    kind: str  # what its states belong to
+    kind: str  # identifies the layout of the saved state
     needs_closure = False
 
     def __init__(self, optimizers: Sequence[Optimizer], scheduler: SchedulerFactory | None) -> None:
@@ -43,7 +43,7 @@ class NodeOptimizer:
 
     @property
     def optimizer(self) -> Optimizer:
-        """The first one, or the only one."""
+        """The first or only optimizer."""
         return self.optimizers[0]
 
     @property
@@ -52,7 +52,7 @@ class NodeOptimizer:
         return float(self.optimizer.param_groups[0]["lr"])
 
     def step(self, closures: Sequence[Closure] | None = None) -> None:
-        """Take one step with the gradients in the stacks (or the closures, one for each node), and of the schedule."""
+        """Step the optimizers and schedulers, using the stacks' gradients or one closure per node."""
         for row, optimizer in enumerate(self.optimizers):
             if closures is None:
                 optimizer.step()
@@ -62,7 +62,7 @@ class NodeOptimizer:
             scheduler.step()
 
     def forget(self) -> None:
-        """Start anew, with the learning rate as it is."""
+        """Reset the optimizer state, but keep the current learning rate."""
         for optimizer in self.optimizers:
             optimizer.state.clear()
 
@@ -71,19 +71,19 @@ class NodeOptimizer:
         self.optimizers[row].state.clear()
 
     def state_of(self, row: int) -> dict[str, Any]:
-        """Return the state of one node, and what the nodes have in common."""
+        """Return the optimizer state of one node, including the state that all nodes share."""
         own = self.schedulers[row:] or self.schedulers
         groups = [{k: v for k, v in group.items() if k != "params"} for group in self.optimizer.param_groups]
         return {"scheduler": dict(own[0].state_dict()) if own else {}, "made_with": self.made_with, "groups": groups}
 
     def load_states(self, states: Sequence[dict[str, Any]], example: dict[str, Any]) -> None:
-        """Take over the states of all nodes on this rank; what nodes have in common is that of any (`example`)."""
+        """Load the states of all nodes on this rank. State that all nodes share is read from `example`."""
         for then, here in zip(example.get("made_with", self.made_with), self.made_with, strict=True):
             for name in here:
-                if then.get(name, here[name]) != here[name]:  # which the saved one would replace
+                if then.get(name, here[name]) != here[name]:  # loading would silently overwrite the new value
                     raise InputError(
-                        f"the run was started with an optimizer of {name} {then[name]}, not {here[name]}; give the one "
-                        "that it was started with, another --out, or --overwrite"
+                        f"the run was started with an optimizer with {name} {then[name]}, not {here[name]}; pass the "
+                        "original optimizer, a different --out, or --overwrite"
                     )
         for scheduler, state in zip(self.schedulers, states or [example], strict=False):
             scheduler.load_state_dict(state["scheduler"])
@@ -92,7 +92,7 @@ class NodeOptimizer:
 
 
 def configured_optimizer(config: TrainConfig, nodes: int = 1) -> OptimizerFactory:
-    """Return what makes the optimizer that the configuration names."""
+    """Return a factory for the configured optimizer."""
     kinds: dict[str, Any] = {"sgd": torch.optim.SGD, "adam": torch.optim.Adam, "adamw": torch.optim.AdamW}
     settings: dict[str, Any] = {"lr": config.lr, "weight_decay": config.weight_decay}
     if config.optimizer == "sgd":
@@ -106,7 +106,7 @@ def configured_optimizer(config: TrainConfig, nodes: int = 1) -> OptimizerFactor
 
 
 def configured_scheduler(config: TrainConfig) -> SchedulerFactory | None:
-    """Return what makes the learning-rate schedule that the configuration names; None where it is constant."""
+    """Return a factory for the configured learning-rate scheduler, or None for a constant rate."""
     if config.lr_schedule == "cosine":
         return lambda optimizer: lr_scheduler.CosineAnnealingLR(optimizer, T_max=config.steps)
     if config.lr_schedule == "step":
@@ -119,7 +119,9 @@ def group_names(model: nn.Module, optimizer: Optimizer) -> list[list[str]]:
     names = {id(p): name for name, p in model.named_parameters()}
     groups = [[names.get(id(p), "") for p in group["params"] if p.requires_grad] for group in optimizer.param_groups]
     if any("" in group for group in groups):
-        raise InputError("the optimizer holds parameters that are not the model's; build it from the model it is given")
+        raise InputError(
+            "the optimizer holds parameters that are not the model's; build it from the model that the factory receives"
+        )
     return groups
 
 
@@ -127,8 +129,8 @@ def _made(factory: SchedulerFactory, optimizer: Optimizer) -> LRScheduler:
     scheduler = factory(optimizer)
     if required := _required(scheduler.step):
         raise InputError(
-            f"{type(scheduler).__name__} wants a value ({required[0]}) at every step, which nodes do not have in "
-            "common; use a schedule of the step number"
+            f"{type(scheduler).__name__} needs a value ({required[0]}) at every step, which would differ between "
+            "nodes; use a scheduler that depends only on the step number"
         )
     return scheduler
 
@@ -139,7 +141,7 @@ def _required(function: Callable[..., Any]) -> list[str]:
 
 
 def is_elementwise(stacks: NodeStacks, factory: OptimizerFactory) -> bool:
-    """Try whether one optimizer on a stack of two nodes does what two separate optimizers do."""
+    """Test whether one optimizer on a stack of two nodes gives the same result as two separate optimizers."""
     model = copy.deepcopy(stacks.template).double()  # half precision would differ by its rounding alone
     template = factory(model)
     # State made at construction has the shapes of single models and cannot be stacked afterwards.
@@ -155,7 +157,7 @@ def is_elementwise(stacks: NodeStacks, factory: OptimizerFactory) -> bool:
         two = PerNodeOptimizer(apart, factory, None)
         for _ in range(3):
             for mine, theirs in zip(apart.gradients, together.gradients, strict=True):
-                # Nodes of unlike scale: an optimizer that couples rows by a norm gives itself away.
+                # The rows differ in scale, which exposes an optimizer that couples them through a norm.
                 theirs.normal_().mul_(torch.tensor([[1.0], [100.0]], dtype=theirs.dtype, device=theirs.device))
                 mine.copy_(theirs)
             try:
@@ -172,12 +174,13 @@ def is_elementwise(stacks: NodeStacks, factory: OptimizerFactory) -> bool:
 
 
 def _require_in_place(stacks: NodeStacks, name: str) -> None:
-    """Refuse an optimizer after whose steps the parameters are views of the stacks no longer."""
+    """Reject an optimizer whose steps detach the parameters from the stacks."""
     for parameter, rows in stacks.views(stacks.stacks).items():
         for row, module in zip(rows, stacks.modules, strict=True):
             if module.get_parameter(parameter).data_ptr() != row.data_ptr():
                 raise InputError(
-                    f"{name} gives parameters new memory (p.data = ...); use an optimizer that changes them in place"
+                    f"{name} replaces the parameters' storage (p.data = ...); use an optimizer that changes them in "
+                    "place"
                 )
 
 
@@ -197,7 +200,7 @@ class StackedOptimizer(NodeOptimizer):
             tensor[row] = 0
 
     def state_of(self, row: int) -> dict[str, Any]:
-        """Return the row of every state tensor, and what the nodes have in common."""
+        """Return the node's row of every state tensor, and the state that all nodes share."""
         state = []
         for stack in self.stacks:
             entries = self.optimizer.state.get(stack, {})
@@ -206,7 +209,7 @@ class StackedOptimizer(NodeOptimizer):
         return super().state_of(row) | {"state": state}
 
     def load_states(self, states: Sequence[dict[str, Any]], example: dict[str, Any]) -> None:
-        """Stack the rows again."""
+        """Load the nodes' states by stacking their rows."""
         super().load_states(states, example)
         for index, stack in enumerate(self.stacks):
             entries: dict[str, Any] = {}
@@ -217,15 +220,15 @@ class StackedOptimizer(NodeOptimizer):
             if entries:
                 self.optimizer.state[stack] = entries
 
-    # What moves with a model that changes its place
+    # State that moves with a model to another node
 
     @property
     def rows(self) -> list[Tensor]:
-        """Every state tensor with a row for each node, in an order that is the same on all ranks."""
+        """The state tensors that have one row per node, in the same order on all ranks."""
         return [self.optimizer.state[stack][key] for stack, key in self._row_wise()]
 
     def take_rows(self, tensors: Iterable[Tensor]) -> None:
-        """Replace the `rows`, also by a different number of them; further tensors are left alone."""
+        """Replace the tensors in `rows`; the number of rows may change. Surplus tensors are ignored."""
         for (stack, key), rows in zip(self._row_wise(), tensors, strict=False):
             self.optimizer.state[stack][key] = rows
 
@@ -235,7 +238,7 @@ class StackedOptimizer(NodeOptimizer):
 
 
 class PerNodeOptimizer(NodeOptimizer):
-    """One optimizer for each node, on parameters of their true shape."""
+    """One optimizer per node, on parameters with their original shapes."""
 
     def __init__(self, stacks: NodeStacks, factory: OptimizerFactory, scheduler: SchedulerFactory | None) -> None:
         super().__init__([factory(module) for module in stacks.modules], scheduler)
@@ -243,7 +246,7 @@ class PerNodeOptimizer(NodeOptimizer):
         self.kind = f"{type(self.optimizer).__name__} for each node"
 
     def step_rows(self, rows: Sequence[int]) -> None:
-        """Take one step on some nodes."""
+        """Step the optimizers of the selected nodes."""
         for row in rows:
             self.optimizers[row].step()
 
@@ -252,7 +255,7 @@ class PerNodeOptimizer(NodeOptimizer):
         return super().state_of(row) | {"optimizer": self.optimizers[row].state_dict()}
 
     def load_states(self, states: Sequence[dict[str, Any]], example: dict[str, Any]) -> None:
-        """Give every node its own optimizer state."""
+        """Load each node's optimizer state."""
         super().load_states(states, example)
         for optimizer, state in zip(self.optimizers, states, strict=True):
             optimizer.load_state_dict(state["optimizer"])

@@ -1,4 +1,4 @@
-"""Stragglers on purpose: a gradient that takes longer than it needs."""
+"""Simulate stragglers by slowing down their gradient computation."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from topokit_trainer.local.timing import seconds_when_done
 from topokit_trainer.ranks.world import World
 from topokit_trainer.specs import parse_speeds
 
-HELD_UP = 10  # times the last gradient: what takes longer did something else, too
-SIDE = 96  # of the matrices that burning multiplies: some ten microseconds a product, in one thread
+HELD_UP = 10  # a gradient counts as at most this many times as long as the previous one
+SIDE = 96  # size of the matrices that "burn" multiplies; a product takes tens of microseconds
 
 
 def speeds_of(text: str, nodes: int) -> FloatArray:
-    """Return the speed of every node, as ``--speeds`` has it."""
+    """Return the speed of every node from the text of ``--speeds``."""
     common, own = parse_speeds(text)
     speeds = np.full(nodes, common)
     for node, speed in own.items():
@@ -32,7 +32,7 @@ def speeds_of(text: str, nodes: int) -> FloatArray:
 
 
 class Pace:
-    """A context around a gradient, which then takes 1 / speed times as long, asleep or computing."""
+    """A context manager that makes its block take 1 / speed times as long, by sleeping or computing."""
 
     def __init__(self, speed: float = 1.0, by: Literal["sleep", "burn"] = "sleep") -> None:
         self.speed, self.by = speed, by
@@ -46,7 +46,7 @@ class Pace:
         if self.speed >= 1 or error is not None:
             return
         done = seconds_when_done()
-        # A process that was stopped meanwhile did not compute for as long as that.
+        # If the process was stopped meanwhile, that time must not count as computation.
         self._took = min(done - self._started, HELD_UP * self._took)
         until = done + self._took * (1 / self.speed - 1)
         if self.by == "sleep":
@@ -58,17 +58,17 @@ class Pace:
 
 
 def pace_of(config: TrainConfig, nodes: int, world: World) -> Pace:
-    """Return the pace of this rank's gradients: what its nodes would take one after the other."""
+    """Return the slowdown of this rank's gradients, as if its nodes computed one after another."""
     speeds = speeds_of(config.speeds, nodes).tolist()
     if max(speeds) > 1:
         raise InputError(
-            f"--speeds has a node of speed {max(speeds):g}; between ranks nodes can be slowed down only, to speeds of "
-            "at most 1"
+            f"--speeds has a node of speed {max(speeds):g}, but real ranks can only be slowed down; use speeds of at "
+            "most 1"
         )
     if world.size == 1 < nodes and min(speeds) < 1:
         raise InputError(
-            f"--speeds means nothing to {config.algorithm} in one process, whose nodes take their steps together; "
-            "start several (--processes), or take async-gossip or ad-psgd"
+            f"--speeds has no effect on {config.algorithm} in one process, whose nodes step together; start several "
+            "(--processes), or use async-gossip or ad-psgd"
         )
     local = world.nodes_of(world.rank, nodes)
     return Pace(len(local) / sum(1 / speeds[node] for node in local), config.slow_by)

@@ -1,4 +1,4 @@
-"""Randomness keyed by what it is for: the same draw on whichever rank, in whichever order it is made."""
+"""Random streams keyed by their purpose, so that a draw depends neither on the rank nor on the order of calls."""
 
 from __future__ import annotations
 

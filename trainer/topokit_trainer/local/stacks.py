@@ -1,8 +1,8 @@
 """Node-stacked parameters: the models of the nodes on this rank, as rows of a few contiguous tensors.
 
-Every algorithm works on these stacks, so the same code runs one node on a rank or a thousand. A stack holds the
-parameters of one optimizer group and one dtype; parameters are views into it. Tied parameters appear once, frozen
-ones not at all. Buffers that training changes (BatchNorm's statistics) have a row for each node as well.
+Every algorithm works on these stacks, so the same code runs one node per rank or a thousand. A stack holds the
+parameters of one optimizer group and one dtype, and the parameters are views into it. Tied parameters appear once, and
+frozen ones not at all. Buffers that change in training, such as BatchNorm's statistics, also have one row per node.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ LossFunction = Callable[[Any, Tensor], Tensor]
 
 
 class ModelTraits(NamedTuple):
-    """What a trial forward pass showed of a model: whether it draws random numbers, and which buffers it changes."""
+    """Whether a model's forward pass draws random numbers, and which buffers it changes."""
 
     random: bool
     changing_buffers: tuple[str, ...]
 
 
 def model_traits(model: nn.Module, inputs: Any) -> ModelTraits:
-    """Find out by one forward pass of a copy, in training mode, what the model does besides computing."""
+    """Detect a model's side effects by running one forward pass of a copy in training mode."""
     trial = copy.deepcopy(model).train()
     before = {name: b.clone() for name, b in trial.named_buffers()}
     devices = list({p.device for p in trial.parameters() if p.is_cuda})
@@ -45,7 +45,7 @@ def model_traits(model: nn.Module, inputs: Any) -> ModelTraits:
 
 
 class StackSlot(NamedTuple):
-    """Where a parameter lives: columns of a stack."""
+    """The location of a parameter: a range of columns in a stack."""
 
     name: str
     shape: torch.Size
@@ -54,7 +54,7 @@ class StackSlot(NamedTuple):
 
 
 class NodeStacks:
-    """Parameters, gradients and changing buffers of several nodes, all starting from a model that is not changed."""
+    """The parameters, gradients and changing buffers of several nodes, initialized from a template model."""
 
     def __init__(
         self,
@@ -73,9 +73,11 @@ class NodeStacks:
         self._all_gradients: list[Tensor] = []
         for group, names in enumerate(groups):
             if lazy := [name for name in names if is_lazy(parameters[name])]:
-                raise InputError(f"parameter {lazy[0]} has no shape yet; run the lazy model once where it is made")
+                raise InputError(
+                    f"parameter {lazy[0]} has no shape yet; run the lazy model once in the function that creates it"
+                )
             if empty := [name for name in names if not parameters[name].numel()]:
-                raise InputError(f"parameter {empty[0]} has no values; leave it out, or freeze it")
+                raise InputError(f"parameter {empty[0]} has no values; remove it, or freeze it")
             kinds: dict[tuple[torch.dtype, torch.device], dict[str, Tensor]] = {}
             for name in names:
                 kinds.setdefault((parameters[name].dtype, parameters[name].device), {})[name] = parameters[name]
@@ -105,7 +107,7 @@ class NodeStacks:
         return [stack.grad for stack in self.stacks if stack.grad is not None]
 
     def occupy(self, rows: int) -> None:
-        """Use the first rows only (at most as many as there were at the start); the others keep their memory."""
+        """Use only the first `rows` rows, at most the initial number. The unused rows stay allocated."""
         self.rows = rows
         for stack, wide, gradients in zip(self.stacks, self.wide, self._all_gradients, strict=True):
             stack.grad = None
@@ -118,7 +120,7 @@ class NodeStacks:
         return sum(stack.shape[1] * stack.element_size() for stack in self.stacks)
 
     def start(self) -> list[Tensor]:
-        """Return the common starting point, one row for each stack, shape (columns,)."""
+        """Return the initial parameters that all nodes share: one tensor of shape (columns,) per stack."""
         parameters = dict(self.template.named_parameters())
         rows: list[list[Tensor]] = [[] for _ in self.stacks]
         for slot in self.slots:
@@ -131,7 +133,7 @@ class NodeStacks:
 
     @property
     def modules(self) -> list[nn.Module]:
-        """One module for each row in use, whose parameters, gradients and changing buffers are views of the stacks."""
+        """One module per row in use. Its parameters, gradients and changing buffers are views of the stacks."""
         while len(self._modules) < self.rows:
             self._modules.append(self._module_of(len(self._modules)))
         return self._modules[: self.rows]

@@ -1,4 +1,4 @@
-"""Text files as data: characters as tokens, in samples of one length."""
+"""Load text files as a dataset of fixed-length samples, with characters as tokens."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ CODES = 0x110000  # of Unicode
 
 
 class Texts(TensorDataset):
-    """Samples of text: tokens, and for each the one that follows; labels tell the document, or group of documents."""
+    """Text samples with next-token targets. ``labels`` identify each sample's document or group of documents."""
 
     def __init__(self, windows: Tensor, labels: IntArray, vocabulary: str) -> None:
         super().__init__(windows[:, :-1], windows[:, 1:])
@@ -31,10 +31,10 @@ class Texts(TensorDataset):
 
 
 def read_texts(folder: Path, length: int) -> tuple[Texts, Texts]:
-    """Read all text files below a folder; the last tenth of each is for testing, of which 1,024 samples are enough.
+    """Read all text files under a folder. The last tenth of each file supplies up to 1,024 test samples.
 
-    A sample is labelled by its document. Where folders hold several documents, it is labelled by the folder of the
-    first level. Token 0 stands for every character that only the test set has.
+    Each sample is labelled with its document, or with its top-level subfolder if the documents are in subfolders. Token
+    0 stands for all characters that occur only in the test set.
     """
     if not folder.is_dir():
         raise InputError(f"--data-path {folder} is not a folder")
@@ -55,7 +55,8 @@ def read_texts(folder: Path, length: int) -> tuple[Texts, Texts]:
     if not windows["test"]:
         raise InputError(
             f"--data-path {folder} holds no text that is long enough: samples of {length} characters need a file of "
-            f"{10 * (length + 1)}, because a tenth is for testing; take shorter ones with --data text:LENGTH"
+            f"{10 * (length + 1)} characters, because a tenth is held out for testing; use shorter samples with "
+            "--data text:LENGTH"
         )
     train, test = (np.concatenate(windows[name]) for name in ("train", "test"))
     known = np.zeros(CODES, dtype=bool)
@@ -72,7 +73,7 @@ def read_texts(folder: Path, length: int) -> tuple[Texts, Texts]:
 
 
 def decoded(data: bytes) -> str:
-    """Read text in UTF-8 or UTF-16, or else in Latin-1, with newlines of any kind."""
+    """Decode UTF-8 or UTF-16, falling back to Latin-1, and normalize the newlines."""
     if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         text = data.decode("utf-16", "replace")
     else:

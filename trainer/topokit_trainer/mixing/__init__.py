@@ -1,1 +1,1 @@
-"""The arithmetic of a round on the rows of one rank: its plan, its kernels, means, and values that are not finite."""
+"""The arithmetic of a round on one rank's rows: plans, kernels, means, and the handling of NaN and Inf."""

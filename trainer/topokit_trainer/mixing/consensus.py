@@ -9,17 +9,17 @@ from torch import Tensor
 
 from topokit_trainer.ranks.world import World
 
-BLOCK = 1 << 21  # columns at a time: whole models in float64, one for each step of a formula, have no room on a GPU
+BLOCK = 1 << 21  # columns at a time; a GPU has no room for several float64 copies of a model
 
 
 def blocks(columns: int) -> Iterator[slice]:
-    """Yield columns in parts, the same on all ranks."""
+    """Yield the columns in blocks, which are the same on all ranks."""
     for first in range(0, columns, BLOCK):
         yield slice(first, min(first + BLOCK, columns))
 
 
 def sum_type(dtype: torch.dtype) -> torch.dtype:
-    """Return the type for sums: float32 for half precision, which overflows and loses digits."""
+    """Return the dtype for sums: at least float32, because half precision overflows and loses digits."""
     return torch.promote_types(dtype, torch.float32)
 
 
@@ -62,10 +62,10 @@ def consensus_distance(
 
 
 def sampled_columns(stacks: Sequence[Tensor], size: int, seed: int) -> list[Tensor]:
-    """Draw about `size` columns, scaled so that their sum of squares is an unbiased estimate of that of all columns.
+    """Sample about `size` columns, scaled so that their sum of squares estimates the total without bias.
 
-    Each stack is cut into runs of equal length, and one column is drawn from each run, so that no layer is left out
-    by chance. All ranks that pass the same seed draw the same columns.
+    Each stack is split into ranges of equal length, and one column is drawn from each, so that no layer is missed by
+    chance. Ranks that pass the same seed draw the same columns.
     """
     total = sum(stack.shape[1] for stack in stacks)
     if size >= total:

@@ -1,14 +1,13 @@
-"""Compiled kernels for rows in main memory: of mixing (float32 and float64), and of QSGD (float32).
+"""Compiled CPU kernels for mixing (float32 and float64) and for QSGD (float32).
 
-PyTorch's CSR and dense products move several times the bytes that mixing has to. This kernel reads each row once and
-writes it once: it copies a block of columns of all rows into a scratch buffer that stays in the second-level cache, and
-computes the new rows from there.
+PyTorch's CSR and dense products move several times more bytes than mixing needs. This kernel reads and writes each row
+once: it copies a block of columns of all rows into a scratch buffer that stays in the L2 cache, and computes the new
+rows from there.
 
-For QSGD, NumPy and PyTorch go through the numbers a dozen times, a bit of each at a time. These kernels go through them
-once, with the same bits as a result; the bits of eight numbers are spread over, and gathered from, the bytes of one
-64-bit word.
+For QSGD, NumPy and PyTorch make a dozen passes over the values, one bit plane at a time. These kernels make one pass
+and give the same bits. They pack and unpack the bits of eight values through the bytes of one 64-bit word.
 
-Importing this module imports numba, so `topokit_trainer.mixing.operators.cpu_kernels` does it at first use.
+Importing this module imports numba, so `topokit_trainer.mixing.operators.cpu_kernels` imports it on first use.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ SCRATCH_BYTES = 1 << 18
 # stores would hold up loads that have nothing to do with them.
 PADDING = 16
 LINE = 64  # bytes in a cache line
-# Waking another thread pays when it has so many values to read.
+# Another thread is worth waking if it has at least this many values to read.
 VALUES_PER_THREAD = 1 << 17
 # Threads take a piece at a time, so that one that is held up (PyTorch's idle threads spin for a while) does less.
 PIECES_PER_THREAD = 8
@@ -169,7 +168,7 @@ def _compiled_copy(kind: str) -> Callable[..., Any]:
 
 
 def copy_finite(to: Values, values: Values) -> bool:
-    """Copy floating-point numbers, and say whether all are finite: both at once, as memory is what takes time.
+    """Copy floating-point values and return whether all are finite, in a single pass over memory.
 
     Examples
     --------
@@ -184,8 +183,8 @@ def copy_finite(to: Values, values: Values) -> bool:
 
 def _compile(function: Callable[..., Any], signature: str, name: str) -> Callable[..., Any]:
     """Compile a kernel that works without Python's lock, or load it from numba's cache on disk."""
-    # One cache file for each kernel, number type and processor, because numba's index of several in one file is not
-    # safe when ranks, or hosts that share a home directory, compile at the same time.
+    # Use one cache file per kernel, dtype and processor. numba's index of several kernels in one file is not safe when
+    # ranks, or hosts that share a home directory, compile at the same time.
     processor = f"{llvm.get_host_cpu_name()} {llvm.get_host_cpu_features().flatten()}"
     kernel = FunctionType(function.__code__, function.__globals__, function.__name__)
     kernel.__qualname__ = f"{name}_{zlib.crc32(processor.encode()):08x}"
@@ -196,7 +195,7 @@ def _compile(function: Callable[..., Any], signature: str, name: str) -> Callabl
 
 
 def block_columns(sources: int, itemsize: int) -> int:
-    """Columns of a block, for which all source rows fit into the scratch buffer: a multiple of 64 from 128 to 1024."""
+    """Return the columns per block for which all rows fit the scratch buffer: a multiple of 64 in [128, 1024]."""
     return min(1024, max(128, SCRATCH_BYTES // (max(sources, 1) * itemsize) // 64 * 64))
 
 
@@ -227,10 +226,10 @@ def mix_rows(
     add: bool,
     threads: int,
 ) -> None:
-    """Compute ``sum_j w_ij (x_j - x_i)`` into `out`, or add it there, where `out` may also be `x` itself.
+    """Write or add ``sum_j w_ij (x_j - x_i)`` to `out`, which may be `x` itself.
 
     shape: numbers of local rows, of received rows, and of columns
-    edges: row pointers, neighbours and weights, as `MixingOperator` has them
+    edges: row pointers, neighbours and weights, in the format of `MixingOperator`
     """
     rows, others, columns = shape
     sources = rows + others
@@ -341,12 +340,12 @@ def _qsgd() -> tuple[Callable[..., None], ...]:
 
 
 def add_levels(target: Floats, planes: Octets, units: Floats, bucket: int) -> None:
-    """Add levels times the unit of their bucket to numbers; planes are the bits of all levels, and last the signs."""
+    """Add each level times its bucket's unit to `target`. `planes` holds the levels' bit planes, then the signs."""
     _qsgd()[0](target, planes, units, len(planes) - 1, bucket, SPREAD, np.empty(CODES // 8, dtype=np.uint64))
 
 
 def pack_levels(x: Floats, uniform: Floats | None, norms: Floats, levels: int, planes: Octets, bucket: int) -> None:
-    """Round numbers to levels of the norm of their bucket, and write their planes: at random, or to the nearest."""
+    """Quantize values to levels of their bucket's norm into `planes`: stochastically, or to the nearest level."""
     words = np.empty(CODES // 8, dtype=np.uint64)
     _qsgd()[1](x, HALVES if uniform is None else uniform, norms, levels, planes, len(planes) - 1, bucket, words)
 

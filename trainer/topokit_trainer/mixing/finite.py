@@ -1,8 +1,8 @@
-"""Values that are not finite stay out of gossip: one bad batch must not end the work of all.
+"""Keep NaN and Inf out of gossip, so that one bad batch cannot ruin all nodes.
 
-A rank checks its own parameters as it sends them (`Exchange.start`). If one is not finite, it puts a NaN in front, so
-that its peers check a single number. They keep their own values in place of such a message, and the rank takes the
-mean of theirs. On a GPU the check is asynchronous: the rank learns its result, and recovers, in one of its next rounds.
+A rank checks its parameters as it sends them (`Exchange.start`). If any is not finite, it sets the first value to NaN,
+so that its peers only need to check one number. The peers use their own values in place of such a message, and the
+sender adopts the mean of its peers. On a GPU the check is asynchronous, so the sender recovers in a later round.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ REPEATED = 10  # rounds in a row after which a second warning comes
 
 
 def finite_rows(stacks: Sequence[Tensor]) -> Tensor:
-    """Say of each row whether all of its values are finite in all stacks, shape (rows, 1)."""
+    """Return for each row whether all its values are finite in all stacks, with shape (rows, 1)."""
     fine = torch.ones((len(stacks[0]), 1), dtype=torch.bool, device=stacks[0].device)
     for stack in stacks:
         if stack.numel():  # a shard may have none
@@ -34,7 +34,7 @@ def finite_rows(stacks: Sequence[Tensor]) -> Tensor:
 
 
 def copy_finite_(copy: Tensor, tensor: Tensor) -> bool:
-    """Copy rows on a CPU, and say whether all are known to be finite, which costs nothing in the same pass."""
+    """Copy rows on a CPU. Return True if the same pass has verified that all values are finite."""
     if (
         torch.get_num_threads() > 1  # PyTorch's copy takes them all
         or tensor.dtype not in (torch.float32, torch.float64)
@@ -47,7 +47,10 @@ def copy_finite_(copy: Tensor, tensor: Tensor) -> bool:
 
 
 def mark_(stacks: Sequence[Tensor], copies: Sequence[Tensor], *, known: bool) -> Tensor:
-    """Put a NaN in front of rows that are not finite, and of their copies; return which are finite (`known`: all)."""
+    """Set the first value of non-finite rows, and of their copies, to NaN. Return which rows are finite.
+
+    With `known`, the caller has already verified that all rows are finite.
+    """
     if known:
         return torch.ones((len(stacks[0]), 1), dtype=torch.bool)
     fine = finite_rows(stacks)
@@ -57,14 +60,14 @@ def mark_(stacks: Sequence[Tensor], copies: Sequence[Tensor], *, known: bool) ->
 
 
 def rows_or(x: Tensor, fine: Tensor, other: Tensor) -> Tensor:
-    """Return rows where they are fine, shape (rows, 1), and others in their place; on a GPU `x` itself, changed."""
+    """Select `x` where `fine`, of shape (rows, 1), is true, and `other` elsewhere. On a GPU, `x` is overwritten."""
     if x.device.type != "cpu":
         return torch.where(fine, x, other, out=x)  # reading `fine` would synchronize with the GPU
     return x if bool(fine.all()) else torch.where(fine, x, other)
 
 
 class FiniteOnly:
-    """Keeps a rank's values out of rounds where they are not finite; `replaced` says that the last round did so."""
+    """Keeps a rank's non-finite values out of rounds. `replaced` is true if the last round replaced them."""
 
     def __init__(self, rank: int) -> None:
         self.rank, self.replaced = rank, False
@@ -73,13 +76,13 @@ class FiniteOnly:
         self._in_a_row = 0  # rounds in which it was not finite
 
     def begin(self, fine: Tensor | None, round_number: int) -> None:
-        """Begin a round (from 1), in which this rank was finite or not, as `Messages.fine` says."""
+        """Start a round, counted from 1. `fine` is `Messages.fine`, which tells whether this rank is finite."""
         assert fine is not None, "the rows were not marked"
         self.note(fine, round_number)
         self._needs_peers, self.replaced = self.replaced, False
 
     def note(self, fine: Tensor, round_number: int) -> None:
-        """Note whether this rank was finite before a round, in which it was given other values if not."""
+        """Record whether this rank was finite before a round, and warn if it was not."""
         event = None
         if fine.is_cuda:
             fine, event = fine.to("cpu", non_blocking=True), torch.cuda.Event()
@@ -92,17 +95,21 @@ class FiniteOnly:
             self._in_a_row = self._in_a_row + 1 if self.replaced else 0
             if self._in_a_row in (1, REPEATED):
                 again = f", for the {REPEATED}th time in a row" if self._in_a_row == REPEATED else ""
-                state = "its steps are lost: its optimizer's state is" if again else "its optimizer's state may be"
+                state = (
+                    "its steps are being lost, because its optimizer's state is"
+                    if again
+                    else "its optimizer's state may be"
+                )
                 warnings.warn(
-                    f"the parameters of rank {self.rank} are not finite in round {number} of gossip{again}; they are "
-                    f"left out and replaced; {state} not finite, either; reset it with optimizer.state.clear(), "
-                    "where mix() or finish() returns a Round that is `replaced`",
+                    f"the parameters of rank {self.rank} are not finite in round {number} of gossip{again}; peers "
+                    f"ignore them, and they are replaced; {state} corrupted too: call optimizer.state.clear() whenever "
+                    "the Round from mix() or finish() has replaced=True",
                     RuntimeWarning,
                     stacklevel=5,
                 )
 
     def mix_(self, plan: RoundPlan, target: Tensor, received: Tensor | None, start: Tensor) -> None:
-        """Add ``sum_j w_ij (x_j - start)`` of what is finite; where `start` is not, take the mean of the others."""
+        """Add ``sum_j w_ij (x_j - start)`` over the finite messages. If `start` is not finite, adopt their mean."""
         operator = plan.operator
         if received is None or not target.numel():
             operator.mix_(target, received, start)

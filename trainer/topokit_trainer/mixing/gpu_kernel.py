@@ -1,7 +1,7 @@
-"""The kernel that mixes rows on a GPU: every row and its neighbours are read once, and what changes is written once.
+"""The GPU kernel for mixing rows. It reads each row and its neighbours once, and writes the change once.
 
-PyTorch's own operations go over memory some ten times for each neighbour. Triton comes with PyTorch's CUDA builds;
-where it is missing, or what it compiles does not agree with PyTorch's operations, those are used.
+PyTorch's own operations make about ten passes over memory per neighbour. Triton comes with PyTorch's CUDA builds. If it
+is missing, or if its result disagrees with PyTorch's operations, those operations are used instead.
 """
 
 from __future__ import annotations
@@ -49,9 +49,9 @@ def _change_of_rows(  # type: ignore[no-untyped-def]
 
 
 def mix_columns(x: Tensor, received: Tensor, out: Tensor, edges: tuple[Tensor, Tensor, Tensor]) -> None:
-    """Compute ``out_i = sum_j w_ij (x_j - x_i)``, summed in the type of `out`, which overlaps no input.
+    """Compute ``out_i = sum_j w_ij (x_j - x_i)`` in the dtype of `out`, which must not overlap any input.
 
-    edges: row pointers (int64), neighbours (int64) and weights (of the type of `out`), as `MixingOperator` has them
+    edges: row pointers (int64), neighbours (int64) and weights (dtype of `out`), in the format of `MixingOperator`
     """
     rows, columns = x.shape
     grid = (rows * triton.cdiv(columns, BLOCK),)  # along one axis: CUDA's others end at 65,535

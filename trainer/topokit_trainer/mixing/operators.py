@@ -1,14 +1,13 @@
-"""Mixing the rows on this rank: x_i <- x_i + sum_j w_ij (x_j - x_i).
+"""Mix the rows on this rank: x_i <- x_i + sum_j w_ij (x_j - x_i).
 
-The difference form keeps the mean where it is: what i takes from j is, up to the last bit, what j takes from i, and
-rounding errors shrink together with the disagreement. The plain product W x rounds the values themselves in every
-round, and the mean drifts.
+This difference form preserves the mean: with symmetric weights, i gains exactly what j loses, and rounding errors
+shrink with the disagreement. The plain product W x rounds the values themselves in every round, so the mean drifts.
 
-Kernels compute it for float32 and float64 in main memory (`cpu_kernels`), and on GPUs (`gpu_kernel`). Everything
-else takes PyTorch's operations, one neighbour of every row at a time, which give the same bits as `cpu_kernels`.
+There are kernels for float32 and float64 on CPUs (`cpu_kernels`), and for GPUs (`gpu_kernel`). All other cases use
+PyTorch's operations, one neighbour of every row at a time, which give the same bits as `cpu_kernels`.
 
-A row's result depends on that row, its neighbours and their order alone, so it is the same bit for bit however rows are
-spread over ranks.
+A row's result depends only on that row, its neighbours and their order. It is therefore bit-identical however the rows
+are distributed over ranks.
 """
 
 from __future__ import annotations
@@ -34,8 +33,8 @@ GPU_SCRATCH = 1 << 22  # of the GPU's kernel: 16 MB of changes, still in its cac
 class MixingOperator:
     """One round of gossip for the rows on this rank, in compressed sparse row form without the diagonal.
 
-    An index below `rows` is a local row, any other is row ``index - rows`` of those that are received. Indices that are
-    sorted by node within a row make results independent of how nodes are spread over ranks.
+    An index below `rows` refers to a local row, and any other to received row ``index - rows``. If each row's indices
+    are sorted by node, results do not depend on how the nodes are distributed over ranks.
     """
 
     def __init__(self, rows: int, indptr: ArrayLike, index: ArrayLike, weight: ArrayLike) -> None:
@@ -47,7 +46,7 @@ class MixingOperator:
 
     @torch.no_grad()
     def mix_(self, x: Tensor, received: Tensor | None = None, start: Tensor | None = None) -> Tensor:
-        """Mix in place, and return `x`; with a start, add ``sum_j w_ij (start_j - start_i)`` to what it has become."""
+        """Mix `x` in place and return it. With `start`, add ``sum_j w_ij (start_j - start_i)`` to `x` instead."""
         self._apply((x if start is None else start).detach(), received, x.detach(), add=True)
         return x
 
@@ -155,7 +154,7 @@ class MixingOperator:
 
 
 def load_kernel(dtype: torch.dtype, device: torch.device | str = "cpu") -> None:
-    """Load the kernels for a type of numbers, which otherwise the first round does: it takes about a second."""
+    """Load the kernels for a dtype in advance. Otherwise the first round does so, which takes about a second."""
     x = torch.zeros((2, 1), dtype=dtype, device=device)
     MixingOperator(2, [0, 1, 2], [1, 0], [0.5, 0.5]).mix_(x)
     if _flat(x) and (kernels := cpu_kernels()):
@@ -181,13 +180,13 @@ def _as_rows(tensor: Tensor) -> tuple[Any, int]:
 
 @lru_cache(maxsize=1)
 def cpu_kernels() -> ModuleType | None:
-    """Return the module of kernels for main memory; None, with a warning, where numba is missing."""
+    """Return the module of CPU kernels. If numba is missing, warn and return None."""
     try:
         from topokit_trainer.mixing import cpu_kernels as kernels
     except ImportError as error:
         warnings.warn(
-            f"mixing on the CPU will take several times longer, because numba cannot be imported ({error}); "
-            "pip install 'topokit[train]' brings it",
+            f"mixing on the CPU will take several times longer, because numba cannot be imported ({error}); install "
+            "it with pip install 'topokit[train]'",
             RuntimeWarning,
             stacklevel=2,
         )

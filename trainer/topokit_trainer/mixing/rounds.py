@@ -1,7 +1,6 @@
-"""What each rank does in a round of gossip: which rows it sends where, and how it mixes what arrives.
+"""Plan each rank's part in a gossip round: which rows it sends where, and how it mixes those it receives.
 
-The plan of a round is worked out from the schedule alone, on every rank by itself: no rank asks another what it will
-send.
+Each rank computes its plan from the schedule alone, without any communication.
 """
 
 from __future__ import annotations
@@ -22,16 +21,16 @@ from topokit_trainer.ranks.world import World
 
 @dataclass(frozen=True)
 class Route:
-    """For each peer, the local rows that this rank sends to it, and the rows there that it receives."""
+    """For each peer, the local rows that this rank sends to it, and the peer's rows that this rank receives."""
 
     sends: dict[int, IntArray]
     receives: dict[int, IntArray]
 
     def narrowed(self, place: IntArray, arrives: np.ndarray) -> Route:
-        """Leave out rows that stay silent.
+        """Return the route without the rows that send nothing in this round.
 
-        place: for each local row, its number among those that travel; -1 where it stays silent
-        arrives: for each row that would arrive, by rank and in its order, whether it does
+        place: for each local row, its index among the rows that are sent, or -1 if it is not sent
+        arrives: for each row that could be received, ordered by rank, whether it is sent
         """
         sends = {peer: place[rows][place[rows] >= 0] for peer, rows in self.sends.items()}
         receives, start = {}, 0
@@ -48,8 +47,8 @@ class Route:
 class RoundPlan:
     """What one rank does in one round.
 
-    messages: messages of the whole round, of all nodes on all ranks
-    gain: shape (rows, 1); sums of the rows of the matrix less one; None where all are one
+    messages: the number of messages in the whole round, over all nodes and ranks
+    gain: the matrix's row sums minus one, with shape (rows, 1); None if all rows sum to one
     """
 
     operator: MixingOperator
@@ -62,13 +61,13 @@ class RoundPlan:
         """Return W x - x of the local rows."""
         change = self.operator.correction(x, received)
         if self.gain is not None:
-            # The operator knows the weights of others only, and takes the rest to be the row's own.
+            # The operator only has the off-diagonal weights, and assumes that each row sums to one.
             change.addcmul_(self.gain.to(change), x.to(change.dtype))
         return change
 
     @torch.no_grad()
     def mix_(self, x: Tensor, received: Tensor | None = None, start: Tensor | None = None) -> None:
-        """Add W s - s to the local rows, with s as they were at the start of the round, or as they are now."""
+        """Add W s - s to the local rows, where s is `start` (the values at the round's start) or `x` itself."""
         start = x if start is None else start
         if self.gain is None:
             self.operator.mix_(x, received, start)
@@ -77,10 +76,10 @@ class RoundPlan:
 
 
 def plan_round(matrix: MixingMatrix, rank: int, size: int, copies: int = 1) -> RoundPlan:
-    """Work out what a rank sends, receives and computes in a round; ranks hold equal, contiguous numbers of nodes.
+    """Plan what a rank sends, receives and computes in a round. Ranks hold equal, contiguous ranges of nodes.
 
     matrix: with copies * n rows; row c * n + i is copy c of node i
-    copies: states that a node keeps. Local rows are copy 0 of the rank's nodes, then copy 1.
+    copies: model copies per node. The local rows are copy 0 of the rank's nodes, followed by copy 1.
     """
     nodes = matrix.nodes // copies
     share = nodes // size
@@ -104,13 +103,13 @@ def off_diagonal(matrix: MixingMatrix) -> tuple[IntArray, IntArray, FloatArray]:
 
 
 def route_rows(rank: int, leaves: IntArray, row: IntArray, arrives: IntArray, rows: int) -> tuple[Route, IntArray]:
-    """Return the route of rows that are needed elsewhere, and the place of each that is needed on this rank.
+    """Return the route of the rows that cross ranks, and the local index of each row that this rank needs.
 
     A row that is needed several times on another rank is sent there once.
 
-    leaves, row: the rank where each lies, and its row there
+    leaves, row: for each needed row, the rank that holds it and its index there
     arrives: the rank that needs it
-    rows: of this rank, after which those follow that it receives
+    rows: the number of local rows; received rows are indexed after them
     """
     away, width = leaves != arrives, int(row.max(initial=0)) + 1
     going, coming = away & (leaves == rank), away & (arrives == rank)

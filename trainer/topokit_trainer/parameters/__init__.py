@@ -1,1 +1,1 @@
-"""A model as rows of numbers: which tensors are mixed, where they lie, and how they are cut into blocks."""
+"""A model's parameters as flat rows: which tensors are mixed, where they are stored, and how they are split."""

@@ -1,4 +1,4 @@
-"""Fingerprints of tensors, by which machines find out what differs between them without sending it."""
+"""Fingerprints of tensors, with which machines detect differences without sending the tensors."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ LENGTH = 16  # bytes of a fingerprint
 def digest(tensor: Tensor) -> bytes:
     """Return a hash of all bytes of a tensor.
 
-    `raw_bytes.fingerprint` is faster, but it hashes sums, which stay the same if nearby values change places.
+    `raw_bytes.fingerprint` is faster, but it hashes sums, which do not change if nearby values are swapped.
 
     Examples
     --------
@@ -40,7 +40,7 @@ def digests(tensors: Iterable[Tensor]) -> list[bytes]:
 
 
 def differing(everyone: Sequence[Sequence[bytes]]) -> dict[int, tuple[int, ...]]:
-    """Map the index of each tensor that differs somewhere to the machines on which it differs from machine 0.
+    """Map the index of each tensor that is not equal everywhere to the machines that differ from machine 0.
 
     Examples
     --------
@@ -56,7 +56,7 @@ def differing(everyone: Sequence[Sequence[bytes]]) -> dict[int, tuple[int, ...]]
 
 
 def plain_tensors(tensors: Iterable[Tensor]) -> list[Tensor]:
-    """Return writable views of the memory of tensors, also of quantized and distributed ones; skip those without."""
+    """Return writable views of the tensors' memory, including quantized and distributed ones. Skip empty ones."""
     found = [part for tensor in tensors if not is_lazy(tensor) for part in _inner_tensors(tensor.detach())]
     return [writable(tensor) for tensor in found if tensor.numel() and not tensor.is_meta]
 

@@ -1,7 +1,7 @@
-"""Where the tensors of a model lie in its stacks, which of them are matrices, and fragments and blocks of them.
+"""The position of a model's tensors in its stacks, which of them are matrices, and their fragments and blocks.
 
-Cuts follow from the sizes of whole tensors, so that ranks with different shards have the same number of fragments and
-blocks, with the same matrices in them.
+Splits depend only on the sizes of the unsharded tensors. So ranks with different shards have the same number of
+fragments and blocks, with the same matrices in them.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ CONVOLUTIONS = (nn.Conv1d, nn.ConvTranspose1d)
 
 @dataclass(frozen=True, eq=False)
 class Entry:
-    """A parameter, and the columns that hold it or its shard, with the shape and the strides of `local`.
+    """A parameter and the columns that store it or its shard, with the shape and strides of `local`.
 
     matrices: 0 for vectors and embeddings; 1 for a matrix or a convolution; more for stacked experts
-    size: numbers per rank, on average
+    size: the mean number of elements per rank
     """
 
     parameter: Any
@@ -45,7 +45,7 @@ class Entry:
     size: int
 
     def transform_(self, stacks: Sequence[Tensor], function: Callable[[Tensor], Tensor]) -> None:
-        """Apply a function of whole tensors, shape (rows, *parameter's shape), to its columns."""
+        """Apply a function to this parameter in place. It receives whole tensors of shape (rows, *parameter shape)."""
         flat, like = stacks[self.stack][:, self.columns], self.parameter
         rows = flat.as_strided((len(flat), *self.local.shape), (flat.stride(0), *self.local.stride()))
         if not hasattr(like, "placements"):
@@ -59,7 +59,7 @@ class Entry:
         rows[0] = DTensor.from_local(whole, mesh).redistribute(mesh, like.placements).to_local()
 
     def slices(self) -> Iterator[Entry]:
-        """Yield itself, or ranges of its rows if it is larger than a block and no matrix."""
+        """Yield this entry, or ranges of its rows if it is larger than a block and not a matrix."""
         count = ceil(self.size / BLOCK)
         if self.matrices or count <= 1:
             yield self
@@ -73,7 +73,7 @@ class Entry:
 
 
 class Roles:
-    """Tells the matrices of a model from its other parameters. Without the model, embeddings count as matrices."""
+    """Classifies a model's parameters as matrices or not. Without the model, embeddings count as matrices."""
 
     def __init__(self, model: nn.Module | None) -> None:
         self._known = model is not None
@@ -98,7 +98,7 @@ class Roles:
 
 @dataclass(frozen=True)
 class Layout:
-    """The parameters in some stacks, in the order of stacks and columns."""
+    """The parameters in a list of stacks, ordered by stack and column."""
 
     entries: Sequence[Entry]
 
@@ -120,15 +120,15 @@ class Layout:
 
     @property
     def size(self) -> int:
-        """Numbers per rank, on average."""
+        """The mean number of elements per rank."""
         return sum(entry.size for entry in self.entries)
 
     def pieces(self, dtypes: Sequence[torch.dtype]) -> list[Piece]:
-        """Return its tensors as a codec takes them, given the dtype of each stack."""
+        """Return the tensors as pieces for a codec, given the dtype of each stack."""
         return [Piece(e.stack, e.columns, e.local.shape, dtypes[e.stack]) for e in self.entries]
 
     def fragments(self, widths: Sequence[int], count: int, by_tensor: bool) -> list[Fragment]:
-        """Cut stacks of these widths into fragments of similar size: between tensors, or anywhere."""
+        """Split stacks of these widths into `count` similar fragments; with `by_tensor`, only between tensors."""
         if count == 1:
             return [Fragment([slice(0, width) for width in widths], self, self.size)]
         if by_tensor:
@@ -147,8 +147,8 @@ class Layout:
         tensors = len(self.entries)
         if count > tensors:
             raise InputError(
-                f"fragments of isotropic or low-rank outer steps are whole tensors, and the model has {tensors}; use "
-                f"at most {tensors} fragments, not {count}"
+                "fragments of isotropic or low-rank outer steps consist of whole tensors, and the model has "
+                f"{tensors}; use at most {tensors} fragments, not {count}"
             )
         before = np.cumsum([0, *(entry.parameter.numel() for entry in self.entries)])
         cuts = [0]
@@ -162,9 +162,9 @@ class Layout:
 class Fragment:
     """A part of a model, or a block of such a part.
 
-    columns: in each stack
-    layout: the whole tensors within those columns; empty if the columns were cut anywhere
-    size: numbers per rank, on average
+    columns: its range of columns in each stack
+    layout: the whole tensors within those columns; empty if the split ignored tensor boundaries
+    size: the mean number of elements per rank
     """
 
     columns: list[slice]
@@ -172,13 +172,13 @@ class Fragment:
     size: int
 
     def of(self, stacks: Sequence[Tensor]) -> list[Tensor]:
-        """Return its views of stacks, of which there may be none."""
+        """Return this fragment's view of each stack. The list of stacks may be empty."""
         return [stack[:, columns] for stack, columns in zip(stacks, self.columns, strict=False)]
 
     def blocks(self, by_tensor: bool, trees: int = 1) -> list[Fragment]:
-        """Cut it into parts of about `BLOCK` numbers, whose columns count from the start of this fragment.
+        """Split the fragment into blocks of about `BLOCK` elements, with columns relative to the fragment's start.
 
-        trees: among which each block is divided; the blocks of a large model grow with their number
+        trees: the number of trees that share each block; with more trees, a large model gets larger blocks
         """
         widths = [columns.stop - columns.start for columns in self.columns]
         usual = ceil(self.size / BLOCK)

@@ -1,8 +1,8 @@
-"""Notice weights that are loaded into a model, which an outer step must not mistake for a gradient.
+"""Detect weights that are loaded into a model, so that an outer step does not mistake them for a gradient.
 
-Calls of ``load_state_dict`` are seen at any time. Other writes cannot be told from an optimizer step, except before the
-first one: the parameters are compared with those at the start when the first gradient arrives, and when the first
-optimizer step begins.
+Calls of ``load_state_dict`` are detected at any time. Other writes look like an optimizer step, so they can only be
+detected before the first step. For that, the parameters are compared with their initial values when the first gradient
+arrives, and when the first optimizer step starts.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from topokit_trainer.parameters.rows import ParameterRows, Slot, real_values
 class LoadedWeights:
     """Keeps a copy of the weights that were loaded since the last step, until `take` is called.
 
-    suspended: set it while the model holds other values than this rank's own, such as the average
+    suspended: set this while the model temporarily holds other values, such as the average
 
     Examples
     --------
@@ -68,7 +68,7 @@ class LoadedWeights:
         return bool(histories) and all(len(each) > 2 and each[0] == each[-1] for each in histories)
 
     def take(self) -> list[Tensor] | None:
-        """Return what `peek` does, and forget it; call this after every optimizer step."""
+        """Return the result of `peek` and clear it. Call this after every optimizer step."""
         stacks = self.peek()
         self._stacks = None
         self._histories = {}
@@ -84,7 +84,7 @@ class LoadedWeights:
             self._stacks = [saved.to(own, copy=True) for saved, own in zip(stacks, self._rows.stacks, strict=True)]
 
     def restart(self) -> None:
-        """Count the present weights as loaded, and watch for other ones as usual."""
+        """Treat the current weights as loaded, and keep watching for further loads."""
         self._resumed = False
         self._histories = {}
         self._copy(self._rows.slots)
@@ -92,7 +92,7 @@ class LoadedWeights:
     # Before the first step
 
     def compare_with_start(self) -> None:
-        """Count all that was written since the start as loaded, unless a step has been taken."""
+        """Treat all changes since the start as loaded weights, unless a step has been taken."""
         if self._at_start is None or self.suspended:
             return
         if self._stacks is not None or self._digests() != self._at_start:

@@ -1,7 +1,7 @@
-"""Optimizers that step on their own copies of the parameters, and overwrite the model with them.
+"""Support optimizers that update their own copies of the parameters, and then overwrite the model with them.
 
-Such an optimizer undoes every round, unless its copies are mixed. `masters_of` finds them for `ParameterRows`, and
-`UndoneRounds` warns the user who has not passed them.
+Such an optimizer undoes every round, unless its copies are mixed too. `masters_of` finds the copies for
+`ParameterRows`, and `UndoneRounds` warns if the user has not passed them.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ LARGER = 3  # times an ordinary step: a smaller change can be taken back by chan
 
 
 def masters_of(given: MasterWeights | None, parameters: Sequence[nn.Parameter]) -> Masters | None:
-    """Return a function from a parameter to its master copy, or to None; it refuses copies that do not fit.
+    """Return a function that maps a parameter to its master copy or None, and rejects copies of the wrong shape.
 
     Examples
     --------
@@ -67,18 +67,18 @@ def _as_function(given: MasterWeights, parameters: Sequence[nn.Parameter]) -> Ma
         if len(copies) == len(owners):
             return dict(zip(owners, copies, strict=True)).get
     raise InputError(
-        f"master_weights has {len(copies)} tensors, and the model trains {len(trained)} parameters; pass one copy for "
+        f"master_weights has {len(copies)} tensors, but the model trains {len(trained)} parameters; pass one copy for "
         "each, or a dict from parameters to their copies"
     )
 
 
 class UndoneRounds:
-    """Warns once if an optimizer step puts the parameters back to where they were before a round.
+    """Warns once if an optimizer step restores the parameters to their values before a round.
 
-    It looks at a few values in rounds 1, 2, 4, 8 and so on, so that it costs nothing in a long run.
+    It samples a few values in rounds 1, 2, 4, 8 and so on, so its cost is negligible in a long run.
 
-    every_step: whether every step is followed by a round. On very different data, a sound step then takes back as
-        much as the round has changed. So only half-precision parameters, the usual reason for copies, are watched.
+    every_step: whether every step is followed by a round. On very heterogeneous data, a normal step can then reverse
+        the round's whole change. So only half-precision parameters, the usual reason for master copies, are watched.
     """
 
     def __init__(self, parameters: Sequence[nn.Parameter], *, every_step: bool) -> None:

@@ -1,4 +1,4 @@
-"""Which parameters and buffers of a model are mixed."""
+"""Select the parameters and buffers of a model that are mixed."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from topokit_trainer import torch_private
 
 
 class ModelTensors:
-    """The tensors of a model that ranks have in common: all but those that DistributedDataParallel would ignore.
+    """The tensors of a model that ranks share: all except those that DistributedDataParallel would ignore.
 
     model: None if only parameters were passed
     owner: the model, or the module whose ``parameters()`` were passed, if it is known
     given: all parameters that were passed
-    parameters: those that ranks have in common, trained and frozen, each once
+    parameters: the shared ones, both trained and frozen, without duplicates
     frozen: those that have not been trained so far
 
     Examples
@@ -45,11 +45,11 @@ class ModelTensors:
         return [x for x in dict.fromkeys(tensors) if x not in own and not torch_private.is_ignored_by_ddp(x)]
 
     def buffers(self) -> list[Tensor]:
-        """Return the buffers of the model as they are now; modules may replace them at any time."""
+        """Return the model's current buffers. Modules may replace their buffers at any time."""
         return [] if self.model is None else self._common(self.model.buffers())
 
     def buffers_left_out(self) -> list[Tensor]:
-        """Return the buffers that are not mixed only because ``parameters()`` were passed instead of the model."""
+        """Return the buffers that would be mixed if the model had been passed instead of its ``parameters()``."""
         if self.model is not None or self.owner is None:
             return []
         return self._common(self.owner.buffers())
@@ -78,15 +78,15 @@ class ModelTensors:
             module.reshard()
 
     def require_same(self) -> None:
-        """Refuse a model whose parameters have been replaced."""
+        """Raise `InputError` if the model's parameters have been replaced."""
         if self.model is None:
             return
         if any(hasattr(parameter, "to_local") for parameter in self.given):
             return  # FSDP changes the parameters of a module around each forward pass
         if not all(now is then for now, then in zip_longest(self.model.parameters(), self.given)):
             raise InputError(
-                "the model has other parameters than when the mixer was made; make the mixer after what replaces them "
-                "(a new layer, fully_shard, load_state_dict with assign=True), and before the optimizer"
+                "the model's parameters were replaced after the mixer was created; create the mixer after any such "
+                "change (a new layer, fully_shard, load_state_dict with assign=True), and before the optimizer"
             )
 
 
@@ -109,7 +109,9 @@ def _parameters_of(given: Any) -> list[nn.Parameter]:
     parameters = list(given) if isinstance(given, Iterable) else [given]
     for parameter in parameters:
         if not isinstance(parameter, nn.Parameter):
-            raise InputError(f"the first argument is the model, or its parameters(); got {type(parameter).__name__}")
+            raise InputError(
+                f"the first argument must be the model, or its parameters(); got {type(parameter).__name__}"
+            )
     return parameters
 
 

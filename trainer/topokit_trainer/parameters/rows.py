@@ -1,9 +1,9 @@
-"""The parameters of a model as one row for each dtype: the form in which nodes mix.
+"""Flatten a model's parameters into one row per dtype, which is the form in which nodes mix them.
 
-On a CPU, parameters move into the row and stay there, so that nothing has to be copied. Each keeps a storage of its
-own, as if it lay alone: what is saved, shared or deep-copied by storage is the parameter and no more. What cannot move
-(shards of FSDP, tensors on a GPU, complex ones, those that share memory with others) is copied into the row before
-a round, and back after it; so is what a program has put elsewhere since.
+On a CPU, the parameters are moved into the row permanently, so nothing has to be copied. Each still has its own storage
+object, so saving, sharing or deep-copying a parameter does not include the rest of the row. Some parameters cannot be
+moved: FSDP shards, tensors on a GPU, complex tensors, and tensors that share memory. These are copied into the row
+before a round and back afterwards, as are parameters whose storage the program has since replaced.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from torch.nn.parameter import is_lazy
 from topokit.errors import InputError
 from topokit_trainer.torch_private import copy_each_
 
-ALIGNMENT = 64  # bytes: parameters start where vector instructions like it
+ALIGNMENT = 64  # bytes; parameters are aligned for vector instructions
 SAMPLED_TENSORS = 16
 SAMPLED_VALUES = 128  # of each
 
@@ -30,7 +30,7 @@ Masters: TypeAlias = Callable[[nn.Parameter], Tensor | None]  # the optimizer's 
 
 @dataclass(frozen=True)
 class Slot:
-    """A parameter and its place in the row, as a tensor of the same shape and strides."""
+    """A parameter, and its view into the row, which has the same shape and strides."""
 
     parameter: nn.Parameter
     stack: int
@@ -40,11 +40,11 @@ class Slot:
 
 
 class ParameterRows:
-    """The trained parameters of this rank, and the frozen ones in `kept`, each once.
+    """A rank's trained parameters, and the frozen ones in `kept`, flattened into rows without duplicates.
 
     masters: returns the optimizer's copy of a parameter, or None. The rows then hold the values of these copies, in
         float32 or wider, and `scatter` writes to both.
-    stacks: shape (1, columns); one for each dtype and device. Columns between parameters begin as zeros.
+    stacks: one tensor of shape (1, columns) per dtype and device. The padding between parameters starts as zeros.
     """
 
     def __init__(
@@ -93,7 +93,7 @@ class ParameterRows:
 
     @torch.no_grad()
     def gather(self) -> list[Tensor]:
-        """Bring the row up to date, and return the stacks."""
+        """Copy in any parameters that are stored outside the rows, and return the stacks."""
         apart = self._apart()
         copy_each_([slot.place for slot in apart], [self._source(slot.parameter) for slot in apart])
         return self.stacks
@@ -106,12 +106,12 @@ class ParameterRows:
         copy_each_([real_values(slot.parameter) for slot in apart], places)
         if self._masters is not None:
             copy_each_([self._source(slot.parameter) for slot in apart], places)
-        # Autograd has not seen the change; with this, it refuses a backward pass through values that are gone.
+        # Autograd has not seen the change. This makes it reject a backward pass through the overwritten values.
         torch.autograd.graph.increment_version([slot.parameter for slot in self.slots])
 
     @torch.no_grad()
     def fill_gaps(self, sources: Sequence[Tensor]) -> None:
-        """Copy the columns between parameters from tensors of the stacks' shapes."""
+        """Copy the padding between parameters from tensors with the shapes of the stacks."""
         for slot in self.slots:
             stack = self.stacks[slot.stack]
             end = slot.columns.stop
@@ -124,16 +124,16 @@ def _require_values(trained: list[nn.Parameter]) -> None:
         raise InputError("there are no parameters to average: none has requires_grad set")
     for number, parameter in enumerate(trained):
         if is_lazy(parameter) or parameter.is_meta:
-            raise InputError(f"parameter {number} has no values yet; run the model once, or load it, before")
+            raise InputError(f"parameter {number} has no values yet; first run the model once, or load it")
 
 
 def mixing_device(device: torch.device) -> torch.device:
-    """Return where the parameters of a device are mixed: gloo cannot send from mps or xpu, and mps has no float64."""
+    """Return the device on which to mix: the CPU for mps and xpu. gloo cannot send from them; mps has no float64."""
     return device if device.type in ("cpu", "cuda") else torch.device("cpu")
 
 
 def real_values(tensor: Tensor) -> Tensor:
-    """Return the `local_part` of a tensor; complex numbers as pairs of real ones, along a last dimension."""
+    """Return the `local_part` of a tensor. Complex numbers become real pairs in an extra last dimension."""
     local = local_part(tensor)
     return torch.view_as_real(local) if local.is_complex() else local
 
@@ -149,17 +149,17 @@ def sample_of(parameters: Sequence[nn.Parameter]) -> Tensor:
 
 
 def local_part(tensor: Tensor) -> Tensor:
-    """Return the part of a distributed tensor that lies on this rank, or all of an ordinary one."""
+    """Return this rank's shard of a distributed tensor, or the whole of an ordinary tensor."""
     local = getattr(tensor, "to_local", None)
     return (tensor if local is None else local()).detach()
 
 
 def writable(tensor: Tensor) -> Tensor:
-    """Return a tensor without the repetitions of an expanded one, which cannot be written."""
+    """Return a writable view of a tensor, by dropping the repeated entries of an expanded one."""
     if tensor.layout != torch.strided:
         raise InputError(
             f"the model has a sparse buffer or frozen parameter, of shape {tuple(tensor.shape)}, which ranks cannot "
-            "exchange; make it dense, or give the mixer the parameters that are trained alone"
+            "exchange; make it dense, or pass only the trained parameters to the mixer"
         )
     for axis, stride in enumerate(tensor.stride()):
         if stride == 0 and tensor.shape[axis] > 1:

@@ -1,4 +1,4 @@
-"""The state dict of a whole model, and its file."""
+"""Gather the state dict of a whole model, and save it to a file."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ WRAPPERS = re.compile(r"^module\.|_orig_mod\.")  # what DDP and torch.compile ad
 
 
 def full_state_dict(model: nn.Module, without: Collection[str] = ()) -> dict[str, Any]:
-    """Return a copy of the state dict on the CPU, without some keys; ranks that hold shards put them together."""
+    """Return a CPU copy of the state dict, omitting the keys in `without`. Sharded tensors are gathered."""
     state = model.state_dict()
     if any(hasattr(value, "full_tensor") for value in state.values()):
         from torch.distributed.checkpoint.state_dict import get_model_state_dict
@@ -37,7 +37,10 @@ def _on_cpu(value: Any) -> Any:
 
 
 def write_state_dict(path: str | Path, state: dict[str, Any]) -> None:
-    """Write safetensors by that suffix, else as ``torch.save`` does; if safetensors cannot, fall back to ``.pt``."""
+    """Save a state dict as safetensors if the path ends in ``.safetensors``, and otherwise with ``torch.save``.
+
+    If safetensors cannot store it, warn and save it with ``torch.save`` under the path plus ``.pt``.
+    """
     safe = Path(path).suffix == ".safetensors"
     obstacle = _obstacle_to_safetensors(state) if safe else None
     if obstacle is not None:

@@ -1,1 +1,1 @@
-"""Ranks: who they are, which of them are alive, how they find and lose one another, how fast their network is."""
+"""The ranks of a run: how they connect, how they detect failures, and how fast their network is."""

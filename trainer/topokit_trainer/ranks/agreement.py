@@ -1,9 +1,9 @@
-"""How the survivors agree on who they are and on what is committed, without the process group that broke.
+"""Let the surviving ranks agree on their membership and on the last commit, without the broken process group.
 
-Each rank publishes in its heartbeats that it looks for a new generation of the group, and how many operations it knows
-to be committed. When every rank has done so or is lost, each publishes whom it takes to be left. They go on if all of
-those agree, and try the next generation otherwise. No rank takes back what it has published of a generation, so a rank
-that sees the agreement knows that the others will see it, too.
+Each rank announces in its heartbeats that it wants a new generation of the group, and how many operations it knows to
+be committed. Once every rank has done so or is lost, each publishes its list of survivors. If all lists agree, the
+ranks continue; otherwise they try the next generation. No rank retracts what it has published for a generation, so a
+rank that sees an agreement knows that the others will see it too.
 """
 
 from __future__ import annotations
@@ -19,26 +19,26 @@ POLL = 0.05  # seconds between two liveness probes
 
 
 class Outcome(NamedTuple):
-    """What ranks have agreed on."""
+    """The result of an agreement."""
 
     generation: int  # of the group that they make now
-    members: tuple[int, ...]  # by the ranks of the start
+    members: tuple[int, ...]  # by their original ranks
     done: int  # how many operations are known to be done by all
     finished: bool = False  # whether another rank has seen the end of the run
 
 
 class Agreement:
-    """The part of one rank in agreeing on who is left."""
+    """One rank's part in agreeing on the survivors."""
 
     def __init__(self, peers: Peers) -> None:
         self.peers = peers
 
     def is_broken(self, members: Sequence[int], generation: int) -> bool:
-        """Whether the group of a generation has come to an end: someone is lost, or looks for the next one."""
+        """Return whether a generation's group has ended: a member is lost, or wants the next generation."""
         return any(not self._present(rank) or self._generation_of(rank) > generation for rank in self._others(members))
 
     def reach(self, members: Sequence[int], generation: int, done: int) -> Outcome:
-        """Agree with the survivors of a broken group; living ranks are waited for without a time-out."""
+        """Agree with the other survivors of a broken group. Living ranks are awaited without a time-out."""
         outcome = None
         while outcome is None:
             latest = max((self._generation_of(rank) for rank in self._others(members)), default=0)
@@ -83,20 +83,20 @@ class Agreement:
                 continue
             if all(self._group_of(other) == group and self._generation_of(other) == theirs for other in group):
                 raise TopokitError(
-                    f"rank {self.peers.rank} was silent for too long, and the others go on without it; {AGAIN}"
+                    f"rank {self.peers.rank} was silent for too long, and the others continue without it; {AGAIN}"
                 )
 
     def _require_quorum(self, left: Sequence[int], members: Sequence[int]) -> None:
-        """Of two parts that cannot reach one another only one may go on: the larger, of halves that of the first rank.
+        """Raise an error in the minority of a partition. In a tie, the half with the lowest rank continues.
 
-        Ranks whose processes have ended form no part.
+        Ranks whose processes have exited do not count.
         """
         counted = [rank for rank in members if rank in left or rank not in self.peers.ended()]
         if 2 * len(left) > len(counted) or (2 * len(left) == len(counted) and counted[0] in left):
             return
         raise TopokitError(
             f"{'only ' if len(left) > 1 else ''}{name_ranks(left)} of {len(members)} ranks can reach one another, too "
-            f"few to go on: the others may go on without them; if they do not, {AGAIN}"
+            f"few to continue: the others may continue without them; if they do not, {AGAIN}"
         )
 
     def _others(self, members: Sequence[int]) -> list[int]:

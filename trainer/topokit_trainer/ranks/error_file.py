@@ -1,4 +1,4 @@
-"""The error file of a rank, in the format of torchrun: the reason that the launcher gives at its end."""
+"""A rank's error file, in torchrun's format. The launcher reads it to report why the rank failed."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ FILE = "TORCHELASTIC_ERROR_FILE"
 
 
 def record_reason(reason: str) -> None:
-    """Leave the reason of an error where the launcher looks for it."""
+    """Write the reason for an error to the file that the launcher reads."""
     if path := os.environ.get(FILE):
         with suppress(OSError):
             details = {"py_callstack": reason, "timestamp": str(int(time.time()))}
@@ -25,21 +25,21 @@ def record_reason(reason: str) -> None:
 
 
 def read_reason(path: Path) -> str:
-    """Return the reason in an error file; empty where there is none."""
+    """Return the reason in an error file, or an empty string if there is none."""
     with suppress(OSError, ValueError):
         return str(json.loads(path.read_text())["message"]["message"])
     return ""
 
 
 def record_errors() -> None:
-    """From now on, leave the reason when an error ends this process."""
+    """Install a hook that records the reason when an uncaught exception ends this process."""
     hook = sys.excepthook
     if FILE in os.environ and getattr(hook, "func", None) is not _record_and_show:
         sys.excepthook = partial(_record_and_show, hook)
 
 
 def _record_and_show(show: Any, kind: type[BaseException], error: BaseException, trace: Any) -> None:
-    # Where another rank is to blame, that one says why. Whoever wrote a reason before knew more.
+    # If another rank caused the error, that rank reports it. An existing reason is more specific, and is kept.
     if not isinstance(error, BrokenOffError) and not Path(os.environ[FILE]).exists():
         record_reason(f"{kind.__name__}: {error}")
     show(kind, error, trace)

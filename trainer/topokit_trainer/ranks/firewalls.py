@@ -1,6 +1,6 @@
-"""Ranks of which some pairs cannot connect, as behind firewalls or NAT: which pairs can, and the paths between ranks.
+"""Find out which pairs of ranks can connect behind firewalls or NAT, and the paths between the others.
 
-gloo always connects from the higher address to the lower, so that it cannot use every connection that TCP could open.
+gloo always connects from the higher address to the lower, so it cannot use every connection that TCP could open.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ LOOPBACK = ip_address("127.0.0.1").packed
 
 
 def probe_connections(store: Store, rank: int, size: int) -> Reachability | None:
-    """Try a TCP connection from each rank to each other; None if gloo can connect all pairs. All ranks call this."""
+    """Try TCP connections between all ranks, collectively. Return None if gloo can connect all pairs."""
     with listen(announced_address()) as listener, ThreadPoolExecutor(64) as pool:
         listener.listen(2 * size)
         addresses = gather(store, "probed at", rank, size, listener.getsockname()[:2])
@@ -46,11 +46,11 @@ def _connects(address: tuple[str, int]) -> bool:
 class Reachability:
     """Which ranks of a group gloo can connect.
 
-    reaches: whether the rank of a row can open a TCP connection to that of a column
-    hidden: ranks that announce the loopback address to gloo. They accept no connections, and that address is higher
-        than their own, so that gloo lets them open more.
-    opens: whether the rank of a row is the one that connects to that of a column, on another host
-    beside: pairs on one host
+    reaches: entry (i, j) is true if rank i can open a TCP connection to rank j
+    hidden: ranks that accept no connections, and announce the loopback address to gloo. That address is higher than
+        their own, so gloo lets them open more connections.
+    opens: entry (i, j) is true if rank i opens the connection to rank j, which is on another host
+    beside: which pairs are on the same host
     linked: which pairs gloo can connect
     tree: a spanning tree of the links, with shortest paths from rank 0
     """
@@ -76,7 +76,7 @@ class Reachability:
             )
 
     def among(self, ranks: list[int]) -> Reachability:
-        """Return the reachability within a group of some of the ranks."""
+        """Return the reachability within a subgroup of the ranks."""
         hosts = [self._hosts[rank] for rank in ranks]
         try:
             return Reachability(hosts, self._reaches[np.ix_(ranks, ranks)], self.hidden[ranks])
@@ -95,6 +95,6 @@ class Reachability:
         return list(nx.shortest_path(self.tree, source, target))
 
     def parent_and_children(self, rank: int, root: int = 0) -> tuple[int | None, list[int]]:
-        """Return a rank's neighbour in the tree that is nearer to a root, and its other neighbours."""
+        """Return a rank's parent and children in the tree, for a given root."""
         parent = None if rank == root else self.path(rank, root)[1]
         return parent, sorted(set(self.tree[rank]) - {parent})

@@ -1,4 +1,4 @@
-"""How much memory a process can still take before the system ends one for it."""
+"""Find out how much more memory this process can allocate before the system kills a process."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ MEMINFO, OWN_GROUPS, GROUPS = Path("/proc/meminfo"), Path("/proc/self/cgroup"), 
 
 
 def free_memory() -> int:
-    """Return the bytes that are free on this machine and within this process's cgroups; zero where unknown."""
+    """Return the free bytes on this machine, within this process's cgroup limits. Return 0 if unknown."""
     try:
         free = 1024 * _number(r"^MemAvailable: +(\d+)", MEMINFO)
     except (OSError, ValueError):

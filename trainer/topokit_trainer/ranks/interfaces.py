@@ -1,4 +1,4 @@
-"""The network interface and the address by which other ranks reach this one."""
+"""Choose the network interface and the address at which other ranks can reach this one."""
 
 from __future__ import annotations
 
@@ -19,36 +19,36 @@ SIOCGIFADDR = 0x8915  # Linux: the IPv4 address of an interface
 
 
 def given_interface() -> str:
-    """Return the interface that ``GLOO_SOCKET_IFNAME`` names, the first of several; empty without one."""
+    """Return the first interface in ``GLOO_SOCKET_IFNAME``, or an empty string if it is not set."""
     return os.environ.get(NAME, "").split(",")[0]
 
 
 def is_loopback(host: str) -> bool:
-    """Whether an address is one that other hosts cannot reach."""
+    """Return whether an address is a loopback address, which other hosts cannot reach."""
     return ip_address(host.split("%")[0]).is_loopback
 
 
 def own_host(towards: str | None = None) -> str:
-    """Return the address of the given interface, otherwise of the one that leads to a host or ``MASTER_ADDR``."""
+    """Return the configured interface's address, or else the address that routes to a host or ``MASTER_ADDR``."""
     return _address_of(given_interface()) or _address_towards(towards or os.environ.get("MASTER_ADDR", "127.0.0.1"))
 
 
 def check_interface() -> None:
-    """Make sure that gloo can use the given interface."""
+    """Raise `InputError` if gloo cannot use the interface in ``GLOO_SOCKET_IFNAME``."""
     given = given_interface()
     if given and not _is_usable(given):
         there = ", ".join(name for _, name in socket.if_nameindex() if _is_usable(name))
         raise InputError(
-            f"{NAME} is {given}, and host {socket.gethostname()} has no network interface of that name with an "
+            f"{NAME} is {given}, but host {socket.gethostname()} has no network interface of that name with an "
             f"address; it has {there}"
         )
 
 
 def choose_interface(store: Store, rank: int, size: int) -> None:
-    """Have gloo announce an address that all ranks reach; all of them call this together.
+    """Make gloo announce an address that all ranks can reach. All ranks must call this together.
 
-    Without ``GLOO_SOCKET_IFNAME`` gloo takes the address of the host's name. That is a loopback address on many
-    machines (Debian's ``/etc/hosts`` has 127.0.1.1) and in containers that cannot resolve their names.
+    Without ``GLOO_SOCKET_IFNAME``, gloo uses the address of the host name. That is a loopback address on many machines
+    (Debian's ``/etc/hosts`` has 127.0.1.1), and in containers that cannot resolve their names.
     """
     outside = [address for address in gather(store, "address", rank, size, own_host()) if not is_loopback(address)]
     announced = announced_address()
@@ -66,7 +66,7 @@ def choose_interface(store: Store, rank: int, size: int) -> None:
 
 @contextmanager
 def environment(variables: dict[str, str]) -> Iterator[None]:
-    """Set environment variables, which gloo reads when a process group is made."""
+    """Temporarily set environment variables, which gloo reads when it creates a process group."""
     before = {name: os.environ[name] for name in variables if name in os.environ}
     os.environ.update(variables)
     try:

@@ -1,12 +1,12 @@
-"""Which ranks are alive: the one place that finds it out.
+"""Detect which ranks are alive.
 
-Heartbeats tell that a rank runs. They are UDP datagrams to all other ranks, and carry its status. Only runs that go on
-without lost ranks send them. The store is needed only to find one another at the start.
+Heartbeats show that a rank is running. They are UDP datagrams to all other ranks, and carry the sender's status. They
+are only sent in runs that survive lost ranks. The store is only needed for the initial rendezvous.
 
-A liveness probe tells a dead process from a slow one. Every rank has a listening TCP socket. The operating system
-refuses connections to a process that has ended, and accepts them for one that computes, swaps or is stopped.
+A liveness probe distinguishes a dead process from a slow one. Every rank has a listening TCP socket. The operating
+system refuses connections if the process has exited, but accepts them if it is busy, swapping or stopped.
 
-A run that ends with its first loss holds a roll call in the store, to name the rank.
+A run that stops at the first failure holds a roll call in the store, to name the lost rank.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ Change = Literal["lost", "back", "rejoined", "left"]  # back: the same process; 
 
 
 def has_ended(address: Address) -> bool:
-    """Probe whether the process that listened at an address has ended."""
+    """Probe whether the process that listened at an address has exited."""
     try:
         socket.create_connection(address[:2], SOCKET_TIMEOUT).close()
     except OSError as error:
@@ -65,11 +65,11 @@ class _Peer:
 
 
 class Peers:
-    """The other ranks of a run, by their heartbeats. A rank is lost after ``lost_after`` seconds without one.
+    """Tracks the other ranks by their heartbeats. A rank is lost after ``lost_after`` seconds without one.
 
-    token: marks the messages of this run
+    token: identifies the messages of this run
     incarnation: how often this rank has been restarted in this run
-    events: what has happened to other ranks so far, and to which
+    events: the changes of other ranks so far, as (change, rank) pairs
     """
 
     def __init__(self, rank: int, size: int, store: Store, *, lost_after: float = 3.0, timeout: float = 60.0) -> None:
@@ -112,12 +112,12 @@ class Peers:
                     time.sleep(POLL)
             found = [json.loads(store.get(key)) for key in keys]
         except RuntimeError as error:
-            raise TopokitError(f"the store of the run is lost: {reason_of(error)}") from error
+            raise TopokitError(f"lost the connection to the rendezvous store: {reason_of(error)}") from error
         hosts = [address[0] for address, _, _ in found]
         inside = [rank for rank, host in enumerate(hosts) if is_loopback(host)]
         if 0 < len(inside) < self.size:
             raise TopokitError(
-                f"rank {inside[0]} gives {hosts[inside[0]]} as its address, which other hosts cannot reach; set "
+                f"rank {inside[0]} announces {hosts[inside[0]]} as its address, which other hosts cannot reach; set "
                 "GLOO_SOCKET_IFNAME to the name of its network interface"
             )
         return {
@@ -138,7 +138,7 @@ class Peers:
             return frozenset(rank for rank, peer in self._peers.items() if peer.condition == "ended")
 
     def was_dropped(self) -> bool:
-        """Say whether a majority has lost this rank since that was last so: then it was away, and not they."""
+        """Return whether a majority has newly marked this rank as lost, which means that this rank was absent."""
         with self._changed:
             living = [self._peers[rank] for rank in self.living()]
             if 2 * sum(peer.drops > peer.known_drops for peer in living) <= self.size:
@@ -148,17 +148,17 @@ class Peers:
             return True
 
     def status_of(self, rank: int) -> dict[str, Any]:
-        """Return the last status that a rank has published in its present incarnation."""
+        """Return the last status that a rank has published since its last restart."""
         with self._changed:
             return dict(self._status if rank == self.rank else self._peers[rank].status)
 
     def address_of(self, rank: int) -> Address:
-        """Return where a rank accepts connections."""
+        """Return the address at which a rank accepts connections."""
         peer = self._peers[rank]
         return peer.address[0], peer.port
 
     def probe(self, rank: int) -> None:
-        """Find out whether the process of a rank has ended, without waiting for ``lost_after`` seconds of silence."""
+        """Check now whether a rank's process has exited, instead of waiting ``lost_after`` seconds."""
         peer = self._peers[rank]
         if has_ended((peer.address[0], peer.port)):
             with self._changed:
@@ -167,12 +167,12 @@ class Peers:
                 peer.condition = "ended"
 
     def wait(self, predicate: Callable[[], bool], timeout: float) -> bool:
-        """Wait until a predicate holds, and say whether it does; it is called at every change, with the lock held."""
+        """Wait until a predicate holds, and return whether it does. It is called on each change, under the lock."""
         with self._changed:
             return self._changed.wait_for(predicate, timeout)
 
     def publish(self, **status: Any) -> None:
-        """Change the status in this rank's heartbeats; a change brings the next heartbeat forward."""
+        """Update the status in this rank's heartbeats. A change makes the next heartbeat go out sooner."""
         with self._changed:
             if self._status | status != self._status:
                 self._status |= status
@@ -180,7 +180,7 @@ class Peers:
                 self._changed.notify_all()
 
     def close(self) -> None:
-        """Tell the others that this rank leaves, and stop."""
+        """Tell the other ranks that this one is leaving, and stop the heartbeats."""
         with self._changed:
             self._closing = True
             self._changed.notify_all()
@@ -250,7 +250,7 @@ class Peers:
     def _tick(self) -> None:
         """Mark the ranks that have timed out; the lock is held."""
         now = time.monotonic()
-        held_up = now - self._ticked  # stopped, or starved of processor time: heartbeats of the others wait unread
+        held_up = now - self._ticked  # while this process was stopped or starved, heartbeats went unread
         self._ticked = now
         for rank, peer in self._peers.items():
             if held_up > self.lost_after / 2:
@@ -268,9 +268,9 @@ class Peers:
 
 @contextmanager
 def explain_failures(world: World) -> Iterator[None]:
-    """Around a run: name the rank whose loss ends it, or tell the others why this rank fails.
+    """Wrap a run, to name the lost rank that ends it, or to tell the other ranks why this one failed.
 
-    The first cause in the store stands: a rank that ends because another is lost would be named by the next.
+    Only the first cause is stored. Otherwise a rank that exits because another was lost would be blamed next.
     """
     store = world.store
     assert store is not None
@@ -284,7 +284,7 @@ def explain_failures(world: World) -> Iterator[None]:
             try:
                 cause = store.compare_set(FAILED, "", _roll_call(world, store, error.late)).decode()
             except RuntimeError:
-                cause = "the rank that held the store of the run is lost, or the launcher"
+                cause = "the launcher, or the rank that hosted the rendezvous store, is lost"
             raise BrokenOffError(error.sentence(cause)) from error
         except BaseException as error:
             with suppress(RuntimeError):  # rank 0 may have taken the store with it

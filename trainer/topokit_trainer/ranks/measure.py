@@ -1,8 +1,8 @@
-"""Measuring the cluster that this world runs on: the network between its ranks, as the cost model wants it.
+"""Measure the network between the ranks, in the form that the cost model uses.
 
-Every link is first measured alone, while nothing else uses the network cards of its two hosts; then under load, which
-shows what hosts share: each host sending, receiving, and doing both, to several others at once; then the uplinks of
-sites; then all hosts at once. Pairs that cannot connect get no link.
+First, each link is measured alone, while nothing else uses the network cards of its two hosts. Then the links are
+measured under load, which reveals shared capacity: each host sends, receives, and does both with several others at
+once. The uplinks of sites follow, and finally all hosts at once. Pairs that cannot connect get no link.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ Pair = tuple[int, int]
 
 @dataclass(frozen=True)
 class MeasureSettings:
-    """How to measure; device, backend and timeout are as in `TrainConfig`."""
+    """The settings of a measurement. Device, backend and timeout are as in `TrainConfig`."""
 
     size: float | None = None  # bytes of the largest message; None for what passes in 0.2 s, at most 64 MB
     repeats: int = 4  # of each size
@@ -51,7 +51,7 @@ class MeasureSettings:
 
     def __post_init__(self) -> None:
         if self.size is not None and self.size < 1024:
-            raise InputError(f"--size is {self.size:g} bytes; expected at least 1kB, so that a rate can be told")
+            raise InputError(f"--size is {self.size:g} bytes; expected at least 1kB, so that a rate can be measured")
         if self.repeats < 1:
             raise InputError(f"--repeats is {self.repeats}; expected at least 1")
         if not self.time_limit > 0:
@@ -69,7 +69,7 @@ class StepCost(NamedTuple):
 
 @dataclass(frozen=True)
 class Measurement:
-    """The network, with a node for each rank; the seconds that measuring took; notes for the reader."""
+    """The measured network (one node per rank), the seconds that measuring took, and notes for the user."""
 
     network: Network
     seconds: float
@@ -77,7 +77,7 @@ class Measurement:
     step: StepCost | None = None
 
     def to_dict(self) -> dict[str, Any]:
-        """Return everything as JSON values; what is unlimited is null."""
+        """Return the measurement as JSON values. Unlimited rates are null."""
 
         def finite(values: dict[str, Any]) -> dict[str, Any]:
             return {k: None if isinstance(v, float) and math.isinf(v) else v for k, v in values.items()}
@@ -103,7 +103,7 @@ def run_measurement(
     """Join the launcher's ranks, measure a training step and the network, and write the links file on rank 0."""
     if int(os.environ.get("WORLD_SIZE", "1")) < 2:
         raise InputError(
-            "a network is measured by several ranks, and this process is alone; start it on every machine as: "
+            "measuring a network needs several ranks, but this process is alone; start it on every machine as: "
             "torchrun --nproc-per-node 8 -m topokit_cli measure --out links.csv"
         )
     config = TrainConfig(device=settings.device, backend=settings.backend, timeout=settings.timeout)
@@ -137,7 +137,10 @@ def measure(world: World, settings: MeasureSettings, report: Callable[[str], Non
     size = LARGEST if settings.size is None else settings.size
     probes = Probes(world, settings.repeats, size)
     planned = _duration(len(steps), len(hosts), settings.repeats, seconds)
-    say(f"{world.size} ranks on {count(len(hosts), 'host')}: about {planned:.0f} s, if messages do not run into --size")
+    say(
+        f"{world.size} ranks on {count(len(hosts), 'host')}: about {planned:.0f} s, or less if --size limits the "
+        "messages"
+    )
     start = time.monotonic()
     probes.connect()
     limit = max(10.0, 2 * settings.time_limit)
@@ -177,16 +180,17 @@ def _notes(world: World, fabric: float) -> tuple[str, ...]:
         notes.append(f"{count(len(blocked), 'pair')} of ranks cannot connect, and got no link: {shown}")
     if fabric < math.inf:
         notes.append(
-            "all hosts at once are slower than their network cards: a shared switch, or processors, limit them together"
+            "all hosts at once are slower than their network cards: a shared switch or the CPUs limit their total rate"
         )
     return tuple(notes)
 
 
 def pair_steps(hosts: Sequence[Sequence[int]], every_pair: bool) -> list[list[Pair]]:
-    """Order the pairs (sender, receiver) of ranks in steps, so that in each a host takes part in one pair at most.
+    """Schedule the (sender, receiver) pairs of ranks in steps, with each host in at most one pair per step.
 
-    Host pairs follow the circle method: with H hosts, H - 1 rounds (H if H is odd) of disjoint pairs hold each once.
-    Without ``every_pair`` the first ranks stand for two hosts; inside a host all pairs are there.
+    Host pairs follow the circle method: for H hosts, H - 1 rounds (H if H is odd) of disjoint pairs cover each pair
+    once. Without ``every_pair``, a host's first rank represents it towards other hosts. Inside a host, all pairs are
+    included.
     """
     steps: list[list[Pair]] = []
 
@@ -250,7 +254,7 @@ def _affordable(steps: int, hosts: int, settings: MeasureSettings) -> float:
     if seconds < LEAST_SECONDS:
         needed = _duration(steps, hosts, settings.repeats, LEAST_SECONDS)
         raise InputError(
-            f"--time-limit is {settings.time_limit:g} s, and measuring {steps} steps takes at least {needed:.0f} s; "
+            f"--time-limit is {settings.time_limit:g} s, but measuring {steps} steps takes at least {needed:.0f} s; "
             "allow more time or fewer --repeats"
         )
     return seconds
@@ -271,8 +275,8 @@ def _measure_alone(
                 probes.answer(sender)
         if world.first(time.monotonic() - start > limit):
             raise InputError(
-                f"links are so slow that {limit:g} s are over after step {k + 1} of {len(steps)}; "
-                "allow more time with --time-limit or start fewer ranks"
+                f"the links are so slow that {limit:g} s have passed after step {k + 1} of {len(steps)}; allow more "
+                "time with --time-limit or start fewer ranks"
             )
     return {pair: times for part in world.gather(mine) for pair, times in part.items()}
 

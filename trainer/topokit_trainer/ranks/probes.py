@@ -1,4 +1,4 @@
-"""Timed messages between ranks: one pair alone, or many at once. What `measure` is made of."""
+"""Time messages between ranks, for one pair alone or for many at once. `measure` is built on this."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from torch import Tensor
 
 from topokit_trainer.ranks.world import World
 
-FIRST = 64 * 1024  # bytes with which the search for a telling size begins
+FIRST = 64 * 1024  # bytes; the first size in the search for a message that is large enough
 PINGS = 30  # round trips of a pair, at most
 BURST = 3  # of them at a time
 TRIPS = 4  # round trips that a message takes at least, so that its time tells the bandwidth
@@ -33,18 +33,18 @@ class Flow(NamedTuple):
 
 
 class PairTime(NamedTuple):
-    """What one pair of ranks does alone: bytes a second, and seconds."""
+    """The bandwidth in bytes per second and the latency in seconds of one pair of ranks, measured alone."""
 
     bandwidth: float
     latency: float
 
 
 def rate(sizes: Sequence[float], seconds: Sequence[float], constant: float) -> float:
-    """Return bytes a second from the times of messages of growing size.
+    """Estimate bytes per second from the times of messages of increasing size.
 
-    The slope of the times is free of what every message pays alike. It is bounded by what the largest message did
-    beyond the `constant` time of an empty one, of which it may have lost a tenth in getting started: a steeper slope is
-    noise in the small ones.
+    The slope of the times removes the fixed cost per message. The result is capped by the rate of the largest message,
+    after subtracting the `constant` time of an empty one and allowing 10 % for a slow start. A higher rate would be
+    noise in the small messages.
     """
     x, y = np.asarray(sizes, dtype=float), np.asarray(seconds, dtype=float)
     x = x - x.mean()
@@ -89,18 +89,18 @@ class Probes:
             self._incoming = self._bytes(incoming)
 
     def connect(self) -> None:
-        """Open all connections: ranks that talk for the first time take long."""
+        """Open all connections in advance, because the first message between two ranks is slow."""
         n = self.world.size
         for peer in range(n):
             if self.world.linked(self.world.rank, peer):
                 self.world.connect(peer)
         self.send_all([Flow(a, b, 8) for a in range(n) for b in range(n) if a != b])
 
-    # One pair alone. The sender decides about sizes and tells the receiver: a positive number is a message of so many
-    # bytes, a negative one so many round trips, 0 the end.
+    # One pair alone. The sender chooses the sizes and announces each with a number: N > 0 is a message of N bytes, -N
+    # is N round trips, and 0 is the end.
 
     def pair(self, peer: int, seconds: float) -> PairTime:
-        """Time this rank's messages to a peer, which calls `answer`; the largest takes about so many seconds."""
+        """Time this rank's messages to a peer, which calls `answer`. The largest takes about `seconds`."""
         small, trips = self._bytes(8), list[float]()
         while len(trips) < PINGS and sum(trips) < seconds:
             self._send(self._numbers([-BURST]), peer)
@@ -118,7 +118,7 @@ class Probes:
                 taken = self._one_way(peer, size)
             sizes = [max(16, size // 4), max(32, size // 2), max(64, size)]
             times = [[self._one_way(peer, part) for part in sizes] for _ in range(self.repeats)]
-            # The least of the repeats: what else the machine does only ever adds.
+            # Use the minimum of the repeats, since other load can only add time.
             best = [min(column) for column in zip(*times, strict=True)]
             if best[-1] >= 0.5 * seconds or size >= self.largest:
                 break  # else the search was held up, and ended early
@@ -136,7 +136,7 @@ class Probes:
         return time.perf_counter() - start
 
     def answer(self, peer: int) -> None:
-        """Be the peer of `pair`."""
+        """Act as the receiver while a peer runs `pair`."""
         answer, small = self._bytes(1), self._bytes(8)
         while size := int(self._receive(self._numbers([0]), peer).item()):
             for _ in range(max(0, -size)):
@@ -151,7 +151,7 @@ class Probes:
     # Many at once. All ranks call these together with the same flows.
 
     def send_all(self, flows: Sequence[Flow]) -> float:
-        """Send all flows at once; give the seconds from the first rank's start until the last rank is done."""
+        """Send all flows at once, and return the seconds from the first rank's start until the last has finished."""
         rank, flows = self.world.rank, [flow for flow in flows if self.world.linked(flow.source, flow.target)]
         arriving = sorted((flow for flow in flows if flow.target == rank), key=lambda flow: flow.source)
         leaving = sorted((flow for flow in flows if flow.source == rank), key=lambda flow: flow.target)
@@ -170,17 +170,17 @@ class Probes:
         return float(max(self.world.gather(time.perf_counter() - begun)))
 
     def load(self, flows: Sequence[Flow]) -> float:
-        """Return the bytes a second that pass when all flows start at once."""
+        """Return the total bytes per second when all flows start at once."""
         fractions = (0.0, 0.25, 1.0)
         rounds = [[Flow(a, b, max(8, int(size * fraction))) for a, b, size in flows] for fraction in fractions]
         self.send_all(flows)
         times = [[self.send_all(sized) for sized in rounds] for _ in range(self.repeats)]
-        # The least of the repeats: what else the machines do only ever adds.
+        # Use the minimum of the repeats, since other load can only add time.
         empty, *best = (min(column) for column in zip(*times, strict=True))
         return rate([sum(flow.size for flow in sized) for sized in rounds[1:]], best, empty)
 
     def small(self, peers: int) -> float:
-        """Return the median seconds in which every rank sends 8 bytes to so many others and receives as many."""
+        """Return the median seconds for every rank to exchange 8 bytes with `peers` other ranks."""
         n = self.world.size
         flows = [Flow(rank, (rank + offset) % n, 8) for rank in range(n) for offset in range(1, peers + 1)]
         return statistics.median(self.send_all(flows) for _ in range(ROUNDS))

@@ -1,4 +1,4 @@
-"""Joining the ranks of a run: the device of each, the process group, its backend and its connections."""
+"""Connect the ranks of a run: choose each rank's device and the backend, and create the process group."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ from topokit_trainer.ranks.world import World, collective
 
 
 def kind_of_device(config: TrainConfig) -> torch.device:
-    """Return the device of the configuration, with a number only where it has one."""
+    """Return the configured device. It has an index only if the configuration gives one."""
     available = torch.cuda.is_available()
     name = ("cuda" if available else "cpu") if config.device == "auto" else config.device
     try:
         device = torch.device(name)
     except RuntimeError as error:
-        raise InputError(f"--device {name!r} is no device; use cpu, cuda or cuda:N") from error
+        raise InputError(f"--device {name!r} is not a device; use cpu, cuda or cuda:N") from error
     if device.type == "cuda" and not available:
         raise InputError("--device cuda: this machine or this PyTorch has no CUDA; use cpu")
     if device.type == "cuda" and (device.index or 0) >= torch.cuda.device_count():
@@ -55,7 +55,7 @@ def _device_of_rank(config: TrainConfig) -> torch.device:
 
 
 def count_ranks() -> int:
-    """Return how many ranks there are: in the program's process group, or as a launcher announces."""
+    """Return the number of ranks, from the program's process group or from the launcher's environment."""
     return dist.get_world_size() if dist.is_initialized() else int(os.environ.get("WORLD_SIZE", "1"))
 
 
@@ -63,8 +63,8 @@ def count_ranks() -> int:
 def open_world(config: TrainConfig, grouped: bool = True) -> Iterator[World]:
     """Join the ranks of the program's process group, or those that a launcher announces in the environment.
 
-    Without either this is a world of one, and so it is for a single rank unless a backend is asked for. Ranks that are
-    not ``grouped`` share only the store, so that each can come and go without the others.
+    Without either, the world has a single rank and no process group. The same holds for one launched rank, unless a
+    backend is requested. With ``grouped=False``, ranks share only the store, so each can leave and rejoin on its own.
     """
     record_errors()
     device, guest, size = _device_of_rank(config), dist.is_initialized(), count_ranks()
@@ -85,7 +85,7 @@ def open_world(config: TrainConfig, grouped: bool = True) -> Iterator[World]:
         else:
             group = _group_of_program if guest else _group_of_launcher
             with group(config, device) as world, explain_failures(world):
-                # NCCL wants every rank in its first collective before any goes point to point.
+                # NCCL needs all ranks in its first collective, before any point-to-point message.
                 world.sum(torch.zeros(1, device=device))
                 yield world
 
@@ -99,19 +99,19 @@ def _group_of_launcher(config: TrainConfig, device: torch.device) -> Iterator[Wo
         yield replace(world, connections=tcp_connections([int(os.environ["MASTER_PORT"])]) - before)
         failed = False
     finally:
-        # There is none where ranks were lost, and the others could not make a new one. After an error NCCL may wait
-        # here for ranks that have gone, so that nobody would see the error.
+        # There is no group if ranks were lost and the others could not create a new one. After an error, NCCL may block
+        # here on ranks that are gone, which would hide the error.
         if dist.is_initialized() and not (failed and world.backend == "nccl"):
             dist.destroy_process_group()
 
 
 def make_group(device: torch.device, asked: str = "auto", timeout: float = 600.0, needs_all: str = "") -> World:
-    """Make the default process group; ``needs_all`` names what needs connections between all pairs of ranks."""
+    """Create the default process group. ``needs_all`` names a feature that needs all pairs of ranks connected."""
     launched = launcher_store(timeout)
     rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
     run = agree_on_run(launched, timeout)
     store = PrefixStore(run, launched)
-    # The number of a device tells nothing: where a launcher shows each rank a GPU of its own, all are number 0.
+    # Compare UUIDs, not indices: if a launcher shows each rank only its own GPU, all have index 0.
     name = "cpu" if device.type == "cpu" else f"GPU {torch.cuda.get_device_properties(device).uuid}"
     backend, why = choose_backend(asked, gather(store, "device", rank, size, name))
     found = None
@@ -140,13 +140,13 @@ def _require_routing(found: Reachability, needs_all: str) -> None:
     if needs_all or torch.__version__ < "2.8":  # whose gloo connects all pairs at the start
         one, other = found.blocked_pair()
         raise InputError(
-            f"ranks {one} and {other} cannot connect, and {needs_all or 'PyTorch before 2.8'} needs all pairs; "
-            "open the firewall between them, or do without it"
+            f"ranks {one} and {other} cannot connect, but {needs_all or 'PyTorch before 2.8'} needs all pairs; open "
+            "the firewall between them, or do without it"
         )
 
 
 def choose_backend(asked: str, devices: Sequence[str]) -> tuple[str, str]:
-    """Return the backend for the ranks' devices, and the reason for it where GPUs leave a choice.
+    """Return the backend for the ranks' devices, and the reason if it was chosen automatically for GPUs.
 
     Examples
     --------
@@ -187,23 +187,23 @@ def _group_of_program(config: TrainConfig, device: torch.device) -> Iterator[Wor
     backend = carriers.get(device.type)
     if backend is None:
         raise InputError(
-            f"the process group of this program carries no tensors of --device {device.type}; take --device "
+            f"the process group of this program does not support tensors on --device {device.type}; use --device "
             f"{' or '.join(carriers)}, or another backend in init_process_group"
         )
     if config.backend not in ("auto", backend):
         raise InputError(
-            f"--backend {config.backend} cannot be set in a program whose process group has {backend}; leave it out, "
-            "or give it to init_process_group"
+            f"--backend {config.backend} cannot be set in a program whose process group has {backend}; omit it, or "
+            "pass it to init_process_group"
         )
     if config.timeout not in (TrainConfig.timeout, torch_private.timeout_of(dist.group.WORLD, device)):
         raise InputError(
-            f"--timeout {config.timeout:g} cannot be set in a program whose process group has a time-out of its own; "
-            "leave it out, or give it to init_process_group"
+            f"--timeout {config.timeout:g} cannot be set in a program whose process group has its own time-out; omit "
+            "it, or pass it to init_process_group"
         )
     if config.on_failure == "reweight":
         raise InputError(
-            "--on-failure reweight makes new process groups when ranks are lost, and this program has one of its own; "
-            "leave out init_process_group, or --on-failure"
+            "--on-failure reweight creates new process groups when ranks are lost, but this program has its own; "
+            "omit either init_process_group or --on-failure"
         )
     store = _store_of_program(config.timeout)
     yield World(dist.get_rank(), dist.get_world_size(), device, backend, store, firewalled=reachability_of(None))
@@ -223,7 +223,7 @@ def _store_of_program(timeout: float) -> Store:
 
 
 def tcp_connections(besides: Collection[int] = ()) -> frozenset[int]:
-    """Return the file descriptors of this process's TCP connections, besides those at some ports (Linux only)."""
+    """Return the file descriptors of this process's TCP connections, except on the ports `besides`. Linux only."""
     found = set()
     for descriptor in (int(path.name) for path in Path("/proc/self/fd").glob("*")):
         with suppress(OSError):

@@ -1,4 +1,4 @@
-"""Tensors as bytes: so every backend carries all dtypes, and ranks can tell whether they hold the same."""
+"""View tensors as bytes, so that any backend can carry any dtype, and ranks can compare their values."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ BLOCK = 8192  # bytes of which only a sum is looked at
 
 
 def as_bytes(tensor: Tensor) -> Tensor:
-    """Return the memory of a contiguous tensor as one row."""
+    """Return the memory of a contiguous tensor as a flat tensor of bytes."""
     return tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8)  # of one number, strides can be anything
 
 
 def fingerprint(tensor: Tensor) -> bytes:
-    """Return what tells a tensor from others of its shape and type.
+    """Return a fast hash that distinguishes a tensor from others of the same shape and dtype.
 
     Examples
     --------

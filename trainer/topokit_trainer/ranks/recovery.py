@@ -1,12 +1,12 @@
-"""Going on without the ranks that are lost: the torn round is rolled back, and done again by those that are left.
+"""Continue without lost ranks: the survivors roll back the interrupted round and repeat it.
 
-Collective operations (a round, an evaluation, a checkpoint) are numbered. A rank copies the values before it changes
-them, and joins an all-reduce afterwards. The end of that all-reduce commits the operation. It is waited for right
-before the next change of values, so that it overlaps the next gradients and one copy is enough.
+Collective operations (rounds, evaluations, checkpoints) are numbered. A rank copies the values before it changes them,
+and then joins an all-reduce, whose completion commits the operation. The rank only waits for the commit right before it
+changes values again. So the commit overlaps with the next gradients, and one copy is enough.
 
-When a connection breaks, a rank cuts its other ones, so that all notice. The survivors agree on who they are and on the
-last committed operation. Who had begun the next one rolls it back, and repeats it with the weights of
-`topokit.schedule.survivors`. The new process group meets in a store that the lowest survivor holds.
+When one of its connections breaks, a rank cuts the others, so that all ranks notice. The survivors agree on their
+membership and on the last committed operation. Ranks that had started the next operation roll it back, and repeat it
+with the weights of `topokit.schedule.survivors`. The lowest survivor hosts the store for the new process group.
 """
 
 from __future__ import annotations
@@ -43,20 +43,23 @@ RENDEZVOUS = 4.0  # seconds that ranks which have agreed may take to make a grou
 
 
 def require_recoverable(config: TrainConfig, world: World) -> None:
-    """Refuse what cannot go on without lost ranks."""
+    """Raise `InputError` for settings that cannot continue after a rank is lost."""
     option = "--on-failure reweight"
     if config.outer_every:
-        raise InputError(f"{option} does not work with outer steps, whose momentum all nodes share; leave one of them")
+        raise InputError(f"{option} does not work with outer steps, whose momentum all nodes share; omit one of them")
     if config.momentum_mixing == "quasi-global":
-        raise InputError(f"{option} goes with --momentum-mixing local or mixed: quasi-global learns from torn rounds")
+        raise InputError(
+            f"{option} needs --momentum-mixing local or mixed: quasi-global momentum cannot be rolled back when a "
+            "round is interrupted"
+        )
     if world.backend == "nccl":
-        raise InputError(f"{option} needs --backend gloo: NCCL cannot make a new process group after a loss")
+        raise InputError(f"{option} needs --backend gloo: NCCL cannot create a new process group after a rank is lost")
 
 
 class Recovery:
     """Runs collective operations so that they survive the loss of ranks.
 
-    adopt: called after a loss with the new world, the rounds of the surviving nodes, and the seconds that it took
+    adopt: called after a loss with the new world, the surviving nodes' rounds, and the seconds that recovery took
     """
 
     def __init__(
@@ -66,7 +69,7 @@ class Recovery:
         self.schedule, self.config, self.world, self.adopt = schedule, config, world, adopt
         self.peers = Peers(world.rank, world.size, world.store, lost_after=config.lost_after, timeout=config.timeout)
         self.agreement = Agreement(self.peers)
-        # In which the next group meets, should this be the lowest rank then.
+        # The store for the next group, in case this rank is the lowest survivor.
         self._store = TCPStore(self.peers.host, 0, is_master=True, wait_for_workers=False)
         self.peers.publish(store=[self.peers.host, self._store.port])
         self._members, self._generation = tuple(range(world.size)), 0
@@ -78,7 +81,7 @@ class Recovery:
         self._lock, self._connections, self._closing = Lock(), world.connections, False
 
     def round(self, act: Callable[[], None], values: Sequence[Tensor]) -> None:
-        """Run an operation that changes values in place; it may be rolled back and called again until `settle`."""
+        """Run an operation that changes values in place. Until `settle`, it may be rolled back and repeated."""
         self.settle()
         self._act, self._values = act, values
         if values and [(x.shape, x.dtype) for x in values] != [(x.shape, x.dtype) for x in self._copies]:
@@ -96,7 +99,7 @@ class Recovery:
         return results[-1]
 
     def settle(self) -> bool:
-        """Wait for the commit, before values are changed; say whether the operation was rolled back and repeated."""
+        """Wait for the commit, before values change again. Return whether the operation had to be repeated."""
         again = False
         while self._commit is not None:
             commit, self._commit = self._commit, None
@@ -198,11 +201,11 @@ class Recovery:
         return bool(self._connections) and self.agreement.is_broken(self._members, self._generation)
 
     def __enter__(self) -> None:
-        self.world.barrier()  # all have published where they are: none takes another's silence for its end
+        self.world.barrier()  # all have published their addresses, so silence now means failure
         Thread(target=self._watchdog, name="topokit watchdog", daemon=True).start()
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        """Stop the watchdog; at the end of the run stay until the others know that it has ended."""
+        """Stop the watchdog. After a successful run, wait until the other ranks know that it has ended."""
         with self._lock:
             self._closing = True
         if error is None:

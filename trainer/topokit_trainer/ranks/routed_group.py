@@ -1,7 +1,7 @@
-"""A process group for ranks of which some pairs cannot connect.
+"""A process group for ranks among which some pairs cannot connect.
 
-It wraps a gloo backend that opens each connection at its first use. Collectives follow a spanning tree of the links
-that exist, so that those of topokit, of a training script and of its libraries all work unchanged.
+It wraps a gloo backend that opens each connection on first use. Collectives follow a spanning tree of the existing
+links, so topokit, the training script and its libraries can all call them unchanged.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def register_backend(reachability: Reachability, run_store: Store) -> str:
 
 
 def reachability_of(group: dist.ProcessGroup | None) -> Reachability | None:
-    """Return which ranks of a group (None: the default one) can connect; None if all pairs can."""
+    """Return which ranks of a group can connect, or None if all can. `group` None is the default group."""
     group = group or dist.group.WORLD
     return group.reachability if isinstance(group, RoutedGroup) else None
 
@@ -72,9 +72,10 @@ def _create_group(everyone: Reachability, run_store: Store, options: Any, _: Any
 
 
 class Handshakes:
-    """Orders the two ends of a new connection: gloo would wait without a time-out for a peer that has died.
+    """Synchronizes the two ends of a new connection. gloo alone would wait forever for a peer that has died.
 
-    store, run_store: of the group; of the run, in which ranks report failures
+    store: the group's store
+    run_store: the run's store, in which ranks report failures
     """
 
     def __init__(
@@ -102,7 +103,7 @@ class Handshakes:
 
 
 class RoutedGroup(dist.ProcessGroup):
-    """The operations of a process group, over the links that exist. Collectives are complete when they return."""
+    """A process group that uses only the existing links. Its collectives are synchronous."""
 
     def __init__(self, gloo: ProcessGroupGloo, handshakes: Handshakes) -> None:
         self.reachability = handshakes.reachability
@@ -128,13 +129,13 @@ class RoutedGroup(dist.ProcessGroup):
                 self._hellos[peer] = None
 
     def connect(self, peer: int) -> None:
-        """Connect to a rank, unless that is done."""
+        """Connect to a rank, unless already connected."""
         if peer in self._hellos:
             return
         if not self.reachability.linked[self._rank, peer]:
             raise InputError(
-                f"a message needs a connection between ranks {self._rank} and {peer}, which a firewall or NAT "
-                "blocks; design the schedule with --links, the file of `topokit measure`"
+                f"a message needs a connection between ranks {self._rank} and {peer}, which a firewall or NAT blocks; "
+                "design the schedule with --links and the file from `topokit measure`"
             )
         if self.reachability.opens[self._rank, peer]:
             self._hellos[peer] = self._gloo.send([torch.zeros(1)], peer, HELLO)

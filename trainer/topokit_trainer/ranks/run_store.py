@@ -1,7 +1,7 @@
-"""The store of a run, in which its ranks leave keys for one another beside the process group.
+"""The key-value store through which the ranks of a run communicate outside the process group.
 
-The store of a launcher outlives a run, and what one run has left there would mislead the next one of the same script,
-or the next attempt. So every run has keys of its own, under a name that its ranks agree on when they meet.
+A launcher's store outlives a run, and old keys would mislead the script's next run or the next attempt. So each run
+uses its own prefix, which its ranks agree on at the rendezvous.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ _runs = itertools.count()  # that this process has opened a store for without ag
 
 
 def open_store(timeout: float) -> Store:
-    """Connect to the launcher's store for one run whose ranks come and go.
+    """Connect to the launcher's store, for a run whose ranks may leave and rejoin.
 
-    A restarted rank finds the others in the run that it left. torchrun restarts all ranks or none, so under it they
-    agree on a new run.
+    A restarted rank rejoins the run that it left. torchrun restarts either all ranks or none, so under torchrun the
+    ranks agree on a new run.
     """
     store = launcher_store(timeout)
     if "TORCHELASTIC_RUN_ID" in os.environ:
@@ -47,7 +47,7 @@ def gather(store: Store, name: str, rank: int, size: int, value: Any) -> list[An
 
 
 def require_ranks() -> None:
-    """Refuse several ranks on systems where they cannot be started, watched and ended."""
+    """Raise `InputError` on Windows, where several ranks cannot be started and supervised."""
     if sys.platform == "win32":
         raise InputError(
             "several ranks need Linux or macOS (on Windows: WSL 2); without --processes all nodes train in one process"
@@ -55,11 +55,11 @@ def require_ranks() -> None:
 
 
 def launcher_store(timeout: float) -> TCPStore:
-    """Connect to the launcher's store; without one (plain ``env://``, as under Slurm), rank 0 holds it."""
+    """Connect to the launcher's store. Without one (plain ``env://``, as under Slurm), rank 0 hosts it."""
     require_ranks()
     if missing := [name for name in ("RANK", "MASTER_ADDR", "MASTER_PORT") if name not in os.environ]:
         raise InputError(
-            f"several ranks need {', '.join(missing)} in the environment beside WORLD_SIZE; start the script with "
+            f"several ranks need {', '.join(missing)} in the environment as well as WORLD_SIZE; start the script with "
             "torchrun, which sets them"
         )
     host, port = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
@@ -83,10 +83,10 @@ def _hold_store(host: str, port: int) -> TCPStore:
 
 
 def agree_on_run(store: Store, timeout: float) -> str:
-    """Wait for all ranks and agree with them on a name that no run had before.
+    """Wait for all ranks, and agree with them on a new, unique name for the run.
 
-    The store may hold keys of earlier runs and attempts. So each rank leaves a new identifier, and rank 0 answers each
-    that it finds, until all have got an answer; those to old identifiers nobody reads.
+    The store may hold keys of earlier runs and attempts. So each rank posts a new identifier, and rank 0 answers every
+    identifier that it finds until all ranks have confirmed. Answers to old identifiers are never read.
     """
     rank, own = int(os.environ["RANK"]), uuid.uuid4().hex
     if rank:

@@ -1,4 +1,4 @@
-"""Signals to a process that has something to finish first."""
+"""Defer signals, so that a process can finish its current work first."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ from threading import Event, current_thread, main_thread
 
 @contextmanager
 def stop_request(*numbers: int) -> Iterator[Event]:
-    """Yield an event that the first of some signals sets; the second interrupts. Only the main thread gets signals."""
+    """Yield an event that the first of these signals sets. A second signal raises `KeyboardInterrupt`.
+
+    Outside the main thread, no handlers are installed.
+    """
     stop = Event()
 
     def handle(*_: object) -> None:

@@ -1,6 +1,6 @@
-"""The ranks of a run: who they are, which nodes live on which, and how they agree on an error.
+"""The ranks of a run: their identity, the nodes on each, collective operations, and shared errors.
 
-One process without a launcher is a world of one, in which nothing below touches torch.distributed.
+A process without a launcher is a world of one rank, which never calls torch.distributed.
 """
 
 from __future__ import annotations
@@ -47,12 +47,12 @@ class PeerLostError(BrokenOffError):
         super().__init__(self.sentence(f"{'a rank' if peer is None else f'rank {peer}'} is lost{late}"))
 
     def sentence(self, cause: str) -> str:
-        """Say what failed, and why."""
+        """Return the error message for a given cause."""
         return f"{self.what} failed: {cause} ({self.reason}); {AGAIN}"
 
 
 def is_lost_contact(error: BaseException) -> bool:
-    """Whether an error is what a rank sees of the death, or the silence, of another one."""
+    """Return whether an error was caused by the death or silence of another rank."""
     if isinstance(error, (dist.DistNetworkError, dist.DistStoreError)):
         return True
     of_backend = isinstance(error, dist.DistError) or (isinstance(error, RuntimeError) and "gloo" in str(error))
@@ -60,7 +60,7 @@ def is_lost_contact(error: BaseException) -> bool:
 
 
 def reason_of(error: BaseException) -> str:
-    """Return what a backend says went wrong, without the place in its sources and without general advice."""
+    """Return a backend's error message, without its source location and its general advice."""
     text = str(error)
     _, found, cause = text.partition("Last error:")  # NCCL's own words come last
     if found and cause.strip():
@@ -70,7 +70,7 @@ def reason_of(error: BaseException) -> str:
 
 
 def name_ranks(ranks: Sequence[int]) -> str:
-    """Name ranks in a message, the first of them where there are many."""
+    """Format ranks for a message. A long list is cut off."""
     if len(ranks) == 1:
         return f"rank {ranks[0]}"
     return f"ranks {', '.join(map(str, ranks[:SHOWN]))}{' ...' if len(ranks) > SHOWN else ''}"
@@ -87,11 +87,12 @@ class Traffic:
 class World:
     """One process among the ranks of the run.
 
-    backend, why: what carries the tensors of ``device`` (None in a world of one), and why, unless it was asked for
-    store: for waits that may be longer than the time-out of the process group
+    backend: the backend for tensors on ``device``; None in a world of one rank
+    why: the reason for that backend, if it was chosen automatically
+    store: for waits that may exceed the time-out of the process group
     connections: file descriptors of the process group's connections
     group: None for the default group
-    firewalled: which pairs of ranks can connect, where not all can
+    firewalled: which pairs of ranks can connect; None if all can
     """
 
     rank: int = 0
@@ -106,11 +107,11 @@ class World:
     traffic: Traffic = field(default_factory=Traffic, compare=False, repr=False)
 
     def linked(self, one: int, other: int) -> bool:
-        """Say whether two ranks can exchange messages."""
+        """Return whether two ranks can exchange messages directly."""
         return self.firewalled is None or bool(self.firewalled.linked[one, other])
 
     def connect(self, rank: int) -> None:
-        """Open the connection to a linked rank now, if the first message would otherwise have to."""
+        """Open the connection to a linked rank now, instead of at the first message."""
         group = self.group or dist.group.WORLD
         if isinstance(group, RoutedGroup):
             with collective("a first message", rank):
@@ -127,11 +128,11 @@ class World:
 
     @property
     def crowded(self) -> bool:
-        """Whether other groups, as those of FSDP's shards, use NCCL too: messages of one group may be under way."""
+        """Whether other groups, such as FSDP's, also use NCCL. Only one group may then have messages in flight."""
         return self.backend == "nccl" and self.group is not None and self.size < dist.get_world_size()
 
     def nodes_of(self, rank: int, nodes: int) -> range:
-        """Return the nodes that live on a rank: contiguous, in equal numbers."""
+        """Return the nodes on a rank. All ranks hold contiguous ranges of equal size."""
         if nodes % self.size:
             fitting = [str(p) for p in range(1, nodes + 1) if nodes % p == 0]
             raise InputError(
@@ -146,7 +147,7 @@ class World:
         return self.start_sum(tensor)()
 
     def start_sum(self, tensor: Tensor) -> Callable[[], Tensor]:
-        """Begin to sum a tensor over the ranks, in place; what is returned waits for the result."""
+        """Start an in-place sum over the ranks, and return a function that waits for the result."""
         if self.backend is None:
             return lambda: tensor
         host = (tensor.cpu() if self.staged else tensor).contiguous()
@@ -175,7 +176,7 @@ class World:
         return [pickle.loads(data) for data in values]
 
     def gather_tensors(self, tensor: Tensor) -> list[Tensor]:
-        """All-gather a tensor of one shape and type, among several ranks."""
+        """All-gather a tensor that has the same shape and dtype on all ranks. It needs at least two ranks."""
         host = (tensor.cpu() if self.staged else tensor).contiguous()
         found = [torch.empty_like(host) for _ in range(self.size)]
         self.traffic.bytes += (self.size - 1) * tensor.nbytes
@@ -207,7 +208,7 @@ class World:
                 self.store.wait([name], timedelta(seconds=WAIT_SLICE))
             except RuntimeError as error:
                 if not TIMED_OUT.search(str(error)):
-                    raise TopokitError(f"the store of the run is lost: {reason_of(error)}") from error
+                    raise TopokitError(f"lost the connection to the rendezvous store: {reason_of(error)}") from error
                 if self.store.check([FAILED]):
                     reason = self.store.get(FAILED).decode()
                     raise TopokitError(f"another rank has failed ({reason}); {AGAIN}") from error
@@ -229,7 +230,7 @@ class World:
 
     @contextmanager
     def agreed(self) -> Iterator[None]:
-        """Make the error of the lowest rank that failed the error of all, so that none waits for one that gave up."""
+        """Raise the error of the lowest failing rank on all ranks, so that none waits for a rank that has failed."""
         failure: str | None = None
         try:
             yield
@@ -237,7 +238,7 @@ class World:
             if self.size == 1:
                 raise
             failure = str(error)
-        except Exception as error:  # a defect, not a mistake: this rank shows its traceback, the others need not wait
+        except Exception as error:  # a bug: this rank shows its traceback, and the others stop waiting
             self.gather(f"{type(error).__name__}: {error}")
             raise
         failures = [(rank, text) for rank, text in enumerate(self.gather(failure)) if text]
@@ -249,7 +250,7 @@ class World:
 
 @contextmanager
 def collective(what: str, peer: int | None = None) -> Iterator[None]:
-    """Around a collective operation: say what failed when a rank is lost."""
+    """Wrap a collective operation, to raise `PeerLostError` naming it if a rank is lost."""
     try:
         yield
     except RuntimeError as error:

@@ -1,1 +1,1 @@
-"""What a run leaves: evaluations, checkpoints, metrics, plots."""
+"""The outputs of a run: evaluations, checkpoints, metrics and plots."""

@@ -1,8 +1,8 @@
-"""Checkpoints: per node, atomic, enough to resume along the same trajectory.
+"""Atomic checkpoints that store each node's state, so that a run resumes on the same trajectory.
 
-A checkpoint is a folder ``step-00000100`` with one file for each rank, which holds the state of that rank's nodes (or
-of the tokens that they hold) by number, so that a run can resume with another number of ranks, and one with the
-averaged model. The folder gets its name when all files are on disk: what is there is whole.
+A checkpoint is a folder such as ``step-00000100``, with the averaged model and one file per rank. A rank's file stores
+its nodes (or their tokens) by number, so that a run can resume with a different number of ranks. The folder is renamed
+to its final name only when all files are on disk, so every checkpoint is complete.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ MODEL = "model.safetensors" if find_spec("safetensors") else "model.pt"
 
 @dataclass
 class Progress:
-    """How far a run is, besides its nodes."""
+    """The progress of a run, saved together with the state of its nodes."""
 
     step: int = 0
     seconds: float = 0.0  # spent training, over all starts, without evaluations and checkpoints
@@ -46,28 +46,28 @@ class Progress:
 
 
 class Checkpoints:
-    """The newest checkpoints of a run; one with other settings or another schedule (``trajectory``) is refused."""
+    """The latest checkpoints of a run. Resuming requires the same settings and schedule (``trajectory``)."""
 
     def __init__(self, folder: Path, world: World, trajectory: dict[str, Any], keep: int) -> None:
         self.folder, self.world, self.trajectory, self.keep = folder, world, trajectory, keep
         self.planned = trajectory["steps"]  # of the run in the folder, once `progress` has read it
 
     def open(self) -> None:
-        """Make the folder, which tells that a run here can be started again, even before its first checkpoint."""
-        # A new name each time: a network file system remembers for a while what it did not find.
+        """Create the folder and check that all ranks share it. Its existence marks the run as resumable."""
+        # The marker gets a new name each time, because network file systems cache failed lookups.
         sign = self.folder / f".shared-{self.world.first(uuid.uuid4().hex)}"
         if self.world.rank == 0:
             make_folder(self.folder.parent)
             self.folder.mkdir(exist_ok=True)
-            for left in self.folder.glob(".*"):  # by a start that was killed
+            for left in self.folder.glob(".*"):  # left behind by a killed run
                 shutil.rmtree(left) if left.is_dir() else left.unlink()
             sign.touch()
         self.world.barrier()
         with self.world.agreed():
             if not sign.exists():
                 raise InputError(
-                    f"--out {self.folder.parent} is not the folder in which rank 0 writes; ranks of all machines write "
-                    "checkpoints there: share it between them, or give --checkpoint-every 0"
+                    f"--out {self.folder.parent} is not the folder in which rank 0 writes, but all ranks must save "
+                    "checkpoints to one folder: share it between the machines, or pass --checkpoint-every 0"
                 )
         if self.world.rank == 0:
             sign.unlink(missing_ok=True)
@@ -112,7 +112,7 @@ class Checkpoints:
         self.world.barrier()
 
     def progress(self) -> Progress | None:
-        """Return how far the newest checkpoint is, or None where there is none."""
+        """Return the progress of the latest checkpoint, or None if there is none."""
         if not (complete := self._complete()):
             return None
         path = complete[-1]
@@ -123,7 +123,7 @@ class Checkpoints:
         return Progress(**header["progress"])
 
     def load(self, nodes: Nodes) -> list[int]:
-        """Load what `progress` has found; return the nodes lost before, which restart from the mean of the others."""
+        """Load the checkpoint that `progress` found. Return the lost nodes, which restart from the others' mean."""
         path, header, advice = self._newest
         places: dict[str, list[int]] = header["places"]
         revived: list[int] = header.get("lost", [])
@@ -140,7 +140,7 @@ class Checkpoints:
         nodes.bytes_per_node, nodes.contraction = read(needed[0])["bytes_per_node"], read(needed[0])["contraction"]
         if len(files) == self.world.size:
             _load_counts(nodes, [read(files[self.world.rank])])
-        elif self.world.rank == 0:  # sums over the ranks: whoever has them
+        elif self.world.rank == 0:  # the counts are summed over ranks, so rank 0 can hold them all
             _load_counts(nodes, [read(name) for name in files])
         return revived
 
@@ -149,7 +149,7 @@ class Checkpoints:
 
 
 def read_header(path: Path, version: int, needed: Collection[str], advice: str) -> dict[str, Any]:
-    """Read what a run has saved in JSON; where it is damaged, or of another version, say so and what to do."""
+    """Read a run's JSON header. Raise `InputError` if it is damaged or has another version."""
     try:
         header = dict(json.loads(read_bytes(path)))
         if header["version"] == version:
@@ -162,7 +162,7 @@ def read_header(path: Path, version: int, needed: Collection[str], advice: str) 
 
 
 def read_state(file: Path, advice: str) -> dict[str, Any]:
-    """Read the state of nodes; where it is damaged, say so and what to do."""
+    """Load the saved state of nodes. Raise `InputError` with `advice` if the file is damaged."""
     try:
         content: dict[str, Any] = torch.load(file, map_location="cpu", weights_only=True)
     except (OSError, RuntimeError, EOFError, ValueError, KeyError, UnpicklingError) as error:
@@ -172,26 +172,26 @@ def read_state(file: Path, advice: str) -> dict[str, Any]:
 
 
 def require_same_settings(out: Path, then: dict[str, Any], now: dict[str, Any]) -> int:
-    """Refuse other settings than a run was started with, except more steps; return the steps that it was to have.
+    """Check that a run resumes with its original settings, and return its original number of steps.
 
-    Settings that it does not know had their defaults.
+    Only the number of steps may grow. Settings missing from the stored ones count as defaults.
     """
     then = TrainConfig().trajectory() | stored_settings(then)
     if then.get("schedule") != now.get("schedule") and (out / "schedule.json").exists():
         schedule = Schedule.load(out / "schedule.json")
-        if schedule.has_hash(then["schedule"]):  # as topokit 0.1.0 took it
+        if schedule.has_hash(then["schedule"]):  # the hash of topokit 0.1.0
             then["schedule"] = schedule.content_hash
     for name, value in now.items():
         if then.get(name) != value and not (name == "steps" and then["steps"] < value):
             raise InputError(
-                f"{out} holds a run with {name.replace('_', '-')} {then.get(name)!r}, not {value!r}; "
-                "give the settings it was started with, another --out, or --overwrite"
+                f"{out} holds a run with {name.replace('_', '-')} {then.get(name)!r}, not {value!r}; pass its "
+                "original settings, a different --out, or --overwrite"
             )
     return int(then["steps"])
 
 
 def notes_on_more_steps(planned: int, config: TrainConfig, given: Collection[str]) -> list[str]:
-    """Return what a user should know of a run that gets more steps than it was to have."""
+    """Return a note if a run is extended beyond the steps that its learning-rate schedule was made for."""
     if planned == config.steps or (config.lr_schedule == "constant" and "scheduler" not in given):
         return []
     return [f"the run was started with {planned} steps, and keeps the learning-rate schedule made for them"]
@@ -204,7 +204,7 @@ def _load_counts(nodes: Nodes, contents: list[dict[str, Any]]) -> None:
 
 
 def _mean(values: list[Any]) -> Any:
-    """Return the mean of what nodes have, tensor by tensor; of what has none (counters, settings), the first."""
+    """Average the nodes' states tensor by tensor. For counters and settings, use the first node's value."""
     first = values[0]
     if isinstance(first, Tensor) and first.is_floating_point():
         return torch.stack([value.double() for value in values]).mean(0).to(first.dtype)
@@ -216,7 +216,7 @@ def _mean(values: list[Any]) -> Any:
 
 
 def state_of_node(nodes: Nodes, row: int) -> dict[str, Any]:
-    """Return what is to be saved of one local node."""
+    """Return the state to save for one local node."""
     return {
         "parameters": [stack.detach()[row].cpu() for stack in nodes.stacks.stacks],
         "buffers": {name: stack[row].cpu() for name, stack in nodes.stacks.buffers.items()},
@@ -228,14 +228,14 @@ def state_of_node(nodes: Nodes, row: int) -> dict[str, Any]:
 
 @torch.no_grad()
 def load_node_states(nodes: Nodes, states: list[dict[str, Any]], example: dict[str, Any] | None = None) -> None:
-    """Take over the states of all local nodes; what nodes have in common is that of any (`example`)."""
+    """Load the states of all local nodes. State that all nodes share is read from `example`."""
     # The configuration knows nothing of a model and an optimizer given from Python.
     here = [stack.shape[1] for stack in nodes.stacks.stacks], list(nodes.stacks.buffers), nodes.optimizer.kind
     for row, state in enumerate(states):
         if here != ([len(values) for values in state["parameters"]], list(state["buffers"]), state["kind"]):
             raise InputError(
-                f"the checkpoint is of another model or optimizer ({state['kind']}, not {here[2]}); give those that "
-                "the run was started with, another --out, or --overwrite"
+                f"the checkpoint is for a different model or optimizer ({state['kind']}, not {here[2]}); pass the "
+                "original ones, a different --out, or --overwrite"
             )
         for stack, values in zip(nodes.stacks.stacks, state["parameters"], strict=True):
             stack[row].copy_(values)

@@ -1,4 +1,4 @@
-"""How good the nodes are: the averaged model, and each node's own, on the test set."""
+"""Evaluate the averaged model and each node's model on the test set."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ from topokit_trainer.local.stacks import LossFunction, NodeStacks
 from topokit_trainer.mixing.consensus import consensus_distance, node_mean
 from topokit_trainer.ranks.world import World
 
-Averages = dict[str, Tensor]  # by the name of each averaged model: the shares of the local nodes in it
+Averages = dict[str, Tensor]  # for each averaged model, by name: the weights of the local nodes
 EvaluationFunction = Callable[[nn.Module], Mapping[str, float]]
 
-# Of each model: accuracy is NaN without classes; perplexity, e to the mean cross entropy of a token, is of tokens only.
+# The metrics of each model. Accuracy is NaN without classes. Perplexity, exp(mean cross entropy), needs tokens.
 MEASURED = ("loss", "accuracy", "perplexity")
 SAMPLES_AT_ONCE = 1024
 TARGETS_AT_ONCE = 4096  # their logits are in memory together
 
 
 def figures(average: Tensor, nodes: Tensor) -> dict[str, float]:
-    """Name what `Evaluator.measure` has found of the averaged model and of the nodes' own."""
+    """Name the metrics that `Evaluator.measure` returned for the averaged model and for the nodes' models."""
     found = {}
     for name, value, values in zip(MEASURED, average, nodes.T, strict=False):
         found[name] = float(value)
@@ -52,12 +52,12 @@ class Evaluator:
         self.chunk = min(SAMPLES_AT_ONCE, max(1, TARGETS_AT_ONCE // max(1, self._example.numel())))
         self.average = copy.deepcopy(stacks.template)
         self.average_only = False
-        self.own: EvaluationFunction | None = None  # the user's, which returns figures of the averaged model
+        self.own: EvaluationFunction | None = None  # the user's function that returns more metrics
         self.validation: Dataset[Any] | None = None
 
     @torch.no_grad()
     def __call__(self, averages: Averages) -> dict[str, dict[str, float]]:
-        """Evaluate each averaged model and its nodes; all ranks get their `figures` and consensus distance."""
+        """Evaluate each averaged model and its nodes. All ranks get the metrics and the consensus distance."""
         models = [self.average, *(copy.deepcopy(self.average) for _ in range(len(averages) - 1))]
         means = [self.load_average(weights, model) for weights, model in zip(averages.values(), models, strict=True)]
         measured = self.measure([*self.nodes, *models], shared=len(models))
@@ -66,7 +66,7 @@ class Evaluator:
             own = own.new_full((self.stacks.rows, own.shape[1]), math.nan)
         found = {}
         for (name, weights), mean, quality in zip(averages.items(), means, averaged, strict=True):
-            # In a single model all have a part, also those without a share (all but the root of a push-pull tree).
+            # With a single average, all nodes count, even those with weight 0 (all but the root of a push-pull tree).
             members = weights != 0 if len(averages) > 1 else torch.ones_like(weights, dtype=torch.bool)
             every = torch.from_numpy(np.concatenate(self.world.gather(own[members.cpu()].numpy())))
             distance = consensus_distance(self.stacks.stacks, members.double() / len(every), self.world, mean)
@@ -75,11 +75,11 @@ class Evaluator:
 
     @property
     def nodes(self) -> Sequence[nn.Module]:
-        """The models of the local nodes, where these are evaluated."""
+        """The models of the local nodes, or none with ``average_only``."""
         return [] if self.average_only else self.stacks.modules
 
     def load_average(self, weights: Tensor, model: nn.Module | None = None) -> list[Tensor]:
-        """Put the weighted mean of all nodes into the averaged model, or another one; give the means of the stacks."""
+        """Load the weighted mean of all nodes into `model` (default: the averaged model). Return the stacks' means."""
         means = node_mean(self.stacks.stacks, weights, self.world)
         buffers = {}
         for name, every in self.stacks.buffers.items():
@@ -95,7 +95,7 @@ class Evaluator:
 
     @torch.no_grad()
     def own_figures(self, taken: Collection[str]) -> dict[str, float]:
-        """Return the averaged model's validation loss, and what the user's function finds, by names not taken."""
+        """Return the averaged model's validation loss and the user's metrics, whose names must not be in `taken`."""
         held = {}
         if self.validation is not None:
             held["validation_loss"] = float(self.measure([self.average], dataset=self.validation)[0, 0])
@@ -108,12 +108,15 @@ class Evaluator:
         except (AttributeError, TypeError, ValueError) as error:
             raise InputError(f"evaluate must return a dictionary of numbers: {error}") from error
         if clash := sorted(set(own) & {*taken, *held}):
-            raise InputError(f"evaluate returns {clash[0]!r}, which every evaluation has already; choose another name")
+            raise InputError(f"evaluate returns {clash[0]!r}, which is already a built-in metric; choose another name")
         return held | own
 
     @torch.no_grad()
     def measure(self, models: Sequence[nn.Module], shared: int = 0, dataset: Dataset[Any] | None = None) -> Tensor:
-        """Return a row of what is `MEASURED` for each model; all ranks have the last ``shared``, and share the work."""
+        """Return one row of `MEASURED` metrics per model.
+
+        The last ``shared`` models are the same on all ranks, so the ranks split the batches for them.
+        """
         totals, own = torch.zeros((len(models), 4), dtype=torch.float64), len(models) - shared
         for model in models:
             model.eval()

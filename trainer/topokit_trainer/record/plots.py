@@ -1,4 +1,4 @@
-"""Pictures of runs: one in detail, with the contraction that the analysis predicted, or several with their spread."""
+"""Plot one run in detail, with its predicted contraction, or several runs with their spread over seeds."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 ACROSS = {
     "step": "step",
     "rounds": "communication rounds",
-    "bytes": "megabytes sent by a node",
+    "bytes": "megabytes sent per node",
     "seconds": "seconds",
     "predicted": "predicted seconds",
 }
@@ -35,7 +35,7 @@ ALL_REDUCING = ("allreduce", "local-sgd", "diloco", "isoloco", "outer-auto", "av
 
 
 def plot_run(folder: Path, report: Callable[[str], None]) -> None:
-    """Draw ``plot.png`` of a finished run into its folder; where that cannot be, say why and go on."""
+    """Save ``plot.png`` in the folder of a finished run. If that fails, report why instead of raising."""
     try:
         save_figure(plot_details(folder.resolve().name, read_metrics(folder)), folder / "plot.png")
     except InputError as error:
@@ -44,7 +44,7 @@ def plot_run(folder: Path, report: Callable[[str], None]) -> None:
 
 @styled()
 def plot_details(name: str, rows: Sequence[Metrics]) -> Figure:
-    """Draw one run over its steps."""
+    """Plot the metrics of one run against its steps."""
     from matplotlib.figure import Figure
 
     figure, quality, steps = Figure(figsize=(11, 7)), quality_of(rows), column(rows, "step")
@@ -59,7 +59,7 @@ def plot_details(name: str, rows: Sequence[Metrics]) -> Figure:
         ("Contraction of a round of mixing", "distance after / before"): {
             "contraction": "measured",
             "contraction_expected": "predicted for random directions",
-            "contraction_bound": "predicted at worst",
+            "contraction_bound": "predicted worst case",
         },
     }
     for axes, ((title, height), curves) in zip(figure.subplots(2, 2).flat, panels.items(), strict=True):
@@ -87,23 +87,25 @@ def plot_runs(
     width: float = 7.2,
     ax: Any = None,
 ) -> Any:
-    """Plot training runs: a line for each method, the mean over its seeds, coloured by topology.
+    """Plot training runs, with one line per method: the mean over its seeds, coloured by topology.
 
     Parameters
     ----------
     runs : Runs
-        What `compare_runs` returns.
+        The result of `compare_runs`.
     metrics : str, or several
-        Keys of the evaluations, a panel each. Default: accuracy or perplexity; in a wide figure three more.
+        The metrics to plot, one panel each. Default: accuracy or perplexity; a wide figure also shows the loss, the
+        worst node and the consensus distance.
     against : {"step", "rounds", "bytes", "seconds", "predicted"}
     band : {"std", "ci95", "range"}
         The sample standard deviation, Student's 95 % interval of the mean, or minimum to maximum.
     network, step_time : Network, and seconds or text such as "10ms"
-        For predicted seconds: the time of the steps, plus that of the run's messages on this network.
+        Needed for ``against="predicted"``, which adds the compute time of the steps and the time of the run's messages
+        on this network.
     width : float, default 7.2
-        Of the figure, in inches.
+        The width of the figure in inches.
     ax : matplotlib.axes.Axes, or one for each metric, optional
-        Where to draw instead of a new figure; it is then returned.
+        Draw on these axes instead of a new figure, and return them.
 
     Returns
     -------
@@ -113,7 +115,7 @@ def plot_runs(
         raise InputError(f"against must be one of {', '.join(ACROSS)}; got {against!r}")
     last = [run.rows[-1] for run in runs.records]
     if not last:
-        raise InputError("there is nothing to plot: no run holds an evaluation yet")
+        raise InputError("there is nothing to plot: no run has been evaluated yet")
     wide = ax is None and width >= WIDE
     keys = _metric_keys(metrics, last, wide)
     title = band_title(band, [len(seeds) for seeds in runs.methods.values()])
@@ -162,7 +164,7 @@ def _labels(runs: Runs) -> list[str]:
 def _styles(runs: Runs) -> list[dict[str, Any]]:
     """Return the line style of each method: the colour of its topology, and a marker and dashes of its own."""
     firsts = [seeds[0] for seeds in runs.methods.values()]
-    # An all-reduce is a topology of its own, whatever schedule gave it its number of nodes.
+    # All-reduce runs count as their own topology: their schedule only sets the number of nodes.
     along = ["" if run.config.algorithm in ALL_REDUCING else run.topology for run in firsts]
     schedules = [None if run.config.algorithm in ALL_REDUCING else run.schedule for run in firsts]
     # On a single topology, colours tell the methods apart.
@@ -200,14 +202,17 @@ def _places(run: Record, rows: Sequence[Metrics], against: str, network: Network
     config, sent = run.config, np.array(column(rows, "bytes_sent_per_node"))
     rounds = np.array(column(rows, "step" if config.algorithm == "allreduce" else "round"))
     if against == "rounds" and np.isnan(rounds).all():
-        raise InputError(f"{run.name} ran on a real clock and has no rounds; draw it against bytes or seconds")
+        raise InputError(f"{run.name} ran on a real clock and has no rounds; plot it against bytes or seconds")
     if against != "predicted":
         return {"bytes": sent / 1e6, "rounds": rounds}.get(against, column(rows, against))
     if network is None or run.schedule is None or network.nodes != run.schedule.nodes:
-        raise InputError(f"predicted seconds need the schedule of {run.name}, and a network with as many nodes")
+        raise InputError(
+            f"predicted seconds need the schedule of {run.name}, and a network with the same number of nodes"
+        )
     if config.algorithm in ASYNCHRONOUS or config.outer_every:
         raise InputError(
-            f"seconds of {run.name} cannot be predicted: asynchronous runs and --outer-every have no equal rounds"
+            f"seconds of {run.name} cannot be predicted: the rounds of asynchronous runs and of --outer-every differ "
+            "in cost"
         )
     parts = config.fragments * config.power_iterations  # exchanges in a round, each with its latency
     if config.algorithm == "gossip-isoloco":
@@ -225,5 +230,5 @@ def _places(run: Record, rows: Sequence[Metrics], against: str, network: Network
 
 
 def column(rows: Sequence[Metrics], name: str) -> list[float]:
-    """Return one figure of all evaluations, NaN where there is none."""
+    """Return one metric of all evaluations, with NaN where it is missing."""
     return [math.nan if row.get(name) is None else float(row[name]) for row in rows]

@@ -1,4 +1,4 @@
-"""How far a run is, on the last line of a terminal."""
+"""Show the progress of a run on the last line of the terminal."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ EVERY = 0.5  # seconds between two updates
 
 
 class ProgressLine:
-    """A line of standard error that is rewritten. ``report`` gets the lines that stay; without it nothing is said."""
+    """A progress line on standard error. Permanent lines go to ``report``; if that is None, nothing is shown."""
 
     def __init__(self, report: Reporter | None, steps: int) -> None:
         self.report, self.steps = report, steps
@@ -20,9 +20,9 @@ class ProgressLine:
         self._first, self._since, self._next, self._width = steps, 0.0, 0.0, 0
 
     def show(self, step: int) -> None:
-        """Show the step, steps a second and the time that is left."""
+        """Show the current step, the steps per second and the remaining time."""
         now = time.perf_counter()
-        if step <= self._first:  # the first step of a run also prepares the others
+        if step <= self._first:  # the first step includes set-up, so it is not timed
             self._first, self._since, self._next = step, now, now
             return
         if not self._shown or now < self._next:
@@ -30,19 +30,19 @@ class ProgressLine:
         rate, self._next = (step - self._first) / (now - self._since), now + EVERY
         left = timedelta(seconds=round((self.steps - step) / rate))
         text = f"step {step} of {self.steps}  {rate:.3g} steps/s  {left} left"
-        # The cursor goes back: whatever another process says begins at the left.
+        # Return the cursor, so that output from other processes starts at the left margin.
         sys.stderr.write(f"\r{text.ljust(self._width)}\r")
         sys.stderr.flush()
         self._width = len(text)
 
     def say(self, line: str) -> None:
-        """Report a line that stays."""
+        """Clear the progress line and report a permanent line."""
         if self.report is not None:
             self.close()
             self.report(line)
 
     def close(self) -> None:
-        """Leave the line empty."""
+        """Clear the progress line."""
         if self._width:
             sys.stderr.write(f"\r{' ' * self._width}\r")
             sys.stderr.flush()

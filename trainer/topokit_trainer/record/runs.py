@@ -1,4 +1,4 @@
-"""Training runs side by side: seeds joined, each method at the learning rate that validation data chooses."""
+"""Compare training runs: aggregate over seeds, and pick each method's learning rate by validation loss."""
 
 from __future__ import annotations
 
@@ -18,6 +18,8 @@ from topokit.tables import distinct, format_table, show, to_html, to_latex
 from topokit_trainer.config import TrainConfig, config_from_arguments, stored_settings
 from topokit_trainer.record.telemetry import Metrics, quality_of, read_metrics
 
+OLD_COLUMNS = {"MB sent a node": "MB sent per node"}  # earlier names that `Runs.table` still accepts
+
 
 @dataclass(frozen=True)
 class Record:
@@ -36,17 +38,17 @@ class Record:
 
     @property
     def topology(self) -> str:
-        """What is equal for runs along the same schedule."""
+        """A key that is equal for runs with the same schedule."""
         return self.name if self.schedule is None else self.schedule.content_hash
 
     def apart_from(self, *settings: str) -> str:
-        """Return what is equal for finished runs that differ only in some settings."""
+        """Return a key that is equal for finished runs that differ only in the named settings."""
         others = self.config.trajectory() | dict.fromkeys(settings)
         return json.dumps([self.topology, others, self.given, self.finished or self.name, self.method])
 
 
 def read_record(folder: Path, name: str | None = None) -> Record:
-    """Read the folder of a run; only its metrics must be there."""
+    """Read a run's folder. Only the metrics file is required."""
     rows, file, along = read_metrics(folder), folder / "config.json", folder / "schedule.json"
     try:
         settings = json.loads(read_bytes(file)) if file.exists() else {}
@@ -67,9 +69,9 @@ class Runs:
     records : list
         All runs that have an evaluation.
     methods : dict of str to list
-        The rows of the table: by name, the runs that differ in their seed alone.
+        The rows of the table. Each name maps to runs that differ only in their seed.
     notes : list of str
-        How learning rates were chosen, and what was left out.
+        How the learning rates were chosen, and which runs were skipped.
     """
 
     def __init__(self, records: Sequence[Record], labels: Sequence[str] = ()) -> None:
@@ -102,7 +104,7 @@ class Runs:
         return name, rates[best]
 
     def table(self, columns: Sequence[str] | None = None) -> tuple[list[str], list[list[Any]]]:
-        """Return headings and rows, of all columns or some: the mean ± the sample standard deviation over seeds."""
+        """Return the headings and rows of the table. Cells show the mean ± the sample standard deviation over seeds."""
         quality = quality_of(run.rows[-1] for run in self.records)
         figures: dict[str, Callable[[Record, Metrics], Any]] = {
             "lr": lambda run, _: run.config.lr,
@@ -114,10 +116,11 @@ class Runs:
             "worst node": lambda _, row: row[f"node_{quality}_worst"],
             "loss": lambda _, row: row["loss"],
             "consensus": lambda _, row: row["consensus_distance"],
-            "MB sent a node": lambda _, row: row["bytes_sent_per_node"] / 1e6,
+            "MB sent per node": lambda _, row: row["bytes_sent_per_node"] / 1e6,
             "seconds": lambda _, row: row["seconds"],
         }
         columns = columns or [key for key in figures if key != "lr" or len({r.config.lr for r in self.records}) > 1]
+        columns = [OLD_COLUMNS.get(key, key) for key in columns]
         if unknown := [key for key in columns if key not in figures]:
             raise InputError(f"there is no column {unknown[0]!r}; the columns are {', '.join(figures)}")
         return ["run", *columns], [
@@ -126,7 +129,7 @@ class Runs:
         ]
 
     def to_latex(self, columns: Sequence[str] | None = None) -> str:
-        """Return the table in LaTeX, for the package booktabs."""
+        """Return the table as LaTeX, which needs the booktabs package."""
         return to_latex(*self.table(columns)).replace("±", r"$\pm$")
 
     def __str__(self) -> str:
@@ -148,15 +151,15 @@ def compare_runs(folders: str | Path | Iterable[str | Path], labels: Sequence[st
     Parameters
     ----------
     folders : path, or several
-        Folders of runs, or folders that hold these.
+        Run folders, or folders that contain run folders.
     labels : sequence of str, optional
-        One name for each row. Default: the names of the folders.
+        One name per row. Default: the folder names.
 
     Returns
     -------
     Runs
-        Runs that differ in their seed alone are one row. Of runs with ``validate`` that differ in their learning rate
-        too, the row has those with the lowest mean validation loss.
+        Runs that differ only in their seed share one row. If runs with ``validate`` also differ in their learning rate,
+        the row shows the rate with the lowest mean validation loss.
 
     Examples
     --------

@@ -1,4 +1,4 @@
-"""What a run leaves: its result; configuration, schedule and metrics in its folder; log lines; TensorBoard."""
+"""The result of a run, the files in its folder, its log lines, and TensorBoard events."""
 
 from __future__ import annotations
 
@@ -27,17 +27,18 @@ Reporter = Callable[[str], None]
 
 @dataclass(frozen=True)
 class RunResult:
-    """What a run came to.
+    """The result of a training run.
 
     Attributes
     ----------
     metrics : list of dict
-        The evaluations, oldest first; the same on every rank. A figure is None where there is none, or where it is not
-        finite.
+        The metrics of each evaluation, oldest first; the same on every rank. A metric that is missing or not finite is
+        None.
     model : Module
         The averaged model; the same on every rank.
     seconds : float
-        Time spent training, over all starts, without evaluations and checkpoints; on a real clock with them.
+        Training time, summed over restarts. It excludes evaluations and checkpoints, except in asynchronous runs on a
+        real clock.
     engine : str
         The gradient engine, and why it was chosen.
     """
@@ -49,7 +50,7 @@ class RunResult:
 
     @property
     def final(self) -> Metrics:
-        """The last evaluation."""
+        """The metrics of the last evaluation."""
         return self.metrics[-1]
 
 
@@ -65,7 +66,7 @@ def append_line(path: Path, entry: Mapping[str, Any]) -> None:
 
 
 def read_lines(path: Path) -> list[dict[str, Any]]:
-    """Read a file of JSON lines, without those that a crash has cut off."""
+    """Read a file of JSON lines, skipping lines that a crash has truncated."""
     entries = []
     for line in read_bytes(path).splitlines():
         with suppress(ValueError):
@@ -74,21 +75,21 @@ def read_lines(path: Path) -> list[dict[str, Any]]:
 
 
 def refuse_search(out: Path) -> None:
-    """Refuse the folder of a search as that of a run."""
+    """Raise an error if the folder holds a search for active nodes."""
     if (out / "search.json").exists() or (out / "together").exists():
-        raise InputError(f"{out} holds a search for active nodes; give this run another --out")
+        raise InputError(f"{out} holds a search for active nodes; pass a different --out for this run")
 
 
 def make_folder(out: Path) -> None:
-    """Make the folder of a run."""
+    """Create the folder of a run."""
     try:
         out.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise InputError(f"--out {out} cannot be made a folder: {error.strerror}") from error
+        raise InputError(f"cannot create the folder --out {out}: {error.strerror}") from error
 
 
 class RunFolder:
-    """The folder of a run; without one, metrics stay in memory."""
+    """The folder of a run. If the path is None, metrics are only kept in memory."""
 
     def __init__(self, path: Path | None) -> None:
         self.path = path
@@ -97,7 +98,7 @@ class RunFolder:
     def open(
         self, config: TrainConfig, schedule: Schedule, step: int, engine: str, given: Mapping[str, str], ranks: int = 1
     ) -> None:
-        """Prepare the folder for a run that stands at ``step``; drop later evaluations."""
+        """Prepare the folder for a run that starts or resumes at ``step``, and drop later evaluations."""
         if self.path is None:
             return
         make_folder(self.path)
@@ -106,31 +107,31 @@ class RunFolder:
         schedule.save(self.path / "schedule.json")
         write_run(self.path / "run.toml", config, self.path / "schedule.json", ranks)
         if step < config.steps:
-            (self.path / "summary.json").unlink(missing_ok=True)  # of a run that ended with fewer, or is replaced
+            (self.path / "summary.json").unlink(missing_ok=True)  # the run is being extended or replaced
         self.take_over(self.path, step)
 
     def truncate(self, step: float) -> None:
-        """Drop the evaluations after a step, and write the others anew."""
+        """Drop the evaluations after a step, and rewrite the files."""
         self.rows = [row for row in self.rows if row["step"] <= step]
         if self.path is not None:
             write_text(self.path / "metrics.jsonl", "".join(json.dumps(row) + "\n" for row in self.rows))
             self._write_table(self.path / "metrics.csv")
 
     def take_over(self, path: Path | None, step: float = inf) -> None:
-        """Go on with the evaluations up to a step in a folder, without a last line that was cut off."""
+        """Start writing to a folder, and keep the complete evaluations that it holds up to `step`."""
         self.path = path
         if step and path is not None and (path / "metrics.jsonl").exists():
             self.rows = read_metrics(path)
         self.truncate(step)
 
     def _write_table(self, path: Path) -> None:
-        """Write what has a place in a table: not the figures of teams, which are dictionaries."""
+        """Write the metrics as CSV, except those of teams, which are dictionaries."""
         cells = [{name: value for name, value in row.items() if not isinstance(value, dict)} for row in self.rows]
         columns = dict.fromkeys(name for row in cells for name in row)
         write_text(path, to_csv(list(columns), [columns | row for row in cells]))
 
     def add(self, row: Metrics) -> None:
-        """Append one evaluation; what is not finite becomes None, because JSON has no other word for it."""
+        """Append one evaluation. NaN and Inf become None, because JSON cannot represent them."""
         self.rows.append(finite(row))
         if self.path is not None:
             append_line(self.path / "metrics.jsonl", self.rows[-1])
@@ -138,14 +139,14 @@ class RunFolder:
 
 
 def finite(value: Any) -> Any:
-    """Replace numbers that are not finite by None, also those within dictionaries."""
+    """Replace NaN and Inf by None, including inside dictionaries."""
     if isinstance(value, dict):
         return {name: finite(v) for name, v in value.items()}
     return None if isinstance(value, float) and not isfinite(value) else value
 
 
 def read_metrics(folder: Path) -> list[Metrics]:
-    """Read the evaluations of a run; a last line cut off by a crash is left out."""
+    """Read the evaluations of a run, skipping a last line that a crash has truncated."""
     path = folder / "metrics.jsonl"
     if (folder / "search.json").exists():
         raise InputError(f"{folder} holds a search; its runs are {folder / 'together'} and {folder / 'everyone'}")
@@ -155,12 +156,12 @@ def read_metrics(folder: Path) -> list[Metrics]:
 
 
 def quality_of(rows: Iterable[Metrics]) -> str:
-    """Return the figure that tells models apart: perplexity where all have one, else accuracy."""
+    """Return the name of the main quality metric: perplexity if all rows have it, otherwise accuracy."""
     return "perplexity" if all("perplexity" in row for row in rows) else "accuracy"
 
 
 def describe(row: Metrics) -> str:
-    """Say the main figures of an evaluation in one line."""
+    """Format the main metrics of an evaluation as one log line."""
     quality, row = quality_of([row]), {name: nan if value is None else value for name, value in row.items()}
     own, mean, worst = row[quality], row[f"node_{quality}_mean"], row[f"node_{quality}_worst"]
     nodes = "" if isnan(mean) else f" (nodes {mean:.4f}, worst {worst:.4f})"
@@ -174,31 +175,31 @@ def describe(row: Metrics) -> str:
 
 
 def interruption(config: TrainConfig) -> str:
-    """Say how to resume a run that was saved when it was interrupted."""
-    # The command line gives runs without --out a folder that is gone afterwards, and asks for no checkpoints there.
+    """Return the advice for resuming a run that was saved on interruption."""
+    # Without --out, the command line uses a temporary folder and turns periodic checkpoints off.
     return f"saved; {_again(config)}{'' if config.checkpoint_every else ', if it has --out'}"
 
 
 def how_to_resume(config: TrainConfig) -> str:
-    """Say how to resume a run that has ended without saving."""
+    """Return the advice for resuming a run that ended without saving."""
     if config.out is None or not config.checkpoint_every:
-        return "nothing was saved; with --out and --checkpoint-every it could resume from a checkpoint"
+        return "nothing was saved; pass --out and --checkpoint-every to make a run resumable"
     if not any(config.out.rglob("[!.]*/rank-*.pt")):
-        return "there was no checkpoint yet; the same command starts the run anew"
+        return "there was no checkpoint yet; the same command restarts the run from the beginning"
     return f"{_again(config)} from the last checkpoint"
 
 
 def _again(config: TrainConfig) -> str:
-    return f"give the same command{' without --overwrite' if config.overwrite else ''} again to resume"
+    return f"repeat the command{' without --overwrite' if config.overwrite else ''} to resume"
 
 
 def observers(config: TrainConfig, given: Observer | None) -> list[Observer]:
-    """Return what is to be called with each evaluation, on the rank that writes it."""
+    """Return the callbacks for each evaluation, which run on the rank that writes the metrics."""
     return [*([given] if given else []), *([_tensorboard(config.out)] if config.tensorboard else [])]
 
 
 def _tensorboard(out: Path | None) -> Observer:
-    """Return what writes an evaluation as TensorBoard events; it replaces all that were written from its step on."""
+    """Return a callback that logs evaluations to TensorBoard, replacing old events from its first step on."""
     if out is None:
         raise InputError("--tensorboard needs --out, the folder that events are written into")
     try:

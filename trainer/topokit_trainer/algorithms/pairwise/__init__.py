@@ -1,1 +1,1 @@
-"""Asynchronous gossip with a simulated clock: its equations, its events, optimizers that step for single nodes."""
+"""Parts of asynchronous gossip with a simulated clock: its dynamics, its events, and per-node optimizer steps."""

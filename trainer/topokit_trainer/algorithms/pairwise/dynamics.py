@@ -6,11 +6,11 @@ Each node has its parameters x and a second copy x~ that runs ahead of them. Wit
     averaging i, j   m = x_i - x_j;  x_i -= alpha m,  x~_i -= alpha~ m  (and likewise at j, with -m)
     gradient at x_i  x_i -= gamma u,  x~_i -= gamma u
 
-The first has a closed form: after a time d, both have moved towards their mean by the share 1 - exp(-2 eta d). Without
-acceleration (eta = 0, alpha = alpha~ = 1/2) x~ plays no part, and is not kept.
+The first equation has a closed form: after a time d, both copies have moved towards their mean by the fraction 1 -
+exp(-2 eta d). Without acceleration (eta = 0, alpha = alpha~ = 1/2), x~ has no effect and is not stored.
 
-An averaging conserves the sum of x + x~ over all nodes, because both partners see the same m: each lets its own values
-mix up to the moment before it shows them to the other. (Showing them unmixed, and mixing afterwards, moves the mean.)
+An averaging conserves the sum of x + x~ over all nodes, because both partners use the same m: each mixes its own two
+copies up to the current time before it sends x. (Sending first and mixing afterwards would move the mean.)
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from topokit.schedule import Schedule
 
 @dataclass(frozen=True)
 class Dynamics:
-    """The constants of the equations above."""
+    """The constants of the dynamics in this module's docstring."""
 
     eta: float = 0.0
     alpha: float = 0.5
@@ -37,12 +37,12 @@ class Dynamics:
 
     @property
     def accelerated(self) -> bool:
-        """Whether there is an x~."""
+        """Whether the second copy x~ is used."""
         return self.eta > 0
 
 
 def dynamics_of(schedule: Schedule, accelerated: bool, local_steps: int = 1) -> Dynamics:
-    """Return the constants for a schedule, with A²CiD² or without; time passes more slowly with local steps."""
+    """Return the constants for a schedule, with or without A²CiD². Local steps slow the dynamics down."""
     if not accelerated:
         return Dynamics()
     constants = acid_constants_of(schedule)
@@ -50,10 +50,10 @@ def dynamics_of(schedule: Schedule, accelerated: bool, local_steps: int = 1) -> 
 
 
 class Pair:
-    """The parameters x of one node, and its second copy x~, whichever clock the node goes by.
+    """The parameters x of one node and its second copy x~, for both simulated and real clocks.
 
-    The second copy is x~ = x + scale[0] lead; without acceleration there is no lead. So mixing changes x and one
-    number, a gradient changes x alone, and neither passes through the memory of the second copy more than once.
+    The second copy is stored as x~ = x + scale[0] lead; without acceleration there is no lead. So mixing changes only x
+    and one scalar, and a gradient changes only x. Neither makes more than one pass over the second copy.
     """
 
     def __init__(self, dynamics: Dynamics, x: Sequence[Tensor], lead: Sequence[Tensor], scale: FloatArray) -> None:
@@ -61,7 +61,7 @@ class Pair:
 
     @torch.no_grad()
     def mix(self, elapsed: float) -> None:
-        """Let x and x~ approach each other for some time, in units of one gradient."""
+        """Let x and x~ approach each other for the time `elapsed`, in units of one gradient."""
         if not self.lead:
             return
         share, scale = -math.expm1(-2 * self.dynamics.eta * elapsed) / 2, float(self.scale[0])
@@ -75,9 +75,9 @@ class Pair:
 
     @torch.no_grad()
     def average(self, differences: Sequence[Tensor], sign: int = 1) -> None:
-        """Do one's part of an averaging, given one's own x less the partner's (with sign -1, the reverse).
+        """Apply this node's half of an averaging, given its x minus the partner's (or the reverse, with sign -1).
 
-        The differences are of the values that were sent: gradients that came since stay.
+        The differences refer to the values that were sent, so later gradient steps are preserved.
         """
         alpha, ahead = self.dynamics.alpha, self.dynamics.alpha_tilde - self.dynamics.alpha
         for x, m in zip(self.x, differences, strict=True):

@@ -1,8 +1,8 @@
-"""What happens in one unit of simulated time, drawn at once; and in which waves it can be worked off.
+"""Draw all events of one unit of simulated time, and group them into waves that can be processed together.
 
-Clocks tick as Poisson processes: that of node i with its speed, that of an edge with its rate in the schedule, in units
-of the time of one gradient. What happens in [t, t + 1) is drawn by key, number and times of the ticks together, so that
-it is the same on every rank, on any number of ranks, and for a run that goes on:
+Clocks are Poisson processes. Node i's clock ticks at its speed, and an edge's clock at its rate in the schedule, with
+one gradient as the unit of time. The number and the times of the ticks in [t, t + 1) are drawn from a keyed generator,
+so they are the same on every rank, for any number of ranks, and after resuming:
 
 - gradients, by (the run's seed, "gradient clocks", t): the ticks of every node, then their times by node;
 - averagings, by (the schedule's seed, "edge clocks", t): the ticks of every edge, then their times by edge;
@@ -25,7 +25,7 @@ from topokit_trainer.local.seeding import keyed_generator
 
 @dataclass(frozen=True)
 class Events:
-    """What happens in a unit of time, in order: gradients of one node, whose partner is -1, or averagings of two."""
+    """The events of a unit of time, in order: gradients (whose partner is -1) and averagings of two nodes."""
 
     times: FloatArray
     node: IntArray
@@ -33,12 +33,12 @@ class Events:
 
     @property
     def averagings(self) -> int:
-        """How many pairs average."""
+        """The number of pairwise averagings."""
         return int(np.count_nonzero(self.partner >= 0))
 
 
 class Clocks:
-    """The clocks of a run; with local steps, which a node takes at one tick, all tick so many times more slowly."""
+    """The clocks of a run. With H local steps per tick, all clocks tick H times more slowly."""
 
     def __init__(
         self, kind: Pairwise, speeds: FloatArray, seed: int, partners: bool = False, local_steps: int = 1
@@ -54,7 +54,7 @@ class Clocks:
                 self.chances.append((ends[own, 1], np.cumsum(both[own]) / both[own].sum()))
 
     def events(self, t: int) -> Events:
-        """Draw what happens in [t, t + 1)."""
+        """Draw the events in [t, t + 1)."""
         nodes, times = _ticks(keyed_generator(self.seed, "gradient clocks", t), self.speeds / self.local_steps)
         if self.chances:  # an averaging at the moment of each gradient; the stable sort leaves it in front
             pairs, moments = np.column_stack((nodes, self._partners(t, nodes))), times
@@ -83,11 +83,11 @@ def _ticks(generator: np.random.Generator, rates: FloatArray) -> tuple[IntArray,
 
 
 def waves(events: Events, nodes: int) -> list[Events]:
-    """Put events into waves that do the same as the events one after the other.
+    """Group events into waves that have the same effect as processing the events in order.
 
-    A wave has averagings or gradients of disjoint nodes. An event follows the earlier events of its nodes, and nothing
-    else. Gradients cost less in large groups: a stage is all averagings that can be done, in as many waves as that
-    takes, and then all gradients that can be computed, in one.
+    A wave holds either averagings or gradients, on disjoint nodes. An event only has to follow the earlier events of
+    its own nodes. Gradients are cheaper in large groups, so each stage first runs all averagings that are ready, in as
+    many waves as needed, and then all gradients that are ready, in one wave.
     """
     stage, turn = [0] * nodes, [0] * nodes  # of each node: gradient waves behind it, and averagings since the last
     found: dict[tuple[int, float], list[int]] = {}  # by stage and turn; gradients come last

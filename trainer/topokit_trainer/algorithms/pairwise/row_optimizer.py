@@ -1,8 +1,8 @@
-"""Optimizer steps of some nodes and not of others: each node has its own momentum, averages and step counter.
+"""Step the optimizer on selected nodes only. Each node has its own momentum, moments and step counter.
 
-The optimizer of the stacks counts steps for all nodes together. Here the parameters of one torch optimizer are the rows
-of the stacks, one after the other, and an optimizer passes over parameters without a gradient: so a node steps when it
-has one. The learning rates, and their schedule, are common to all.
+A stacked optimizer has one step counter for all nodes. Here, each row of the stacks is a separate parameter of one
+torch optimizer. Optimizers skip parameters without a gradient, so only nodes that have one step. All nodes share the
+learning rates and their schedule.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from topokit_trainer.local.stacks import NodeStacks
 
 
 class ElementwiseRows(NodeOptimizer):
-    """One elementwise optimizer whose parameters are rows, made by taking a fresh stacked one apart."""
+    """One elementwise optimizer with a parameter per row, built from an unused stacked optimizer."""
 
     def __init__(self, stacks: NodeStacks, stacked: StackedOptimizer) -> None:
         self.optimizers, self.schedulers, self.made_with = stacked.optimizers, stacked.schedulers, stacked.made_with
@@ -31,7 +31,7 @@ class ElementwiseRows(NodeOptimizer):
             group["params"] = [row for rows in members for row in rows]
 
     def step_rows(self, rows: Sequence[int]) -> None:
-        """Take one step on some nodes."""
+        """Step the optimizer on the selected nodes."""
         chosen = [(p[row], g[row]) for p, g in zip(self.parameters, self.gradients, strict=True) for row in rows]
         for parameter, gradient in chosen:
             parameter.grad = gradient
@@ -40,12 +40,12 @@ class ElementwiseRows(NodeOptimizer):
             parameter.grad = None
 
     def state_of(self, row: int) -> dict[str, Any]:
-        """Return the state of one node, and what the nodes have in common."""
+        """Return the optimizer state of one node, including the state that all nodes share."""
         state = [dict(self.optimizer.state.get(rows[row], {})) for rows in self.parameters]
         return super().state_of(row) | {"state": state}
 
     def load_states(self, states: Sequence[dict[str, Any]], example: dict[str, Any]) -> None:
-        """Give every node its own state."""
+        """Load each node's optimizer state."""
         super().load_states(states, example)
         for row, state in enumerate(states):
             for rows, entries in zip(self.parameters, state["state"], strict=True):
@@ -55,7 +55,7 @@ class ElementwiseRows(NodeOptimizer):
 
 
 def row_optimizer(stacks: NodeStacks, optimizer: NodeOptimizer) -> ElementwiseRows | PerNodeOptimizer:
-    """Return an optimizer whose nodes step apart, made of a fresh one of all nodes."""
+    """Convert an unused optimizer for all nodes into one that can step nodes individually."""
     if isinstance(optimizer, StackedOptimizer):
         return ElementwiseRows(stacks, optimizer)
     assert isinstance(optimizer, PerNodeOptimizer)
@@ -66,7 +66,7 @@ def row_optimizer(stacks: NodeStacks, optimizer: NodeOptimizer) -> ElementwiseRo
 def advance(optimizer: NodeOptimizer) -> None:
     """Take one step of the learning-rate schedules."""
     with warnings.catch_warnings():
-        # It is in order here: nobody may have had a gradient in the first unit of time.
+        # The warning does not apply: there may have been no gradient in the first unit of time.
         warnings.filterwarnings("ignore", message="Detected call of `lr_scheduler.step\\(\\)` before")
         for scheduler in optimizer.schedulers:
             scheduler.step()
