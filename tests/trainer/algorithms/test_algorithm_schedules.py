@@ -67,8 +67,8 @@ def test_even_rings_stand_at_the_limit_and_are_damped(nodes):
     if nodes == 4:
         (note,) = trainer_for(design("ring", 4), algorithm="exact-diffusion").algorithm.notes()
         assert note == (
-            "the smallest eigenvalue of ring-4 is -0.3333, but exact diffusion (D2) needs it above -1/3, so it mixes with "
-            "(I + W)/2"
+            "the smallest eigenvalue of ring-4 is -0.3333, but exact diffusion (D2) needs it above -1/3, so it "
+            "mixes with (I + W)/2"
         )
 
 
