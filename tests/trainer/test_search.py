@@ -43,7 +43,7 @@ def test_any_named_topology_can_be_searched_and_some_do_not_exist_for_all():
     ("schedule", "message"),
     [
         (Schedule.cyclic([MixingMatrix.from_matrix(np.full((2, 2), 0.5))]), "needs a schedule that names its topology"),
-        (design("k-peer-exponential", 9, peers=2), "cannot give k-peer-exponential its peers for other numbers"),
+        (design("k-peer-exponential", 9, peers=2), "cannot reuse the peers of k-peer-exponential for other numbers"),
         (design("star", 8, weights="metropolis-boyd"), "has metropolis-boyd weights; design a schedule"),
     ],
 )

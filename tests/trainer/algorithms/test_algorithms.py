@@ -269,7 +269,7 @@ PAIRWISE = Schedule.of(Pairwise(3, [(0, 1), (1, 2)], [1, 1], seed=0))
 @pytest.mark.parametrize(
     ("algorithm", "schedule", "words"),
     [
-        ("dsgd", COLUMNS, "D-SGD needs doubly stochastic mixing, schedule-2 is column-stochastic"),
+        ("dsgd", COLUMNS, "D-SGD needs doubly stochastic mixing, but schedule-2 is column-stochastic"),
         ("dsgd", TELEPORT, "D-SGD runs .*; schedule-4 is a teleport schedule"),
         ("push-sum", PAIRWISE, "push-sum runs .*; schedule-3 is a pairwise schedule"),
         ("gradient-tracking", design("ceca-2p", 4), "gradient tracking keeps one model per node, .* needs 2 copies"),

@@ -88,7 +88,7 @@ def test_the_advice_is_what_there_is(tmp_path):
     assert how_to_resume(config) == "there was no checkpoint yet; the same command restarts the run from the beginning"
     unfinished.rename(tmp_path / "checkpoints" / "step-00000050")
     assert how_to_resume(config) == "repeat the command to resume from the last checkpoint"
-    assert "command without --overwrite again" in how_to_resume(TrainConfig(out=tmp_path, overwrite=True))
+    assert "command without --overwrite to resume" in how_to_resume(TrainConfig(out=tmp_path, overwrite=True))
 
 
 # Errors are said once

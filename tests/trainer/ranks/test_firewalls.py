@@ -162,4 +162,4 @@ def test_what_needs_a_blocked_pair_is_refused():
     with network_hosts([1e9] * 3, closed=(1, 2)) as hosts:
         assert "between ranks 1 and 2, which a firewall" in hosts.run(error_of, train, design("ring", 3), SHORT)[1]
         said = hosts.run(error_of, train, design("ring", 3), replace(SHORT, on_failure="reweight"))
-    assert said[0].startswith("ranks 1 and 2 cannot connect, and --on-failure reweight needs all pairs")
+    assert said[0].startswith("ranks 1 and 2 cannot connect, but --on-failure reweight needs all pairs")
