@@ -1,13 +1,13 @@
-"""Topologies of decentralized deep learning: graphs, mixing weights, schedules, and what is provable about them.
+"""Design, verify and analyse gossip topologies for decentralized deep learning.
 
-The line of work is graph -> weights -> schedule -> analysis:
+The workflow is graph -> weights -> schedule -> analysis:
 
     >>> import topokit
     >>> schedule = topokit.design("one-peer-exponential", 16)
     >>> print(topokit.analyze(schedule).exact_averaging.sentence())
     exact after 4 rounds, proved
 
-Names are loaded when they are first used, so that importing the package costs next to nothing.
+Names are imported on first use, so importing the package is fast.
 """
 
 from __future__ import annotations
@@ -122,14 +122,14 @@ class _Moved(MetaPathFinder, Loader):
     """Import a moved module by its released name."""
 
     def find_spec(self, fullname: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        """Find the names of the table, and what lies below them."""
+        """Return a spec for a moved module or one of its submodules, or None for any other name."""
         for old in sorted(_MOVED, key=len, reverse=True):
             if fullname == old or fullname.startswith(f"{old}."):
                 return ModuleSpec(fullname, self, origin=_MOVED[old] + fullname[len(old) :])
         return None
 
     def exec_module(self, module: ModuleType) -> None:
-        """Put the module itself in the place of the empty one that the import system has made."""
+        """Replace the empty module that the import system created with the real module."""
         assert module.__spec__ is not None
         sys.modules[module.__name__] = import_module(str(module.__spec__.origin))
 

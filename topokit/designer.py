@@ -1,4 +1,4 @@
-"""From a name, a graph or a matrix to a mixing schedule that says where it comes from."""
+"""Create a mixing schedule, with its provenance, from a topology name, a graph or a matrix."""
 
 from __future__ import annotations
 
@@ -46,28 +46,28 @@ def design(
     seed: Seed | None = None,
     **parameters: Any,
 ) -> Schedule:
-    """Make the schedule of a named topology, with the claims that can be computed in seconds.
+    """Create the schedule of a named topology, including all claims that can be computed within seconds.
 
     Parameters
     ----------
     topology : str
         A name from `topokit.registry.TOPOLOGIES`, or one with a number such as ``"base-3"``.
     weights : str, optional
-        A name from `topokit.registry.WEIGHTS`, for topologies that are graphs; each has a default of its own.
+        A name from `topokit.registry.WEIGHTS`, for topologies that are graphs; each topology has its own default.
     weight_options : mapping, optional
-        Of optimal weights: ``time_limit``, ``width``, ``upper``, ``self_loops``, ``method`` and ``progress``; see
-        `topokit.weights.optimal.optimal_weights`. With ``network`` and ``message_bytes``, those that agree in the
-        fewest seconds on that network; see `topokit.weights.optimal.network_weights`.
+        Options for optimal weights: ``time_limit``, ``width``, ``upper``, ``self_loops``, ``method`` and ``progress``;
+        see `topokit.weights.optimal.optimal_weights`. With the options ``network`` and ``message_bytes``, the weights
+        minimise the time to consensus on that network; see `topokit.weights.optimal.network_weights`.
     seed : int or numpy.random.Generator, optional
-        For topologies that are drawn at random; the others do not use it. Only an integer makes the file tell how to
-        draw a random graph again; schedules that draw their rounds need one.
+        Seed for random topologies; other topologies ignore it. Only an integer seed is recorded in the file, so that
+        the graph can be reproduced. Schedules with random rounds require an integer.
     **parameters
-        Of the topology.
+        Parameters of the topology.
 
     Raises
     ------
     InputError
-        If a name or a parameter is unknown or missing, or weights are asked for where the topology brings its own.
+        If a name or a parameter is unknown or missing, or `weights` is passed for a topology that defines its own.
     GraphError
         If the topology does not exist for this number of nodes, or the graph cannot be given these weights.
 
@@ -138,22 +138,22 @@ def design_graph(
     weight_options: Mapping[str, Any] | None = None,
     name: str | None = None,
 ) -> Schedule:
-    """Make the schedule that repeats one round on a graph; errors are those of `design`.
+    """Create a schedule that repeats one round on a graph. Raises the same errors as `design`.
 
     Parameters
     ----------
     graph : networkx.Graph, networkx.DiGraph or SciPy sparse array, shape (n, n)
-        Connected, nodes numbered 0 to n - 1. An edge u -> v of a directed graph says that u sends to v. An adjacency
-        matrix is that of an undirected graph if its pattern is symmetric, else A[u, v] says that u sends to v; its
-        values are ignored. Graphs of a million nodes are designed in seconds that way. The attribute ``label`` of
-        nodes is kept in the provenance, as ``labels``.
+        A connected graph with nodes numbered 0 to n - 1. In a directed graph, an edge u -> v means that u sends to v.
+        An adjacency matrix describes an undirected graph if its sparsity pattern is symmetric; otherwise a nonzero A[u,
+        v] means that u sends to v. Its values are ignored. With an adjacency matrix, a graph of a million nodes takes
+        only seconds. The node attribute ``label`` is stored in the provenance as ``labels``.
     weights : str, optional
         A name from `topokit.registry.WEIGHTS`; by default ``"metropolis-hastings"``, and for directed graphs
         ``"balanced"``.
     weight_options : mapping, optional
-        Of optimal weights; see `design`.
+        Options for optimal weights; see `design`.
     name : str, optional
-        What to call the topology; by default the name of the graph, or ``"graph"``.
+        Name of the topology. Default: the name of the graph, or ``"graph"``.
 
     Examples
     --------
@@ -199,7 +199,7 @@ def _weighted(
 
 
 def design_matrix(matrix: MatrixLike, *, name: str = "matrix") -> Schedule:
-    """Make the schedule that repeats a mixing matrix of your own.
+    """Create a schedule that repeats a mixing matrix of your own.
 
     Parameters
     ----------
@@ -223,7 +223,7 @@ def design_matrix(matrix: MatrixLike, *, name: str = "matrix") -> Schedule:
 
 
 def was_interrupted(schedule: Schedule) -> bool:
-    """Say whether Ctrl-C has cut short what made a schedule, so that it could be better."""
+    """Return whether Ctrl-C interrupted the search or optimisation that produced a schedule."""
     return "interrupt" in (schedule.provenance.get(part, {}).get("stopped") for part in ("optimality", "search"))
 
 

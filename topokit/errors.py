@@ -1,7 +1,7 @@
-"""The exceptions of topokit, one subclass for each thing a user can mend, and how messages write numbers and nodes.
+"""The exceptions of topokit, one for each kind of user error, and helpers that format numbers and nodes.
 
-Every message says what is wrong, where, and what would be right. The command line prints the message alone, so it
-has to be complete without a traceback.
+Every message states what is wrong, where, and what was expected. The command line prints only the message, so the
+message must be understandable without a traceback.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ __all__ = [
 
 
 class TopokitError(Exception):
-    """Base class of all errors that a user of topokit can mend."""
+    """Base class of all errors that a user of topokit can fix."""
 
 
 class InputError(TopokitError, ValueError):
@@ -33,15 +33,15 @@ class InputError(TopokitError, ValueError):
 
 
 class GraphError(InputError):
-    """A graph cannot be built, read, or given weights: it does not exist for this size, is disconnected, and so on."""
+    """A graph cannot be built, read or weighted, for example because it is disconnected or has an unsupported size."""
 
 
 class LinkError(InputError):
-    """A network has no link that a message needs."""
+    """A message needs a link that the network does not have."""
 
 
 class ScheduleError(InputError):
-    """A mixing schedule is malformed, or does not keep what it claims."""
+    """A mixing schedule is malformed, or one of its claims is false."""
 
 
 class CheckError(TopokitError):
@@ -49,12 +49,12 @@ class CheckError(TopokitError):
 
 
 class ConvergenceError(TopokitError):
-    """An iterative eigensolver gave up; no number is better than a wrong one."""
+    """An iterative solver did not converge. This is raised instead of returning an unreliable number."""
 
 
 @contextmanager
 def located(place: str, kind: type[InputError] = InputError) -> Iterator[None]:
-    """Raise an input error that leaves the block as `kind`, with a file or a line in front of its message."""
+    """Re-raise any `InputError` from the block as `kind`, with `place` (a file or line) prefixed to its message."""
     try:
         yield
     except InputError as error:
@@ -72,12 +72,12 @@ def by_name(message: str, labels: Sequence[int | str] | None) -> str:
 
 
 def count(number: int, noun: str) -> str:
-    """Write a number with its noun: "1 round", "4 rounds"."""
+    """Format a number with its noun: "1 round", "4 rounds"."""
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
 def factor(value: float) -> str:
-    """Write a factor on an error with four digits, so that one that is less than 1 never reads as 1.
+    """Format a contraction factor with four digits, such that a factor below 1 is never printed as 1.
 
     Examples
     --------

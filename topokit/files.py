@@ -1,4 +1,4 @@
-"""Reading files as people save them, and writing whole ones: a file is the old one or the new, never half of it."""
+"""Read text files and tables in common encodings and formats, and write files atomically."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Row: TypeAlias = "tuple[int, list[str]]"  # the line on which it begins, and its
 
 
 class Table(NamedTuple):
-    """Rows of a table, without empty cells at their ends, and notes on lines that were left out."""
+    """Rows of a table without trailing empty cells, the separator, and notes on skipped lines."""
 
     rows: list[Row]
     separator: str
@@ -42,9 +42,9 @@ def read_bytes(path: str | Path) -> bytes:
 
 
 def as_text(data: bytes) -> str:
-    r"""Decode text as editors and spreadsheets save it: UTF-8, UTF-16 with its mark, else Windows text.
+    r"""Decode UTF-8, UTF-16 with a byte order mark, or Windows-1252 text.
 
-    Lines end in a line feed, and letters with accents are composed, so that equal names are equal.
+    Line endings are converted to line feeds, and the text is normalised to NFC, so that equal names compare equal.
 
     Examples
     --------
@@ -61,7 +61,7 @@ def as_text(data: bytes) -> str:
 
 
 def read_json(text: str, *, finite: bool = True) -> Any:
-    """Parse JSON, refusing a key that is given twice, and if `finite` NaN and infinity (which networkx writes)."""
+    """Parse JSON. Reject duplicate keys and, if `finite` is True, NaN and infinity (which networkx writes)."""
 
     def unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         found = dict(pairs)
@@ -86,9 +86,10 @@ def read_json(text: str, *, finite: bool = True) -> Any:
 
 
 def read_table(text: str) -> Table:
-    r"""Read a table whose cells are separated by commas, semicolons, tabs, ``|`` or spaces: what the text has most of.
+    r"""Read a table. The separator is the most frequent of comma, semicolon, tab and ``|``, or else a space.
 
-    Empty rows are left out, and remarks: lines that begin with ``#``, and what follows a ``#`` between spaces.
+    Empty rows and comments are skipped. A comment is a line that begins with ``#``, or the text after a ``#`` that is
+    surrounded by spaces.
 
     Examples
     --------
@@ -130,9 +131,9 @@ def read_table(text: str) -> Table:
 
 
 def matrix_rows(rows: list[Row], first: int = 0) -> list[Row]:
-    r"""Return the rows of the matrix with names above and beside it that begins in a row of a table; none if none does.
+    r"""Return the rows of a matrix with row and column names that begins at row `first`, or [] if there is none.
 
-    They are in the order of the names above.
+    The rows are sorted in the order of the column names.
 
     Examples
     --------
@@ -147,22 +148,23 @@ def matrix_rows(rows: list[Row], first: int = 0) -> list[Row]:
 
 
 def write_bytes(path: str | Path, data: bytes) -> None:
-    """Write a whole file at once; `replacing` tells how."""
+    """Write a file atomically; see `replacing`."""
     with replacing(path) as file:
         file.write(data)
 
 
 def write_text(path: str | Path, text: str) -> None:
-    """Write a whole text file at once, in UTF-8 with the newlines as given; `replacing` tells how."""
+    """Write a text file atomically, in UTF-8 and without translating newlines; see `replacing`."""
     write_bytes(path, text.encode("utf-8"))
 
 
 @contextmanager
 def replacing(path: str | Path) -> Iterator[BinaryIO]:
-    """Open a new file that takes the place of `path` when the block ends without an exception.
+    """Open a new file that replaces `path` when the block ends without an exception.
 
-    The bytes go to a temporary name in the same folder, reach the disk, and are renamed: a reader, a crash or a full
-    disk sees the old file or the new one. Devices and pipes (``/dev/stdout``) are written directly, links followed.
+    The bytes are written to a temporary file in the same folder, flushed to disk, and renamed. Readers therefore see
+    either the old file or the new one, even after a crash or on a full disk. Devices and pipes (``/dev/stdout``) are
+    written directly, and symbolic links are followed.
     """
     try:
         final = Path(os.path.realpath(path))

@@ -1,4 +1,4 @@
-"""From what a user names to a schedule: a file, a topology with its parameters, or a learned graph."""
+"""Resolve a user's input to a schedule: a file, a topology with parameters, or a learned graph."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Name:
 
     @classmethod
     def read(cls, text: str) -> Name:
-        """Read a name; unknown topologies and parameters raise `InputError`."""
+        """Parse a name; unknown topologies and parameters raise `InputError`."""
         learned = text.partition(":")[0] == LEARNED
         if learned and "edges" in text:
             edges = text.removeprefix(f"{LEARNED}:edges=")
@@ -49,7 +49,7 @@ class Name:
 
     @property
     def entry(self) -> Topology:
-        """What the registry knows of the topology."""
+        """The registry entry of the topology."""
         return TOPOLOGIES.resolve(self.topology)[0]
 
     def schedule(
@@ -87,7 +87,7 @@ def _learned_graph(nodes: int, degree: int | None, edges: int | None, seed: int)
 
 
 def as_schedule(what: ScheduleLike, nodes: int | None = None) -> Schedule:
-    """Return a schedule that is passed as such, as a file, or by name.
+    """Return the schedule for a `Schedule` object, the path of a schedule file, or the name of a topology.
 
     Examples
     --------

@@ -1,10 +1,10 @@
-"""Which topology to take: every family that exists for a number of nodes, ranked by what consensus costs in messages.
+"""Recommend a topology: rank every family that exists for a number of nodes by the cost of reaching consensus.
 
-A node sends its messages one after the other, so that the busiest node counts. The score is the number of messages that
-it has sent until every consensus error has shrunk 1000 times, each of the size of the model. Where rounds are drawn at
-random, these are the rounds that shrink the expected square of the error 1000^2 times, and the messages that are
-expected in them. On a network that is known, the ranking is by seconds: these rounds, times the predicted seconds of
-one. Each of the three may be asked for: rounds, messages or seconds.
+A node sends its messages one after the other, so the busiest node determines the cost. The score is the number of
+model-sized messages that the busiest node sends to reduce the consensus error 1000-fold in the worst case. For random
+schedules, it is the expected number of messages in the rounds that reduce the expected squared error by a factor of
+1000^2. If a network is given, topologies are ranked by time: the number of rounds times the predicted seconds per
+round. The caller can also choose explicitly between rounds, messages and seconds.
 """
 
 from __future__ import annotations
@@ -47,22 +47,24 @@ MAX_KEPT = 1000  # nodes; above, a ranking holds only the schedule of its best c
 
 @dataclass(frozen=True)
 class Candidate:
-    """One family, and how it fares.
+    """One topology in a ranking, with its metrics.
 
     Attributes
     ----------
     name, parameters
-        Of the topology, with its seed; those of ``"learned-sequence"`` are options of `topokit design --learn`.
+        Name and parameters of the topology, including its seed. The parameters of ``"learned-sequence"`` are options of
+        `topokit design --learn`.
     ranked, why
-        Whether it fits the limits and was measured, and what speaks for or against it.
+        Whether the topology fits the limits and was measured, and a short explanation of its result.
     schedule, period, exact, contraction, symmetric
-        The schedule, where it was built, and its `topokit.Claims`. Above 1,000 nodes, the schedules of all but the
-        best candidate are built again when they are first read.
+        The schedule, if it was built, and its `topokit.Claims`. Above 1,000 nodes, only the best candidate keeps its
+        schedule in memory; the other schedules are rebuilt on first access.
     max_degree : int or None
         Maximum in-degree and out-degree in a round.
     rounds, score, seconds
-        Until every consensus error has shrunk 1000 times (in expectation, where rounds are random): the rounds, or
-        the period if exact; the messages of the busiest node; the predicted seconds, where a network was given.
+        The cost of reducing the consensus error 1000-fold (in the worst case, or in expectation for random schedules):
+        the number of rounds, which is the period if averaging is exact; the messages that the busiest node sends; and
+        the predicted seconds, if a network was given.
     """
 
     name: str
@@ -99,21 +101,21 @@ class Candidate:
         return " ".join([self.name, *(f"{name}={value}" for name, value in self.parameters.items())])
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the candidate as JSON values: the attributes under their names, without the schedule."""
+        """Return all attributes except the schedule as a JSON-serializable dict."""
         found = {part.name: getattr(self, part.name) for part in fields(self) if part.name != "schedule"}
         return found | {"parameters": dict(self.parameters)}
 
 
 @dataclass(frozen=True)
 class Recommendation:
-    """Every family, best first, those that are out last.
+    """A ranking of topologies, best first. Topologies that do not fit the limits come last.
 
     Attributes
     ----------
     all_reduce : float or None
-        Predicted seconds of a ring all-reduce of the same vector, where a network was given.
+        Predicted seconds of a ring all-reduce of the same vector, if a network was given.
     fewest : {"rounds", "messages", "seconds"}
-        What the ranking is by.
+        The metric that the topologies are ranked by.
     """
 
     nodes: int
@@ -123,7 +125,7 @@ class Recommendation:
 
     @property
     def best(self) -> Candidate | None:
-        """The first candidate, or None where nothing fits the limits."""
+        """The best candidate, or None if no topology fits the limits."""
         return next((c for c in self.candidates if c.ranked), None)
 
     def sentence(self) -> str:
@@ -158,7 +160,7 @@ class Recommendation:
         return self.sentence()
 
     def table(self) -> tuple[list[str], list[list[Any]]]:
-        """Return headings, and a row for each candidate that begins with its rank or ``"out"``."""
+        """Return the column headings and one row per candidate. Each row begins with the rank, or with ``"out"``."""
         columns = {"topology": "label", "peers per round": "max_degree", "rounds": "rounds", "messages": "score"}
         columns |= {"seconds": "seconds"} if any(c.seconds is not None for c in self.candidates) else {}
         columns |= {"symmetric": "symmetric", "why": "why"}
@@ -197,30 +199,31 @@ def recommend(
     fewest: Fewest | None = None,
     trees: bool = True,
 ) -> Recommendation:
-    """Rank every topology that exists for a number of nodes, at least 2, and fits the limits.
+    """Rank every topology that exists for a number of nodes (at least 2) and fits the limits.
 
     Parameters
     ----------
     max_degree : int, optional
-        Most messages that a node may send, and receive, in a round.
+        Maximum number of messages that a node may send, and receive, per round.
     undirected : bool, default False
-        Whether every message must be an exchange: all matrices symmetric.
+        If True, only topologies whose mixing matrices are all symmetric are ranked.
     network, message_bytes : optional
-        Predict seconds on this network, for messages of the size of a model: "100MB", or bytes.
+        The network on which to predict seconds, and the size of the model: a string such as "100MB", or bytes.
     seed : int, default 0
-        Of the random families, and of the search.
+        Seed for the random topologies and for the search.
     fewest : {"rounds", "messages", "seconds"}, optional
-        What to rank by: by default messages, and seconds on a network.
+        The metric to rank by. Default: seconds if a network is given, otherwise messages.
     trees : bool, default True
-        Whether a ranking by seconds includes ``tree-packing``, designed for the network. False ranks gossip alone.
+        Whether a ranking by seconds includes ``tree-packing``, designed for the network. If False, only gossip
+        topologies are ranked.
 
     Returns
     -------
     Recommendation
-        Best first (see the module); among equals, fewer rounds come first, then fewer messages, exact averaging,
-        symmetric matrices, and the shorter period. Up to 10 nodes, what a short search for sequences finds is compared,
-        too. The complete graph of more than three nodes comes last: an all-reduce gives the same mean for 2(n-1)/n
-        messages a node instead of n-1.
+        The candidates, best first. Ties are broken by fewer rounds, then fewer messages, exact averaging, symmetric
+        matrices, and the shorter period. Up to 10 nodes, the result of a short search for sequences is included. The
+        complete graph of more than three nodes comes last, because an all-reduce computes the same mean with 2(n-1)/n
+        messages per node instead of n-1.
 
     Examples
     --------
@@ -287,7 +290,7 @@ def _amount(candidate: Candidate, fewest: Fewest) -> float:
 
 
 class _Request(NamedTuple):
-    """What is asked for; see `recommend`."""
+    """The arguments of `recommend`."""
 
     nodes: int
     max_degree: int | None
@@ -313,13 +316,13 @@ class _Request(NamedTuple):
         )
 
     def all_to_all(self, candidate: Candidate) -> bool:
-        """Say whether every node sends to all others at once."""
+        """Return whether every node sends to all others in a single round."""
         if candidate.name == TREE_PACKING:
             return False  # it sends shares of the vector, as an all-reduce does
         return candidate.max_degree == self.nodes - 1 > 2 and candidate.rounds == 1
 
     def of_family(self, entry: Topology) -> Iterator[Candidate]:
-        """Try the numbers of peers that a family leaves open, and the largest usual degree that fits the limit."""
+        """Yield a candidate for each number of peers to try, using the largest degree up to the default that fits."""
         parameters: dict[str, Any] = {"seed": self.seed} if "seed" in entry.parameters else {}
         if "degree" in entry.parameters:
             usual = int(entry.parameters["degree"])
@@ -336,7 +339,7 @@ class _Request(NamedTuple):
             yield self.candidate(entry, {**parameters, "peers": peers})
 
     def shortest(self, entry: Topology, least: int) -> list[int]:
-        """Return the numbers of peers from which on an exact family needs fewer rounds, all-to-all exchanges aside."""
+        """Return the smallest number of peers for each period that an exact family can have, except all-to-all."""
         found: dict[int, int] = {}  # by period
         for peers in range(least, min(self.nodes - 2, self.max_degree or self.nodes) + 1):
             if entry.obstacle(self.nodes, peers=peers) is None and entry.promise is not None:
@@ -346,7 +349,7 @@ class _Request(NamedTuple):
         return list(found.values())
 
     def searched(self) -> list[Candidate]:
-        """Search for short sequences that no family has, as `topokit design --learn` finds them again."""
+        """Search for short sequences that no family provides. `topokit design --learn` reproduces them."""
         found = []
         for degree in range(1, min(MAX_PEERS, self.max_degree or MAX_PEERS) + 1 if self.nodes <= SEARCHED else 1):
             short = learn_sequence(self.nodes, degree=degree, seed=self.seed, steps=STEPS)
@@ -387,7 +390,7 @@ class _Request(NamedTuple):
             return Candidate(name, shown, False, str(error))
 
     def judged(self, found: Candidate) -> Candidate:
-        """Say what speaks for a candidate, or take it out of the ranking and say what speaks against it."""
+        """Add the explanation to a candidate, and exclude the candidate from the ranking if it does not fit."""
         schedule, most, against = found.schedule, found.max_degree or 0, None
         if schedule is not None and (schedule.copies > 1 or schedule.mixing != "doubly-stochastic"):
             what = f"keeps {schedule.copies} copies of the model" if schedule.copies > 1 else f"is {schedule.mixing}"
@@ -404,7 +407,7 @@ class _Request(NamedTuple):
         return replace(found, why=self.why(found))
 
     def why(self, found: Candidate) -> str:
-        """Say how soon errors are gone."""
+        """Describe how fast a candidate converges."""
         rounds, after = count(found.rounds or 0, "round"), count(found.period or 0, "round")
         if found.period is None:
             return f"random: reduces the error {FACTOR}-fold in {rounds}, in expectation"
@@ -439,6 +442,6 @@ def _measured(name: str, parameters: Mapping[str, Any], schedule: Schedule) -> C
 
 
 def most_peers(schedule: Schedule) -> int:
-    """Return the most peers that a node sends to, or receives from, in a round; where they are drawn, in the first."""
+    """Return the maximum in-degree or out-degree in a round. For random schedules, the first 20 rounds count."""
     flows = [schedule.rule.traffic(t) for t in range(schedule.period or DRAWN)]
     return max(int(max(flow.in_degree.max(), flow.out_degree.max())) for flow in flows)

@@ -1,7 +1,7 @@
 """The registry: one entry for each topology and weighting, read by the command line, the docs and the tests.
 
-A new family is one function with one decorator; everything that lists, designs, documents or tests families finds it
-here.
+To add a family, write one function with one decorator. Everything that lists, designs, documents or tests families
+finds it here.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class Optimised(Protocol):
         """The mixing matrix."""
 
     def provenance(self) -> dict[str, Any]:
-        """Return what a schedule file says about them."""
+        """Return the entry for the provenance of a schedule file."""
 
 
 EntryT = TypeVar("EntryT", "Topology", "Weighting")
@@ -56,14 +56,14 @@ P = ParamSpec("P")
 
 
 class Registry(dict[str, EntryT]):
-    """Entries by name, in the order in which they were added; messages call one a `what`."""
+    """Entries by name, in insertion order. `what` is the noun for an entry in error messages."""
 
     def __init__(self, what: str) -> None:
         super().__init__()
         self.what = what
 
     def add(self, entry: EntryT) -> None:
-        """Add an entry; a name can be taken once."""
+        """Add an entry. Its name must be unique."""
         if entry.name in self:
             raise InputError(f"a {self.what} named {entry.name!r} is registered already")
         self[entry.name] = entry
@@ -80,18 +80,18 @@ def _any_size(nodes: int, **_: Any) -> str | None:
 
 @dataclass(frozen=True)
 class Promise:
-    """What a family promises for one number of nodes; the tests hold every family to it.
+    """The properties that a family guarantees for one number of nodes. The tests verify them for every family.
 
     Attributes
     ----------
     degree : int
-        Most peers that a node receives from, or sends to, in a round.
+        Maximum number of peers that a node receives from, or sends to, in a round.
     period : int or None
-        Number of rounds after which the schedule repeats; None where rounds are drawn at random.
+        Number of rounds after which the schedule repeats; None for random schedules.
     exact : bool or None
-        Whether a period averages exactly; None where nothing is promised.
+        Whether a period averages exactly; None if there is no guarantee either way.
     mean_degree : float or None
-        Roughly the mean over nodes and rounds, where it is far below `degree`, as on a star.
+        Approximate mean degree over nodes and rounds. Set only if it is far below `degree`, as on a star.
     """
 
     degree: int
@@ -100,14 +100,14 @@ class Promise:
     mean_degree: float | None = field(default=None, compare=False, repr=False)
 
     def nonzeros(self, nodes: int) -> int:
-        """Estimate the nonzero weights of a period, or of one random round."""
+        """Estimate the number of nonzero weights in a period, or in one random round."""
         degree = self.degree if self.mean_degree is None else self.mean_degree
         return round(nodes * (degree + 1)) * (self.period or 1)
 
 
 @dataclass(frozen=True)
 class Numbered:
-    """Names with a number, which is the value of `parameter` plus `offset`: ``base-3`` is ``base`` with ``peers=2``."""
+    """A number in a name, equal to `parameter` plus `offset`. For example, ``base-3`` is ``base`` with ``peers=2``."""
 
     parameter: str
     offset: int
@@ -120,39 +120,39 @@ class Topology:
     Attributes
     ----------
     name, summary, source : str
-        Its name on the command line, one line for lists, and where the construction comes from.
+        The name on the command line, a one-line description, and the source of the construction.
     kind : {"static", "sequence", "random"}
         A static family is one round; a sequence is a period of rounds; a random family draws its rounds from a seed.
     build : callable
-        ``build(nodes, **parameters)``, giving a networkx graph (static families that leave the weights to a
-        weighting), a `MixingMatrix` (static families with weights of their own), a tuple of them (sequences), or a
+        ``build(nodes, **parameters)``, which returns a networkx graph (static families that leave the weights to a
+        weighting), a `MixingMatrix` (static families with their own weights), a tuple of them (sequences), or a
         `topokit.kinds.Kind`.
     obstacle : callable
-        ``obstacle(nodes, **parameters)`` gives None where the family exists, else the reason why not ("needs a power
-        of two").
+        ``obstacle(nodes, **parameters)`` returns None if the family exists for these arguments, otherwise the reason
+        why not ("needs a power of two").
     edges : callable or None
-        ``edges(nodes, **parameters)`` gives the edges of a graph that exists as an array of shape (m, 2), each once;
-        of a directed graph, (u, v) is the edge u -> v. `build` makes its networkx graph of them, `adjacency` a sparse
-        matrix. None for families that are no graphs, and for small ones.
+        ``edges(nodes, **parameters)`` returns the edges of the graph as an array of shape (m, 2), each edge once. In a
+        directed graph, (u, v) is the edge u -> v. `build` converts the edges to a networkx graph, and `adjacency` to a
+        sparse matrix. None for families that are not graphs, and for small families.
     weights : str or None
-        The weighting used when none is asked for; None where the family brings its own weights.
+        The default weighting, or None if the family defines its own weights.
     directed : bool
         Whether messages go one way.
     sizes, degree, period, exact : str
-        For lists, in words and formulas of n and of the parameters: for which numbers of nodes it exists, most peers
-        of a node in a round, rounds of a period, when a period averages exactly.
+        Short texts for listings, in terms of n and the parameters: the supported numbers of nodes, the maximum number
+        of peers per round, the length of the period, and the condition for exact averaging.
     promise : callable or None
-        ``promise(nodes, **parameters)`` gives a `Promise`, which says the same in numbers.
+        ``promise(nodes, **parameters)`` returns a `Promise` with the same information as numbers.
     instead : tuple of str
-        Names of families worth naming where this one does not exist.
+        Families to suggest if this one does not exist for a number of nodes.
     numbered : Numbered or None
-        Whether names with a number stand for this family.
+        How to interpret names with a number, such as ``base-3``; None if the family has no such names.
     takes_graph : bool
-        Whether its parameter ``graph`` may be a graph of the user's own.
+        Whether its parameter ``graph`` accepts a user's graph.
     ranked : bool
         Whether `topokit.recommend` considers it; False for curiosities and for special cases of another family.
     least : mapping from str to int
-        The smallest values of parameters that are whole numbers.
+        The minimum values of integer parameters.
     """
 
     name: str
@@ -177,17 +177,17 @@ class Topology:
 
     @property
     def parameters(self) -> dict[str, Any]:
-        """Parameters besides the number of nodes, with their defaults (`inspect.Parameter.empty` where required)."""
+        """Parameters besides the number of nodes, with their defaults (`inspect.Parameter.empty` if required)."""
         signature = inspect.signature(self.build)
         return {name: p.default for name, p in signature.parameters.items() if name != "nodes"}
 
     @property
     def leaves_weights(self) -> bool:
-        """Whether it builds a graph and leaves the weights to a weighting."""
+        """Whether the family builds only a graph, to which a weighting is applied."""
         return self.kind == "static" and self.weights is not None
 
     def adjacency(self, nodes: int, **parameters: Any) -> sparse.csr_array:
-        """Build the sparse adjacency matrix of a graph, A[u, v] = 1 if u sends to v; from `edges` without networkx.
+        """Build the sparse adjacency matrix, with A[u, v] = 1 if u sends to v. Avoids networkx if `edges` is set.
 
         Examples
         --------
@@ -210,13 +210,13 @@ class Topology:
         return self.directed or bool(parameters.get("directed"))
 
     def label(self, parameters: Mapping[str, Any]) -> str:
-        """Return the name, with its number where the family has names with one: ``base-3`` for ``peers=2``."""
+        """Return the name, including its number if the family has numbered names: ``base-3`` for ``peers=2``."""
         if self.numbered is None or self.numbered.parameter not in parameters:
             return self.name
         return f"{self.name}-{parameters[self.numbered.parameter] + self.numbered.offset}"
 
     def arguments(self, parameters: Mapping[str, Any], seed: Any = None) -> dict[str, Any]:
-        """Complete parameters by the builder's defaults, and by a seed if it takes one."""
+        """Return the parameters with the builder's defaults filled in, and with the seed if the builder accepts one."""
         arguments = {**self.parameters, **parameters}
         if seed is not None and "seed" in self.parameters:
             arguments["seed"] = seed
@@ -225,7 +225,7 @@ class Topology:
         return arguments
 
     def require(self, nodes: int, **parameters: Any) -> None:
-        """Refuse sizes at which the family does not exist, naming the nearest that do, and those above a limit."""
+        """Validate the size and the parameters. For an unsupported size, the error names the nearest valid ones."""
         SCHEDULE.check(nodes)
         if unknown := sorted(set(parameters) - set(self.parameters)):
             known = ", ".join(self.parameters) or "none"
@@ -252,7 +252,7 @@ class Topology:
         return hint
 
     def nearest(self, nodes: int, **parameters: Any) -> list[int]:
-        """Return the nearest smaller and larger sizes that exist, up to twice the size and half a million away."""
+        """Return the nearest smaller and larger supported sizes, at most twice the size and half a million away."""
         least, most = max(2, nodes - MAX_TRIED), min(2 * max(nodes, 4), nodes + MAX_TRIED)
         below = next((m for m in range(nodes - 1, least - 1, -1) if self.obstacle(m, **parameters) is None), None)
         above = next((m for m in range(nodes + 1, most) if self.obstacle(m, **parameters) is None), None)
@@ -261,23 +261,23 @@ class Topology:
 
 @dataclass(frozen=True)
 class Weighting:
-    """One way to give a graph mixing weights.
+    """A rule that assigns mixing weights to a graph.
 
     Attributes
     ----------
     name, summary, source : str
         As in `Topology`.
     build : callable
-        ``build(graph, **parameters)``, giving a `MixingMatrix`.
+        ``build(graph, **parameters)``, which returns a `MixingMatrix`.
     exact : bool
         Whether the weights are exact fractions.
     mixing : {"doubly-stochastic", "column-stochastic"}
-        Which sums are one: rows and columns, or columns alone (push-sum).
+        Whether both rows and columns sum to one, or only columns (push-sum).
     optimise : callable or None
-        ``optimise(graph, **options)`` gives the same matrix as `build` with a proof, and takes a time limit and the
-        like; None for rules that are no optimisation.
+        ``optimise(graph, **options)`` returns the same matrix as `build` together with a proof, and accepts options
+        such as a time limit. None for rules that do not optimise.
     sparse : bool
-        Whether `build` takes sparse adjacency matrices as well as networkx graphs, which large graphs need.
+        Whether `build` accepts sparse adjacency matrices as well as networkx graphs, which large graphs need.
     """
 
     name: str
@@ -294,7 +294,7 @@ class TopologyRegistry(Registry[Topology]):
     """The registry of topologies, which also knows names with a number: ``base-3`` is ``base`` with ``peers=2``."""
 
     def resolve(self, name: str) -> tuple[Topology, dict[str, Any]]:
-        """Return the family that a name stands for, and the parameters that the name fixes."""
+        """Return the family that a name refers to, and the parameters that the name fixes."""
         match = re.fullmatch(r"(.+?)[-_ ]?([0-9]+)", name.lower())
         if name not in self and match and match[1] in self and (rule := self[match[1]].numbered) is not None:
             if name != (meant := f"{match[1]}-{match[2]}"):
@@ -303,7 +303,7 @@ class TopologyRegistry(Registry[Topology]):
         return self[name], {}
 
     def knows(self, name: str) -> bool:
-        """Say whether a name stands for a family."""
+        """Return whether a name refers to a registered family."""
         try:
             self.resolve(name)
         except InputError:
@@ -311,12 +311,12 @@ class TopologyRegistry(Registry[Topology]):
         return True
 
     def read(self, text: str) -> tuple[str, dict[str, Any]]:
-        """Read a topology with its parameters: ``name:key=value,key=value``, or a colon before each key."""
+        """Parse a topology with its parameters: ``name:key=value,key=value``, or with a colon before each key."""
         name, *pairs = re.split(r":|,(?=[^,:=]+=)", text)  # a comma may also stand between the numbers of one value
         return name, self.read_parameters(name, pairs)
 
     def read_parameters(self, name: str, pairs: Sequence[str]) -> dict[str, Any]:
-        """Read ``key=value`` pairs as the types that the topology's builder asks for."""
+        """Parse ``key=value`` pairs, and convert the values to the types in the builder's signature."""
         entry, _ = self.resolve(name)
         signature = inspect.signature(entry.build).parameters
         values: dict[str, Any] = {}
@@ -336,7 +336,7 @@ class TopologyRegistry(Registry[Topology]):
         return values
 
     def exists(self, name: str, nodes: int) -> bool:
-        """Say whether a family exists for a number of nodes."""
+        """Return whether a family exists for a number of nodes."""
         entry, parameters = self.resolve(name)
         return entry.obstacle(nodes, **parameters) is None
 
@@ -366,7 +366,7 @@ WEIGHTS: Registry[Weighting] = Registry("weighting")
 def topology(
     name: str, kind: Literal["static", "sequence", "random"], **attributes: Any
 ) -> Callable[[BuilderT], BuilderT]:
-    """Register the decorated builder as a topology that refuses what does not exist, by `Topology.require`.
+    """Register the decorated builder as a topology. Its arguments are validated by `Topology.require`.
 
     The attributes are those of `Topology`.
     """
@@ -390,9 +390,9 @@ def topology(
 
 
 def graph_topology(name: str, **attributes: Any) -> Callable[[Callable[P, IntArray]], Callable[P, Graph]]:
-    """Register the decorated function, which gives the `edges` of a graph, as a static topology.
+    """Register the decorated function, which returns the `edges` of a graph, as a static topology.
 
-    Called by its name, it then gives the networkx graph. The attributes are those of `Topology`.
+    Calling the decorated function then returns the networkx graph. The attributes are those of `Topology`.
     """
 
     def register(edges: Callable[P, IntArray]) -> Callable[P, Graph]:

@@ -1,4 +1,4 @@
-"""What all searches share: a time limit, the best solution so far, Ctrl-C, progress, and the loop of local search."""
+"""Shared parts of all searches: time limit, best solution so far, Ctrl-C, progress, and the local search loop."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ ENDINGS = {"time": "; stopped at the time limit", "interrupt": "; interrupted"}
 
 
 class Progress(Protocol):
-    """How far a search has come."""
+    """The progress of a search."""
 
     @property
     def seconds(self) -> float:
-        """Since it began."""
+        """Seconds since the search began."""
 
     def sentence(self) -> str:
-        """Say it in a line."""
+        """Describe the progress in one line."""
 
 
 @dataclass(frozen=True)
@@ -39,12 +39,12 @@ class News:
     text: str
 
     def sentence(self) -> str:
-        """Say it in a line."""
+        """Describe the progress in one line."""
         return f"{self.text} ({self.seconds:.1f} s)"
 
 
 def in_words(tell: Tell | None, words: str) -> TellValue | None:
-    """Return a callback that formats a value into `words` and passes them on."""
+    """Return a callback that formats a value into `words` and passes the text to `tell`."""
     return None if tell is None else lambda value, seconds: tell(News(seconds, words.format(value)))
 
 
@@ -59,7 +59,7 @@ def deadline_of(time_limit: float | None) -> float:
 
 @dataclass(eq=False)
 class Search(Generic[T]):
-    """A search under way. It keeps the solution of least cost; `cost` is None until there is one."""
+    """A running search. It keeps the solution with the lowest cost; `cost` is None until the first solution."""
 
     deadline: float = math.inf
     tell: Tell | None = None
@@ -74,7 +74,7 @@ class Search(Generic[T]):
 
     @property
     def seconds(self) -> float:
-        """Since the start."""
+        """Seconds since the search began."""
         return time.monotonic() - self.begin
 
     @property
@@ -88,7 +88,7 @@ class Search(Generic[T]):
         return time.monotonic() > self.deadline
 
     def offer(self, solution: T, cost: Any) -> bool:
-        """Keep a solution if it is better than all before, and say whether it is. Costs may be tuples."""
+        """Keep a solution if it is the best so far, and return whether it was kept. Costs may be tuples."""
         if self.cost is not None and not cost < self.cost:
             return False
         self.best, self.cost = solution, cost
@@ -105,7 +105,7 @@ class Search(Generic[T]):
 
     @contextmanager
     def running(self, order: int) -> Iterator[None]:
-        """Run a search on matrices of this order and note why it stops. Ctrl-C ends it, once there is a solution."""
+        """Context for a search on `order` x `order` matrices. Ctrl-C ends it cleanly once there is a solution."""
         try:
             with few_threads(order):
                 yield
@@ -120,10 +120,10 @@ class Search(Generic[T]):
 def local_search(
     state: T, move: Callable[[T], T | None], accept: Callable[[T, T, float], T], steps: int, deadline: float
 ) -> Iterator[T]:
-    """Yield the start, and the state after each step.
+    """Yield the initial state, and the state after each step.
 
-    `move` proposes a neighbour, or None to end the search. `accept` takes the state, the neighbour and the share of the
-    steps that is done, and returns the next state.
+    `move` proposes a neighbour, or None to end the search. `accept` receives the state, the neighbour and the fraction
+    of completed steps, and returns the next state.
     """
     yield state
     for step in range(steps):

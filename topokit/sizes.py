@@ -1,4 +1,4 @@
-"""The largest request of each kind. Larger ones are refused before memory is allocated; docs/limits.md lists them."""
+"""Size limits. Larger requests are rejected before memory is allocated; docs/limits.md lists the limits."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ class Limit(NamedTuple):
     error: type[InputError] = InputError
 
     def check(self, size: float) -> None:
-        """Refuse a size above the limit."""
+        """Raise an error if the size exceeds the limit."""
         if size > self.most:
             advice = f"; {self.advice}" if self.advice else ""
             raise self.error(f"{self.request} is limited to {self.most:,} {self.unit}, got {round(size):,}{advice}")
 
 
 SCHEDULE = Limit("a schedule", 20_000_000)
-# A GraphError, so that rankings and sweeps leave out the one topology and go on.
+# A GraphError, so that rankings and sweeps skip that topology and continue.
 PERIOD = Limit("a period", 250_000_000, "nonzero weights", "use fewer nodes or a sparser topology", GraphError)
 RANKING = Limit("a ranking of topologies", 300_000, advice="name one topology, such as one-peer-exponential")
 RANKED_PERIOD = Limit("a period in a ranking", 30_000_000, "nonzero weights", error=GraphError)

@@ -1,4 +1,4 @@
-"""Tables: as text for people, as CSV with all digits, in LaTeX for a paper, and in HTML."""
+"""Format tables as plain text, CSV, LaTeX and HTML."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ LATEX_ESCAPES |= {"\\": r"\textbackslash{}", "^": r"\textasciicircum{}", "~": r"
 
 
 def format_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> list[str]:
-    """Lay out a table as plain lines: columns of numbers to the right, others to the left."""
+    """Format a table as lines of text. Numeric columns are right-aligned, and others left-aligned."""
     body = [list(row) for row in rows]
     cells = [list(columns), *([show(value) for value in row] for row in body)]
     widths = [max(len(row[i]) for row in cells) for i in range(len(columns))]
@@ -29,12 +29,12 @@ def format_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> li
 
 
 def is_number(value: object) -> TypeGuard[float]:
-    """Say whether a cell is a number; yes and no are none."""
+    """Return whether a cell is a number. Booleans do not count."""
     return isinstance(value, int | float) and not isinstance(value, bool)
 
 
 def show(value: object) -> str:
-    """Write one value for people: four significant digits, yes and no, ``-`` for what there is not.
+    """Format a value for display: four significant digits, yes or no for booleans, and ``-`` for None.
 
     Examples
     --------
@@ -51,7 +51,7 @@ def show(value: object) -> str:
 
 
 def to_csv(columns: Sequence[str], rows: Sequence[Mapping[str, object]]) -> str:
-    """Write rows as CSV: numbers with all their digits, an empty cell for None."""
+    """Write rows as CSV: numbers at full precision, an empty cell for None."""
     text = io.StringIO()
     writer = csv.DictWriter(text, fieldnames=list(columns), lineterminator="\n")
     writer.writeheader()
@@ -104,7 +104,7 @@ def to_html(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
 
 
 def distinct(names: Sequence[str], sources: Sequence[str]) -> list[str]:
-    """Tell repeated names apart by their sources: ``ring-8 (mine.json)``."""
+    """Make repeated names unique by appending their sources: ``ring-8 (mine.json)``."""
     found: list[str] = []
     for name, source in zip(names, sources, strict=True):
         label = name if names.count(name) == 1 else f"{name} ({source})"

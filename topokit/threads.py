@@ -16,16 +16,16 @@ SMALL = 1500  # order of matrices up to which more threads gain less than waitin
 
 
 def few_threads(order: int) -> AbstractContextManager[object]:
-    """Keep linear algebra on one thread while matrices of this order are worked on, if they are small.
+    """Return a context that limits BLAS to one thread if matrices of size `order` x `order` are small.
 
-    Threads wait for one another by spinning. Where another process has one of their cores, a factorisation of a
-    thousand rows takes twenty times as long on two threads as on one, and of a hundred rows a hundred times.
+    BLAS threads wait for each other by spinning. If another process occupies one of their cores, a factorisation takes
+    much longer on two threads than on one: 20 times as long for 1,000 rows, and 100 times for 100 rows.
     """
     return threadpool_limits(limits=1, user_api="blas") if order <= SMALL else nullcontext()
 
 
 def usable_cores() -> int:
-    """Count the cores that this process may use: of a machine, a job or a container."""
+    """Count the cores that this process may use, respecting CPU affinity and container quotas."""
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     for files in QUOTAS:
         with suppress(OSError, ValueError):  # of the other version, or "max"

@@ -1,4 +1,4 @@
-"""All figures of a schedule in one report, and schedules side by side."""
+"""Compute all metrics of a schedule in one report, and compare schedules."""
 
 from topokit.analysis.analyzer import analyze
 

@@ -1,4 +1,4 @@
-"""From a schedule or a matrix to a report, or to its spectral gap alone."""
+"""Compute the report of a schedule or a matrix, or only its spectral gap."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ def analyze(
     Parameters
     ----------
     what : Schedule, str, Path, MixingMatrix, ndarray or SciPy sparse array of shape (n, n)
-        A schedule, its file, or the name of a topology; or W, of which W[i, j] is the weight node i gives to what it
-        receives from j. Round 0 of a schedule acts first.
+        A schedule, the path of a schedule file, the name of a topology, or a mixing matrix W. W[i, j] is the weight
+        that node i gives to the value from node j. Round 0 of a schedule is applied first.
     name : str, optional
-        What to call it; by default the name of the schedule.
+        Name shown in the report. Default: the name of the schedule.
     seed : int, default 0
         Seed of the simulated consensus.
     nodes : int, optional
-        Number of nodes, for the name of a topology.
+        Number of nodes. Required if `what` is the name of a topology.
 
     Raises
     ------
@@ -42,10 +42,12 @@ def analyze(
 
     Notes
     -----
-    Rates describe x <- W x with doubly stochastic W, and with two copies the first of them. Of others (push-sum,
-    push-pull) the structure is reported, and what these algorithms make of it. Up to 1,000 nodes this takes a second
-    or so; above, what has no shortcut (circulant or symmetric matrices) is computed by iterations that never form a
-    product, or left out with a note.
+    The convergence rates describe x <- W x with doubly stochastic W. If each node keeps two copies, they describe the
+    first copy. For push-sum and push-pull schedules, the report has their structure and the metrics specific to those
+    algorithms.
+
+    Up to 1,000 nodes, the analysis takes about a second. For larger schedules that are neither circulant nor symmetric,
+    metrics are computed iteratively without forming a matrix product, or are omitted with a note.
 
     Examples
     --------
@@ -81,16 +83,17 @@ def spectral_gap(matrix: MatrixLike | ScheduleLike, nodes: int | None = None) ->
     Parameters
     ----------
     matrix : MixingMatrix, ndarray, SciPy sparse array, Schedule, str or Path
-        Of a schedule of several rounds, it is the gap per round: 1 - ||W^(tau-1) ... W^(0) - J||_2^(1/tau).
+        A mixing matrix or a schedule. For a schedule with several rounds, the result is the gap per round: 1 -
+        ||W^(tau-1) ... W^(0) - J||_2^(1/tau).
     nodes : int, optional
-        Number of nodes, for the name of a topology.
+        Number of nodes. Required if `matrix` is the name of a topology.
 
     Raises
     ------
     InputError
         If the rows do not sum to 1, the matrix is not normal, or the schedule is random or does not average.
     ConvergenceError
-        If nothing useful is known; see `topokit.spectral.spectrum`, which also tells the bounds.
+        If the eigensolver finds no useful bounds. See `topokit.spectral.spectrum`, which also returns the bounds.
 
     Examples
     --------

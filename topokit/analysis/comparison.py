@@ -1,4 +1,4 @@
-"""Schedules side by side in the table that a paper would have, over numbers of nodes, weightings and seeds."""
+"""Compare schedules in a table, for several numbers of nodes, weightings and seeds."""
 
 from __future__ import annotations
 
@@ -98,38 +98,38 @@ def compare(
     zeta: float = 1.0,
     progress: Tell | None = None,
 ) -> Comparison:
-    """Compare topologies, schedules and graphs: a row for each, and each number of nodes, weighting and seed.
+    """Compare topologies, schedules and graphs, with one row per number of nodes, weighting and seed.
 
     Parameters
     ----------
     what : str, Path, Schedule or graph, several of them, or a mapping from label to them
-        The name of a topology, also with parameters (``"random-regular:degree=6"``); ``"learned"``, the best graph with
-        ``degree`` neighbours a node (4) that a search finds; a schedule or its file; or a graph, as
-        `topokit.design_graph` takes it.
+        What to compare. Each item is the name of a topology, optionally with parameters
+        (``"random-regular:degree=6"``); ``"learned"``, the best graph that a search finds with ``degree`` neighbours
+        per node (default 4); a schedule or the path of a schedule file; or a graph that `topokit.design_graph` accepts.
     nodes : int or iterable of int, optional
         Numbers of nodes of the topologies.
     weights : str or iterable of str, optional
-        Weightings of the graphs; by default the usual one of each.
+        Weightings to apply to the graphs. Default: each topology's own default.
     weight_options : mapping, optional
-        Of optimal weights; see `topokit.design`.
+        Options for optimal weights; see `topokit.design`.
     seeds, seed : int, default 1 and 0
-        Number of draws of each topology that is drawn at random, and the seed of the first.
+        Number of samples of each random topology, and the seed of the first sample.
     columns : sequence of str, optional
-        Figures to compute, by their keys in ``rows``. Default: all of them; for several numbers of nodes or seeds, the
-        gap per round.
+        Metrics to compute, named by their keys in ``rows``. Default: all metrics, or only the gap per round if there
+        are several numbers of nodes or seeds.
     network, message_bytes : optional
-        Where to predict seconds, and the size of a message, for instance ``"100MB"``.
+        The network on which to predict seconds, and the size of a message, for instance ``"100MB"``.
     sigma, zeta : float, default 1.0
         Standard deviations of gradients within a node and between nodes, for the transient iterations.
     progress : callable, optional
-        Told of every schedule that is designed or analysed.
+        Called with the progress after each schedule is designed or analysed.
 
     Raises
     ------
     InputError
         If a name is unknown, or a topology has no number of nodes.
     GraphError
-        If a topology exists for none of the numbers of nodes, or takes none of the weights.
+        If a topology exists for none of the numbers of nodes, or accepts none of the weights.
 
     Examples
     --------
@@ -286,7 +286,7 @@ def _shown_columns(
 
 
 def incomparable(reports: Iterable[tuple[str, Report | None]]) -> list[str]:
-    """Name the reports whose transient iterations are bounded over several rounds, if others are over single rounds."""
+    """Return the names of reports whose transient bound spans several rounds, if other bounds span a single round."""
     times = [(name, report.mixing_time) for name, report in reports if report and report.transient]
     several = [name for name, found in times if found and found.period > 1]
     return list(dict.fromkeys(several)) if len(several) < len(times) else []

@@ -1,4 +1,4 @@
-"""The second half of a report: what the rounds cost, and what they mean for training."""
+"""The second half of a report: communication costs, and metrics that matter for training."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ SIMULATED_DIM = 64
 
 
 class Costs(Rates):
-    """The figures of a `Report` on rounds, messages, seconds and training."""
+    """The metrics of a `Report` that concern rounds, messages, seconds and training."""
 
     prediction: Prediction | None
     trees: TreeProof | None
@@ -92,7 +92,7 @@ class Costs(Rates):
 
     @cached_property
     def worst_case_rounds(self) -> int | None:
-        """Rounds that shrink every consensus error 1000 times."""
+        """Rounds needed to reduce the consensus error 1000-fold in the worst case."""
         if not self._averages:
             return None
         if self.copies > 1 and self.nodes > MAX_NODES_SEARCH:
@@ -107,7 +107,7 @@ class Costs(Rates):
 
     @cached_property
     def simulated_rounds(self) -> int | None:
-        """Rounds that shrink a random consensus error 1000 times."""
+        """Rounds needed to reduce the consensus error 1000-fold from random initial values."""
         if not (self._averages or self._random):
             return None
         if self.kind == "teleport":
@@ -149,22 +149,22 @@ class Costs(Rates):
 
     @cached_property
     def messages_per_period(self) -> int | None:
-        """Point-to-point messages of all nodes."""
+        """Number of point-to-point messages that all nodes send in one period."""
         return sum(map(self._rule.messages, range(len(self._cycle)))) if self._cycle else None
 
     @cached_property
     def messages_per_round(self) -> float:
-        """Their mean over the period, or over the first 100 random rounds."""
+        """Mean number of messages per round, over the period or over the first 100 random rounds."""
         return float(np.mean([self._rule.messages(t) for t in range(self.period or DRAWN)]))
 
     @cached_property
     def messages_per_node_and_round(self) -> float:
-        """That mean, divided by the number of nodes."""
+        """`messages_per_round` divided by the number of nodes."""
         return self.messages_per_round / self.nodes
 
     @cached_property
     def messages_to_shrink(self) -> float | None:
-        """Messages that the busiest node sends until every error has shrunk 1000 times; expected ones if random."""
+        """Messages that the busiest node sends to reduce the error 1000-fold (in expectation, if rounds are random)."""
         rounds = self.worst_case_rounds if self._averages else None
         if self._random and self.expectation is not None:
             rounds = expected_rounds(self.expectation.value, FACTOR)

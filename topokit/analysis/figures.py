@@ -1,7 +1,8 @@
-"""How a figure of a report is declared: a property of `Rates` or `Costs` with the decorator `figure`.
+"""Declare the metrics of a report. Each is a property of `Rates` or `Costs` with the decorator `figure`.
 
-The property computes the figure. Its docstring is the sentence in the glossary, and the decorator has its label and
-columns. Text, JSON, CSV, LaTeX and the page are made from these entries, in the order of their definition.
+The property computes the metric, its docstring is the glossary entry on the HTML page, and the decorator holds its
+label and columns. Text, JSON, CSV, LaTeX and HTML output are generated from these entries, in the order of their
+definition.
 """
 
 from __future__ import annotations
@@ -23,11 +24,18 @@ MethodT = TypeVar("MethodT", bound=Callable[..., Any])
 class Column:
     """A column of a comparison.
 
-    key: its name in CSV and JSON
-    heading, latex: its name for people, and in LaTeX
-    path: the attribute of a report, or attribute of an attribute, that it shows; by default the key
-    of_row: whether the comparison fills it in instead
-    last: whether it stands behind the columns of later figures
+    Attributes
+    ----------
+    key
+        Name of the column in CSV and JSON.
+    heading, latex
+        Heading of the column in text, and in LaTeX.
+    path
+        Dotted path of the report attribute that the column shows. Default: the key.
+    of_row
+        Whether the comparison supplies the value, instead of the report.
+    last
+        Whether the column comes after the columns of all other metrics.
     """
 
     key: str
@@ -38,7 +46,7 @@ class Column:
     last: bool = False
 
     def read(self, report: Any) -> Cell:
-        """Return the cell of a report, None where there is no finite value."""
+        """Return this column's value in a report, or None if there is no finite value."""
         value = report
         for name in (self.path or self.key).split("."):
             value = None if value is None else getattr(value, name)
@@ -47,7 +55,7 @@ class Column:
 
 
 class Figure(NamedTuple):
-    """What `figure` has registered."""
+    """A metric that `figure` has registered."""
 
     attribute: str
     label: str
@@ -56,7 +64,7 @@ class Figure(NamedTuple):
     say: Callable[[Any], str] | None
 
     def text(self, report: Any) -> str | None:
-        """Return its line of a report, None where it has no value."""
+        """Return this metric's line in a report, or None if it has no value."""
         value = getattr(report, self.attribute)
         if value is None or isinstance(value, str):
             return value
@@ -69,7 +77,7 @@ FIGURES: list[Figure] = []
 
 
 def figure(label: str, *columns: Column, say: Callable[[Any], str] | None = None) -> Callable[[MethodT], MethodT]:
-    """Register a property as a line of reports; `say`, or the value's own ``sentence``, may put it in words."""
+    """Register a property as a line of the report. `say`, or else the value's ``sentence`` method, formats it."""
 
     def register(method: MethodT) -> MethodT:
         FIGURES.append(Figure(method.__name__, label, " ".join((method.__doc__ or "").split()), columns, say))
@@ -79,5 +87,5 @@ def figure(label: str, *columns: Column, say: Callable[[Any], str] | None = None
 
 
 def columns() -> list[Column]:
-    """Return the columns of all figures."""
+    """Return the columns of all metrics."""
     return sorted((column for each in FIGURES for column in each.columns), key=lambda column: column.last)

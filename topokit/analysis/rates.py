@@ -1,4 +1,4 @@
-"""The first half of a report: what the rounds are, and how fast they average."""
+"""The first half of a report: the structure of the rounds, and how fast they converge."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ ValueT = TypeVar("ValueT")
 
 @dataclass(frozen=True)
 class Degree:
-    """Number of peers, the node itself not counted: the largest over nodes and rounds, and the mean over both."""
+    """Number of peers of a node, excluding itself: the maximum and the mean over all nodes and rounds."""
 
     max: int
     mean: float
@@ -47,7 +47,7 @@ class Degree:
 
 @dataclass(frozen=True)
 class RoundReport:
-    """One round of a period: its spectrum as in `Report`, its messages, and the most peers of a node."""
+    """One round of a period: its spectrum as in `Report`, its number of messages, and its maximum degrees."""
 
     slem: float | None
     spectral_gap: float | None
@@ -58,9 +58,9 @@ class RoundReport:
 
 
 class Rates:
-    """The figures of a `Report` on the structure of the rounds and on averaging."""
+    """The metrics of a `Report` that concern the structure of the rounds and their convergence."""
 
-    # What the figures are computed from. `Report` has their defaults, and describes them.
+    # The inputs of the metrics. `Report` has their defaults, and describes them.
     nodes: int
     kind: str
     copies: int
@@ -82,7 +82,7 @@ class Rates:
 
     @classmethod
     def of(cls, rule: Kind, **known: Any) -> Self:
-        """Return a report on rounds that computes each figure when it is first read; `known` are given attributes."""
+        """Return a report that computes each metric on first access. `known` sets attributes directly."""
         r = object.__new__(cls)
         vars(r).update(known, _rule=rule, nodes=rule.nodes, kind=rule.name, copies=rule.copies, mixing=rule.mixing)
         if not isinstance(rule, Cyclic):
@@ -118,7 +118,7 @@ class Rates:
 
     @cached_property
     def faults(self) -> Mapping[str, str]:
-        """The first place at which ``symmetric``, ``doubly_stochastic``, ``nonnegative`` or ``connected`` fails."""
+        """For each of ``symmetric``, ``doubly_stochastic``, ``nonnegative`` and ``connected``, the first violation."""
         found = {what: fault for what in EXPECTED if (fault := first_fault(self._cycle, what)) is not None}
         try:
             if self._cycle:
@@ -153,12 +153,12 @@ class Rates:
 
     @cached_property
     def in_degree(self) -> Degree:
-        """Peers that a node receives from; of random schedules, in the first 100 rounds."""
+        """Number of peers that a node receives from. For random schedules, the first 100 rounds count."""
         return _degrees([flow.in_degree for flow in self._flows])
 
     @cached_property
     def out_degree(self) -> Degree:
-        """Peers that a node sends to."""
+        """Number of peers that a node sends to."""
         return _degrees([flow.out_degree for flow in self._flows])
 
     @property
@@ -185,7 +185,7 @@ class Rates:
 
     @cached_property
     def slem(self) -> float | None:
-        """Spectral radius of W - J, for a period of one round; else see `rounds`."""
+        """Spectral radius of W - J, if the period is one round. For longer periods, see `rounds`."""
         return None if self.spectrum is None else self.spectrum.slem
 
     @cached_property
@@ -210,7 +210,7 @@ class Rates:
 
     @cached_property
     def eigenvalues(self) -> tuple[float | complex, ...] | None:
-        """Of the product of a period, if that is normal and has up to 1,000 nodes: the 1 first, then by modulus."""
+        """Eigenvalues of the product of a period, with 1 first. None if it is not normal, or above 1,000 nodes."""
         values = eigenvalues(self._cycle) if self._cycle and self._plain and self.nodes <= DENSE_LIMIT else None
         if values is None:
             return None
@@ -242,7 +242,7 @@ class Rates:
 
     @cached_property
     def rounds(self) -> tuple[RoundReport, ...]:
-        """The rounds of the period; empty where rounds are random."""
+        """The rounds of the period. Empty for random schedules."""
         return tuple(map(_round_report, self._flows, self._spectra, map(self._rule.messages, range(self.period or 0))))
 
     @property
@@ -272,7 +272,7 @@ class Rates:
 
     @cached_property
     def contraction(self) -> float | None:
-        """||W^(tau-1) ... W^(0) - J||_2; of random rounds, the root of `expected_contraction`."""
+        """||W^(tau-1) ... W^(0) - J||_2. For random schedules, the square root of `expected_contraction`."""
         if self.expectation is not None:
             return sqrt(self.expectation.value)
         found = None if self.exact_averaging is None else self.exact_averaging.contraction
@@ -296,7 +296,7 @@ class Rates:
 
     @cached_property
     def gap_per_round(self) -> float | None:
-        """1 - contraction per round: the spectral gap of one normal matrix."""
+        """1 - `contraction_per_round`. For a single normal matrix, this is the spectral gap."""
         if self.contraction_per_round is None:
             return None
         gap = 1 - self.contraction_per_round
@@ -329,7 +329,7 @@ class Rates:
 
     @property
     def expected_contraction(self) -> float | None:
-        """Factor of a random round on the expected squared distance from the mean."""
+        """Worst-case factor by which a random round multiplies the expected squared consensus error."""
         return None if self.expectation is None else self.expectation.value
 
     @cached_property
@@ -340,7 +340,7 @@ class Rates:
 
     @cached_property
     def exact_after(self) -> int | None:
-        """Smallest number of rounds, from round 0 on, after which every node holds the average, proved."""
+        """Smallest number of rounds, starting at round 0, after which every node provably holds the average."""
         if not self._averages or self.exact_averaging is None or self.exact_averaging.status == "numerical":
             return None
         search = partial(exact_after, self._cycle, copies=self.copies, max_work=MAX_PROOF_WORK)

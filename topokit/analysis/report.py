@@ -1,4 +1,4 @@
-"""Everything that is known about a mixing schedule: the fields of a report, and its forms of output."""
+"""The report on a mixing schedule: its fields and its output formats."""
 
 from __future__ import annotations
 
@@ -40,24 +40,26 @@ def _computed() -> Any:
 
 @dataclass(frozen=True, kw_only=True)
 class Report(Costs):
-    """What `analyze` found out; None where a number does not exist or was left out, for a reason given in `notes`.
+    """The result of `analyze`. A metric is None if it does not exist or was skipped; `notes` gives the reason.
 
-    It is a frozen dataclass. Its bases `Rates` and `Costs` compute and describe the fields that are not listed here.
+    This is a frozen dataclass. Its base classes `Rates` and `Costs` compute and describe the fields that are not listed
+    here.
 
     Attributes
     ----------
     name, nodes, kind, copies, mixing, period, hash
-        Those of the `Schedule`. A matrix has the period 1 and no hash.
+        As in `Schedule`. A single matrix has period 1 and no hash.
     symmetric, doubly_stochastic, nonnegative, connected : bool or None
-        Whether every round is (None where the draw decides); whether their union is strongly connected.
+        Whether every round is symmetric, doubly stochastic and nonnegative (None if that depends on the random draw),
+        and whether the union of all rounds is strongly connected.
     optimality : Optimality or None
         What the certificate of optimal weights proves.
     seed : int
-        Of the simulated consensus.
+        Seed of the simulated consensus.
     prediction : Prediction or None
-        Seconds on a network, where the command line or `compare` was given one.
+        Predicted seconds, if a network was passed to the command line or to `compare`.
     trees : TreeProof or None
-        Of a schedule of trees: their number and depth, the lower bounds on their seconds, and the bottleneck.
+        For a schedule of trees: their number and depth, the lower bounds on their time, and the bottleneck.
     """
 
     name: str = "matrix"
@@ -108,18 +110,18 @@ class Report(Costs):
     acid: AcidConstants | None = _computed()
 
     def figures(self) -> dict[str, Any]:
-        """Compute all figures, and return them by name; `notes` are complete afterwards."""
+        """Compute all metrics, and return them by name. Afterwards, `notes` is complete."""
         found = {each.name: getattr(self, each.name) for each in fields(self)}
         return found | {"notes": self.notes}
 
     def having(self, **figures: Any) -> Self:
-        """Return a copy with other figures; unlike `dataclasses.replace`, compute none that were not read yet."""
+        """Return a copy with some metrics replaced. Unlike `dataclasses.replace`, this computes no other metrics."""
         changed = copy(self)
         vars(changed).update(figures)
         return changed
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the report as JSON values; the keys are stable.
+        """Return the report as a JSON-serializable dict. The keys are stable across versions.
 
         Returns
         -------
@@ -175,7 +177,7 @@ class Report(Costs):
         return f"<p>{escape(verdict(self))}</p>{to_html(['', self.name], list(key_figures(self).items()))}"
 
     def lines(self) -> list[tuple[str, str]]:
-        """Return what there is to say in words: pairs of a label and a text, notes last.
+        """Return the lines of the printed report as (label, text) pairs, with the notes last.
 
         Examples
         --------
@@ -188,7 +190,7 @@ class Report(Costs):
 
 
 def verdict(r: Report) -> str:
-    """Say in a sentence or two how well a schedule averages, and at what price."""
+    """Summarise in two sentences how well a schedule averages, and how many peers it needs."""
     return f"{_quality(r)} Each node sends to at most {count(r.out_degree.max, 'peer')} per round."
 
 
@@ -218,7 +220,7 @@ def _quality(r: Report) -> str:
 
 
 def key_figures(r: Report) -> dict[str, str]:
-    """Return the figures that a comparison would show, as headings and short texts, without those that do not exist."""
+    """Return the metrics that a comparison would show, as a dict from heading to text. Missing ones are omitted."""
     cells = {column.heading: column.read(r) for column in columns() if not column.of_row}
     return {heading: show(value) for heading, value in cells.items() if value is not None}
 

@@ -1,4 +1,4 @@
-"""The table of a comparison: its rows and columns, and its forms of output."""
+"""The table of a comparison: its rows and columns, and its output formats."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ EIGENVALUES = Column("eigenvalues", "eigenvalues", "eigenvalues", "_eigenvalues_
 
 @dataclass(frozen=True)
 class Compared:
-    """One row: the cells that no report has, and a schedule with its report, unless it is an all-reduce."""
+    """One row of a comparison: a schedule, its report and additional cells. An all-reduce has only cells."""
 
     name: str
     cells: dict[str, Cell]
@@ -34,16 +34,16 @@ class Compared:
     shows_transient: bool = True  # in tables for people; false where the bound is not comparable with the others
 
     def cell(self, column: Column) -> Cell:
-        """Return a cell, None where there is nothing to say."""
+        """Return the value in a column, or None if there is no value."""
         return self.cells.get(column.key) if column.of_row or self.report is None else column.read(self.report)
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the whole report as JSON values; the cells of an all-reduce."""
+        """Return the whole report as a JSON-serializable dict. For an all-reduce, return its cells."""
         return dict(self.cells) if self.report is None else self.report.to_dict()
 
 
 def columns_named(keys: Sequence[str]) -> tuple[Column, ...]:
-    """Find columns by their keys or headings: by the whole, else by the beginning, else by a part."""
+    """Find columns by key or heading. An exact match is tried first, then a prefix, then a substring."""
     known = (NAME, *all_columns(), *VARIED, EIGENVALUES)
     found = []
     for key in keys:
@@ -59,15 +59,16 @@ def columns_named(keys: Sequence[str]) -> tuple[Column, ...]:
 
 @dataclass(frozen=True)
 class Comparison:
-    """Schedules side by side, as `topokit.compare` returns them.
+    """A table that compares schedules, as returned by `topokit.compare`.
 
-    As text, in a notebook and in LaTeX, schedules that differ in their seed alone are one row: the mean, and the least
-    and the most.
+    In text, notebook and LaTeX output, schedules that differ only in their seed are merged into one row, which shows
+    the mean, the minimum and the maximum.
 
     Attributes
     ----------
     left_out : tuple of str
-        What the table lacks, and why: schedules that do not exist, all-reduces without a link, incomparable bounds.
+        Notes on what was omitted from the table and why: schedules that do not exist, all-reduces that need a missing
+        link, and bounds that are not comparable.
     """
 
     compared: tuple[Compared, ...]
@@ -76,11 +77,11 @@ class Comparison:
 
     @cached_property
     def rows(self) -> list[dict[str, Cell]]:
-        """One row for each schedule: cells by the key of their column."""
+        """One dict per schedule, which maps column keys to values."""
         return [{column.key: row.cell(column) for column in self.columns} for row in self.compared]
 
     def to_csv(self) -> str:
-        """Return the rows as CSV, numbers with all their digits."""
+        """Return the rows as CSV, with numbers at full precision."""
         return to_csv([column.key for column in self.columns], self.rows)
 
     def to_latex(self) -> str:
@@ -88,7 +89,7 @@ class Comparison:
         return to_latex(*self._over_seeds(latex=True))
 
     def to_pandas(self) -> Any:
-        """Return the rows as a pandas DataFrame; `InputError` if pandas is not installed."""
+        """Return the rows as a pandas DataFrame. Raise `InputError` if pandas is not installed."""
         try:
             import pandas
         except ImportError:
@@ -127,5 +128,5 @@ def _summary(cells: Sequence[Cell]) -> Cell:
 
 
 def is_transient(column: Column) -> bool:
-    """Say whether a column holds transient iterations."""
+    """Return whether a column holds transient iterations."""
     return column.key.startswith("transient")

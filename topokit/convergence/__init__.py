@@ -1,1 +1,1 @@
-"""How fast the nodes agree: exact averaging and its proofs, rounds until consensus, and the figures of papers."""
+"""How fast the nodes reach consensus: proofs of exact averaging, round counts, and metrics from the literature."""

@@ -1,10 +1,11 @@
 """A²CiD²: the constants of a graph whose edges average at random times, and the parameters they lead to.
 
-Every edge e fires as a Poisson process of rate lambda_e; the unit of time is that of one gradient. Two numbers describe
-how well that connects the nodes: chi1 says how slowly the slowest direction averages, chi2 how much an edge is needed.
-Plain averaging takes time proportional to chi1, A²CiD² to sqrt(chi1 chi2), where chi2 <= chi1.
+Every edge e fires as a Poisson process of rate lambda_e; the unit of time is one gradient step. Two numbers describe
+how well that connects the nodes: chi1 measures how slowly the slowest direction averages, and chi2 how much the graph
+depends on a single edge. Plain averaging takes time proportional to chi1, A²CiD² to sqrt(chi1 chi2), where chi2 <=
+chi1.
 
-chi2 is half the largest effective resistance of an edge. One that is the only path between its two ends has the
+chi2 is half the largest effective resistance of an edge. An edge that is the only path between its two ends has the
 resistance 1 / conductance; parallel paths make it small.
 """
 
@@ -43,10 +44,16 @@ TRAINING_GAIN = 2  # speed-up in training, as measured on rings (docs/reproducti
 class Resistances:
     """Effective resistances of a graph.
 
-    largest: bounds of the largest one of an edge; twice the same number where it is exact up to rounding
-    mean: of the edges, weighted by their conductances
-    kirchhoff: Kirchhoff index, the sum of the resistances between all pairs of nodes, where they are exact
-    method: "tree", "Fourier" and "dense" are exact, "bounds" need no equation to be solved
+    Attributes
+    ----------
+    largest
+        Lower and upper bound on the largest resistance of an edge. They are equal if the value is exact up to rounding.
+    mean
+        Mean resistance of the edges, weighted by their conductances.
+    kirchhoff
+        Kirchhoff index, the sum of the resistances between all pairs of nodes. None if only bounds are known.
+    method
+        "tree", "Fourier" or "dense", which are exact, or "bounds" for large graphs.
     """
 
     largest: tuple[float, float]
@@ -103,15 +110,25 @@ def _subtree_sizes(tree: sparse.csr_array, u: IntArray, v: IntArray) -> FloatArr
 class AcidConstants:
     """Constants of a graph with rates, and the parameters of A²CiD² on it.
 
-    chi1: 1 / mu_2 of the Laplacian of the rates
-    chi2: half the largest effective resistance of an edge, the rates being conductances. Where only bounds are known
-        it is the upper one: the guarantee of A²CiD² holds with any upper bound.
-    eta: rate at which the two values of a node mix with each other: 1 / (2 sqrt(chi1 chi2))
-    alpha, alpha_tilde: how far an averaging moves the value of a node, 1/2, and its other value, sqrt(chi1 / chi2) / 2
-    chi2_bounds: bounds on chi2; twice the same number where it is exact up to rounding
-    method: how the resistances were found, see `Resistances`
-    confidence: unused; kept for backward compatibility
-    chi1_bounds: bounds on chi1, with a failure probability of 1e-6
+    Attributes
+    ----------
+    chi1
+        1 / mu_2 of the Laplacian of the rates.
+    chi2
+        Half the largest effective resistance of an edge, with the rates as conductances. If only bounds are known, this
+        is the upper bound, for which the guarantee of A²CiD² still holds.
+    eta
+        Rate at which the two values of a node mix with each other, 1 / (2 sqrt(chi1 chi2)).
+    alpha, alpha_tilde
+        Step sizes of an averaging event for a node's first value, 1/2, and for its second value, sqrt(chi1 / chi2) / 2.
+    chi2_bounds
+        Bounds on chi2. They are equal if chi2 is exact up to rounding.
+    method
+        How the resistances were computed; see `Resistances`.
+    confidence
+        Unused; kept for backward compatibility.
+    chi1_bounds
+        Bounds on chi1, with a failure probability of 1e-6.
     """
 
     chi1: float
@@ -131,11 +148,11 @@ class AcidConstants:
 
     @property
     def acceleration(self) -> float:
-        """By what factor A²CiD² is promised to be faster than plain averaging: sqrt(chi1 / chi2)."""
+        """The theoretical speed-up of A²CiD² over plain averaging, sqrt(chi1 / chi2)."""
         return sqrt(self.chi1 / self.chi2)
 
     def sentence(self) -> str:
-        """Say it in one sentence.
+        """Summarise the result in one sentence.
 
         Examples
         --------
@@ -156,12 +173,17 @@ def acid_constants(
 ) -> AcidConstants:
     """Compute chi1 and chi2 of a graph with rates, and the parameters of A²CiD².
 
-    edges: shape (m, 2); undirected edges, each once
-    rates: shape (m,); expected averagings of each edge in one unit of time; positive numbers, or fractions
-    max_work, seed: unused; kept for backward compatibility
-
     chi2 is exact for trees, for rings, tori and hypercubes with equal rates, numbered as topokit numbers them, and for
-    others of at most 5000 nodes. Beyond, only bounds are known, which the result says.
+    other graphs of at most 5000 nodes. For larger graphs, only bounds are computed, as the result indicates.
+
+    Parameters
+    ----------
+    edges : array_like, shape (m, 2)
+        Undirected edges, each listed once.
+    rates : array_like, shape (m,)
+        Expected number of averaging events of each edge per unit of time: positive numbers or fractions.
+    max_work, seed
+        Unused; kept for backward compatibility.
 
     References
     ----------
@@ -200,11 +222,14 @@ def acid_constants(
 def acid_constants_of(
     source: Graph | MixingMatrix | Kind | HasRule, rate: float | None = None, *, max_work: float = 2e10
 ) -> AcidConstants:
-    """Compute the constants of A²CiD² of a graph, a mixing matrix or a schedule, with the rates that suit it.
+    """Compute the constants of A²CiD² for a graph, a mixing matrix or a schedule, using its `natural_rates`.
 
-    source: see `natural_rates`
-    rate: expected averagings of a node for each of its gradients, in the mean over the nodes: 1 by default
-    max_work: unused; kept for backward compatibility
+    Parameters
+    ----------
+    source, rate
+        As in `natural_rates`.
+    max_work
+        Unused; kept for backward compatibility.
 
     Examples
     --------
@@ -229,12 +254,17 @@ def natural_rates(
     """Return nodes, edges and rates of the asynchronous gossip that is closest to a graph or a schedule.
 
     The edge {i, j} of a graph has the rate (rate / 2) (1 / d_i + 1 / d_j), as in the topology ``pairwise``. A pairwise
-    schedule has its own. Of MATCHA, rates are proportional to the probabilities of the edges, and of other schedules to
-    the mean of W_ij + W_ji over the rounds. They add up to n rate / 2: a node averages `rate` times a gradient.
+    schedule has its own rates. For MATCHA, rates are proportional to the probabilities of the edges, and for other
+    schedules to the mean of W_ij + W_ji over the rounds. They add up to n rate / 2: on average, a node averages `rate`
+    times per gradient step.
 
-    source: a graph must be connected and undirected; the rounds of a schedule doubly stochastic and not negative off
-        the diagonal. They need not be symmetric: whoever sends or receives takes part in an averaging.
-    rate: 1 by default
+    Parameters
+    ----------
+    source
+        A connected undirected graph, or a schedule whose rounds are doubly stochastic and nonnegative off the diagonal.
+        The rounds need not be symmetric: sender and receiver both take part in an averaging event.
+    rate : float, optional
+        Expected number of averaging events per gradient step, on average over the nodes. Default: 1.
 
     Examples
     --------

@@ -1,4 +1,4 @@
-"""Exact averaging: does one period of rounds turn every start into the mean? Proved, numerical, or refuted."""
+"""Decide whether one period of rounds gives every node the exact mean, for all initial values."""
 
 from __future__ import annotations
 
@@ -39,11 +39,17 @@ PROBED_COLUMNS = 32
 class Witness:
     """A pair of nodes that shows that a period does not average exactly.
 
-    target, source: the nodes of the entry of the product that is wrong
-    value: the weight of the source's first value in the target's last one; a Fraction where weights are exact (and not
-        of so many different denominators that computing it exceeds a limit of work)
-    expected: 1/n, or 0 where the value comes from a second copy
-    copy: the copy of the source whose value it is: 0, or 1 where nodes keep two
+    Attributes
+    ----------
+    target, source
+        Row and column of an entry of the product that differs from J.
+    value
+        Weight of the source's initial value in the target's final value. It is a Fraction if the weights are exact and
+        computing it stays within the work limit.
+    expected
+        1/n, or 0 if the value comes from a second copy.
+    copy
+        Which copy of the source the value comes from: 0, or 1 if nodes keep two copies.
     """
 
     target: int
@@ -55,24 +61,25 @@ class Witness:
 
 @dataclass(frozen=True)
 class AveragingProof:
-    """What is known about W^(tau-1) ... W^(0) = J; with two copies, about its first block row being [J, 0].
+    """The result of checking W^(tau-1) ... W^(0) = J. With two copies, the first block row must be [J, 0].
 
     Attributes
     ----------
     status : {"proved", "numerical", "false"}
-        Proved in exact arithmetic; true up to rounding where weights are floating-point numbers; or false.
+        "proved" in exact arithmetic; "numerical" if floating-point weights are exact up to rounding; or "false".
     nodes, period : int
         Number of nodes, and of rounds in the period.
     witness : Witness or None
-        Where the status is false: a wrong entry, chosen deterministically. It has the smallest source and for it
-        the smallest target, values of copy 0 before those of copy 1, as far as random probes see it: in contrived
-        cases a later one. Where weights are irrational or floating-point numbers it is one that is visibly wrong.
+        If the status is "false", an entry of the product that differs from J, chosen deterministically. It is normally
+        the first such entry, ordered by copy, source and target; in contrived cases the random probes miss that entry
+        and a later one is returned. For irrational or floating-point weights, it is an entry that is clearly wrong.
     contraction : float or None
-        ||W^(tau-1) ... W^(0) - J||_2, exactly 0 where proved; see `run_contraction`. None if it takes too long.
+        ||W^(tau-1) ... W^(0) - J||_2, exactly 0 if proved; see `run_contraction`. None if it would take too long to
+        compute.
     closed_form : float or None
-        The same from the closed form r(n), where the rounds are those of the one-peer exponential.
+        The contraction from the closed form r(n), if the rounds are those of the one-peer exponential.
     labels : tuple of int and str, or None
-        Names of the nodes, where the rounds have them.
+        Names of the nodes, if the rounds have them.
     """
 
     status: Literal["proved", "numerical", "false"]
@@ -84,7 +91,7 @@ class AveragingProof:
     labels: tuple[int | str, ...] | None = None
 
     def sentence(self) -> str:
-        """Say it in one sentence.
+        """Summarise the result in one sentence.
 
         Examples
         --------
@@ -110,7 +117,7 @@ class AveragingProof:
 
 
 def contraction_words(contraction: float) -> str:
-    """Say what a period does to errors at worst; a growing error must not read like a success."""
+    """Describe the worst-case contraction of a period. A factor above 1 is reported as divergence."""
     if contraction > 1 + 1e-9:
         return f"a period can multiply the error by {contraction:.4g}, so the values diverge"
     return f"each period multiplies the error by at most {factor(contraction)}"
@@ -119,18 +126,18 @@ def contraction_words(contraction: float) -> str:
 def prove_exact_averaging(
     rounds: Sequence[MixingMatrix], *, copies: int = 1, max_work: float | None = None
 ) -> AveragingProof:
-    """Decide whether one period averages exactly, in exact arithmetic wherever the weights are known exactly.
+    """Decide whether one period averages exactly, in exact arithmetic if the weights are known exactly.
 
     Parameters
     ----------
     rounds : sequence of MixingMatrix
-        One period of copies * n rows a round; round 0 acts first. Nothing else is assumed of them.
+        The rounds of one period, each with copies * n rows. Round 0 is applied first. No other property is assumed.
     copies : {1, 2}, default 1
         Number of values that each node keeps: row c * n + i is copy c of node i. With two copies a period is exact if
-        the first copies end as the mean of the first copies, whatever the second ones were.
+        the first copies end as the mean of the first copies, regardless of the initial second copies.
     max_work : float, optional
-        Give up rather than do more than about so many multiplications (1e9 take seconds). A period that is not exact
-        is nearly always refuted within the time of a few simulated ones; without its contraction, if that takes more.
+        Approximate maximum number of multiplications (1e9 take seconds). A period that is not exact is nearly always
+        refuted in the time of a few simulated periods. Its contraction is omitted if it would exceed the limit.
 
     Raises
     ------
@@ -141,9 +148,9 @@ def prove_exact_averaging(
 
     Notes
     -----
-    Weights are exact where the matrices carry fractions, where floats are multiples of 2^-20, and where all rounds are
-    circulant and the others are null filters (`topokit.convergence.proofs.exact`). Only where weights are
-    floating-point numbers is there a tolerance, and then the status is not "proved".
+    Weights count as exact if the matrices hold fractions, if all floats are multiples of 2^-20, or if all rounds are
+    circulant and those with irrational weights are null filters (`topokit.convergence.proofs.exact`). A tolerance is
+    used only for other floating-point weights, and the status is then never "proved".
 
     Examples
     --------

@@ -1,6 +1,6 @@
-"""Consensus in numbers: how many rounds shrink the disagreement of the nodes, at worst and from a random start.
+"""Count the rounds needed to reduce the consensus error, in the worst case and from random initial values.
 
-The consensus distance of X, one row a node, is sqrt((1/n) sum_i ||x_i - mean||^2).
+The consensus distance of X, with one row per node, is sqrt((1/n) sum_i ||x_i - mean||^2).
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ DIVERGED = 1e30  # times the limit: an error of this size counts as divergence
 
 
 def consensus_distance(values: ArrayLike) -> float:
-    """Root mean square distance of the nodes from their mean, one row a node.
+    """Root mean square distance of the nodes from their mean, with one row per node.
 
     Examples
     --------
@@ -39,23 +39,24 @@ def consensus_distance(values: ArrayLike) -> float:
 
 
 def worst_case_rounds(rounds: Rounds, factor: float = 1000, *, copies: int = 1) -> int | None:
-    """Count the rounds that shrink every consensus error by a factor.
+    """Count the rounds needed to reduce the consensus error by a factor, in the worst case.
 
     Parameters
     ----------
     rounds : sequence of MixingMatrix
-        One period, used again and again; row and column sums must be 1.
+        One period, which is repeated. Row and column sums must be 1.
     factor : float, default 1000
-        By how much to shrink, above 1.
+        The required reduction of the error, above 1.
     copies : int, default 1
-        Number of states of a node. With two, both start from the node's value, and the error is that of the first.
+        Number of states per node. With two, both are initialised to the node's value, and the error is measured on the
+        first.
 
     Returns
     -------
     int or None
-        The smallest t with ||W^(t-1) ... W^(0) - J||_2 <= 1/factor. None if there is none: the norm stays above, or is
-        still above after 2^14 rounds where the product can only be applied (above 1,000 nodes, without Fourier modes,
-        and no single normal matrix) or where a round can enlarge an error.
+        The smallest t with ||W^(t-1) ... W^(0) - J||_2 <= 1/factor, or None if the norm never gets that small. In two
+        cases the search also returns None after 2^14 rounds: if a round can amplify the error, and if the product is
+        too large to form (above 1,000 nodes, unless Fourier modes apply or there is a single normal matrix).
 
     Examples
     --------
@@ -92,9 +93,9 @@ def simulate_consensus(
     Parameters
     ----------
     rounds : sequence of MixingMatrix, or Kind
-        One period, used again and again, or the ``rule`` of any schedule. With two copies, both start from the node's
-        value, and the distance is that of the first from the mean at the start. Of a teleport schedule, the tokens of
-        the first team are mixed.
+        One period, which is repeated, or the ``rule`` of any schedule. With two copies, both are initialised to the
+        node's value, and the distance is measured between the first copy and the initial mean. For a teleport schedule,
+        the tokens of the first team are mixed.
     steps : int
         Number of rounds.
     dim : int, default 64
@@ -102,12 +103,12 @@ def simulate_consensus(
     seed : int or numpy.random.Generator, default 0
         Source of randomness.
     start : array_like, shape (n,) or (n, d), optional
-        Start from these values instead.
+        Initial values to use instead of random ones.
 
     Returns
     -------
     ndarray of float64, shape (steps + 1,)
-        The consensus distance before the first round and after each.
+        The consensus distance before the first round and after each round.
 
     Examples
     --------
@@ -143,12 +144,17 @@ def _errors(kind: Kind, X: FloatArray) -> Iterator[float]:
 def simulated_rounds(
     rounds: Rounds | Kind, factor: float = 1000, *, dim: int = 64, seed: int | np.random.Generator = 0
 ) -> int | None:
-    """Count the rounds that shrink the consensus distance of random vectors by a factor.
+    """Count the rounds needed to reduce the consensus distance of random vectors by a factor.
 
-    Start and distance are those of `simulate_consensus`. Rounds with Fourier modes, and one symmetric matrix of at
-    most 1,000 nodes, are evaluated mode by mode, which gives the round that simulating finds at any number of rounds.
+    The initial values and the distance are as in `simulate_consensus`. Rounds with Fourier modes, and a single
+    symmetric matrix of at most 1,000 nodes, are evaluated mode by mode. This gives the same result as a simulation, for
+    any number of rounds.
 
-    returned: the first such round; None if there is none (or none within 20,000, where each round is simulated)
+    Returns
+    -------
+    int or None
+        The number of rounds, or None if the factor is never reached. If each round has to be simulated, the search
+        stops after 20,000 rounds.
 
     Examples
     --------

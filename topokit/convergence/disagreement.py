@@ -1,8 +1,8 @@
-"""How far apart nodes stay in training: each gradient moves them apart, and the rounds bring them together again.
+"""The steady-state consensus distance in training, where gradients move the nodes apart and mixing reunites them.
 
-What a gradient does to a node is modelled by two movements of unit size: noise, drawn anew at each node in each step,
-and a pull, the constant difference between a node's own data and that of all. Training is then a linear recursion,
-which is simulated for several directions at once. Exact averages after every step leave nothing of either.
+A node's gradient is modelled as the sum of two terms of unit size: noise, which is drawn independently for each node
+and step, and a pull, the constant difference between the node's data and the global data. Training is then a linear
+recursion, which is simulated for several directions at once. Exact averaging after every step removes both terms.
 """
 
 from __future__ import annotations
@@ -21,11 +21,16 @@ ROUNDS = 200  # what is still far from its limit by then is out of the question 
 
 
 class Disagreement(NamedTuple):
-    """What is left right after a round, for one step between two rounds.
+    """The consensus distance right after a round, with one local step between rounds.
 
-    noise: mean squared distance of a node from the mean of all, from noise of unit variance
-    pull: the same from constant pulls of unit mean square, whose sum is zero
-    along: mean product of that distance with the node's pull
+    Attributes
+    ----------
+    noise
+        Mean squared distance of a node from the mean that noise of unit variance causes.
+    pull
+        Mean squared distance that constant pulls cause, if they have unit mean square and sum to zero.
+    along
+        Mean product of a node's deviation due to pulls with its own pull.
     """
 
     nodes: int
@@ -36,8 +41,12 @@ class Disagreement(NamedTuple):
     def at_gradients(self, local_steps: int = 1, *, late: bool = False) -> tuple[float, float]:
         """Return the mean squared distances, from noise and from pulls, at which gradients are computed.
 
-        local_steps: steps between two rounds
-        late: whether a round mixes what the nodes had before their step, as where messages travel meanwhile (AWC)
+        Parameters
+        ----------
+        local_steps : int
+            Number of steps between two rounds.
+        late : bool
+            Whether a round mixes the values from before the step, so that communication overlaps with it (AWC).
         """
         H = local_steps
         # After a round H times the variance and the pull are left. Then 0 to H - 1 steps follow; late, one more.
@@ -49,9 +58,12 @@ class Disagreement(NamedTuple):
 
 @lru_cache(maxsize=64)  # the same for every network
 def disagreement(rule: Kind | None, nodes: int) -> Disagreement:
-    """Simulate how far apart the rounds of a schedule leave the nodes.
+    """Simulate the consensus distance that remains in training with the rounds of a schedule.
 
-    rule: the ``rule`` of a schedule with one state a node; None for exact averages
+    Parameters
+    ----------
+    rule : Kind or None
+        The ``rule`` of a schedule with one state per node, or None for exact averaging.
     """
     if rule is None or nodes == 1:
         return Disagreement(nodes, 0.0, 0.0, 0.0)

@@ -1,8 +1,8 @@
 """The expected squared contraction of rounds drawn at random: the largest eigenvalue of E[W^T W] - J.
 
-With doubly stochastic rounds that are drawn independently, the squared distance to the mean shrinks in expectation at
-least by this factor in every round, whatever the values were: E||X(t+1) - mean||^2 <= lambda E||X(t) - mean||^2, with
-equality for the worst direction. It is the figure that random schedules have in place of the norm of a period.
+With independent doubly stochastic rounds, every round multiplies the expected squared distance to the mean by at most
+this factor lambda, for any values: E||X(t+1) - mean||^2 <= lambda E||X(t) - mean||^2, with equality for the worst
+direction. For random schedules, this metric replaces the norm of a period.
 """
 
 from __future__ import annotations
@@ -33,11 +33,18 @@ SQUARE_WORK = 1e8  # terms of a sum of sparse squares
 
 @dataclass(frozen=True)
 class Expectation:
-    """What a random round does to the squared consensus distance, in expectation.
+    """The expected effect of a random round on the squared consensus distance.
 
-    value: largest eigenvalue of E[W^T W] - J: the factor for the worst direction, 0 (the mean in one round) to 1
-    method: a formula in the parameters and the expected matrix of the kind, or a sum over all that can be drawn
-    interval, confidence, draws: None, since no value is an estimate; programs for version 0.1 read them
+    Attributes
+    ----------
+    value
+        Largest eigenvalue of E[W^T W] - J, the factor for the worst direction. It ranges from 0 (exact in one round) to
+        1.
+    method
+        "closed form" for a formula in the parameters or in the expected matrix, or "enumeration" for a sum over all
+        possible rounds.
+    interval, confidence, draws
+        Always None, since no value is an estimate; kept for compatibility with version 0.1.
     """
 
     value: float
@@ -47,7 +54,7 @@ class Expectation:
     draws: None = field(default=None, repr=False)
 
     def sentence(self) -> str:
-        """Say the value and where it comes from."""
+        """Describe the value and how it was computed."""
         how = "in closed form" if self.method == "closed form" else "by enumeration"
         return f"each round multiplies the expected squared consensus error by at most {self.value:.6g}, computed {how}"
 
@@ -59,7 +66,7 @@ def expected_contraction(kind: Kind) -> Expectation | None:
 
 
 def expectation_or_reason(kind: Kind) -> Expectation | str:
-    """Compute the expected contraction, or say why there is none, as the rest of a sentence."""
+    """Compute the expected contraction, or return the reason why there is none as the end of a sentence."""
     if isinstance(kind, Cyclic):
         return "is not defined: the rounds are not random; use the contraction of the period instead"
     if isinstance(kind, Teleport):
@@ -79,7 +86,7 @@ def expectation_or_reason(kind: Kind) -> Expectation | str:
 
 
 def expected_squares(kind: Kind) -> FloatArray | None:
-    """Return the expected factor on the square of each Fourier mode, where listed rounds or shifts keep them apart."""
+    """Return the expected factor on each squared Fourier mode, or None if the rounds do not keep the modes separate."""
     if isinstance(kind, Sampled) and (squares := squared_symbols(kind.rounds)) is not None:
         return np.tensordot(np.array(kind.probabilities, dtype=np.float64), squares, axes=1)
     if isinstance(kind, Drawn) and kind.sampler.name == "shift" and (shifts := kind.parameters["shifts"]):
@@ -144,7 +151,7 @@ def _of_sampler(kind: Drawn) -> Expectation:
 
 
 def _of_shifts(kind: Drawn, shifts: Sequence[int] | IntArray, chances: FloatArray) -> FloatArray:
-    """Return the expected factors on squared modes where each node hears from a shift away, with these chances."""
+    """Return the expected factors on squared modes if each node receives from a random shift of these chances."""
     peer = float(peer_weight(kind.nodes, kind.parameters["eta"]))
     cosines = np.fft.fft(np.bincount(shifts, weights=chances, minlength=kind.nodes)).real[1:]
     # |1 - b + b w|^2 = 1 - 2 b (1 - b) (1 - Re w) for the root of unity w of a mode, b the weight of the peer.

@@ -1,6 +1,6 @@
-"""The messages that agreement costs: what the busiest node has sent until every error has shrunk 1000 times.
+"""The message cost of consensus: what the busiest node sends to reduce the consensus error 1000-fold.
 
-Rankings, reports and tables take them from here.
+Rankings, reports and tables all use these functions.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ DRAWN = 100  # rounds drawn at random that are looked at
 
 
 def rounds_looked_at(kind: Kind) -> range:
-    """Return the rounds that figures are taken from: a period, or the first 100 of a random schedule."""
+    """Return the rounds that metrics are computed from: a period, or the first 100 of a random schedule."""
     return range(kind.period or DRAWN)
 
 
 def busiest_messages(kind: Kind, rounds: int) -> float:
-    """Count the messages that the busiest node sends in the first rounds; expected ones, where rounds are drawn."""
+    """Count the messages that the busiest node sends in the first `rounds` rounds (in expectation, if random)."""
     if isinstance(kind, Trees):
         return rounds * float(kind.vectors_sent().max())
     if not isinstance(kind, Cyclic):
@@ -47,12 +47,12 @@ def _expected(kind: Kind) -> FloatArray:
 
 
 def most_messages(kind: Kind) -> int:
-    """Return the most messages that a node sends in a round; where rounds are drawn, in one of the first 100."""
+    """Return the maximum number of messages of a node in a round. For random schedules, the first 100 rounds count."""
     return max(int(kind.sent(t).max()) for t in rounds_looked_at(kind))
 
 
 def expected_rounds(contraction: float, factor: float) -> int | None:
-    """Count the random rounds that shrink the expected square of every error by factor^2, each by `contraction`."""
+    """Count the random rounds that reduce the expected squared error by factor^2, given each round's `contraction`."""
     if contraction >= 1:
         return None
     return max(1, ceil(2 * log(factor) / -log(contraction))) if contraction > 0 else 1

@@ -1,10 +1,10 @@
-"""The effective number of neighbours: how many nodes' worth of gradient noise averages out at a node.
+"""The effective number of neighbours: the number of nodes over which gradient noise is effectively averaged.
 
-In the walk x <- W (sqrt(decay) x + noise) every node adds noise of variance 1 in every round, older noise fades, and
-the rounds average it over nodes. Alone, a node would have the variance 1/(1 - decay); the effective number of
-neighbours is by how much less it has, 1 for nodes that do not talk and n for exact averaging. Unlike the spectral gap
-it says what a topology is worth *while* training: noise that takes longer to spread than to fade does not count, so
-that a large ring and an infinite one are the same.
+In the random walk x <- W (sqrt(decay) x + noise), every node adds noise of variance 1 in every round, older noise
+decays, and the rounds average the noise over nodes. An isolated node would have the variance 1/(1 - decay). The
+effective number of neighbours is the factor by which mixing reduces this variance: 1 without communication, and n with
+exact averaging. Unlike the spectral gap, it measures the value of a topology *during* training. Noise that decays
+before it has spread does not count, so a large ring and an infinite ring are equivalent.
 
 As rows sum to 1, the mean of the noise stays and contributes 1/(1 - decay) to the variances of all nodes together; the
 rest is the *excess* that is computed here.
@@ -43,14 +43,20 @@ Round: TypeAlias = Callable[[FloatArray], FloatArray]  # X -> E[W X W^T]
 
 @dataclass(frozen=True)
 class EffectiveNeighbours:
-    """How many nodes' noise averages out at a node.
+    """The number of nodes over which gradient noise is effectively averaged.
 
-    value: 1 (every node for itself) to n (exact averaging in every round); of rounds that are only row-stochastic less
-        than n at best, and of weights that enlarge differences perhaps less than 1
-    decay: part of the variance that is left after a round; noise is remembered for 1/(1 - decay) rounds
-    method: exact up to rounding except "simulation", which samples rounds, and "stochastic trace", which samples
-        vectors; "Lyapunov" solves the linear equation of the stationary covariance
-    interval, confidence, probes: of "stochastic trace": a confidence interval, its level, and the number of vectors
+    Attributes
+    ----------
+    value
+        From 1 (no communication) to n (exact averaging in every round). It is always below n for rounds that are only
+        row-stochastic, and can be below 1 for weights that amplify differences.
+    decay
+        Fraction of the variance that remains after a round. Noise persists for about 1/(1 - decay) rounds.
+    method
+        How the value was computed. "simulation" samples rounds, and "stochastic trace" samples vectors; all other
+        methods are exact up to rounding. "Lyapunov" solves the linear equation of the stationary covariance.
+    interval, confidence, probes
+        For "stochastic trace": a confidence interval, its level, and the number of sampled vectors.
     """
 
     value: float
@@ -61,7 +67,7 @@ class EffectiveNeighbours:
     probes: int | None = None
 
     def sentence(self) -> str:
-        """Say the value and where it comes from.
+        """Describe the value and how it was computed.
 
         Examples
         --------
@@ -86,23 +92,30 @@ def effective_neighbours(
 ) -> EffectiveNeighbours:
     """Compute the effective number of neighbours of a schedule, or of one mixing matrix that is used in every round.
 
-    what: shape (n, n); rows sum to 1
-    decay: part of the variance that is left after a round, 0 to below 1. With SGD on a quadratic of curvature h and the
-        step size s it is (1 - s h)^2: noise is remembered for 1/(1 - decay) rounds. The default remembers 100, long
-        enough to tell a ring from a torus and a torus from a hypercube, short enough not to call all of them complete.
-        Of `Pairwise` it belongs to a unit of time, not to an event: decay^(1 / sum of the rates) is left after one.
-    probes, confidence, seed: of an estimate: the number of random vectors, the level of its interval, and their seed
+    Parameters
+    ----------
+    what
+        A schedule, or a matrix of shape (n, n) whose rows sum to 1.
+    decay : float, default 0.99
+        Fraction of the variance that remains after a round, at least 0 and below 1. For SGD with step size s on a
+        quadratic of curvature h, it is (1 - s h)^2. Noise persists for about 1/(1 - decay) rounds. The default of 100
+        rounds is long enough to distinguish a ring, a torus and a hypercube, and short enough that they do not all look
+        like the complete graph. For `Pairwise`, the decay is per unit of time, so the decay per event is decay^(1 / sum
+        of the rates).
+    probes, confidence, seed
+        If the value is estimated: the number of random vectors, the level of the confidence interval, and the seed of
+        the vectors.
 
     Notes
     -----
-    The value is n / ((1 - decay) tr C), C the covariance of the nodes after a round: for a symmetric matrix tr C is the
-    sum of lambda^2 / (1 - decay lambda^2) over all eigenvalues, the 1 of the mean among them. Of a period, C is
-    averaged over the rounds of the period; of rounds drawn at random, C is the expected covariance.
+    The value is n / ((1 - decay) tr C), where C is the covariance of the nodes after a round. For a symmetric matrix tr
+    C is the sum of lambda^2 / (1 - decay lambda^2) over all eigenvalues, including the eigenvalue 1. For a period, C is
+    averaged over the rounds of the period; for random rounds, C is the expected covariance.
 
-    Rounds that are translation-invariant on a product of cycles (circulant ones, tori, hypercubes) take a Fourier
+    Rounds that are translation-invariant on a product of cycles (circulant ones, tori, hypercubes) use a Fourier
     transform at any size, and most samplers have a closed form. Up to 1,500 nodes, one symmetric matrix is decomposed,
-    and of other rounds the equation for the covariance is solved. The trace of a larger symmetric matrix is estimated
-    from random vectors. Of kinds without a formula, 200 rounds are sampled, up to 300 nodes: the value is up to a
+    and for other rounds the equation for the covariance is solved. The trace of a larger symmetric matrix is estimated
+    from random vectors. For kinds without a formula, 200 rounds are sampled, up to 300 nodes: the value is up to a
     percent too small.
 
     References

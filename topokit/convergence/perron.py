@@ -23,7 +23,7 @@ def perron_vector(matrix: MatrixLike) -> FloatArray:
     """Compute the stationary distribution pi of a column-stochastic matrix: W pi = pi, all positive, sum 1.
 
     Under x <- W x, x_i tends to n pi_i times the mean, if some self weight is positive. Push-sum divides by a number
-    that is mixed in the same way and tends to n pi_i: the smallest one tells how far it has to divide.
+    that is mixed in the same way and tends to n pi_i: the smallest entry determines the smallest divisor.
     """
     W = MixingMatrix.from_matrix(matrix)
     if fault := sign_fault(W) or mixing_fault(W, "column-stochastic"):

@@ -1,15 +1,15 @@
-"""How long decentralized SGD takes until its topology no longer matters: effective mixing time, transient iterations.
+"""Effective mixing time and transient iterations: how long the topology affects decentralized SGD.
 
 After T iterations the mean squared gradient norm of DSGD is, up to constants, at most (Koloskova, Loizou, Boreiri,
 Jaggi, Stich, "A Unified Theory of Decentralized SGD with Changing Topology and Local Updates", ICML 2020, Theorem 2)
 
     sqrt(L r0 sigma^2 / (n T)) + (L^2 r0^2 (sigma^2 h + zeta^2 h^2) / T^2)^(1/3) + L r0 h / T,
 
-with L the smoothness, r0 the initial gap f(x0) - f*, sigma^2 the variance of gradients, zeta^2 their heterogeneity. Of
-the topology only h enters, the effective mixing time. The first term, which does not know it and falls with n, is the
-linear speed-up; the iterations before it dominates are called transient. The first two terms are equal at
-T = L r0 n^3 (sigma^2 h + zeta^2 h^2)^2 / sigma^6, the first and the third at T = L r0 n h^2 / sigma^2, not later.
-Ying, Yuan, Chen, Hu, Pan and Yin (NeurIPS 2021) compare topologies by them.
+with L the smoothness, r0 the initial gap f(x0) - f*, sigma^2 the variance of gradients, zeta^2 their heterogeneity. The
+topology enters only through h, the effective mixing time. The first term, which is independent of h and falls with n,
+is the linear speed-up; the iterations before it dominates are called transient. The first two terms are equal at T = L
+r0 n^3 (sigma^2 h + zeta^2 h^2)^2 / sigma^6, the first and the third at T = L r0 n h^2 / sigma^2, not later. Ying, Yuan,
+Chen, Hu, Pan and Yin (NeurIPS 2021) compare topologies by their transient iterations.
 """
 
 from __future__ import annotations
@@ -37,11 +37,18 @@ ROUNDING = 1e-12  # of a norm of 1
 class MixingTime:
     """The effective mixing time of a schedule: tau / p.
 
-    value: h = tau / p; at least 1, and infinite where no number of rounds that was tried shrinks every error
-    period: tau, the rounds over which p is taken: those of a period, of several where one alone does not contract, or 1
-        where rounds are drawn at random
-    p: 1 minus the factor by which these rounds shrink the squared consensus distance, at worst or in expectation
-    method: how p was found, in words
+    Attributes
+    ----------
+    value
+        h = tau / p. It is at least 1, and infinite if no number of rounds that was tried contracts in the worst case.
+    period
+        tau, the number of rounds over which p is measured: one period, several periods if one does not contract, or 1
+        for random schedules.
+    p
+        1 minus the factor by which these rounds multiply the squared consensus distance, in the worst case or in
+        expectation.
+    method
+        A short description of how p was computed.
     """
 
     value: float
@@ -50,7 +57,7 @@ class MixingTime:
     method: str
 
     def sentence(self) -> str:
-        """Say it in words.
+        """Summarise the result in one sentence.
 
         Examples
         --------
@@ -62,16 +69,22 @@ class MixingTime:
 
 @dataclass(frozen=True)
 class Transient:
-    """After how many iterations the linear speed-up of DSGD sets in, in units in which constants of the bound are 1.
+    """The number of iterations until DSGD reaches linear speed-up, with the bound's constant factors set to 1.
 
-    Absolute counts mean nothing. Ratios mean something between schedules whose `MixingTime` is of single rounds, and
-    between those where it is of several. Across these two classes, only the growth with n can be compared.
+    The absolute counts are not meaningful. Ratios are meaningful between two schedules if both have a `MixingTime` over
+    a single round, or both over several rounds. Otherwise, only the growth with n can be compared.
 
-    iid: where all nodes have the same data: L r0 n^3 h^2 / sigma^2
-    non_iid: with the heterogeneity given: L r0 n^3 max(h^2 / sigma^2, zeta^4 h^4 / sigma^6). The first two terms of the
-        bound are equal there or up to 4 times later.
-    h: effective mixing time
-    smoothness, initial_gap, noise, heterogeneity: L, r0, sigma and zeta
+    Attributes
+    ----------
+    iid
+        Transient iterations if all nodes have the same data distribution, L r0 n^3 h^2 / sigma^2.
+    non_iid
+        Transient iterations with the given heterogeneity, L r0 n^3 max(h^2 / sigma^2, zeta^4 h^4 / sigma^6). The first
+        two terms of the bound become equal between this number and 4 times this number.
+    h
+        The effective mixing time.
+    smoothness, initial_gap, noise, heterogeneity
+        L, r0, sigma and zeta.
     """
 
     iid: float
@@ -84,7 +97,7 @@ class Transient:
     heterogeneity: float
 
     def sentence(self) -> str:
-        """Say it in words.
+        """Summarise the result in one sentence.
 
         Examples
         --------
@@ -100,15 +113,23 @@ class Transient:
 
 
 def effective_mixing_time(source: HasRule | Kind | MixingMatrix, *, contraction: float | None = None) -> MixingTime:
-    """Compute h = tau / p, with p = 1 - ||W^(tau-1) ... W^(0) - J||_2^2, or of random rounds 1 / (1 - E-contraction).
+    """Compute h = tau / p with p = 1 - ||W^(tau-1) ... W^(0) - J||_2^2, or p = 1 - expected contraction if random.
 
-    source: doubly stochastic rounds, one state a node
-    contraction: where it is known already: ||W^(tau-1) ... W^(0) - J||_2 of a period, 0 where exact averaging is
-        proved, or the root of the expected squared contraction of random rounds.
-    returned: for `Pairwise` a round is one event, an averaging of two nodes
+    A period that averages exactly has h = tau, although the error already falls within the period, so this metric is
+    coarse. If one period does not contract (as on a de Bruijn graph), several periods are combined until they do.
 
-    A period that averages exactly counts as a whole, h = tau, though errors shrink before its end: this is a coarse
-    figure. Where one period contracts nothing (a de Bruijn graph), so many are taken together that they do.
+    Parameters
+    ----------
+    source
+        A schedule or a matrix with doubly stochastic rounds and one state per node.
+    contraction : float, optional
+        The contraction, if it is already known: ||W^(tau-1) ... W^(0) - J||_2 of a period (0 if exact averaging is
+        proved), or the square root of the expected contraction of random rounds.
+
+    Returns
+    -------
+    MixingTime
+        For `Pairwise`, a round is a single averaging event of two nodes.
 
     Examples
     --------
@@ -176,10 +197,16 @@ def transient_iterations(
 ) -> Transient:
     """Return the iterations of DSGD after which its linear speed-up dominates, up to a constant.
 
-    h: effective mixing time, see `effective_mixing_time`
-    smoothness, initial_gap: L and r0 = f(x0) - f*
-    noise: sigma, standard deviation of a gradient; without noise there is no linear speed-up
-    heterogeneity: zeta, the size of the differences between the gradients of nodes; 0 for i.i.d. data
+    Parameters
+    ----------
+    h : float
+        The effective mixing time; see `effective_mixing_time`.
+    smoothness, initial_gap : float
+        L and r0 = f(x0) - f*.
+    noise : float
+        sigma, the standard deviation of a gradient. It must be positive: without noise there is no linear speed-up.
+    heterogeneity : float
+        zeta, the size of the differences between the nodes' gradients; 0 for i.i.d. data.
 
     Examples
     --------

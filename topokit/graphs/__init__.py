@@ -1,1 +1,1 @@
-"""Graphs as edges and sparse matrices: reading a user's own, Laplacians, and matchings that cover the edges."""
+"""Graphs as edge arrays and sparse matrices: graph files, Laplacians, and decompositions into matchings."""

@@ -1,4 +1,4 @@
-"""Graphs as arrays of edges and as sparse matrices, which scale to millions of nodes, beside networkx."""
+"""Graphs as edge arrays and sparse matrices, which scale to millions of nodes, and conversion to networkx."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def sorted_edges(nodes: int, u: IntArray, v: IntArray) -> IntArray:
 
 
 def graph_of_edges(nodes: int, edges: IntArray, *, directed: bool = False) -> Graph:
-    """Make a networkx graph of edges, each given once; of a directed graph, (u, v) is the edge u -> v."""
+    """Build a networkx graph from edges, each listed once. In a directed graph, (u, v) is the edge u -> v."""
     graph: Graph = nx.DiGraph() if directed else nx.Graph()
     graph.add_nodes_from(range(nodes))
     graph.add_edges_from(edges.tolist())
@@ -46,7 +46,7 @@ def largest_row_sum(matrix: Any) -> float:
 
 
 def pattern_of(graph: sparse.sparray | sparse.spmatrix) -> sparse.csr_array:
-    """Return a graph's adjacency matrix with sorted entries, ones where it is not 0."""
+    """Return the sparsity pattern of an adjacency matrix: sorted entries, with 1 for every nonzero."""
     entries: Any = graph
     if len(entries.shape) != 2 or entries.shape[0] != entries.shape[1]:
         raise GraphError(f"an adjacency matrix must be square, got shape {entries.shape}")
@@ -79,7 +79,7 @@ def asymmetric_pair(pattern: sparse.csr_array) -> tuple[int, int] | None:
 
 
 def reached_from(adjacency: sparse.csr_array, node: int) -> BoolArray:
-    """Say of every node whether a path leads to it."""
+    """Return a boolean mask of the nodes that are reachable from `node`."""
     return np.isin(np.arange(adjacency.shape[0]), csgraph.breadth_first_order(adjacency, node)[0])
 
 

@@ -21,8 +21,9 @@ def decompose(graph: Graph) -> list[IntArray]:
     Edges are sorted, the smaller node first, so that the result does not depend on the order in which they were added.
 
     It takes O(nodes * edges) steps at most: an edge is coloured by swapping two colours along a path, after rotating a
-    fan of edges where the graph has odd cycles (Misra, Gries 1992). Then edges of the last colour get others where one
-    swap is enough: D matchings are found for most irregular graphs that have them, though not for all.
+    fan of edges where the graph has odd cycles (Misra, Gries 1992). Edges of the last colour are then recoloured
+    wherever a single swap suffices. In this way, D matchings are found for most irregular graphs that have them, though
+    not for all.
     """
     messages = messages_of(graph, "MATCHA")
     largest = int(messages.in_degree.max(initial=0))
@@ -63,7 +64,7 @@ class _Colouring:
         self._set(u, fan[last], at_end)
 
     def save_last(self) -> None:
-        """Give edges of the last colour others, as far as one swap is enough; often nothing is left of it."""
+        """Recolour edges of the last colour wherever a single swap suffices. This often eliminates the colour."""
         self.colours -= 1
         last = self.colours
         for u, v in self.edges(last):

@@ -1,6 +1,6 @@
-"""A user's own graph from a file, as spreadsheets, networkx, SciPy, Gephi, yEd, igraph and Pajek write it.
+"""Read a user's graph from files written by spreadsheets, networkx, SciPy, Gephi, yEd, igraph and Pajek.
 
-Every reader comes down to the same list of edges between names, which is checked and numbered in one place.
+Every reader produces the same list of edges between named nodes, which is validated and numbered in one place.
 """
 
 from __future__ import annotations
@@ -45,20 +45,21 @@ def read_graph(path: str | Path, *, directed: bool | None = None) -> Graph:
     Parameters
     ----------
     path : str or Path
-        The suffix says how it is read, and ``.gz`` may follow: a table of edges ``source,target,weight`` or an
+        The suffix, optionally followed by ``.gz``, selects the format: a table of edges ``source,target,weight`` or an
         adjacency matrix (``.csv``, ``.tsv``, ``.txt``, ``.edgelist``; in UTF-8, UTF-16 or a Windows encoding),
         ``.graphml``, ``.gml``, ``.net`` (Pajek), ``.json`` (node-link data), or a sparse matrix A with the edges u -> v
         where A[u, v] is not 0 (``.npz``, ``.mtx``).
     directed : bool, optional
-        Whether the edges of a table go one way; the other formats say so themselves, and matrices by their symmetry.
-        Default: as Gephi's column ``Type`` says, else undirected.
+        Whether the edges of an edge table are directed. Other formats specify this themselves, and a matrix is
+        undirected if it is symmetric. Default: Gephi's column ``Type`` if present, otherwise undirected.
 
     Returns
     -------
     networkx.Graph or networkx.DiGraph
-        Nodes 0 to n - 1 (see `relabel`), with their names as ``label``; edges carry ``weight`` where the file gives
-        weights: a float, or a Fraction where it is written as one ("1/3"). An edge u -> v says that u sends to v. An
-        edge that is given several times is one. What could have been meant otherwise is told in ``graph["notes"]``.
+        A graph with nodes 0 to n - 1 (see `relabel`) and their names in the attribute ``label``. If the file has
+        weights, edges have the attribute ``weight``: a float, or a Fraction if it is written as one ("1/3"). An edge u
+        -> v means that u sends to v. Duplicate edges are merged. Warnings about ambiguous input are in
+        ``graph["notes"]``.
 
     Examples
     --------
@@ -89,9 +90,9 @@ def read_graph(path: str | Path, *, directed: bool | None = None) -> Graph:
 
 
 def relabel(graph: Graph) -> Graph:
-    """Renumber the nodes 0 to n - 1, keeping the old names as node attribute ``label`` where they change.
+    """Renumber the nodes 0 to n - 1, keeping the old names as node attribute ``label`` if they change.
 
-    Integers keep their order, other names the order in which the graph lists them.
+    Integers keep their order, and other names keep the order in which the graph lists them.
     """
     names: list[Any] = list(graph.nodes)
     if all(isinstance(name, int | np.integer) for name in names):

@@ -1,4 +1,4 @@
-"""The graph as messages: what every rule for weights starts from, and the checks that they share.
+"""A graph as a list of messages, and the validation that all weighting rules share.
 
 A graph is a networkx graph, or a sparse adjacency matrix: A[u, v] is not 0 if u sends to v, and the graph is undirected
 if the pattern of A is symmetric.
@@ -20,7 +20,7 @@ from topokit.matrix import Graph, IntArray
 
 
 class Messages(NamedTuple):
-    """The graph as messages: ``source[k]`` sends to ``target[k]``; an undirected edge is two of them."""
+    """The graph as messages: ``source[k]`` sends to ``target[k]``; an undirected edge is two messages."""
 
     nodes: int
     target: IntArray
@@ -39,7 +39,7 @@ class Messages(NamedTuple):
 
     @property
     def edges(self) -> IntArray:
-        """The edges (source, target), sorted; an undirected one once, with the smaller node first. Shape (m, 2)."""
+        """The sorted edges (source, target), shape (m, 2). An undirected edge is listed once, smaller node first."""
         return np.stack((self.source, self.target), axis=1)[(self.source < self.target) | self.directed]
 
     def adjacency(self) -> sparse.csr_array:
@@ -48,7 +48,7 @@ class Messages(NamedTuple):
 
 
 def require_connected(graph: GraphLike) -> None:
-    """Refuse graphs on which values cannot spread from every node to every other, naming two that show it.
+    """Raise `GraphError` unless every node can reach every other. The message names a pair that cannot.
 
     Examples
     --------
@@ -78,9 +78,13 @@ def messages_of(
 ) -> Messages:
     """Check that a graph can be given weights and list its messages, self-loops left out.
 
-    rule: name of the weighting, for messages
-    directed, loops, disconnected: whether the weighting takes such graphs. Loops with a ``weight`` are the self weights
-        of a round that was exported, and always left out.
+    Parameters
+    ----------
+    rule : str
+        Name of the weighting, for error messages.
+    directed, loops, disconnected : bool
+        Whether the weighting accepts such graphs. Self-loops with a ``weight`` are the self weights of an exported
+        round, and are always ignored.
     """
     if isinstance(graph, nx.Graph):
         pattern, one_way = _pattern_of_networkx(graph), graph.is_directed()

@@ -1,7 +1,7 @@
-"""The kinds of mixing schedules: how the matrix of round t comes about.
+"""The kinds of mixing schedules, which define how the matrix of round t is generated.
 
-Every kind gives its rounds by number, as `MixingMatrix`, and its content as JSON values; `topokit.schedule` adds where
-it comes from and what it claims, and writes files.
+Every kind returns round t as a `MixingMatrix`, and its content as JSON values. `topokit.schedule` adds the provenance
+and the claims, and writes files.
 """
 
 from topokit.kinds.edges import Matchings, Pairwise

@@ -1,9 +1,9 @@
-"""Random draws that every rank, and every other program, can repeat: round t of a seed is a stream of its own.
+"""Reproducible random draws for all ranks and for other programs: each (seed, round) pair has its own stream.
 
 The stream of (seed, t) is the sequence of raw 64-bit words of the counter-based generator Philox4x64-10 with the key
-(seed, t), its 256-bit counter running 1, 2, 3, ... with four words each. What a round is made of is decided by these
-words and by the integer rules of `Words` alone, never by a library's sampling routines, whose streams may change.
-docs/draws.md specifies all of it, with test vectors.
+(seed, t), its 256-bit counter running 1, 2, 3, ... with four words each. A round depends only on these words and on the
+integer rules of `Words`, never on a library's sampling routines, whose streams may change. docs/draws.md specifies all
+of it, with test vectors.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ MAX_SEED = WORD - 1
 
 
 def check_seed(seed: Any) -> int:
-    """Take a whole number from 0 to 2^64 - 1 as the seed of a schedule.
+    """Validate and return the seed of a schedule, which must be an integer from 0 to 2^64 - 1.
 
     Examples
     --------
@@ -47,8 +47,8 @@ def check_seed(seed: Any) -> int:
 def thresholds(probabilities: Sequence[Fraction]) -> list[int]:
     """Turn probabilities into the integer bounds of `Words.pick`: floor(2^64 (p_0 + ... + p_k)).
 
-    From the last positive probability on they are 2^64, so that a sum that floating point leaves just below one
-    gives what is missing to that one, and never draws one of probability 0.
+    The bounds from the last positive probability onwards are 2^64. If rounding leaves the sum just below one, the
+    remainder thus goes to that outcome, and an outcome of probability 0 is never drawn.
 
     Examples
     --------
@@ -61,7 +61,7 @@ def thresholds(probabilities: Sequence[Fraction]) -> list[int]:
 
 
 class Words:
-    """The words of round t of a seed, and the integer rules by which draws are made of them.
+    """The random 64-bit words of (seed, t), and the integer rules that turn them into draws.
 
     Seed and t are from 0 to 2^64 - 1.
 
@@ -79,15 +79,15 @@ class Words:
         self._words: list[int] = []  # fetched ahead, the next one last
 
     def word(self) -> int:
-        """Take the next word, 0 to 2^64 - 1."""
+        """Return the next word, 0 to 2^64 - 1."""
         if not self._words:
             self._words = self._generator.random_raw(64)[::-1].tolist()
         return self._words.pop()
 
     def below(self, bound: int) -> int:
-        """Draw a whole number from 0 to bound - 1, all equally likely.
+        """Draw an integer uniformly from 0 to bound - 1.
 
-        Words from floor(2^64 / bound) bound on are rejected; the first word below gives its remainder modulo bound.
+        Words of at least floor(2^64 / bound) * bound are rejected. The result is the first accepted word modulo bound.
         """
         if not 1 <= bound <= WORD:
             raise InputError(f"the bound of a random integer must be from 1 to 2^64, got {bound}")
@@ -98,25 +98,25 @@ class Words:
         return word % bound
 
     def below_each(self, bounds: ArrayLike) -> IntArray:
-        """Draw below each of several bounds up to 2^63 - 1, one after the other, as `below` does."""
+        """Call `below` for each of several bounds (at most 2^63 - 1), in order."""
         return np.array([self.below(int(bound)) for bound in np.ravel(bounds)], dtype=np.int64)
 
     def happens(self, probability: Fraction) -> bool:
-        """Draw whether an event of this probability happens: whether the next word is below floor(2^64 p).
+        """Return True with probability p, namely if the next word is below floor(2^64 p).
 
-        One word is taken also where p is 0 or 1, so that later draws do not depend on p.
+        One word is consumed even if p is 0 or 1, so that later draws do not depend on p.
         """
         return self.word() < int(probability * WORD)
 
     def pick(self, bounds: Sequence[int]) -> int:
-        """Draw one of several: the first k whose bound (see `thresholds`) is above the next word."""
+        """Draw an index: the first k whose bound (see `thresholds`) is above the next word."""
         return bisect_right(bounds, self.word())
 
     def permutation(self, count: int, first: int | None = None) -> IntArray:
-        """Draw an order of 0 ... count - 1, or its `first` places: Fisher and Yates from the front.
+        """Draw a permutation of 0 ... count - 1, or only its `first` entries, by a forward Fisher-Yates shuffle.
 
         For i = 0, 1, ... the numbers at the places i and i + below(count - i) are swapped; place i is then final. The
-        last place takes no word.
+        last place consumes no word.
         """
         wanted = count if first is None else first
         if not 0 <= wanted <= count:

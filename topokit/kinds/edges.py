@@ -32,7 +32,7 @@ class Matchings(Kind):
     Parameters
     ----------
     matchings : iterable of iterables of pairs
-        The edges of each matching; no node twice in one, no edge in two.
+        The edges of each matching; a node may occur only once per matching, and an edge in only one matching.
     probabilities : iterable of Fraction, float or str
         Activation probability of each matching.
     weight : Fraction, float or str
@@ -100,7 +100,7 @@ class Matchings(Kind):
         }
 
     def connections(self) -> Sequence[MixingMatrix]:
-        """Return the matrix in which all matchings that can be active are."""
+        """Return the matrix in which every matching of positive probability is active."""
         edges = self.edges[self.chances > 0]
         require_enough_edges(self.nodes, len(edges))
         return [pair_averages(self.nodes, edges, self.weight)]
@@ -109,7 +109,7 @@ class Matchings(Kind):
 class Pairwise(Kind):
     """Every edge fires as a Poisson process of its own rate, independently; its two nodes then take their mean.
 
-    Seen without the clock this is a sequence of events: round t is the t-th event, in which edge e fires with the
+    Ignoring the event times, this is a sequence of events: round t is the t-th event, in which edge e fires with the
     probability rate_e / (sum of the rates).
 
     Parameters
@@ -117,7 +117,7 @@ class Pairwise(Kind):
     edges : iterable of pairs
         Undirected edges.
     rates : iterable of Fraction, float or str
-        Expected number of averagings of each edge in one unit of time (the time of one gradient); positive.
+        Expected number of averaging events of each edge per unit of time (one gradient step); positive.
     seed : int
         0 to 2^64 - 1. Event t uses the first word of (seed, t).
 

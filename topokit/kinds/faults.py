@@ -1,7 +1,6 @@
-"""Where a round, or all rounds together, are not what they should be: the first place, with what was found there.
+"""Find the first place where rounds violate a required property, and the value found there.
 
-Sums are compared in integers wherever the weights are exact fractions, so that nothing is forgiven there; floating
-point is given `TOLERANCE` for each entry that enters a sum.
+Exact weights are summed in integers, without any tolerance. Floating-point sums get `TOLERANCE` per summed entry.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ TOLERANCE = 1e-12
 
 
 def mixing_fault(W: MixingMatrix, mixing: Mixing, copies: int = 1) -> str | None:
-    """Find the first row or column of a round whose sum is not what the kind of mixing asks for."""
+    """Find the first row or column of a round whose sum differs from what `mixing` requires."""
     if mixing == "push-pull":
         return _push_pull_fault(W, copies)
     for axis in ("row", "column"):
@@ -47,7 +46,7 @@ def _push_pull_fault(W: MixingMatrix, copies: int) -> str | None:
 
 
 def push_pull_block(W: MixingMatrix, part: str) -> MixingMatrix:
-    """Cut out the diagonal block of a round that acts on the "pull" copies, or on the "push" copies."""
+    """Return the diagonal block of a round that acts on the "pull" copies, or on the "push" copies."""
     n = W.nodes // 2
     chosen = (W.target < n) == (part == "pull")
     return W.between(n, W.target[chosen] % n, W.source[chosen] % n, chosen)
@@ -107,13 +106,13 @@ EXPECTED = {"symmetric": "the same", "doubly_stochastic": "1", "nonnegative": "a
 
 
 def first_fault(rounds: Sequence[MixingMatrix], what: str) -> str | None:
-    """Find the first place at which not every round is symmetric, doubly stochastic or nonnegative."""
+    """Find the first violation of a property (symmetric, doubly stochastic or nonnegative) in any round."""
     found = (f"in round {t} {fault}" for t, W in enumerate(rounds) if (fault := PROPERTIES[what](W)) is not None)
     return next(found, None)
 
 
 def check_connected(rounds: Sequence[MixingMatrix], copies: int = 1) -> None:
-    """Refuse rounds in which some node can never hear of another, however often they are repeated."""
+    """Raise `ScheduleError` if some node's value can never reach another node, however often the rounds repeat."""
     nodes = rounds[0].nodes // copies
     source = np.concatenate([W.source[W.weight != 0] % nodes for W in rounds])
     target = np.concatenate([W.target[W.weight != 0] % nodes for W in rounds])

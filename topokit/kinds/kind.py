@@ -1,4 +1,4 @@
-"""What all kinds of schedules have in common, and rounds put together of parts that have one exact weight each."""
+"""The base class of all kinds of schedules, and helpers that validate input and build rounds."""
 
 from __future__ import annotations
 
@@ -40,12 +40,12 @@ FIELDS: dict[str, Callable[[MixingMatrix, slice], list[Any]]] = {
 
 
 def round_definition(W: MixingMatrix) -> dict[str, Any]:
-    """Return what the file has of a round besides its entries: the filter that defines irrational weights."""
+    """Return the fields of a round other than its entries: the filter that defines irrational weights, if any."""
     return {} if W.filter is None else {"filter": {"shift": W.filter.shift, "turn": str(W.filter.turn)}}
 
 
 def round_content(W: MixingMatrix) -> dict[str, Any]:
-    """Return a round as the file has it."""
+    """Return a round as it is stored in a schedule file."""
     return {name: values(W, slice(None)) for name, values in FIELDS.items()} | round_definition(W)
 
 
@@ -53,7 +53,7 @@ Encoder: TypeAlias = Callable[[MixingMatrix], dict[str, Any]]
 
 
 class Kind(ABC):
-    """One way in which rounds follow one another.
+    """Base class of the rules that generate the rounds of a schedule.
 
     Attributes
     ----------
@@ -64,10 +64,10 @@ class Kind(ABC):
     copies : int
         Number of states that each node keeps. Rounds act on copies * n rows: row c * n + i is copy c of node i.
     mixing : {"doubly-stochastic", "column-stochastic", "row-stochastic", "push-pull"}
-        Which sums of every round are one: rows and columns; columns (push-sum); rows; or, with two copies that do not
-        mix, the rows of the first (pull) and the columns of the second (push).
+        Which sums equal one in every round: rows and columns; only columns (push-sum); only rows; or, for two copies
+        that do not mix, the rows of the first (pull) and the columns of the second (push).
     remarks : mapping
-        What the builder found out besides, as JSON values for the provenance: how good its choice is, for instance.
+        Additional results of the builder, such as optimality bounds, as JSON values for the provenance.
     """
 
     name: ClassVar[str]
@@ -78,15 +78,15 @@ class Kind(ABC):
 
     @property
     def period(self) -> int | None:
-        """Number of rounds after which the schedule repeats; None where rounds are drawn at random."""
+        """Number of rounds after which the schedule repeats; None for random schedules."""
         return None
 
     @abstractmethod
     def round(self, t: int) -> MixingMatrix:
-        """Return the mixing matrix of round t, counted from 0 without end."""
+        """Return the mixing matrix of round t, for any t >= 0."""
 
     def phases(self, t: int) -> list[MessageList]:
-        """Return the messages of round t, in the phases that wait for each other."""
+        """Return the messages of round t, grouped into phases that run one after the other."""
         return [messages_of_matrix(self.round(t), self.copies)]
 
     def messages(self, t: int) -> int:
@@ -103,31 +103,31 @@ class Kind(ABC):
 
     @abstractmethod
     def content(self, encode: Encoder = round_content) -> dict[str, Any]:
-        """Return what the file holds for this kind besides the header, as JSON values; `encode` writes rounds."""
+        """Return the file fields specific to this kind as JSON values. `encode` serializes each round."""
 
     @abstractmethod
     def connections(self) -> Sequence[MixingMatrix] | None:
-        """Return matrices whose graphs together connect exactly the nodes that the rounds, in the long run, connect.
+        """Return matrices whose union graph has the same connectivity as the rounds in the long run.
 
-        None where the rules themselves say that all nodes are connected.
+        Returns None if the kind connects all nodes by construction.
         """
 
 
 class HasRule(Protocol):
-    """A `topokit.Schedule`, for the modules that it is built from."""
+    """Protocol for `topokit.Schedule`, used by the modules that cannot import it."""
 
     @property
     def rule(self) -> Kind:
-        """How its rounds come about."""
+        """The rule that generates the rounds."""
 
 
 def shortened(text: str) -> str:
-    """Cut a text for a message to at most 60 characters."""
+    """Truncate a text for a message to at most 60 characters."""
     return text if len(text) <= 60 else text[:57] + "..."
 
 
 def found_value(value: Any) -> str:
-    """Show any value in a message, shortened."""
+    """Return the truncated repr of a value, for an error message."""
     try:
         return shortened(repr(value))
     except ValueError:  # Python does not write out integers of more than 4300 digits
@@ -145,7 +145,7 @@ def fraction_of_text(text: str) -> Fraction:
 
 
 def number(value: Any, what: str) -> Number:
-    """Take a finite number, or an exact fraction as a `Fraction` or as text ("1/3")."""
+    """Validate and return a finite number. A `Fraction` or a string such as "1/3" stays exact."""
     try:
         if isinstance(value, str):
             result: Number = fraction_of_text(value)
@@ -163,7 +163,7 @@ def number(value: Any, what: str) -> Number:
 
 
 def probabilities_of(values: Iterable[Any]) -> tuple[Number, ...]:
-    """Take numbers from 0 to 1."""
+    """Validate and return numbers from 0 to 1."""
     found = tuple(number(value, f"probabilities[{k}]") for k, value in enumerate(values))
     for k, p in enumerate(found):
         if not 0 <= p <= 1:
@@ -172,7 +172,7 @@ def probabilities_of(values: Iterable[Any]) -> tuple[Number, ...]:
 
 
 def one_each(**lists: Sequence[Any]) -> None:
-    """Refuse lists of different lengths, and empty ones."""
+    """Raise `ScheduleError` if the lists are empty or differ in length."""
     lengths = {len(values) for values in lists.values()}
     if len(lengths) > 1 or 0 in lengths:
         found = " and ".join(f"{len(values)} {name}" for name, values in lists.items())
@@ -180,12 +180,12 @@ def one_each(**lists: Sequence[Any]) -> None:
 
 
 def number_content(value: Number) -> str | float:
-    """Return a number as the file has it: fractions as text in lowest terms."""
+    """Return a number as it is stored in a file: a fraction becomes a string in lowest terms."""
     return str(value) if isinstance(value, Fraction) else value
 
 
 def rounds_of(rounds: Iterable[MatrixLike], what: str = "") -> tuple[MixingMatrix, ...]:
-    """Take rounds of one size, at least one; `what` begins messages."""
+    """Validate and return one or more rounds of equal size. `what` is the prefix of error messages."""
     found = tuple(map(MixingMatrix.from_matrix, rounds))
     if not found:
         raise ScheduleError(f"{what}a schedule needs at least one round, found none")
@@ -198,7 +198,7 @@ def rounds_of(rounds: Iterable[MatrixLike], what: str = "") -> tuple[MixingMatri
 
 
 def require_enough_edges(nodes: int, edges: int) -> None:
-    """Refuse what cannot connect the nodes before anything of their number is made: a file may name any number."""
+    """Raise if there are too few edges to connect the nodes. This runs before memory for n nodes is allocated."""
     if edges < nodes - 1:
         raise ScheduleError(
             f"the graph is disconnected: {nodes} nodes need at least {nodes - 1} edges, and there are {edges}"
@@ -206,7 +206,7 @@ def require_enough_edges(nodes: int, edges: int) -> None:
 
 
 def edge_array(nodes: int, edges: Iterable[Any], what: str) -> IntArray:
-    """Check undirected edges and give them as an array of shape (m, 2), the smaller node first, in the given order."""
+    """Validate undirected edges, and return them in the given order as shape (m, 2), with the smaller node first."""
     seen: dict[tuple[int, int], int] = {}
     for k, edge in enumerate(edges):
         try:
@@ -240,12 +240,12 @@ Part: TypeAlias = tuple[Any, Any, Fraction]  # targets, their sources, and the w
 
 
 def means_within(groups: IntArray) -> list[Part]:
-    """Let the nodes of each group, one a row, take their mean."""
+    """Return the parts of a round in which each group (one per row) averages its nodes."""
     return [(groups[:, :, None], groups[:, None, :], Fraction(1, groups.shape[1]))] if groups.size else []
 
 
 def round_of_parts(nodes: int, parts: Iterable[Part]) -> MixingMatrix:
-    """Build a round; nodes that are no target of any part keep their value."""
+    """Build a round from parts. Nodes that are not the target of any part keep their value."""
     ends: list[tuple[Any, ...]] = [
         (*np.broadcast_arrays(target, source), weight) for target, source, weight in parts if weight
     ]

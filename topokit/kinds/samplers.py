@@ -1,6 +1,6 @@
-"""The samplers: ways to draw a round from the words of (seed, t), a closed list that docs/draws.md specifies.
+"""The samplers, which draw a round from the words of (seed, t). docs/draws.md specifies the complete list.
 
-Parameters are JSON values, and weights are exact. The order in which a function takes its words is part of that
+Parameters are JSON values, and weights are exact. The order in which a function consumes its words is part of that
 specification.
 """
 
@@ -24,10 +24,16 @@ from topokit.matrix import INT64_MAX, IntArray, MixingMatrix
 class Sampler:
     """One way to draw rounds.
 
-    sample: ``sample(nodes, words, **parameters)`` draws a round
-    check: ``check(nodes, **parameters)`` raises `ScheduleError` where it cannot draw
-    mixing: which sums of a round are one
-    symmetric: whether every round is symmetric
+    Attributes
+    ----------
+    sample
+        ``sample(nodes, words, **parameters)`` draws a round.
+    check
+        ``check(nodes, **parameters)`` raises `ScheduleError` if the parameters are invalid.
+    mixing
+        Whether the rows, the columns or both sum to one.
+    symmetric
+        Whether every round is symmetric.
     """
 
     name: str
@@ -37,7 +43,7 @@ class Sampler:
     symmetric: bool = True
 
     def checked(self, nodes: int, parameters: Mapping[str, Any]) -> dict[str, Any]:
-        """Complete the parameters by their defaults, check them, and give them as JSON values."""
+        """Fill in the default parameters, validate them, and return them as JSON values."""
         signature = inspect.signature(self.sample).parameters
         known = {name: p.default for name, p in signature.items() if name not in ("nodes", "words")}
         unknown = sorted(set(parameters) - set(known))
@@ -64,7 +70,7 @@ def _plain(value: Any) -> Any:
 
 
 def decimal(value: Any) -> Fraction:
-    """Take a number as exactly what its shortest decimal text says: 0.53 is 53/100; a text may be a fraction."""
+    """Convert a number to the exact value of its shortest decimal form: 0.53 is 53/100. Strings may be fractions."""
     if isinstance(value, bool) or not isinstance(value, (int, float, str)):
         raise ValueError("no number")
     return fraction_of_text(str(value))
@@ -117,7 +123,7 @@ def matching(nodes: int, words: Words, peers: int = 1) -> MixingMatrix:
 
 
 def groups(nodes: int, words: Words, size: int = 2) -> MixingMatrix:
-    """Draw groups that average exactly: one permutation, cut into pieces of `size`, the last one maybe smaller."""
+    """Draw groups that average exactly: a permutation split into pieces of `size`. The last may be smaller."""
     order = words.permutation(nodes)
     full = nodes - nodes % size
     return round_of_parts(nodes, means_within(order[:full].reshape(-1, size)) + means_within(order[None, full:]))
@@ -168,7 +174,7 @@ def shift_matching(
 
 
 def epidemic(nodes: int, words: Words, peers: int = 1) -> MixingMatrix:
-    """Draw a directed graph in which every node sends to and receives from `peers` others; all weigh the same."""
+    """Draw a directed graph in which every node sends to and receives from `peers` others, with equal weights."""
     order = words.permutation(nodes)
     offsets = np.concatenate(([0], 1 + words.permutation(nodes - 1, peers)))
     source = order[(np.arange(nodes)[:, None] + offsets) % nodes]
@@ -176,7 +182,7 @@ def epidemic(nodes: int, words: Words, peers: int = 1) -> MixingMatrix:
 
 
 def epidemic_local(nodes: int, words: Words, peers: int = 1) -> MixingMatrix:
-    """Let every node send to `peers` others of its own choice, and average its own value with what arrives."""
+    """Let every node send to `peers` others drawn at random, and average its own value with what arrives."""
     own = np.arange(nodes)
     chosen = np.array([words.permutation(nodes - 1, peers) for _ in range(nodes)])
     receivers = chosen + (chosen >= own[:, None])

@@ -1,6 +1,6 @@
-"""Rounds used one after the other, or drawn at random: from a list with probabilities, or by a named sampler.
+"""Rounds that repeat periodically, or are drawn at random from a list or by a named sampler.
 
-Where they are drawn, (seed, t) alone decides round t.
+A random round t depends only on (seed, t).
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from topokit.matrix import MatrixLike, MixingMatrix
 
 
 class Cyclic(Kind):
-    """Rounds used one after the other, again and again.
+    """Rounds that repeat periodically.
 
     Parameters
     ----------
@@ -36,7 +36,7 @@ class Cyclic(Kind):
     copies : {1, 2}
         Number of states that each node keeps; row c * n + i of a round is copy c of node i.
     mixing : {"doubly-stochastic", "column-stochastic", "row-stochastic", "push-pull"}
-        Which sums are one; see `Kind`.
+        Which sums equal one; see `Kind`.
 
     Examples
     --------
@@ -84,7 +84,7 @@ class Sampled(Kind):
     Parameters
     ----------
     rounds : iterable of MixingMatrix, ndarray or SciPy sparse array
-        What is drawn from, all of one size.
+        The rounds to draw from, all of the same size.
     probabilities : iterable of Fraction, float or str
         One for each round; they sum to one.
     seed : int
@@ -134,19 +134,19 @@ class Sampled(Kind):
         }
 
     def connections(self) -> Sequence[MixingMatrix]:
-        """Return the rounds that can come up."""
+        """Return the rounds of positive probability."""
         return [W for W, p in zip(self.rounds, self.probabilities, strict=True) if p > 0]
 
 
 class Drawn(Kind):
-    """Rounds drawn by one of the samplers of `topokit.kinds.samplers`, a closed and documented list.
+    """Rounds drawn by one of the samplers in `topokit.kinds.samplers`.
 
     Parameters
     ----------
     sampler : str
-        Its name.
+        Name of the sampler.
     parameters : mapping
-        Its parameters; those left out get their defaults.
+        Parameters of the sampler. Omitted parameters get their defaults.
     seed : int
         0 to 2^64 - 1.
 
@@ -181,7 +181,7 @@ class Drawn(Kind):
         }
 
     def connections(self) -> None:
-        """Nothing: samplers connect all nodes, unless their shifts and n have a common divisor."""
+        """Return None, as samplers connect all nodes. Raise if the shifts and n have a common divisor."""
         common = gcd(self.nodes, *(self.parameters.get("shifts") or [1]))
         if common > 1:
             raise ScheduleError(

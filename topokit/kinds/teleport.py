@@ -1,4 +1,4 @@
-"""A few active nodes a round, drawn at random, that take over the parameters of the previous ones (TELEPORTATION)."""
+"""TELEPORTATION: in each round, a few random nodes take over the parameters of the previously active nodes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from topokit.matrix.traffic import MessageList
 
 @dataclass(frozen=True)
 class Team:
-    """Tokens that are active together: the parameters that travel, and how they mix.
+    """A set of tokens (models that move between nodes) that are active together, and the rounds that mix them.
 
     Attributes
     ----------
@@ -29,7 +29,7 @@ class Team:
 
     @property
     def active(self) -> int:
-        """Number of tokens k, that is of nodes active in a round."""
+        """Number k of tokens, which is the number of active nodes per round."""
         return self.rounds[0].nodes
 
     def round(self, t: int) -> MixingMatrix:
@@ -38,18 +38,19 @@ class Team:
 
 
 class Teleport(Kind):
-    """In round t node a_t(j) holds token j: k tokens on k nodes drawn without replacement, independently of before.
+    """In round t, node a_t(j) holds token j. Each round draws its k nodes independently, without replacement.
 
-    A round is: token j travels from a_{t-1}(j) to a_t(j), which takes a gradient step on its own data; then the tokens
-    mix by the schedule among them. Several teams train side by side on disjoint nodes, for the search of k.
+    In each round, token j moves from node a_{t-1}(j) to node a_t(j), which takes a gradient step on its own data. The
+    tokens then mix with their own schedule. Several teams can train in parallel on disjoint nodes, to search for the
+    best k.
 
     Parameters
     ----------
     teams : iterable of iterables of MixingMatrix, ndarray or SciPy sparse array
         For each team the rounds among its tokens. Usually one team.
     seed : int
-        0 to 2^64 - 1. The words of (seed, t) draw the beginning of a permutation of the nodes: the first team takes
-        its first places, the next the ones after.
+        0 to 2^64 - 1. The words of (seed, t) draw the beginning of a permutation of the nodes: the first team gets the
+        first entries, and each further team the following ones.
 
     Examples
     --------
@@ -96,7 +97,7 @@ class Teleport(Kind):
         return super().sent(t) + np.bincount(self.handovers(t).source, minlength=self.nodes)
 
     def round(self, t: int) -> MixingMatrix:
-        """Return the mixing of round t among the nodes that then hold tokens; all other nodes keep what they have.
+        """Return the mixing matrix of round t. Only the nodes that hold tokens mix; all others keep their values.
 
         The hand-over before it, from ``holders(t - 1)`` to ``holders(t)``, is not part of the matrix.
         """
@@ -125,4 +126,4 @@ class Teleport(Kind):
         }
 
     def connections(self) -> None:
-        """Nothing: hand-overs reach every node from every other."""
+        """Return None, because hand-overs connect all nodes."""

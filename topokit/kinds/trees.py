@@ -1,4 +1,4 @@
-"""The exact mean in one round: each share of the vector is summed along a spanning tree of its own."""
+"""The exact mean in one round: each share of the vector is summed along its own spanning tree."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Tree:
     Parameters
     ----------
     share : Fraction
-        The part of the vector: above 0, at most 1.
+        The fraction of the vector: above 0, at most 1.
     parents : tuple of int
         The parent of each node; -1 for the root.
 
@@ -61,7 +61,7 @@ class Tree:
 
     @property
     def root(self) -> int:
-        """The node at which the sum is complete."""
+        """The root node, at which the sum is complete."""
         return self.parents.index(-1)
 
     @cached_property
@@ -109,7 +109,7 @@ def _checked_parents(given: Iterable[int]) -> tuple[int, ...]:
 
 
 def even_trees(nodes: int) -> tuple[Tree, ...]:
-    """Return n stars with equal shares, star k rooted at node k: the all-to-all, which is optimal on equal hosts.
+    """Return n stars with equal shares, star k rooted at node k. This all-to-all is optimal on identical hosts.
 
     Examples
     --------
@@ -146,12 +146,12 @@ def _check_size(nodes: int) -> None:
 class Trees(Cyclic):
     """One round that gives every node the exact mean, along weighted spanning trees.
 
-    Its mixing matrix is J, so it is a cyclic schedule of period 1 wherever only the result of a round matters.
+    Its mixing matrix is J, so it is a cyclic schedule of period 1 for any code that needs only the result of a round.
 
     Parameters
     ----------
     trees : iterable of Tree
-        Over the same nodes. Their shares add up to exactly 1, and follow each other in the vector in this order.
+        Trees over the same nodes. Their shares add up to exactly 1, and cover the vector in this order.
 
     Examples
     --------
@@ -169,7 +169,7 @@ class Trees(Cyclic):
         super().__init__([mean])
 
     def phases(self, t: int) -> list[MessageList]:
-        """Return the vectors that each node sends to each other: one phase, because up and down overlap."""
+        """Return the data that each pair of nodes sends, as one phase, because the up and down passes overlap."""
         shares = np.zeros((self.nodes, self.nodes))
         for tree in self.trees:
             parents = np.array(tree.parents)
@@ -184,7 +184,7 @@ class Trees(Cyclic):
         return 2 * (self.nodes - 1)
 
     def vectors_sent(self) -> FloatArray:
-        """Return how many vectors each node sends in a round, which need not be a whole number."""
+        """Return how many vectors each node sends in a round, which need not be an integer."""
         source, _, vectors = self.phases(0)[0]
         return np.bincount(source, vectors, self.nodes).astype(np.float64)
 

@@ -1,9 +1,9 @@
-"""Learned topologies: graphs and sequences of rounds that are searched for, within limits and on networks.
+"""Learned topologies: search for graphs and sequences of rounds, under constraints or for a given network.
 
-`graphs` minimises one of the `objectives` within `limits`. Its `restarts` try `lifts`, which have a `symmetry`, and the
-`barrier` search, which makes `moves` from random `starts`; `bounds` tells what no graph can beat. `on_network`
-minimises seconds, and `growth` adds edges to a given graph. `sequences` learns periods of rounds, and `placement` which
-node runs where.
+`graphs` minimises one of the `objectives` within `limits`. Its `restarts` search `lifts`, which are graphs with a
+`symmetry`, and run the `barrier` search, which applies `moves` to random `starts`. `bounds` computes lower bounds for
+all graphs. `on_network` minimises the time on a network, and `growth` adds edges to a given graph. `sequences` learns
+periodic sequences of rounds, and `placement` assigns nodes to machines.
 """
 
 from topokit.learned.graphs import LearnedGraph, learn

@@ -1,23 +1,24 @@
-"""Local search behind a barrier: moves that drive all eigenvalues away from levels, and levels that close in.
+"""Local search with a barrier function, which pushes all eigenvalues away from two levels that gradually tighten.
 
-Both ends of the spectrum of a good graph are crowded: what moves one eigenvalue inwards, moves the next one out. So a
-potential weighs them all by how near they are to two levels around the spectrum of the Laplacian L, but for the
-constant vector [1]_:
+Both ends of the spectrum of a good graph are crowded: a move that pushes one eigenvalue inwards pushes the next one
+out. A potential therefore weights all eigenvalues of the Laplacian L, except that of the constant vector, by their
+distance from two levels that enclose the spectrum [1]_:
 
     -log det(L - low I) - log det(high I - L).
 
 Exchanging, adding or removing an edge changes L by a matrix U K U^T of rank two at most (a swap of the ends of two
 edges, too: its four changes are (e_a - e_y)(e_b - e_x)^T and the transpose). With the resolvents R = (L - level I)^-1,
-which are computed once, the potential after each of thousands of moves follows from numbers:
+which are computed once, the potential after each of thousands of moves follows from a few of their entries:
 
     det(L + U K U^T - level I) = det(L - level I) det(K) det(K^-1 + U^T R U),
 
-and where the last product is positive at either level, the spectrum stays between them. A move that is made changes the
+and if the last product is positive at both levels, the spectrum stays between them. A move that is made changes the
 resolvents by a matrix of rank two.
 
-A step takes one of the moves, mostly the best (heat bath: the best of gains with Gumbel noise). After some steps the
-ends of the spectrum are computed, and the levels follow them, at a distance that shrinks and grows again in cycles.
-Edges weigh 1 in all this: graphs that mix fast so do with other weights, too, whose cost is computed where moves end.
+Each step picks one move, usually the best (heat bath: the largest gain after adding Gumbel noise). Every few steps, the
+ends of the spectrum are recomputed and the levels follow them, at a distance that shrinks and grows again in cycles.
+All edges have weight 1 during the moves, because graphs that mix fast with unit weights also mix fast with other
+weights. The actual cost is computed after the moves.
 
 .. [1] J. Batson, D. A. Spielman, N. Srivastava, "Twice-Ramanujan sparsifiers", SIAM Journal on Computing 41(6), 2012
    (barrier functions of resolvents, for edges with weights).
@@ -41,7 +42,7 @@ HOT, COLD = 0.5, 0.005  # temperature in units of the potential, at the beginnin
 COOLER = 16  # nodes from which on a cycle begins less hot
 CYCLE = 60  # looks at the spectrum in a cycle, for small graphs
 MOST_MOVES = 6000  # of each kind that are weighed in a step
-SELDOM = 4  # of so many looks, one computes optimal weights
+SELDOM = 4  # optimal weights are computed at every fourth evaluation of the spectrum
 BETTER = 1e-9  # relative: what counts as an improvement
 FAR = 1e-12  # of a determinant that is taken for 0
 
@@ -57,10 +58,10 @@ def barrier_search(
     bound: float = -math.inf,
     deadline: float = math.inf,
 ) -> Iterator[tuple[State, float]]:
-    """Search from a connected graph until so many cycles bring nothing better, or the bound is met.
+    """Search from a connected graph until `cycles` cycles in a row bring no improvement, or the bound is met.
 
-    Yields the start and every graph that is better than all before, with its cost.
-    Levels are slack at the beginning of a cycle by the share `wide` of the gap.
+    Yields the initial graph and every improvement, with its cost. At the beginning of a cycle, the levels have a slack
+    of `wide` times the gap.
     """
     state, least = start, math.inf
     steps = max(1, start.nodes // 48) if objective.fixed else 4  # between two looks; optimal weights take milliseconds
@@ -95,7 +96,7 @@ def barrier_search(
 class Barrier:
     """Resolvents at two levels, and the potential's change by moves of edges of weight 1.
 
-    The levels are below mu_2 and above mu_n; None where an end does not matter.
+    The levels are below mu_2 and above mu_n; None if an end does not matter.
     """
 
     def __init__(self, laplacian: FloatArray, low: float | None, high: float | None) -> None:
@@ -105,7 +106,7 @@ class Barrier:
         self.resolvents = [np.asarray(np.linalg.inv(laplacian - x * identity), dtype=np.float64) for x in levels]
 
     def gains(self, moves: Moves) -> FloatArray:
-        """Return by how much each move lowers the potential; minus infinity where an eigenvalue passes a level."""
+        """Return by how much each move lowers the potential; minus infinity if an eigenvalue passes a level."""
         a, b, x, y, swap = _change(moves)
         total = np.zeros(len(moves))
         for R in self.resolvents:

@@ -1,19 +1,20 @@
 """Lower bounds on the objectives of all graphs within limits.
 
-Balls bound the SLEM of all symmetric weights W with W 1 = 1: let p be a polynomial of degree k with p(1) = 1, and V_i
-the number of nodes within distance k of node i. Row i of p(W) sums to 1 and has V_i entries that are not 0, so that its
-squares sum to 1/V_i at least; and they all sum to 1 + (n - 1) max p^2 at most, the maximum over [-SLEM, SLEM]. By the
-best p, Chebyshev's, T_k(1/SLEM)^2 <= (n - 1)/(sum_i 1/V_i - 1). For k = 1 this is the second moment of W.
+The sizes of balls bound the SLEM of all symmetric weights W with W 1 = 1: let p be a polynomial of degree k with p(1) =
+1, and V_i the number of nodes within distance k of node i. Row i of p(W) sums to 1 and has V_i entries that are not 0,
+so that its squares sum to 1/V_i at least; and they all sum to 1 + (n - 1) max p^2 at most, the maximum over [-SLEM,
+SLEM]. By the best p, Chebyshev's, T_k(1/SLEM)^2 <= (n - 1)/(sum_i 1/V_i - 1). For k = 1 this is the second moment of W.
 
-Linear programming says more of regular graphs, whose Laplacian is d I - A. Let F_i(A)[u, v] be the number of walks of
-length i from u to v that never go straight back: F_0 = 1, F_1 = x, F_2 = x^2 - d, F_{i+1} = x F_i - (d - 1) F_{i-1}. A
-closed one has at least three steps, so that trace F_1(A) = trace F_2(A) = 0, and trace F_i(A) >= 0 beyond. Let
-f = sum_i f_i F_i with f_0 = 1, f_i >= 0 for i >= 3, and f <= 0 on an interval that has all eigenvalues of A but d. Then
+Linear programming gives tighter bounds for regular graphs, whose Laplacian is d I - A. Let F_i(A)[u, v] be the number
+of walks of length i from u to v that never go straight back: F_0 = 1, F_1 = x, F_2 = x^2 - d, F_{i+1} = x F_i - (d - 1)
+F_{i-1}. A closed one has at least three steps, so that trace F_1(A) = trace F_2(A) = 0, and trace F_i(A) >= 0 beyond.
+Let f = sum_i f_i F_i with f_0 = 1, f_i >= 0 for i >= 3, and f <= 0 on an interval that has all eigenvalues of A but d.
+Then
 
     n <= trace f(A) = f(d) + sum of f over the other eigenvalues <= f(d),
 
-and where f(d) < n, no graph has its eigenvalues there. Whatever a solver says, f(d) is taken from the coefficients
-after they have been made to keep the signs, and raised by the maximum of f on the interval.
+and where f(d) < n, no graph has its eigenvalues there. The solver's result is not trusted: f(d) is recomputed from the
+coefficients after their signs are enforced, and is increased by the maximum of f on the interval.
 
 .. [1] H. Nozaki, "Linear programming bounds for regular graphs", Graphs and Combinatorics 31, 2015.
 .. [2] M. Fiedler, "Algebraic connectivity of graphs", Czechoslovak Mathematical Journal 23(98), 1973.
@@ -45,16 +46,16 @@ MARGIN = 1e-10  # part of the nodes that may be one of rounding
 
 
 class Bound(NamedTuple):
-    """No graph within the limits costs less, by the argument of this name."""
+    """A lower bound on the cost of all graphs within the limits, and the name of the argument that proves it."""
 
     cost: float
     name: str
 
 
 def lower_bound(objective: Objective, limits: Limits, time_limit: float = inf) -> Bound:
-    """Return the best bound that applies; where the limits name one degree for all, on graphs of that degree.
+    """Return the best applicable bound. If `limits.regular` is set, it covers only regular graphs of that degree.
 
-    In less time it is less tight. Up to a fifth of the time goes into it, on a usual machine.
+    A shorter time limit gives a looser bound. On a typical machine, this uses up to a fifth of the time limit.
     """
     n, edges, regular = limits.nodes, limits.most_edges, limits.regular
     degree = regular or int(min(limits.degrees.max(), n - 1))
@@ -84,7 +85,7 @@ def lower_bound(objective: Objective, limits: Limits, time_limit: float = inf) -
 
 
 def ball_slem(nodes: int, degree: int, edges: int) -> tuple[float, int]:
-    """Bound the SLEM of symmetric matrices with unit row sums by sizes of balls; also give the best of their radii."""
+    """Bound the SLEM of symmetric matrices with unit row sums by sizes of balls; also return the best radius."""
     ends = min(2 * edges, nodes * degree)
     each, more = divmod(ends, nodes)
     inverse = (nodes - more) / (each + 1) + more / (each + 2)  # sum of 1/(d_i + 1), least if degrees hardly differ

@@ -1,4 +1,4 @@
-"""From limits and an objective to a graph: graphs with symmetry, local searches from random ones, what bounds them."""
+"""Search for the best graph within limits, among graphs with symmetry and by local search from random graphs."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from topokit.learned.starts import random_start
 from topokit.matrix import IntArray
 from topokit.search import ENDINGS, News, Stopped, Tell, deadline_of
 
-# Searches that are made if no time limit says how many, up to so many nodes.
+# Pairs of (maximum number of nodes, number of restarts), used if there is no time limit.
 SEARCHES = ((5, 16), (12, 48), (32, 16), (64, 8), (256, 4), (sys.maxsize, 2))
 FEWER = ("laplacian", "metropolis-hastings", "eigenratio", "mixing-time")  # objectives that an edge more can spoil
 SMALL, MEDIUM = 32, 256  # nodes above which every other search, and every search, tries symmetry
@@ -43,21 +43,22 @@ class LearnedGraph:
     Attributes
     ----------
     edges : ndarray of int64, shape (m, 2)
-        The smaller node first, in ascending order.
+        The edges in ascending order, with the smaller node first.
     weights : str
         The weighting that suits the objective.
     value : float
-        Of the objective; larger Fiedler values are better, of all else smaller ones are.
+        Value of the objective. Larger is better for the Fiedler value, and smaller is better for all others.
     bound : float
-        No graph within the limits is better; where `limits.regular` names a degree, no graph of that degree.
+        Bound on the value of every graph within the limits. If `limits.regular` is set, it covers only regular graphs
+        of that degree.
     bound_name, method : str
         The argument that proves the bound, and how the graph was found.
     search : int
-        Number of the search that found it.
+        Index of the restart that found the graph.
     stopped : {"end", "bound", "time", "interrupt"}
         Why the search ended, after `elapsed` seconds.
     structure : dict or None
-        Of a graph with symmetry: its group as (m, k, r), its cycles and its arcs; see `topokit.learned.symmetry`.
+        For a graph with symmetry: its group as (m, k, r), its cycles and its arcs; see `topokit.learned.symmetry`.
     """
 
     limits: Limits = field(repr=False)
@@ -76,16 +77,16 @@ class LearnedGraph:
 
     @property
     def adjacency(self) -> sparse.csr_array:
-        """The adjacency matrix, shape (n, n), as `topokit.design_graph` takes it."""
+        """The adjacency matrix, shape (n, n), which can be passed to `topokit.design_graph`."""
         return adjacency_of_edges(self.limits.nodes, self.edges)
 
     @cached_property
     def degree(self) -> IntArray:
-        """Neighbours of each node, shape (n,)."""
+        """Number of neighbours of each node, shape (n,)."""
         return np.bincount(self.edges.ravel(), minlength=self.limits.nodes)
 
     def sentence(self) -> str:
-        """Say in a line what it is, and how near to the best that is possible."""
+        """Describe the graph and its distance from the bound in one line."""
         low, high = int(self.degree.min()), int(self.degree.max())
         degrees = f"{low}-regular" if low == high else f"degrees {low} to {high}"
         text = f"{self.objective} {self.value:.6g} by {self.method}; {count(len(self.edges), 'edge')}, {degrees}"
@@ -99,7 +100,7 @@ class LearnedGraph:
         return text + ENDINGS.get(self.stopped, "")
 
     def provenance(self) -> dict[str, Any]:
-        """Return what a schedule file says about the search."""
+        """Return the entry for the provenance of a schedule file."""
         said = {name: getattr(self, name) for name in ("objective", "value", "method", "search", "seed", "stopped")}
         said["summary"] = self.sentence()
         if self.bound_name != "trivial":
@@ -121,10 +122,10 @@ def learn(
     progress: Tell | None = None,
     on_better: Callable[[float, float], None] | None = None,
 ) -> LearnedGraph:
-    """Search for the graph within limits that serves an objective best.
+    """Search for the graph within the limits that optimises an objective.
 
-    Where a limit on degrees is all there is, graphs with symmetry (circulant graphs, Cayley graphs, lifts and others)
-    are searched first, and the best of them is refined. Other local searches start from random graphs.
+    If the only limit is a common maximum degree, graphs with symmetry (circulant graphs, Cayley graphs, lifts and
+    others) are searched first, and the best of them is refined. Other local searches start from random graphs.
 
     Parameters
     ----------
@@ -132,29 +133,29 @@ def learn(
         "laplacian" or "metropolis-hastings" (SLEM with these weights), "fmmc" or "fdla" (SLEM with optimal weights),
         "fiedler", "eigenratio" or "mixing-time".
     time_limit : float, optional
-        Seconds. Searches go on until then; without it, their number depends on the number of nodes, and the result on
-        nothing but the arguments.
+        Time limit in seconds; restarts continue until it is reached. Without a time limit, the number of restarts
+        depends on the number of nodes, and the result is deterministic.
     searches : int, optional
-        Number of restarts; by default as many as there is time for, or as the number of nodes suggests.
+        Number of restarts. Default: as many as fit in the time limit, or else a number based on the number of nodes.
     workers : int
-        Processes that share the searches. The result does not depend on it. With more than one, a script needs
-        ``if __name__ == "__main__":`` before it calls this.
+        Number of processes that share the restarts. The result does not depend on this number. With more than one, a
+        script must call this function under ``if __name__ == "__main__":``.
     structured : bool
         Whether to try graphs with symmetry.
     progress : callable, optional
-        Called for every better graph, with its value and the bound in words.
+        Called for every better graph, with its value and the bound as text.
     on_better : callable, optional
         Called with the seconds since the beginning and the value of every better graph.
 
     Returns
     -------
     LearnedGraph
-        After Ctrl-C and time limits, the best so far.
+        After Ctrl-C or at the time limit, the best graph so far.
 
     Raises
     ------
     InputError
-        If the objective is unknown or a number out of range, or time was up before there was any graph.
+        If the objective is unknown or a number out of range, or no graph was found within the time limit.
     GraphError
         If no connected graph meets the limits, or none is found; the message names the limit.
 

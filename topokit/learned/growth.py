@@ -1,4 +1,4 @@
-"""Edges added to a graph such that its Fiedler value mu_2 grows most, and a bound on how much any could raise it.
+"""Add edges to a graph to maximise its Fiedler value mu_2, and bound the best achievable value.
 
 Adding k of the candidates, with room for r_i more at node i, is choosing x_e in {0, 1}. With 0 <= x_e <= 1 instead, it
 is a semidefinite program [1]_. Each point of its dual is a bound: a positive semidefinite Z with Z 1 = 0 and trace 1,
@@ -45,13 +45,20 @@ UNUSED = 1e-3  # of the largest weight, below which a candidate is left out agai
 
 @dataclass(frozen=True)
 class GreedyGraph:
-    """A graph with edges added one by one.
+    """A graph to which edges were added greedily.
 
-    edges: all of them, shape (m, 2), sorted
-    added: those that were added, shape (k, 2), in the order in which they were
-    fiedler: mu_2 of the graph
-    trace: mu_2 before the first and after each of them, shape (k + 1,)
-    stopped: whether all edges were added, no more were allowed, time was up, or Ctrl-C was pressed
+    Attributes
+    ----------
+    edges : ndarray, shape (m, 2)
+        All edges, sorted.
+    added : ndarray, shape (k, 2)
+        The added edges, in the order in which they were added.
+    fiedler
+        mu_2 of the final graph.
+    trace : ndarray, shape (k + 1,)
+        mu_2 before the first addition, and after each addition.
+    stopped : {"end", "full", "time", "interrupt"}
+        Why the search ended: all edges were added, no more were allowed, the deadline passed, or Ctrl-C was pressed.
     """
 
     edges: IntArray
@@ -63,13 +70,20 @@ class GreedyGraph:
 
 @dataclass(frozen=True)
 class FiedlerBound:
-    """A proof that no k candidates give the graph a larger mu_2 than `value`.
+    """A proof that adding any k candidate edges cannot raise mu_2 above `value`.
 
-    mu2: what the relaxed weights reach: no relaxation of the same kind gives a bound below this
-    pairs: candidates, shape (p, 2), without those that have no weight in a large problem
-    weights: x_e, the relaxed choice, shape (p,)
-    factor: F, shape (n, r), whose Z = P F F^T P / trace(P F F^T P), P = I - J, is the certificate
-    prices: p_i, shape (n,)
+    Attributes
+    ----------
+    mu2
+        The mu_2 that the relaxed weights achieve. No relaxation of the same kind can give a smaller bound.
+    pairs : ndarray, shape (p, 2)
+        The candidate edges. In a large problem, candidates without weight are omitted.
+    weights : ndarray, shape (p,)
+        The relaxed solution x_e.
+    factor : ndarray, shape (n, r)
+        The factor F of the certificate Z = P F F^T P / trace(P F F^T P), with P = I - J.
+    prices : ndarray, shape (n,)
+        The multipliers p_i.
     """
 
     value: float
@@ -94,16 +108,16 @@ def greedy_edges(
     deadline: float = math.inf,
     tell: Tell | None = None,
 ) -> GreedyGraph:
-    """Add k edges to a graph, each time the one that promises to raise mu_2 most.
+    """Add k edges to a graph greedily, each time choosing the edge with the largest estimated gain in mu_2.
 
     Parameters
     ----------
     edges, nodes
-        The graph: its edges, shape (m, 2), of which there may be none, and at most 6,000 nodes.
+        The edges of the graph, shape (m, 2), which may be empty, and its number of nodes, at most 6,000.
     allowed : ndarray of bool, shape (n, n), or of int, shape (p, 2), optional
-        Pairs that may be added, as a mask or one by one; all by default.
+        Pairs that may be added, as a mask or as a list of pairs. Default: all pairs.
     max_degree : int or ndarray of int, shape (n,), optional
-        Largest degree, of all nodes or of each.
+        Maximum degree, as one number or one per node.
     deadline : float, optional
         Value of time.monotonic() at which to stop.
     tell : callable, optional
@@ -112,12 +126,12 @@ def greedy_edges(
     Raises
     ------
     InputError
-        If an edge is invalid or given twice, a node has more edges than it may have, or there are too many nodes.
+        If an edge is invalid or given twice, a node already exceeds `max_degree`, or there are too many nodes.
 
     Notes
     -----
-    To first order an edge u-v adds (x_u - x_v)^2 to mu_2, x its unit eigenvector. This says little where other
-    eigenvalues are nearly as small. So the edge is chosen that lowers trace (L - s)^-1 most, restricted to the
+    To first order an edge u-v adds (x_u - x_v)^2 to mu_2, where x is the unit eigenvector. This estimate is poor if
+    other eigenvalues are nearly as small. So the edge is chosen that lowers trace (L - s)^-1 most, restricted to the
     eigenvectors of the smallest eigenvalues, with a barrier s somewhat below mu_2.
 
     Examples
@@ -184,21 +198,22 @@ def fiedler_upper_bound(
     deadline: float = math.inf,
     tell: Tell | None = None,
 ) -> FiedlerBound:
-    """Bound mu_2 of a graph with k edges added.
+    """Compute an upper bound on mu_2 of a graph after adding any k edges.
 
-    An interior-point method solves the relaxation by column generation: candidates with a positive reduced gain join.
+    An interior-point method solves the relaxation by column generation: candidates with a positive reduced gain are
+    added.
 
     Parameters
     ----------
     edges, nodes, k, allowed, max_degree, deadline, tell
-        As in `greedy_edges`, but at most 2,000 nodes: 50 take seconds, 100 a minute or more. A bound that the deadline
-        cuts short still holds, but is larger.
+        As in `greedy_edges`, but at most 2,000 nodes: 50 take seconds, 100 a minute or more. If the deadline is
+        reached, the bound is still valid, but looser.
     tolerance : float
         Relative duality gap at which to stop.
 
     Examples
     --------
-    A path of four nodes becomes a ring by one more edge, and none is better:
+    One more edge turns a path of four nodes into a ring, and no other edge is better:
 
     >>> round(fiedler_upper_bound(np.array([[0, 1], [1, 2], [2, 3]]), 4, 1).value, 6)
     2.0

@@ -1,8 +1,8 @@
 """The search for regular graphs with symmetry: circulant graphs, Cayley graphs, lifts and others; see `symmetry`.
 
-A climb exchanges orbits of edges under one group. Many groups are tried briefly, the best third of the climbs continues
-for three times as long, and so on (successive halving [1]_). Work is counted and not timed, so that the result depends
-on the seed alone.
+A climb is a hill-climbing run that exchanges orbits of edges under one group. Many groups are tried briefly, the best
+third of the climbs continues for three times as long, and so on (successive halving [1]_). Work is measured in
+operation counts instead of time, so the result depends only on the seed.
 
 .. [1] K. Jamieson, A. Talwalkar, "Non-stochastic Best Arm Identification and Hyperparameter Optimization", AISTATS
    2016.
@@ -22,7 +22,7 @@ from topokit.learned.symmetry import Group, Orbit, Symmetry, groups_of
 from topokit.matrix import FloatArray, IntArray
 
 STAGES = 4  # of the halving
-KEPT = 3  # one of so many climbs continues
+KEPT = 3  # one climb in three continues to the next stage
 FIRST = 60  # steps of a climb before it is first compared
 REPEATS = 4  # climbs that are begun for one group, at most
 PATIENCE = 0.05  # steps without progress before a climb starts again, relative to the number of possible moves
@@ -53,17 +53,17 @@ class Lift(NamedTuple):
 
 
 class Climb:
-    """Hill climbing over the regular graphs with one symmetry, which starts again when it is stuck.
+    """Hill climbing over the regular graphs with one symmetry, which restarts when it is stuck.
 
-    It follows the cost of soft ends of the spectrum, in which all eigenvalues near an end count. The true ends hide
-    progress until the last eigenvalue has moved.
+    The cost is evaluated on soft extremes of the spectrum, to which all eigenvalues near an end contribute. The true
+    extremes would hide any progress until the outermost eigenvalue moves.
 
     Attributes
     ----------
     best : Lift
-        By the true cost, which is infinite until there is a connected graph.
+        The best graph by the true cost, which is infinite until a connected graph is found.
     work : float
-        Nominal microseconds so far.
+        Work done so far, in nominal microseconds.
     has_begun : bool
         Whether any graph of the degree has been found, connected or not.
     """
@@ -189,7 +189,7 @@ def search_lifts(
     at_most: float = -math.inf,
     deadline: float = math.inf,
 ) -> Iterator[Lift]:
-    """Search for a connected regular graph, and yield every one that is better than all before."""
+    """Search for a connected regular graph, and yield every improvement."""
     least = math.inf
     for climb in _turns(nodes, degree, cost, random.Random(int(rng.integers(2**62)))):
         climb.step()

@@ -27,17 +27,19 @@ class Limits:
     nodes : int
         Number of nodes n, at least 2.
     max_degree : int or array_like of int, shape (n,), optional
-        Most neighbours of every node, or of each.
+        Maximum degree, as one number or one per node.
     edges : int, optional
-        Most edges.
+        Maximum number of edges.
     min_edges : int, optional
-        Fewest edges; more edges can mix slower with constant weights.
+        Minimum number of edges. With constant weights, additional edges can slow mixing down, so a search may otherwise
+        use fewer edges than allowed.
     allowed : array_like of bool, shape (n, n), or sequence of pairs, optional
         Which pairs of nodes may be joined.
     hosts : array_like of int, shape (n,), optional
-        Number of each node's host.
+        Host index of each node.
     host_edges : int or array_like of int, shape (hosts,), optional
-        Most edges that leave a host: the messages that its network card sends, and receives, in a round.
+        Maximum number of edges that leave a host, which is the number of messages that its network card sends, and
+        receives, per round.
 
     Raises
     ------
@@ -125,12 +127,12 @@ class Limits:
 
     @cached_property
     def degrees(self) -> IntArray:
-        """Most neighbours of each node, shape (n,)."""
+        """Maximum degree of each node, shape (n,)."""
         return np.minimum(self.nodes - 1, _each(self.max_degree, "max_degree", self.nodes, "nodes", self.nodes))
 
     @cached_property
     def host_of(self) -> IntArray | None:
-        """Number of each node's host, or None."""
+        """Host index of each node, or None."""
         if self.hosts is None:
             return None
         given = _whole(self.hosts, "hosts")
@@ -140,31 +142,31 @@ class Limits:
 
     @cached_property
     def leaving(self) -> IntArray:
-        """Most edges that leave each host, shape (hosts,)."""
+        """Maximum number of edges that leave each host, shape (hosts,)."""
         count = 1 if self.host_of is None else int(self.host_of.max()) + 1
         return _each(self.host_edges, "host_edges", count, "hosts", self.nodes**2)
 
     @cached_property
     def most_edges(self) -> int:
-        """Most edges of any graph within the limits on edges and degrees."""
+        """Maximum number of edges of any graph within the limits on edges and degrees."""
         reach = int(np.minimum(self.degrees, self.partners).sum() // 2)
         return reach if self.edges is None else min(reach, self.edges)
 
     @cached_property
     def fewest_edges(self) -> int:
-        """Fewest edges: those of a tree, unless more are asked for."""
+        """Minimum number of edges: n - 1, or `min_edges` if that is larger."""
         return max(self.nodes - 1, self.min_edges or 0)
 
     @cached_property
     def regular(self) -> int | None:
-        """The degree, if nothing but one limit on all degrees is given, and graphs of that degree exist."""
+        """The degree d, if a common maximum degree is the only limit and d-regular graphs exist; otherwise None."""
         n, d = self.nodes, int(self.degrees[0])
         free = self.host_edges is None and bool((self.partners == n - 1).all())
         alike = bool((self.degrees == d).all()) and n * d % 2 == 0
         return d if free and alike and self.most_edges == n * d // 2 and (d > 1 or n == 2) else None
 
     def require(self) -> None:
-        """Refuse limits that no connected graph can meet, naming the one that cannot be met.
+        """Raise `GraphError` if no connected graph can meet the limits. The message names the limit at fault.
 
         Only necessary conditions are checked; a search may still find no graph.
 
@@ -202,7 +204,7 @@ class Limits:
             )
 
     def relaxed(self) -> list[tuple[str, Limits]]:
-        """Return the limits with one of them lifted, and what it is called.
+        """Return one (name, limits) pair for each limit that is set, with that limit removed.
 
         Examples
         --------
@@ -214,7 +216,7 @@ class Limits:
         return [(next(iter(none)), replace(self, **none)) for none in lifted]
 
     def broken(self, edges: IntArray) -> str | None:
-        """Say which limit the edges, shape (m, 2), break; None if they keep all and are connected and simple."""
+        """Describe the first limit that the edges violate, or return None for a valid, connected, simple graph."""
         n, (u, v) = self.nodes, edges.T
         if (u == v).any() or len(np.unique(np.sort(edges, axis=1), axis=0)) < len(edges):
             return "the graph has a self-loop or a duplicate edge"
@@ -255,7 +257,7 @@ def _array(given: Any, what: str) -> NDArray[Any]:
 
 
 def _whole(given: Any, what: str, shape: tuple[int, ...] | None = None) -> IntArray:
-    """Return whole numbers, and refuse all else: 2.5 neighbours are not 2."""
+    """Validate and return integers. Floats such as 2.5 are rejected instead of truncated."""
     array = _array(given, what)
     if array.dtype.kind not in "iu" or shape not in (None, array.shape):
         raise InputError(f"{what} must be {'an integer' if shape == () else 'integers'}, got {given!r}")
@@ -263,7 +265,7 @@ def _whole(given: Any, what: str, shape: tuple[int, ...] | None = None) -> IntAr
 
 
 def _each(given: Any, what: str, count: int, things: str, default: int) -> IntArray:
-    """Return a whole number for each of some things, given these or one for all."""
+    """Return `count` integers, given one integer for all or one per item."""
     array = _whole(default if given is None else given, what)
     if array.shape not in ((), (count,)):
         raise InputError(f"{what} has shape {array.shape}; expected a number, or one for each of {count} {things}")

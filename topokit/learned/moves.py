@@ -1,4 +1,4 @@
-"""Graphs that are being searched, and the moves from one to the next: swaps, exchanges, additions and deletions."""
+"""The state of a graph search, and its moves: swaps, exchanges, additions and deletions of edges."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class State:
 
     @cached_property
     def adjacency(self) -> BoolArray:
-        """Shape (n, n)."""
+        """The boolean adjacency matrix, shape (n, n)."""
         matrix = np.zeros((self.nodes, self.nodes), dtype=np.bool_)
         u, v = self.edges.T
         matrix[u, v] = matrix[v, u] = True
@@ -33,7 +33,7 @@ class State:
 
     @cached_property
     def degree(self) -> IntArray:
-        """Neighbours of each node, shape (n,)."""
+        """Number of neighbours of each node, shape (n,)."""
         return np.bincount(self.edges.ravel(), minlength=self.nodes)
 
     def laplacian(self, weights: FloatArray | float = 1.0) -> FloatArray:
@@ -57,7 +57,7 @@ class State:
 
 
 def candidate_moves(state: State, limits: Limits, rng: np.random.Generator, most: int) -> Moves:
-    """Return moves that keep the limits (they may disconnect the graph): all of a kind, or a random part of many."""
+    """Return moves within the limits, which may disconnect the graph. Large sets of moves are sampled at random."""
     parts = [_swaps(state, limits, rng, most)]
     if len(state.edges) > limits.fewest_edges:
         parts.append(_single(state.edges, -1))
@@ -102,7 +102,7 @@ def _exchanges(
 
 
 def _some(rng: np.random.Generator, first: int, second: int, most: int) -> tuple[IntArray, IntArray]:
-    """Return all pairs of two numbers below limits, or so many at random."""
+    """Return all index pairs (i < first, j < second), or a random sample of `most` pairs if there are more."""
     if first * second <= most:
         one, other = np.divmod(np.arange(first * second), second)
         return one, other

@@ -21,7 +21,8 @@ WIDTH = 1e-5  # of the certificates: how near to optimal weights are in the sear
 class Objective:
     """A cost of graphs that falls when mu_2 of their weighted Laplacian grows, and when mu_n falls.
 
-    `of_ends` tells it of both; `weights` is the weighting of schedules on graphs that were learned by it.
+    `of_ends` computes the cost from mu_2 and mu_n. `weights` is the weighting for schedules on graphs that were learned
+    with this objective.
     """
 
     name: str
@@ -35,7 +36,7 @@ class Objective:
         return self.weights not in ("fmmc", "fdla")
 
     def cost(self, state: State, low: float, high: float) -> float:
-        """Return the cost of a graph with these mu_2 and mu_n without weights, infinite where it is disconnected."""
+        """Return the cost of a graph, given its unweighted mu_2 and mu_n; infinite if it is disconnected."""
         if low <= 1e-9 * high:
             return math.inf
         if not self.fixed:
@@ -45,7 +46,7 @@ class Objective:
         return self.of_ends(low, high)
 
     def levels(self, low: float, high: float, slack: float) -> tuple[float | None, float | None]:
-        """Return levels of a barrier at graphs a little worse: either alone leaves so much less of the gap."""
+        """Return barrier levels just outside the spectrum. Reaching either reduces the gap by the fraction `slack`."""
         if self.name == "fiedler":
             return low * (1 - slack), None
         slem = (high - low) / (high + low)
@@ -54,7 +55,7 @@ class Objective:
         return high * ratio, low / ratio
 
     def value(self, cost: float) -> float:
-        """Return the figure that users know, of a cost."""
+        """Convert a cost to the value of the objective that users see."""
         return -cost if self.name == "fiedler" else cost
 
 

@@ -1,8 +1,9 @@
-"""The graph on which nodes agree soonest on a network: few edges where messages are slow, as many as help elsewhere.
+"""Search for the graph that reaches consensus fastest on a network, with few edges where messages are slow.
 
-Errors shrink by a factor F in ln F / -ln(SLEM) rounds, and a round takes as long as what is busy longest. For a limit
-on the seconds of a round, network cards carry so many messages, and some links are too slow: what remains is to find
-the graph of the smallest SLEM within limits. That is done for several limits, and the product decides.
+Reducing the error by a factor F takes ln F / -ln(SLEM) rounds, and a round takes as long as the busiest resource. A
+limit on the time per round bounds the number of messages per network card, and excludes links that are too slow. It
+remains to find the graph with the smallest SLEM within those limits. This is done for several time limits, and the
+graph with the smallest total time wins.
 """
 
 from __future__ import annotations
@@ -39,9 +40,9 @@ class NetworkGraph:
     Attributes
     ----------
     weights : {"fmmc", "laplacian"}
-        The weighting that goes with the `graph`, and reaches the `slem` in rounds of `round_seconds`.
+        The weighting for `graph`. It achieves `slem`, and each round takes `round_seconds`.
     seconds : float
-        To shrink every error 1000 times; rounds not rounded up.
+        Time to reduce the consensus error 1000-fold. The number of rounds is not rounded up.
     """
 
     graph: LearnedGraph = field(repr=False)
@@ -51,7 +52,7 @@ class NetworkGraph:
     seconds: float
 
     def sentence(self) -> str:
-        """Say it in a line."""
+        """Summarise the result in one sentence."""
         return (
             f"{self.seconds:.4g} s to reduce the error {FACTOR}-fold: {self.seconds / self.round_seconds:.4g} "
             f"rounds of {self.round_seconds:.4g} s on {len(self.graph.edges)} edges, SLEM {self.slem:.6g} "
@@ -70,14 +71,14 @@ def learn_on_network(
     progress: Tell | None = None,
     on_better: Callable[[NetworkGraph], None] | None = None,
 ) -> NetworkGraph:
-    """Search for the graph on which errors shrink 1000 times in the fewest seconds.
+    """Search for the graph that reduces the consensus error 1000-fold in the least time.
 
     Sequences of rounds take less time on most networks: see `learn_sequence`.
 
     Parameters
     ----------
     network : Network
-        Node i of the graph runs as node i of it.
+        Node i of the graph runs on node i of the network.
     message_bytes : str or float
         Size of one vector: "100MB", or bytes.
     limits : Limits, optional
@@ -90,18 +91,18 @@ def learn_on_network(
     Returns
     -------
     NetworkGraph
-        After Ctrl-C and time limits, the best so far.
+        After Ctrl-C or at the time limit, the best graph so far.
 
     Raises
     ------
     InputError
-        If the network has another number of nodes than the limits, or the size is invalid.
+        If the network has a different number of nodes than the limits, or the size is invalid.
     GraphError
         If no connected graph meets the limits.
 
     Examples
     --------
-    Of three nodes, the last one has a slow card; still, one round of a complete graph is fastest:
+    The last of three nodes has a slow network card, but one round on the complete graph is still fastest:
 
     >>> from topokit.network.model import Host, Link
     >>> hosts = tuple(Host(f"h{i}", (i,), rate, rate) for i, rate in enumerate([1e9, 1e9, 1e7]))

@@ -1,7 +1,8 @@
 """Independent restarts of a search, in one process or in several, with the same result.
 
-Searches are numbered. The best is the one of least cost, and of equal ones the first; where one meets the bound, those
-after it do not count. So it does not matter how many processes share the work, unless time or Ctrl-C cuts it short.
+Restarts are numbered. The lowest cost wins, and ties go to the earliest restart. If a restart meets the bound, later
+restarts are ignored. The result therefore does not depend on the number of processes, unless the time limit or Ctrl-C
+ends the search.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ DIGITS = 10  # of costs that are compared: the same graph, numbered otherwise, h
 
 
 class Found(NamedTuple):
-    """A solution that the search of this number found."""
+    """A solution, its cost, and the number of the restart that found it."""
 
     number: int
     cost: float
@@ -34,14 +35,14 @@ Restart: TypeAlias = Callable[[int, float, Report], None]  # with its number and
 
 
 class Restarts(Search[Found]):
-    """Searches 0 ... count - 1, or as many as there is time for. A cost of `at_most` ends them."""
+    """Restarts 0 ... count - 1, or as many as fit before the deadline. A cost of `at_most` ends the search."""
 
     def __init__(self, count: int, at_most: float, deadline: float, on_better: Report) -> None:
         super().__init__(deadline, on_better=on_better)
         self.count, self.at_most = count, at_most
 
     def run(self, restart: Restart, workers: int = 1, order: int = 0) -> None:
-        """Run them on matrices of this order. With several workers, `restart` is pickled."""
+        """Run the restarts on matrices of size `order`. With several workers, `restart` must be picklable."""
         with self.running(order):
             if workers > 1:
                 _in_processes(restart, self, min(workers, self.count), order)

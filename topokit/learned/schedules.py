@@ -1,4 +1,4 @@
-"""Schedules of what was learned, which say how it was found."""
+"""Create schedules from learned graphs and sequences, with the search recorded in the provenance."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ def graph_schedule(
     weight_options: Mapping[str, Any] | None = None,
     name: str = "learned",
 ) -> Schedule:
-    """Make the schedule that repeats one round on a learned graph.
+    """Create a schedule that repeats one round on a learned graph.
 
     Parameters
     ----------
     weights : str, optional
-        A name from `topokit.registry.WEIGHTS`; by default what suits the objective.
+        A name from `topokit.registry.WEIGHTS`; by default the weighting that matches the objective.
     weight_options : mapping, optional
-        Of optimal weights; see `topokit.design`.
+        Options for optimal weights; see `topokit.design`.
     name : str
-        What to call the topology.
+        Name of the topology.
 
     Examples
     --------
@@ -47,7 +47,7 @@ def graph_schedule(
 
 
 def sequence_schedule(found: LearnedSequence, *, name: str = "learned-sequence") -> Schedule:
-    """Make the schedule that repeats a learned sequence of rounds.
+    """Create a schedule that repeats a learned sequence of rounds.
 
     Examples
     --------

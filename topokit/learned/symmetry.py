@@ -61,7 +61,7 @@ class Group(NamedTuple):
 
     @property
     def name(self) -> str:
-        """What a graph with this symmetry is called."""
+        """The name of graphs with this symmetry."""
         m, k, r, cycles = self
         group = f"Z_{m} × Z_{k}" if r == 1 else f"Z_{m} ⋊ Z_{k} (by {r})"
         if set(cycles) != {k}:
@@ -116,7 +116,7 @@ def _cycles(rows: int, k: int, *, short: bool) -> Iterator[tuple[int, ...]]:
 
 @dataclass(frozen=True, eq=False)
 class Orbit:
-    """The arcs that the symmetries make of one arc, in both directions."""
+    """The orbit of one arc under the symmetries, in both directions."""
 
     arcs: IntArray  # shape (arcs, 3)
     ends: tuple[int, ...]  # each cycle, once for every neighbour that its nodes gain
@@ -130,7 +130,7 @@ class Symmetry:
     starts : list of int
         The first row of each cycle.
     blocks, copies : ndarray of int64
-        One j of each set of blocks with the same eigenvalues, and the size of that set.
+        One index j from each set of blocks with the same eigenvalues, and the size of that set.
     """
 
     def __init__(self, group: Group) -> None:
@@ -182,7 +182,7 @@ class Symmetry:
         return np.concatenate([np.linalg.eigvalsh(self._matrices(arcs, part)) for part in parts])
 
     def is_between(self, arcs: IntArray, block: int, least: float, most: float) -> bool:
-        """Tell by Cholesky factorisations whether all eigenvalues of a block lie between two levels."""
+        """Check by Cholesky factorisation whether all eigenvalues of a block lie between two levels."""
         (matrix,) = self._matrices(arcs, np.array([block]))
         if most < math.inf and lapack.zpotrf(most * self._identity - matrix, clean=False)[1]:
             return False

@@ -1,4 +1,4 @@
-"""Mixing matrices: who listens to whom in a round and with which weight, and what can be read off one matrix."""
+"""Mixing matrices, which hold the weights of one round, and their basic properties."""
 
 from topokit.matrix.mixing_matrix import (
     EPS,

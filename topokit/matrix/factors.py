@@ -1,4 +1,4 @@
-"""Factors of whole numbers, of which families of topologies and proofs are made."""
+"""Integer factorisation, used by topologies and proofs."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from topokit.errors import InputError
 
 
 def prime_factors(number: int) -> tuple[int, ...]:
-    """Return the prime factors of a positive integer in ascending order, repeated ones as often as they divide it."""
+    """Return the prime factors of a positive integer in ascending order, with multiplicity."""
     factors = []
     candidate = 2
     while candidate * candidate <= number:
@@ -28,7 +28,7 @@ def divisors(number: int) -> list[int]:
 
 
 def floor_log(number: int, base: int) -> int:
-    """Return floor(log_base number), by integers: floating-point logarithms of exact powers can fall short."""
+    """Return floor(log_base number) in integer arithmetic, as floating-point logarithms can round down wrongly."""
     return 0 if number < base else 1 + floor_log(number // base, base)
 
 
@@ -40,8 +40,8 @@ def smooth_part(number: int, largest: int) -> int:
 def fewest_factors(number: int, largest: int) -> tuple[int, ...]:
     """Write a number as the product of as few factors from 2 to `largest` as possible, in ascending order.
 
-    Among the shortest products it takes the one with the smallest sum, which in a hyper-hypercube means the fewest
-    messages. Dividing by the largest possible factor first would not do: 216 = 8 * 3 * 3 * 3 = 6 * 6 * 6.
+    Among the shortest products it returns the one with the smallest sum, which in a hyper-hypercube means the fewest
+    messages. Dividing by the largest possible factor first would not work: 216 = 8 * 3 * 3 * 3 = 6 * 6 * 6.
     """
     candidates = divisors(number)
     best: dict[int, tuple[int, ...]] = {1: ()}

@@ -1,7 +1,7 @@
-"""A mixing matrix: who listens to whom in one round, and with which weight.
+"""A mixing matrix: which nodes receive from which in one round, and with which weights.
 
-Kept as sorted coordinates rather than as a SciPy matrix because a weight may be an exact fraction: 1/3 has to survive
-a trip through a file for exact averaging to be provable on the other side.
+The matrix is stored as sorted coordinates, not as a SciPy matrix, because weights may be exact fractions. A weight such
+as 1/3 must survive saving and loading, so that exact averaging can be proved from the file.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ MAX_PACKED = 2**31  # rows up to which (row, column) fits into one 64-bit key
 
 
 def quotients(numerator: IntArray, denominator: IntArray) -> FloatArray:
-    """Divide whole numbers, every quotient rounded once: to the nearest double, as Python does.
+    """Divide integer arrays, rounding each quotient only once to the nearest double, as Python does.
 
     Examples
     --------
@@ -51,8 +51,8 @@ class MixingMatrix:
     """The n x n mixing matrix W of one gossip round, as coordinates sorted by (target, source).
 
     ``weight[k]`` is the weight of the value of node ``source[k]`` in the next value of node ``target[k]``, that is
-    ``W[target[k], source[k]]``; self weights are included. Build one with `from_entries`, `from_fractions` or
-    `from_matrix`: they sort and check, the constructor does not.
+    ``W[target[k], source[k]]``; self weights are included. Create a matrix with `from_entries`, `from_fractions` or
+    `from_matrix`. These sort and validate their input; the constructor does not.
 
     Parameters
     ----------
@@ -63,11 +63,11 @@ class MixingMatrix:
     weight : ndarray of float64, shape (nnz,)
         Value of each entry.
     numerator, denominator : ndarray of int64, shape (nnz,), or None
-        The same values as exact fractions in lowest terms, where they are known.
+        The same values as exact fractions in lowest terms, if they are known.
     filter : NullFilter or None
-        What defines the weights where they are irrational; they are then known exactly too, and `weight` is rounded.
+        The exact definition of the weights, if they are irrational. `weight` then holds their rounded values.
     labels : tuple of int and str, or None
-        Names of the nodes, where a schedule has them.
+        Names of the nodes, if the schedule has them.
 
     Examples
     --------
@@ -99,7 +99,7 @@ class MixingMatrix:
         numerator: ArrayLike | None = None,
         denominator: ArrayLike | None = None,
     ) -> MixingMatrix:
-        """Sort and check entries given in any order.
+        """Build a matrix from entries in any order, which are sorted and validated.
 
         Examples
         --------
@@ -141,7 +141,7 @@ class MixingMatrix:
     def from_fractions(
         cls, nodes: int, target: ArrayLike, source: ArrayLike, weights: Sequence[Fraction]
     ) -> MixingMatrix:
-        """Build from exact weights; `from_entries` tells what is checked.
+        """Build a matrix from exact weights. The entries are validated as in `from_entries`.
 
         Examples
         --------
@@ -159,7 +159,7 @@ class MixingMatrix:
     def from_quotients(
         cls, nodes: int, target: ArrayLike, source: ArrayLike, numerator: ArrayLike, denominator: ArrayLike
     ) -> MixingMatrix:
-        """Build from exact weights as quotients of whole numbers, one for each entry or one for all.
+        """Build a matrix from integer numerators and denominators, given per entry or once for all entries.
 
         Examples
         --------
@@ -197,7 +197,7 @@ class MixingMatrix:
 
     @classmethod
     def from_matrix(cls, matrix: MatrixLike) -> MixingMatrix:
-        """Take over a dense or SciPy sparse matrix; zeros are dropped.
+        """Convert a dense or SciPy sparse matrix; zeros are dropped.
 
         Examples
         --------
@@ -227,7 +227,7 @@ class MixingMatrix:
         return self.numerator is not None
 
     def between(self, nodes: int, target: IntArray, source: IntArray, entries: Any = slice(None)) -> MixingMatrix:
-        """Return the weights, or those of some entries, between other nodes, as exactly as they are known.
+        """Return a matrix with the same weights (or only `entries`) at new positions. Exact weights stay exact.
 
         Examples
         --------
@@ -240,13 +240,13 @@ class MixingMatrix:
         return MixingMatrix.from_entries(nodes, target, source, self.weight[entries], **exact)
 
     def fractions(self) -> list[Fraction] | None:
-        """Return the exact weights in entry order, or None where only floating-point values are known."""
+        """Return the exact weights in entry order, or None if only floating-point values are known."""
         if self.numerator is None or self.denominator is None:
             return None
         return [Fraction(int(p), int(q)) for p, q in zip(self.numerator, self.denominator, strict=True)]
 
     def value(self, k: int) -> Fraction | float:
-        """Return the weight of entry k, exactly where it is known."""
+        """Return the weight of entry k, as a Fraction if it is exact."""
         if self.numerator is None or self.denominator is None:
             return float(self.weight[k])
         return Fraction(int(self.numerator[k]), int(self.denominator[k]))
@@ -257,7 +257,7 @@ class MixingMatrix:
         return sparse.csr_array((self.weight, self.source, indptr), shape=(self.nodes, self.nodes))
 
     def to_csr(self) -> sparse.csr_array:
-        """Return W as a SciPy CSR array of float64; the caller owns it.
+        """Return a copy of W as a SciPy CSR array of float64.
 
         Examples
         --------
@@ -277,7 +277,7 @@ class MixingMatrix:
     def __matmul__(self, other: ArrayLike) -> FloatArray: ...
 
     def __matmul__(self, other: Any) -> Any:
-        """Mix values, one row a node: ``W @ x``. The product of two rounds, ``later @ earlier``, is a matrix again."""
+        """Mix values with one row per node: ``W @ x``. The product ``later @ earlier`` of two rounds is a matrix."""
         if isinstance(other, MixingMatrix):
             return MixingMatrix.from_matrix(self._csr @ other._csr)
         return self._csr @ other
@@ -298,12 +298,12 @@ class MixingMatrix:
         Parameters
         ----------
         directed : True or None
-            With None, a matrix that equals its transpose gives an undirected graph: one edge for each exchange.
+            If None, a symmetric matrix yields an undirected graph, with one edge per exchange.
 
         Returns
         -------
         networkx.DiGraph or networkx.Graph
-            Nodes 0 to n - 1; those that have a name carry it as ``label``.
+            Nodes 0 to n - 1. Named nodes have their name in the attribute ``label``.
 
         Examples
         --------

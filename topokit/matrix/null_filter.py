@@ -1,4 +1,4 @@
-"""Circulant averaging with irrational weights that removes chosen Fourier modes exactly, known by what defines it."""
+"""Circulant rounds with irrational weights that remove chosen Fourier modes exactly, stored symbolically."""
 
 from __future__ import annotations
 
@@ -19,11 +19,15 @@ PI = Decimal("3.1415926535897932384626433832795028841971693993751058209749445923
 class NullFilter:
     """The circulant matrix (1 - 2w) I + w (P^s + P^-s) with w = 1/(2 - 2 cos(2 pi turn)).
 
-    Its symbol at Fourier mode i of n nodes is 1 - 2w + 2w cos(2 pi s i / n), which is 0 if and only if s i / n is
-    turn or -turn, up to whole numbers: a statement about integers, though w is irrational.
+    Its symbol at Fourier mode i of n nodes is 1 - 2w + 2w cos(2 pi s i / n), which is 0 if and only if s i / n is turn
+    or -turn, modulo 1. This can be checked in integers, although w is irrational.
 
-    shift: distance s of the two peers of a node
-    turn: angle of the mode that is removed, as a part of a full turn: more than 0, at most 1/2
+    Attributes
+    ----------
+    shift
+        Distance s between a node and each of its two peers.
+    turn
+        Angle of the removed mode as a fraction of a full turn, above 0 and at most 1/2.
     """
 
     shift: int
@@ -34,7 +38,7 @@ class NullFilter:
             raise InputError(f"the turn of a null filter must be more than 0 and at most 1/2, got {self.turn}")
 
     def removes(self, mode: Any, nodes: int) -> Any:
-        """Say whether the symbol is exactly 0 at a Fourier mode, or at each of an array of them."""
+        """Return whether the symbol is exactly 0 at a Fourier mode, or at each of an array of them."""
         wanted = self.turn * nodes
         zeros = [int(wanted), nodes - int(wanted)] if wanted.denominator == 1 else []
         return np.isin(self.shift % nodes * mode % nodes, zeros)

@@ -1,4 +1,4 @@
-"""Who sends how much to whom in a round, node by node, whatever the number of states that a node keeps."""
+"""Count the messages of each node in a round, for any number of states per node."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from topokit.matrix import FloatArray, IntArray, MixingMatrix
 
 
 class MessageList(NamedTuple):
-    """Messages that start together: their nodes, and how many vectors of the model's length each holds."""
+    """Messages that start simultaneously: their senders, receivers, and sizes in model-sized vectors."""
 
     source: IntArray
     target: IntArray
@@ -18,7 +18,7 @@ class MessageList(NamedTuple):
 
 
 def messages_of_matrix(W: MixingMatrix, copies: int = 1) -> MessageList:
-    """Return who sends to whom in a round: a node sends each of its states that another makes use of, once."""
+    """Return who sends to whom in a round. A node sends each state once to every node that uses it."""
     n = W.nodes // copies
     apart = (W.target % n != W.source % n) & (W.weight != 0)
     source, target = W.source[apart], W.target[apart]
@@ -32,8 +32,12 @@ def messages_of_matrix(W: MixingMatrix, copies: int = 1) -> MessageList:
 class Traffic(NamedTuple):
     """Peers and messages of one round.
 
-    in_degree, out_degree: shape (n,); number of other nodes that each node receives from, and sends to
-    sent: shape (n,); number of vectors that each node sends: one for each of its states that another node makes use of
+    Attributes
+    ----------
+    in_degree, out_degree : ndarray, shape (n,)
+        Number of other nodes that each node receives from, and sends to.
+    sent : ndarray, shape (n,)
+        Number of vectors that each node sends: one for each pair of a state and a node that uses this state.
     """
 
     in_degree: IntArray

@@ -1,6 +1,7 @@
-"""Schedules and their analysis as one HTML page that needs nothing else: no network, no script, no font.
+"""Render schedules and their analysis as one self-contained HTML page, without scripts or external resources.
 
-Everything that comes from a schedule is escaped, and the page forbids itself to load or run anything.
+All text that comes from a schedule is escaped, and the page's content security policy forbids loading or running
+anything.
 """
 
 from topokit.page.render import PageEntry, render_page, save_page

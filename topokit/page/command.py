@@ -1,4 +1,4 @@
-"""The command that makes a schedule again."""
+"""The command that reproduces a schedule."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ CHANGED = {"labels", "of", "optimality", "packing", "search", "without"}
 
 
 def design_command(schedule: Schedule) -> str | None:
-    """Return the command that designs the schedule, as its provenance tells it; None where that has more to tell."""
+    """Return the command that reproduces a schedule, or None if its provenance records more than a named design."""
     told = schedule.provenance
     name, given, seed = (told.get(key) for key in ("topology", "parameters", "seed"))
     if not isinstance(name, str) or not isinstance(given, dict) or told.keys() & CHANGED or not TOPOLOGIES.knows(name):

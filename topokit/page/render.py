@@ -1,4 +1,4 @@
-"""The page as a whole: which parts there are, in which order."""
+"""Assemble the parts of the HTML page."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ TERMS = {  # words of pictures and tables, for the glossary
 
 @dataclass(frozen=True)
 class PageEntry:
-    """A schedule with its report, which `topokit.analyze` gives."""
+    """A schedule with its report from `topokit.analyze`."""
 
     schedule: Schedule
     report: Report
@@ -60,7 +60,7 @@ def render_page(entries: Sequence[PageEntry], *, title: str | None = None) -> st
     Parameters
     ----------
     entries : sequence of PageEntry
-        Twelve at most; with several, an overview comes first. The same entries give the same text.
+        At most twelve entries. With several entries, the page begins with an overview. The output is deterministic.
     title : str, optional
         By default the name of the schedule, or the number of schedules.
 
@@ -95,7 +95,7 @@ def render_page(entries: Sequence[PageEntry], *, title: str | None = None) -> st
 
 
 def save_page(path: str | Path, entries: Sequence[PageEntry], *, title: str | None = None) -> None:
-    """Write the page of `render_page` to a file at once."""
+    """Write the page from `render_page` to a file atomically."""
     write_text(path, render_page(entries, title=title))
 
 
@@ -215,7 +215,7 @@ def text(value: object) -> str:
 
 
 def value_text(value: Any) -> str:
-    """Write a value of a report for people: four digits, yes and no, a dash for nothing."""
+    """Format a value for display: four significant digits, yes or no for booleans, and a dash for None."""
     if isinstance(value, Mapping):
         shown = ", ".join(f"{key} = {value_text(each)}" for key, each in value.items()) or "none"
     else:
@@ -229,7 +229,7 @@ def identifier(term: str) -> str:
 
 
 def table(columns: Sequence[str], rows: Iterable[Sequence[str]], caption: str) -> str:
-    """Return a table whose first column names the rows; cells are HTML already. It scrolls in a box of its own."""
+    """Return a scrollable table whose first column names the rows. The cells must already be HTML."""
     head = "".join(f'<th scope="col">{column}</th>' for column in columns)
     body = "".join(
         f'<tr><th scope="row">{row[0]}</th>{"".join(f"<td>{cell}</td>" for cell in row[1:])}</tr>\n' for row in rows
@@ -242,7 +242,7 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[str]], caption: str) -
 
 
 def fact_table(facts: Iterable[tuple[str, str]], caption: str) -> str:
-    """Return a table of labels and texts, which wraps; both are HTML already."""
+    """Return a table of labels and texts with line wrapping. Both must already be HTML."""
     body = "".join(f'<tr><th scope="row">{label}</th><td>{value}</td></tr>\n' for label, value in facts)
     return f'<table class="facts"><caption>{text(caption)}</caption>\n<tbody>{body}</tbody></table>'
 

@@ -1,8 +1,8 @@
-"""Figures of mixing schedules: the rounds themselves, spectra, consensus curves.
+"""Plots of mixing schedules: rounds, spectra, consensus curves.
 
-Every ``plot`` function gives a matplotlib Figure, for a notebook or for `save_figure`; with ``ax`` it draws into
-the caller's axes and returns them. matplotlib is imported by the functions, and its global state is left alone.
-What cannot be drawn, also for want of matplotlib, raises an `InputError`.
+Every ``plot`` function returns a matplotlib Figure, for a notebook or for `save_figure`. If ``ax`` is passed, the
+function draws into those axes and returns them. matplotlib is imported on first use, and its global state is not
+changed. The functions raise `InputError` if the input cannot be drawn or matplotlib is not installed.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ BANDS = {"std": "mean ± s.d.", "ci95": "mean, 95% CI", "range": "mean, min to m
 
 
 def band_title(band: Band, seeds: Collection[int]) -> str:
-    """Say what the bands are, given the number of seeds of each curve; nothing where there are no bands."""
+    """Return the legend title for the bands, given each curve's number of seeds. Empty if there are no bands."""
     if band not in BANDS:
         raise InputError(f"band must be one of {', '.join(BANDS)}; got {band!r}")
     several = " or ".join(map(str, sorted(set(seeds) - {1})))
@@ -27,7 +27,7 @@ def band_title(band: Band, seeds: Collection[int]) -> str:
 
 
 def draw_mean(axes: Axes, x: Sequence[float], samples: Sequence[Sequence[float]], band: Band, **style: Any) -> Line2D:
-    """Draw the mean of the samples at each x. The marks of a curve that covers others are hollow and larger."""
+    """Draw the mean of the samples at each x. A curve that overlaps earlier ones gets larger, hollow markers."""
     mean, low, high = np.array([_spread(values, band) for values in samples]).T
     earlier = (dict(np.asarray(line.get_xydata()).tolist()) for line in axes.lines)
     covered = sum(np.isclose(mean, [y.get(at, np.nan) for at in x], rtol=1e-3, atol=0).mean() > 0.5 for y in earlier)

@@ -1,4 +1,4 @@
-"""Figures of comparisons: consensus curves with the spectra under them, and what changes with the number of nodes."""
+"""Plots of comparisons: consensus curves above spectra, and metrics against the number of nodes."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ Values: TypeAlias = dict[Line, dict[Any, list[float]]]  # of each line and numbe
 def plot_comparison(
     schedules: Schedules, *, seed: int = 0, width: float = 7.2, nodes: int | None = None, title: str = ""
 ) -> Figure:
-    """Plot what `plot_consensus` shows, and under it what `plot_spectra` shows, with the parameters of the first.
+    """Plot consensus curves above spectra. The parameters are those of `plot_consensus`.
 
-    A schedule without a spectrum has a row that says why. `title` stands above the figure.
+    If a schedule has no spectrum, its row states the reason. `title` is shown above the figure.
     """
     named = labelled(schedules, nodes)
     narrow = width < COLUMN
@@ -74,21 +74,22 @@ def short_labels(schedules: Mapping[str, Schedule]) -> tuple[str, dict[str, Sche
 
 
 def plot_sweep(comparison: Comparison, *, width: float = 7.2, band: Band = "range", ax: Any = None) -> Any:
-    """Plot the columns of a comparison over the number of nodes.
+    """Plot the columns of a comparison against the number of nodes.
 
     Parameters
     ----------
     comparison : Comparison
-        What `topokit.compare` returns for several numbers of nodes or seeds.
+        The result of `topokit.compare` for several numbers of nodes or seeds.
     width, ax
         As in `plot_consensus`; `ax` has one Axes for each panel.
     band : {"range", "std", "ci95"}
-        Over the seeds: minimum to maximum, the sample standard deviation, or Student's 95 % interval of the mean.
+        The spread over the seeds: minimum to maximum, the sample standard deviation, or Student's 95 % interval of the
+        mean.
 
     Returns
     -------
     matplotlib.figure.Figure
-        A panel for each column of numbers. A line is the mean over the seeds; the legend says what its band is.
+        One panel per numeric column. Each line is the mean over the seeds, and the legend explains the band.
     """
     if not set(VARIED) <= set(comparison.columns):
         raise InputError("there is no sweep to plot: compare several numbers of nodes or seeds")

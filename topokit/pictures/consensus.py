@@ -1,4 +1,4 @@
-"""Consensus curves: how simulated disagreement falls round by round, with the rate that theory predicts."""
+"""Consensus curves: the simulated consensus distance per round, with the theoretical rate."""
 
 from __future__ import annotations
 
@@ -39,24 +39,25 @@ def plot_consensus(
     Parameters
     ----------
     schedules : Schedule, or mapping from label to Schedule
-        A file or the name of a topology can stand for a schedule.
+        The path of a schedule file or the name of a topology is also accepted.
     rounds : int, optional
-        How many rounds to show. Default: enough for the fastest schedules, and for the shape of the slow ones.
+        Number of rounds to show. Default: enough for the fastest schedules to converge, and to show the trend of slower
+        ones.
     seed : int, default 0
-        Seed of the random start (normal, 64 coordinates a node).
+        Seed of the random initial values (standard normal, 64 coordinates per node).
     width : float, default 7.2
-        Of the figure, in inches. Below 6 the legend stands under the curves.
+        Width of the figure in inches. Below 6, the legend is placed under the curves.
     nodes : int, optional
-        Number of nodes, for names of topologies.
+        Number of nodes. Required for names of topologies.
     ax : matplotlib.axes.Axes, optional
-        Where to draw instead of a new figure; it is then returned.
+        Axes to draw into, which are then returned instead of a new figure.
 
     Returns
     -------
     matplotlib.figure.Figure
-        Solid: consensus distance, relative to its start. Dashed: the contraction per round to the power t, which is
-        the worst case at the end of each period (of random schedules: the square root of the expected square). A
-        curve that reaches the mean exactly ends in a ring on the axis.
+        Solid lines show the consensus distance relative to its initial value. Dashed lines show the contraction per
+        round to the power t, which is the worst case at the end of each period (for random schedules, the square root
+        of the expected square). A curve that reaches the exact mean ends in a ring on the axis.
     """
     named = labelled(schedules, nodes)
     with canvas(ax, width, min(4.2, 0.66 * width)) as (axes,):
@@ -67,7 +68,7 @@ def plot_consensus(
 def draw_consensus(
     axes: Axes, named: Mapping[str, Schedule], *, own: bool, rounds: int | None = None, seed: int = 0
 ) -> None:
-    """Draw consensus curves into our own axes or the caller's; parameters as `plot_consensus`."""
+    """Draw consensus curves. `own` is True if topokit created the axes; see `plot_consensus` for the rest."""
     from matplotlib.lines import Line2D
     from matplotlib.ticker import MaxNLocator, NullLocator
 

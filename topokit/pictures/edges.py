@@ -1,4 +1,4 @@
-"""The lines and arrows of one round: which there are, and their shapes between given places."""
+"""The lines and arrows of one round, and their geometry for given node positions."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Edges(NamedTuple):
 
 
 def edges_of(W: MixingMatrix, copies: int = 1) -> Edges:
-    """Take the edges of a round between different nodes."""
+    """Return the edges of a round, without self-loops."""
     n = W.nodes // copies
     sent = np.flatnonzero((W.target % n != W.source % n) & (W.weight != 0))
     sent = sent[np.argsort(-np.abs(W.weight[sent]), kind="stable")]  # the strongest first, so that `unique` takes it
@@ -77,14 +77,14 @@ def _on_curve(curve: FloatArray, count: int) -> FloatArray:
 
 
 def paths_of(curves: FloatArray) -> list[FloatArray]:
-    """Return the points that lines go through: two of a straight one."""
+    """Return the points of each line. A straight line has only two."""
     start, control, end = curves.swapaxes(0, 1)
     bent = np.abs(control - (start + end) / 2).max(axis=1, initial=0) > 1e-9
     return [_on_curve(curve, 17) if curved else curve[::2] for curve, curved in zip(curves, bent.tolist(), strict=True)]
 
 
 def heads_of(curves: FloatArray, length: float, gap: float, *, back: bool) -> FloatArray:
-    """Return triangles: their tips at the edge of the receiving node, or before the last fifth of the way."""
+    """Return arrowheads as triangles, with tips at the receiving node or, if `back`, at most 4/5 along the edge."""
     start, control, end = curves.swapaxes(0, 1)
     size = np.linalg.norm(end - start, axis=1, keepdims=True)
     # On short edges heads are smaller rather than longer than the edge.

@@ -1,4 +1,4 @@
-"""What all figures share: labelled schedules, axes to draw into, legends, captions, and texts that fit."""
+"""Helpers shared by all plots: labelled schedules, axes, legends, captions and text wrapping."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ Schedules = ScheduleLike | Mapping[str, ScheduleLike]
 
 
 def labelled(schedules: Schedules, nodes: int | None = None) -> Mapping[str, Schedule]:
-    """Take one schedule under its name, or several under the labels given; `as_schedule` says what they can be."""
+    """Return a mapping from label to schedule. A single schedule is labelled with its name. See `as_schedule`."""
     if not isinstance(schedules, Mapping):
         schedule = as_schedule(schedules, nodes)
         return {schedule.name: schedule}
@@ -48,9 +48,10 @@ def labelled(schedules: Schedules, nodes: int | None = None) -> Mapping[str, Sch
 
 
 def topology_styles(schedules: Sequence[Schedule | None]) -> list[dict[str, Any]]:
-    """Return line styles by topology, whatever the order; None is an all-reduce.
+    """Return a line style for each schedule, based on its topology and not on the order. None means all-reduce.
 
-    A topology has one colour in all figures. If that is taken, it gets a free one, light colours first.
+    A topology has the same colour in all figures. If that colour is already in use, it gets an unused one, light
+    colours first.
     """
     keys = [_colour_key(schedule) for schedule in schedules]
     # The first schedule of each topology chooses before any second one, and common topologies before the others.
@@ -91,20 +92,20 @@ def _preferred(topology: str, repeated: bool, count: int) -> list[int]:
 
 
 def require_few(count: int, what: str) -> None:
-    """Refuse more than a figure can hold."""
+    """Raise `InputError` if there are more panels than fit in one figure."""
     if count > MAX_PANELS:
         raise InputError(f"{count} {what} do not fit in one figure; draw at most {MAX_PANELS} together")
 
 
 def require_nodes(label: str, nodes: int, what: str) -> None:
-    """Refuse what would take minutes, and show nothing."""
+    """Raise `InputError` if there are too many nodes to draw."""
     if nodes > MAX_NODES:
         raise InputError(f"{label} has {nodes} nodes; {what} can be drawn for at most {MAX_NODES}")
 
 
 @contextmanager
 def canvas(ax: Any, width: float, height: float, panels: int = 1, columns: int = 1) -> Iterator[list[Axes]]:
-    """Yield the caller's axes, in the caller's style; without any, the panels of a new figure in topokit's."""
+    """Yield the caller's axes unchanged or, if `ax` is None, the panels of a new figure in topokit's style."""
     if ax is not None:
         if np.size(ax) != panels:
             raise InputError(f"ax must hold one Axes for each panel: expected {panels}, got {np.size(ax)}")
@@ -124,7 +125,7 @@ def font_size(axes: Axes) -> float:
 
 
 def add_legend(axes: Any, lines: Mapping[str, Any], own: bool, title: str = "") -> None:
-    """Name lines: inside the caller's axes; beside our own, or below them in as many columns as fit."""
+    """Add a legend: inside axes that the caller passed, otherwise beside or below the plot."""
     figure, size = axes.figure.figure, font_size(axes)
     width, height = figure.get_size_inches()
     labels = [fitted(label, 2.0 if width >= WIDE else width - 0.7, size, 3) for label in lines]
@@ -162,7 +163,7 @@ def _legend_columns(labels: Sequence[str], width: float, size: float) -> int:
 
 
 def caption(drawn: Any) -> str:
-    """Return the sentences that explain what a ``plot`` function has returned, for the text below it.
+    """Return the caption for the figure or axes that a ``plot`` function returned.
 
     Examples
     --------
@@ -174,9 +175,9 @@ def caption(drawn: Any) -> str:
 
 
 def fitted(text: str, inches: float, size: float, lines: int = 2) -> str:
-    """Break a text into lines of at most so many inches at a font size, and cut it after the last one.
+    """Wrap text to a width of `inches` at a font size, and truncate it after `lines` lines.
 
-    Lines end at spaces and punctuation. A word may take up to 1.5 times the width, and is cut beyond that.
+    Lines break at spaces and punctuation. A word is truncated only if it exceeds 1.5 times the width.
     """
     found = [""]
     for word in re.split(r"(?<=[ :,_/-])(?! )", " ".join(text.split())):

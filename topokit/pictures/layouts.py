@@ -1,4 +1,4 @@
-"""Where to draw the nodes: at places that show how a topology is made, the same ones in all its rounds."""
+"""Node positions that show the structure of a topology. They are the same in all rounds."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ NEAR = 0.5  # times what nodes are apart on a grid; some that are nearer are dra
 
 
 class Layout(NamedTuple):
-    """Places of the nodes."""
+    """Positions of the nodes."""
 
     name: str
     at: FloatArray  # shape (n, 2), from -1 to 1
@@ -30,7 +30,7 @@ class Layout(NamedTuple):
 
 
 def lay_out(schedule: Schedule, layout: str = "auto") -> Layout:
-    """Choose places: ``auto`` draws hosts and stars as such, other sparse graphs by springs, the rest on a circle."""
+    """Choose node positions. ``auto`` detects hosts and stars, and otherwise uses a spring layout or a circle."""
     if layout not in LAYOUTS:
         raise InputError(f"there is no layout {layout!r}; expected one of {', '.join(LAYOUTS)}")
     n, edges = schedule.nodes, union_edges(schedule)
@@ -66,7 +66,7 @@ def _suiting(schedule: Schedule, edges: IntArray) -> str:
 
 
 def union_edges(schedule: Schedule) -> IntArray:
-    """Return the undirected edges of all rounds, shape (m, 2), sorted; none if rounds are drawn from all pairs."""
+    """Return the undirected edges of all rounds, shape (m, 2), sorted; empty if any pair can be drawn."""
     n, keys = schedule.nodes, [np.zeros(0, dtype=np.int64)]
     for W in schedule.rule.connections() or ():
         u, v = W.target[W.weight != 0] % n, W.source[W.weight != 0] % n
@@ -107,7 +107,7 @@ def _hosts(schedule: Schedule) -> tuple[IntArray, ...] | None:
 
 
 def grouped(n: int, hosts: Sequence[IntArray]) -> FloatArray:
-    """Put hosts on a circle, and the nodes of each on a small one."""
+    """Place the hosts on a circle, and the nodes of each host on a small circle."""
     at = np.zeros((n, 2))
     ratio = np.sin(np.pi / len(hosts))
     radius = ratio / (1.45 + ratio)  # so that neighbouring circles keep a distance

@@ -52,7 +52,7 @@ class Panel:
         self.axes.add_collection(LineCollection(paths, colors=FAINT, linewidths=0.8, zorder=0.7))
 
     def draw_edges(self, edges: Edges, strongest: float) -> None:
-        """Draw exchanges as lines and messages as arrows: the weight `strongest` widest, negative ones dashed."""
+        """Draw exchanges as lines and one-way messages as arrows. Width shows weight; negative weights are dashed."""
         point, disc, count = self.point, self.disc, max(len(edges.pairs), 1)
         curves = curves_of(edges.pairs, self.layout, point, disc)
         widest = float(np.clip(12 / count**0.5, 0.25, 0.4 + 0.085 * disc))
@@ -90,7 +90,7 @@ class Panel:
         self.axes.add_collection(PolyCollection(list(heads), facecolors=HANDOVER, linewidths=0, **look))
 
     def draw_nodes(self, names: Sequence[int | str] | None, active: IntArray | None = None) -> None:
-        """Draw the nodes, with names below them, or with numbers where there is room. All but `active` are pale."""
+        """Draw the nodes with their names, or with numbers if there is room. Nodes not in `active` are pale."""
         axes, at, point, disc = self.axes, self.layout.at, self.point, self.disc
         dark = np.ones(len(at), dtype=bool) if active is None else np.isin(np.arange(len(at)), active)
         faces = INK if active is None else np.where(dark, INK, FAINT).tolist()

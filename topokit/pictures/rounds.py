@@ -1,4 +1,4 @@
-"""Pictures of the rounds themselves: who sends to whom, as small graphs with the same places in all rounds."""
+"""Plots of who sends to whom in each round, as small graphs with the same node positions."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ MAX_NAMED = 40  # nodes
 
 @dataclass(frozen=True)
 class Drawing:
-    """What of a schedule is drawn: places, and edges by round."""
+    """The parts of a schedule to draw: node positions, and the edges of each round."""
 
     layout: Layout
     rounds: range
@@ -59,26 +59,27 @@ def plot_graph(
     width: float | None = None,
     ax: Any = None,
 ) -> Any:
-    """Draw who sends to whom: one panel a round, nodes at the same places in all rounds of a schedule.
+    """Draw who sends to whom, with one panel per round and the same node positions in all rounds of a schedule.
 
     Parameters
     ----------
     schedules, nodes, ax
         As in `plot_consensus`; twelve schedules at most, of 2,000 nodes at most. `ax` has one Axes for each panel.
     rounds : range, optional
-        Which rounds to draw, 60 at most. Default: all of the period; of one longer than 24 rounds the first 24 (fewer
-        if there are many schedules), and four where rounds are drawn at random.
+        Which rounds to draw, at most 60. Default: the whole period up to 24 rounds (fewer if there are many schedules),
+        or four rounds of a random schedule.
     layout : {"auto", "circle", "spring", "spectral"}
-        Where the nodes are; ``auto`` shows how the topology is made (`topokit.pictures.layouts.lay_out`).
+        How to position the nodes. ``auto`` shows the structure of the topology (`topokit.pictures.layouts.lay_out`).
     width : float, optional
-        Of the figure, in inches. Default: what the panels need.
+        Width of the figure in inches. Default: as wide as the panels need.
 
     Returns
     -------
     matplotlib.figure.Figure
-        Lines are exchanges, arrows go from the node that sends to the one that receives; the wider, the more weight.
-        Of TELEPORTATION, idle nodes are pale, and orange arrows hand the models over to the active nodes of the round.
-        Of trees, the first panel has all of them and the next the seven largest; wider means a larger share.
+        Lines are two-way exchanges, and arrows go from sender to receiver; wider lines have more weight. For
+        TELEPORTATION, idle nodes are pale, and orange arrows hand the models over to the active nodes of the round. For
+        trees, the first panel shows all trees and the next panels show the seven largest; wider lines carry a larger
+        share.
     """
     named = labelled(schedules, nodes)
     require_few(len(named), "schedules")

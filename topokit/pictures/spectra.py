@@ -34,7 +34,7 @@ ROW, NARROW_ROW = 0.52, 0.26  # inches, in a wide figure and in a column
 
 
 class SpectrumOfPeriod(NamedTuple):
-    """The n - 1 values of the product of a period that say how it averages."""
+    """The n - 1 eigenvalues or singular values of a period's product that determine how fast it averages."""
 
     normal: bool  # whether they are eigenvalues; else they are the singular values of the product minus J
     values: np.ndarray[Any, Any]
@@ -42,7 +42,7 @@ class SpectrumOfPeriod(NamedTuple):
 
 
 def plot_spectra(schedules: Schedules, *, width: float = 7.2, nodes: int | None = None, ax: Axes | None = None) -> Any:
-    """Plot the eigenvalues of all schedules on one axis, a row each.
+    """Plot the eigenvalues of all schedules on one axis, with one row per schedule.
 
     Parameters
     ----------
@@ -52,10 +52,11 @@ def plot_spectra(schedules: Schedules, *, width: float = 7.2, nodes: int | None 
     Returns
     -------
     matplotlib.figure.Figure
-        A tick for each eigenvalue of the product of a period, the longer the more eigenvalues are there; the 1 of the
-        mean is left out. The SLEM, the largest modulus, is orange, and is written at the end of the row.
-        Complex eigenvalues are dots in the unit disc, which is flattened to the height of a row. Where the product is
-        not normal, eigenvalues cannot be trusted: dotted ticks are the singular values of the product minus J.
+        One tick per eigenvalue of the product of a period; longer ticks have higher multiplicity. The eigenvalue 1 of
+        the mean is omitted. The SLEM, the largest remaining modulus, is orange, and its value is written at the end of
+        the row. Complex eigenvalues are dots in the unit disc, which is flattened to the height of a row. If the
+        product is not normal, its eigenvalues are unreliable, so dotted ticks show the singular values of the product
+        minus J instead.
     """
     named = labelled(schedules, nodes)
     for label, schedule in named.items():
@@ -69,7 +70,7 @@ def plot_spectra(schedules: Schedules, *, width: float = 7.2, nodes: int | None 
 
 
 def no_spectrum(schedule: Schedule) -> str | None:
-    """Say why a schedule has no spectrum that could be drawn; None where it has one."""
+    """Return the reason why a schedule has no spectrum to draw, or None if it has one."""
     if schedule.period is None:
         return "has random rounds: there is no single spectrum; plot its consensus instead"
     if schedule.copies > 1:
@@ -96,7 +97,7 @@ def spectra_height(schedules: Mapping[str, Schedule], width: float) -> float:
 
 
 def draw_spectra(axes: Axes, schedules: Mapping[str, Schedule]) -> None:
-    """Draw spectra; the row of a schedule without one says why."""
+    """Draw spectra. If a schedule has no spectrum, its row states the reason."""
     from matplotlib.patches import Patch
 
     size, width = font_size(axes), axes.bbox.width / axes.figure.dpi

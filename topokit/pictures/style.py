@@ -1,4 +1,4 @@
-"""One look for all figures, and saving them: colour-blind safe, legible in grey, the same bytes for the same data."""
+"""The shared style of all figures (colour-blind safe, legible in greyscale), and reproducible saving."""
 
 from __future__ import annotations
 
@@ -61,14 +61,14 @@ RC: Any = {
 
 
 def require_matplotlib() -> None:
-    """Refuse to draw without matplotlib; called before the work whose figures are asked for."""
+    """Raise `InputError` if matplotlib is not installed. Call this before any long computation that ends in a plot."""
     if find_spec("matplotlib") is None:
         raise InputError("plotting needs matplotlib, which is not installed: pip install 'topokit[plot]'")
 
 
 @contextmanager
 def styled(size: float = 10) -> Iterator[None]:
-    """Use the look of topokit's figures, with a font size in points, while the block runs."""
+    """Use topokit's figure style, with a font size in points, while the block runs."""
     require_matplotlib()
     import matplotlib
 
@@ -77,7 +77,7 @@ def styled(size: float = 10) -> Iterator[None]:
 
 
 def new_figure(width: float, height: float) -> Figure:
-    """Return an empty figure of a size in inches, which a notebook shows also where pyplot was never imported."""
+    """Return an empty figure with a size in inches. Notebooks display it even if pyplot was never imported."""
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=(width, height))
@@ -86,7 +86,7 @@ def new_figure(width: float, height: float) -> Figure:
 
 
 def line_styles(count: int) -> list[dict[str, Any]]:
-    """Return the keywords for `count` lines that are to be told apart."""
+    """Return matplotlib keyword arguments for `count` distinguishable lines."""
     # Where the colours begin again, the marks do not: 100 lines differ.
     return [
         {"color": COLOURS[k % len(COLOURS)], "marker": MARKERS[(k + k // len(COLOURS)) % len(MARKERS)]}
@@ -95,7 +95,7 @@ def line_styles(count: int) -> list[dict[str, Any]]:
 
 
 def check_suffix(path: str | Path) -> str:
-    """Return the suffix of a figure's file name, in lower case; refuse others, and all without matplotlib."""
+    """Return the lower-case suffix of a figure's path. Raise if it is unsupported or matplotlib is missing."""
     suffix = Path(path).suffix.lower()
     if suffix[1:] not in UNDATED:
         raise InputError(f"cannot write a figure to {path}: the name must end in .png, .svg or .pdf")

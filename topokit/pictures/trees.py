@@ -32,7 +32,7 @@ class TreePanel(NamedTuple):
 
 
 def tree_panels(rule: Trees) -> tuple[TreePanel, ...]:
-    """Return the panel of all trees together, and if there are several, those of the largest."""
+    """Return one panel with all trees and, if there are several trees, a panel for each of the largest."""
     source, target, shares = rule.phases(0)[0]
     once = source < target
     roots = np.array([tree.root for tree in rule.trees])
@@ -52,7 +52,7 @@ def _panel_of(tree: Tree) -> TreePanel:
 
 
 def network_layout(schedule: Schedule, layout: str) -> tuple[Layout, IntArray]:
-    """Place the nodes, by site or host if the schedule holds its network; return the links too, if some are missing."""
+    """Return node positions, grouped by site or host if known, and the network's links if it is not complete."""
     stored = stored_design(schedule)
     links = np.zeros((0, 2), dtype=np.int64)
     if stored is None:

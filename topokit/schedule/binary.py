@@ -1,10 +1,10 @@
-"""The binary twin of the schedule file: a ``.npz`` archive for schedules too large for text.
+"""The binary schedule format: a ``.npz`` archive for schedules too large for text.
 
-It holds the text file without the entries of its rounds as one JSON string, ``header``, and those entries one round
-after the other: ``target``, ``source``; ``numerator`` and ``denominator`` where weights are exact; ``weight`` where
-they are not; ``offsets``, so that round t has the entries from ``offsets[t]`` to ``offsets[t + 1]``. Where exact and
-floating-point rounds meet in one schedule, all are present, and a denominator of 0 marks the entries that have a weight
-only. Whole numbers have 32 bits where that is enough, else 64.
+The array ``header`` holds the JSON text of the schedule without the matrix entries. The entries of all rounds are
+concatenated in the arrays ``target`` and ``source``, with ``numerator`` and ``denominator`` for exact weights, or
+``weight`` for floating-point weights. Round t has the entries from ``offsets[t]`` to ``offsets[t + 1]``. If a schedule
+has both exact and floating-point rounds, all arrays are present, and a denominator of 0 marks the floating-point
+entries. Integers are stored in 32 bits if they fit, otherwise in 64.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from topokit.matrix import MixingMatrix
 from topokit.schedule.formats import ScheduleFile, parse
 
 Content: TypeAlias = Callable[[Encoder], dict[str, Any]]  # gives JSON values, with rounds as the encoder writes them
-Stored: TypeAlias = Callable[[int, int], MixingMatrix]  # gives the k-th round of a file, with so many rows
+Stored: TypeAlias = Callable[[int, int], MixingMatrix]  # returns round k of a file, given k and the rows
 INTEGERS = ("target", "source", "numerator", "denominator", "offsets")
 
 
@@ -59,7 +59,7 @@ def _narrowed(values: NDArray[Any]) -> NDArray[Any]:
 
 
 def decode(data: bytes) -> tuple[ScheduleFile, Stored]:
-    """Read the bytes of an archive: the file model, whose rounds have no entries, and their matrices."""
+    """Decode an archive. Return the file model, whose rounds have no entries, and a function that loads a round."""
     try:
         with np.load(io.BytesIO(data), allow_pickle=False) as archive:
             arrays = {name: np.asarray(archive[name]) for name in archive.files}

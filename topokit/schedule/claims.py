@@ -1,4 +1,4 @@
-"""What a schedule promises, and the checks that hold it to that."""
+"""The properties that a schedule claims to have, and their verification."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ ACID = ("chi1", "chi2", "eta", "alpha", "alpha_tilde")
 
 @dataclass(frozen=True)
 class Claims:
-    """What the designer of a schedule promises; None where nothing is claimed.
+    """The properties that a schedule claims to have. None means that no claim is made.
 
     Attributes
     ----------
@@ -40,11 +40,11 @@ class Claims:
     period_contraction : float or None
         ||W^(tau-1) ... W^(0) - J||_2.
     expected_contraction : float or None
-        Of rounds drawn at random: the largest eigenvalue of E[W^T W] - J.
+        For random schedules: the largest eigenvalue of E[W^T W] - J.
     chi1, chi2 : float or None
-        Of pairwise averaging: 1 / mu_2 of the rates' Laplacian, and half the largest effective resistance of an edge.
+        For pairwise averaging: 1 / mu_2 of the rates' Laplacian, and half the largest effective resistance of an edge.
     eta, alpha, alpha_tilde : float or None
-        Parameters of A²CiD² for these.
+        The parameters of A²CiD² that follow from chi1 and chi2.
     """
 
     symmetric: bool | None = None
@@ -72,7 +72,7 @@ class Claims:
 
 
 def compute_claims(kind: Kind) -> Claims:
-    """Find out what can be promised; what would take more than seconds stays unclaimed."""
+    """Compute the claims of a schedule. Properties that would take more than seconds to compute are not claimed."""
     claims: dict[str, Any] = _properties(kind) | _acid(kind)
     if isinstance(kind, Cyclic):
         claims["period"] = kind.period
@@ -115,7 +115,7 @@ def _acid(kind: Kind) -> dict[str, float]:
 
 
 def check_claims(kind: Kind, claims: Claims) -> tuple[str, ...]:
-    """Check every claim; return the names of those whose check would take more than seconds."""
+    """Verify the claims, and return the names of those that were skipped because they take more than seconds."""
     made = claims.to_dict()
     for name in made:
         if name not in _claimable(kind):
@@ -151,7 +151,7 @@ def _where(kind: Kind, name: str) -> str:
 
 
 def averages(kind: Kind) -> bool:
-    """Say whether plain averaging, x <- W x, is what a schedule is for, with the first of two copies as the result."""
+    """Return whether a schedule is meant for plain averaging, x <- W x. With two copies, the first is the result."""
     return kind.mixing == "doubly-stochastic" or (kind.mixing == "row-stochastic" and kind.copies == 2)
 
 
@@ -167,9 +167,10 @@ def _proof(kind: Cyclic) -> AveragingProof | None:
 
 
 def _falls_short(kind: Cyclic) -> bool:
-    """Say whether too few messages reach some node for it to hear of all others in a period, which refutes exactness.
+    """Return whether too few messages reach some node to combine all values in a period. This refutes exactness.
 
-    A node has heard of at most as many nodes as its senders together had before. This bound takes one pass.
+    A node's value combines at most as many initial values as its senders' values did together. Computing this bound
+    takes one pass.
     """
     rows = kind.nodes * kind.copies
     heard = np.ones(rows)

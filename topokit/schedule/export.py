@@ -1,8 +1,8 @@
-"""Schedules for other programs: networkx node-link JSON, GraphML and SciPy matrices (one a round), send/receive lists.
+"""Export schedules for other programs: node-link JSON, GraphML, SciPy matrices, and send/receive lists.
 
-These are ways out, not ways in: none of them keeps exact fractions, the order of rounds and the claims. Rounds of any
-kind can also be written as a cyclic schedule, which keeps the fractions. Where `rounds` is not given, one period is
-exported.
+These formats are for export only: they do not preserve exact fractions, the order of rounds, or the claims. Rounds of
+any kind can also be exported as a cyclic schedule, which preserves the fractions. If `rounds` is not given, one period
+is exported.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ __all__ = ["FORMATS", "export", "materialise", "render", "to_graphml", "to_node_
 def to_node_link(W: MixingMatrix, *, directed: Literal[True] | None = True) -> dict[str, Any]:
     """Return one round as node-link data, as ``networkx.node_link_graph(data, edges="edges")`` reads it.
 
-    An edge goes from the node that sends to the node that receives and carries its ``weight``; self weights are
-    loops. `MixingMatrix.to_graph` says what ``directed=None`` is for, and where nodes have a ``label``.
+    An edge goes from the node that sends to the node that receives and carries its ``weight``; self weights are loops.
+    See `MixingMatrix.to_graph` for ``directed=None`` and for the node attribute ``label``.
 
     Examples
     --------
@@ -60,18 +60,18 @@ def to_npz(W: MixingMatrix) -> bytes:
 
 
 def to_send_receive(schedule: Schedule, rounds: Iterable[int] | None = None) -> dict[str, Any]:
-    """Say for every round and node what it keeps, receives and sends, which is all that a runtime has to know.
+    """Return what every node keeps, receives and sends in each round. A runtime needs nothing else.
 
     Returns
     -------
     dict
-        ``{"nodes": n, "period": tau, "rounds": [{"round": t, "nodes": [node 0, ...]}]}``; a node is ``{"self":
-        weight, "receives": [{"from": j, "weight": w}], "sends": [i, ...]}``: its next value is ``self`` times its own
-        plus the received ones times their weights. The period is None where rounds are drawn at random. With two copies
-        a node is ``{"copies": [copy 0, copy 1], "sends": [{"to": i, "copy": c}]}``, and the next value of a copy,
-        ``{"self": [w0, w1], "receives": [{"from": j, "copy": c, "weight": w}]}``, is made of the node's own two copies
-        and of received ones. Rounds of a teleport schedule also have ``holders``, for each team the nodes that hold its
-        tokens, and ``handovers``, what travels before the mixing: ``{"from": i, "to": j}``.
+        ``{"nodes": n, "period": tau, "rounds": [{"round": t, "nodes": [node 0, ...]}]}``; a node is ``{"self": weight,
+        "receives": [{"from": j, "weight": w}], "sends": [i, ...]}``: its next value is ``self`` times its own plus the
+        received ones times their weights. The period is None for random schedules. With two copies a node is
+        ``{"copies": [copy 0, copy 1], "sends": [{"to": i, "copy": c}]}``, and the next value of a copy, ``{"self": [w0,
+        w1], "receives": [{"from": j, "copy": c, "weight": w}]}``, is made of the node's own two copies and of received
+        ones. Rounds of a teleport schedule also have ``holders``, for each team the nodes that hold its tokens, and
+        ``handovers``, the models that move before the mixing: ``{"from": i, "to": j}``.
 
     Examples
     --------
@@ -136,7 +136,7 @@ FORMATS = (*_ONE_ROUND, "sendrecv", "schedule")
 
 
 def materialise(schedule: Schedule, rounds: Iterable[int]) -> Schedule:
-    """Make a cyclic schedule of some rounds of any other.
+    """Create a cyclic schedule from selected rounds of any schedule.
 
     Examples
     --------
@@ -155,7 +155,7 @@ def materialise(schedule: Schedule, rounds: Iterable[int]) -> Schedule:
 
 
 def render(schedule: Schedule, to: str, rounds: Iterable[int] | None = None) -> dict[int | None, bytes]:
-    """Return the bytes of the files of `export`, by round; formats with all rounds in one file have it under None."""
+    """Return the file contents of `export` by round. Formats with all rounds in one file use the key None."""
     if to not in FORMATS:
         raise InputError(f"cannot export to {to!r}; known: {', '.join(FORMATS)}")
     chosen = _chosen(schedule, rounds)
@@ -173,7 +173,7 @@ def render(schedule: Schedule, to: str, rounds: Iterable[int] | None = None) -> 
 def export(schedule: Schedule, to: str, path: str | Path, rounds: Iterable[int] | None = None) -> list[Path]:
     """Write a schedule in one of `FORMATS`, and return the files written.
 
-    Formats that hold one round write a file for each of several: ``ring.graphml`` becomes ``ring.0.graphml``.
+    Formats that hold a single round write one file per round: ``ring.graphml`` becomes ``ring.0.graphml`` and so on.
     """
     files = render(schedule, to, rounds)
     path = Path(path)

@@ -1,7 +1,7 @@
 """Reading and writing schedule files.
 
-Reading is strict, because a mixing matrix that is a little wrong trains a little wrong, and nothing else would tell:
-every fault is one sentence that names the file, the place, what was found and what was expected.
+Reading is strict, because a slightly wrong mixing matrix would silently distort training. Every error is one sentence
+that names the file, the location, what was found and what was expected.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ ZIP_MAGIC = b"PK\x03\x04"
 
 
 def check_suffix(path: Path) -> None:
-    """Refuse a file whose name does not say in which format a schedule is written."""
+    """Raise `InputError` unless the path has the suffix of a schedule format."""
     if not path.name.endswith(SUFFIXES):
         raise InputError(f"cannot write a schedule to {path}: its name must end in .json, .json.gz or .npz")
 
@@ -55,7 +55,7 @@ def write(path: Path, content: Content) -> None:
 
 
 def to_text(content: Content) -> str:
-    """Return the text of a schedule file: sorted keys, one a line, arrays on one line."""
+    """Return the text of a schedule file: sorted keys, one per line, arrays on one line."""
     return _readable(content(round_content), "") + "\n"
 
 

@@ -1,8 +1,8 @@
-"""The schedule file as pydantic models: the boundary where untrusted JSON becomes known to be well formed.
+"""Pydantic models of the schedule file, which validate untrusted JSON.
 
-The models know the shape of the file (keys, types, lengths); what a schedule means (sums, connectedness, claims) is
-checked by `topokit.schedule.model.Schedule`. The published JSON Schema is made from them. `parse` makes one of a JSON
-value, or one sentence about its first fault.
+The models check the structure of the file (keys, types, lengths). `topokit.schedule.model.Schedule` checks the content
+(sums, connectivity, claims). The published JSON Schema is generated from the models. `parse` converts a JSON value to a
+model, or raises an error that describes the first problem.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class FileModel(BaseModel):
 
 
 class FilterFile(FileModel):
-    """What defines irrational weights of a circulant round: (1 - 2w) I + w (P^shift + P^-shift).
+    """The definition of the irrational weights of a circulant round: (1 - 2w) I + w (P^shift + P^-shift).
 
     P[i, i + 1 mod nodes] = 1 and w = 1 / (2 - 2 cos(2 pi turn)); the weights of the round must be these, each rounded
     to the nearest double.
@@ -64,21 +64,25 @@ class RoundFile(FileModel):
         description="Node whose value is received: the column of the mixing matrix. A self weight has source = target."
     )
     weight: list[Weight] = Field(
-        description="Weight of the source's current value in the target's next value: a finite number, or an exact "
-        'fraction as a string in which numerator and denominator fit into 64 bits ("1/3", "-1/4", "1"). The round '
-        "counts as exact when it has only fractions and whole numbers."
+        description=(
+            "Weight of the source's current value in the target's next value: a finite number, or an exact fraction "
+            'as a string in which numerator and denominator fit into 64 bits ("1/3", "-1/4", "1"). The round counts '
+            "as exact when it has only fractions and integers."
+        )
     )
     filter: FilterFile | None = Field(
-        default=None, description="What the weights are the roundings of, where they are irrational."
+        default=None,
+        description="Exact definition of irrational weights, whose rounded values the round stores.",
     )
 
 
 class ClaimsFile(FileModel):
-    """What the designer promises; checked when the file is read. What is absent or null is not claimed."""
+    """Properties that the schedule claims to have, verified when the file is read. Absent or null means no claim."""
 
     symmetric: bool | None = Field(default=None, description="Every round's matrix equals its transpose.")
     doubly_stochastic: bool | None = Field(
-        default=None, description="Rows and columns of every round's matrix sum to one (signs are another claim)."
+        default=None,
+        description="Rows and columns of every round's matrix sum to one (nonnegativity is a separate claim).",
     )
     nonnegative: bool | None = Field(default=None, description="No weight is negative.")
     period: Count | None = Field(
@@ -90,20 +94,26 @@ class ClaimsFile(FileModel):
     period_contraction: float | None = Field(
         default=None,
         ge=0,
-        description="Spectral norm of (last round ... first round) - J, J the matrix of 1/nodes: the factor by which "
-        "one period shrinks the distance to the average at least.",
+        description=(
+            "Spectral norm of (last round ... first round) - J, where all entries of J are 1/nodes. One period "
+            "multiplies the distance to the average by at most this factor."
+        ),
     )
     expected_contraction: float | None = Field(
         default=None,
         ge=0,
-        description="Of rounds drawn at random: largest eigenvalue of E[W^T W] - J, the factor by which a round "
-        "shrinks the expected squared distance to the average at least.",
+        description=(
+            "For random rounds: the largest eigenvalue of E[W^T W] - J. A round multiplies the expected squared "
+            "distance to the average by at most this factor."
+        ),
     )
     chi1: float | None = Field(
-        default=None, ge=0, description="Of pairwise averaging: 1 / second smallest eigenvalue of the rates' Laplacian."
+        default=None,
+        ge=0,
+        description="For pairwise averaging: 1 / second smallest eigenvalue of the rates' Laplacian.",
     )
     chi2: float | None = Field(
-        default=None, ge=0, description="Of pairwise averaging: half the largest effective resistance of an edge."
+        default=None, ge=0, description="For pairwise averaging: half the largest effective resistance of an edge."
     )
     eta: float | None = Field(default=None, ge=0, description="Momentum of A2CiD2: 1 / (2 sqrt(chi1 chi2)).")
     alpha: float | None = Field(default=None, ge=0, description="Mixing of x in A2CiD2: 1/2.")
@@ -120,7 +130,7 @@ class PlaceFile(FileModel):
 
 
 class ScheduleFile(FileModel):
-    """What the files of all kinds of schedules have in common."""
+    """The fields that all kinds of schedule files share."""
 
     format: Literal["topokit-schedule"] = Field(description="Marks the file as a mixing schedule.")
     version: Literal[1] = Field(description="Version of the file format.")
@@ -132,7 +142,8 @@ class ScheduleFile(FileModel):
         "anything else worth keeping.",
     )
     claims: ClaimsFile = Field(
-        default_factory=ClaimsFile, description="What the designer promises; checked when the file is read."
+        default_factory=ClaimsFile,
+        description="Properties that the schedule claims to have, verified when the file is read.",
     )
     placement: list[PlaceFile] | None = Field(
         default=None, description="Where nodes are meant to run, for designs made for a particular network."
@@ -140,20 +151,22 @@ class ScheduleFile(FileModel):
     hash: str | None = Field(
         default=None,
         pattern=r"^sha256:[0-9a-f]{64}$",
-        description="Hash of what the schedule does, so of all fields but format, version, provenance, claims, "
-        "placement and this one: SHA-256 of their JSON text in ASCII with sorted keys and no spaces, optional fields "
-        "with defaults written out, entries sorted by target and source, fractions in lowest terms. Optional, so that "
-        "files can be written by hand; checked where present.",
+        description=(
+            "Hash of the schedule's behaviour, that is, of all fields except format, version, provenance, claims, "
+            "placement and this one: SHA-256 of their JSON text in ASCII with sorted keys and no spaces, optional "
+            "fields with defaults written out, entries sorted by target and source, fractions in lowest terms. "
+            "Optional, so that files can be written by hand; checked if present."
+        ),
     )
 
 
-SEED = "Seed of the draws: with the number of a round it decides that round. docs/draws.md tells how."
+SEED = "Random seed. The seed and the round number determine each round, as specified in docs/draws.md."
 
 
 class CyclicFile(ScheduleFile):
-    """A mixing schedule of decentralized averaging: rounds used one after the other, again and again."""
+    """A mixing schedule whose rounds repeat periodically."""
 
-    kind: Literal["cyclic"] = Field(description="How rounds follow one another: one after the other, again and again.")
+    kind: Literal["cyclic"] = Field(description="Kind of schedule: the rounds repeat periodically.")
     copies: Literal[1, 2] = Field(
         default=1,
         description="Number of states that each node keeps. Rounds act on copies * nodes rows: row c * nodes + i is "
@@ -161,30 +174,32 @@ class CyclicFile(ScheduleFile):
     )
     mixing: Literal["doubly-stochastic", "column-stochastic", "row-stochastic", "push-pull"] = Field(
         default="doubly-stochastic",
-        description="Which sums are one. doubly-stochastic: rows and columns of every round's matrix. "
-        "column-stochastic: columns only (push-sum). row-stochastic: rows only. push-pull: two copies that do not mix, "
-        "the rows of the first and the columns of the second.",
+        description=(
+            "Which sums equal one. doubly-stochastic: rows and columns of every round's matrix. column-stochastic: "
+            "columns only (push-sum). row-stochastic: rows only. push-pull: two copies that do not mix, the rows of "
+            "the first and the columns of the second."
+        ),
     )
-    rounds: list[RoundFile] = Field(min_length=1, description="The rounds of one period, the first one first.")
+    rounds: list[RoundFile] = Field(min_length=1, description="The rounds of one period, in order.")
 
 
 class DrawFile(FileModel):
     """A sampler by name."""
 
     name: str = Field(description="Name of the sampler; docs/draws.md lists them.")
-    parameters: dict[str, JsonValue] = Field(default_factory=dict, description="Its parameters.")
+    parameters: dict[str, JsonValue] = Field(default_factory=dict, description="Parameters of the sampler.")
 
 
 class SampledFile(ScheduleFile):
     """Rounds drawn independently: from a list with probabilities, or by a named sampler."""
 
-    kind: Literal["sampled"] = Field(description="How rounds follow one another: each is drawn at random.")
+    kind: Literal["sampled"] = Field(description="Kind of schedule: each round is drawn at random.")
     mixing: Literal["doubly-stochastic", "column-stochastic", "row-stochastic"] = Field(
-        default="doubly-stochastic", description="Which sums are one in rounds given as a list."
+        default="doubly-stochastic", description="Which sums equal one in rounds given as a list."
     )
     seed: Seed = Field(description=SEED)
     rounds: list[RoundFile] | None = Field(
-        default=None, min_length=1, description="The rounds that can come up; they need probabilities."
+        default=None, min_length=1, description="The rounds to draw from. Requires probabilities."
     )
     probabilities: list[Number] | None = Field(default=None, description="Probability of each of the rounds.")
     draw: DrawFile | None = Field(default=None, description="A sampler, instead of rounds and probabilities.")
@@ -193,7 +208,7 @@ class SampledFile(ScheduleFile):
 class MatchingsFile(ScheduleFile):
     """Matchings that are active at random, independently: W = I - weight * (sum of the active ones' Laplacians)."""
 
-    kind: Literal["matchings"] = Field(description="How rounds follow one another: matchings are switched on and off.")
+    kind: Literal["matchings"] = Field(description="Kind of schedule: matchings are activated at random.")
     seed: Seed = Field(description=SEED)
     matchings: list[list[Edge]] = Field(min_length=1, description="The edges of each matching, as pairs of nodes.")
     probabilities: list[Number] = Field(description="Probability with which each matching is active in a round.")
@@ -201,35 +216,34 @@ class MatchingsFile(ScheduleFile):
 
 
 class TeamFile(FileModel):
-    """Tokens that are active together, and the cyclic schedule among them."""
+    """Models (tokens) that are active together, and the cyclic schedule among them."""
 
-    active: Count = Field(description="Number of tokens: of nodes that are active in a round.")
+    active: Count = Field(description="Number of tokens, which is the number of active nodes per round.")
     rounds: list[RoundFile] = Field(
-        min_length=1, description="Rounds among the tokens, numbered from 0; used one after the other, again and again."
+        min_length=1,
+        description="The rounds among the tokens, which are numbered from 0. The rounds repeat periodically.",
     )
 
 
 class TeleportFile(ScheduleFile):
-    """A few active nodes a round, drawn at random, that take over the parameters of the previous ones."""
+    """In each round, a few random nodes are active and take over the parameters of the previously active nodes."""
 
     kind: Literal["teleport"] = Field(
-        description="How rounds follow one another: in each, tokens move to nodes drawn at random and mix there."
+        description="Kind of schedule: in each round, tokens move to random nodes and mix there."
     )
     seed: Seed = Field(description=SEED)
     teams: list[TeamFile] = Field(
-        min_length=1, description="One, or several that train side by side on different nodes."
+        min_length=1, description="One team, or several teams that train in parallel on disjoint nodes."
     )
 
 
 class PairwiseFile(ScheduleFile):
     """Edges that fire as Poisson processes; the two nodes of an edge then take their mean."""
 
-    kind: Literal["pairwise"] = Field(
-        description="How rounds follow one another: round t is the t-th averaging of a pair."
-    )
+    kind: Literal["pairwise"] = Field(description="Kind of schedule: round t is the t-th pairwise averaging event.")
     seed: Seed = Field(description=SEED)
     edges: list[Edge] = Field(min_length=1, description="Undirected edges, as pairs of nodes.")
-    rates: list[Number] = Field(description="Expected number of averagings of each edge in a unit of time.")
+    rates: list[Number] = Field(description="Expected number of averaging events of each edge per unit of time.")
 
 
 class TreeFile(FileModel):
@@ -242,7 +256,7 @@ class TreeFile(FileModel):
 class TreesFile(ScheduleFile):
     """The exact mean in every round, along weighted spanning trees."""
 
-    kind: Literal["trees"] = Field(description="How rounds follow one another: each takes the exact mean along trees.")
+    kind: Literal["trees"] = Field(description="Kind of schedule: each round computes the exact mean along trees.")
     trees: list[TreeFile] = Field(
         min_length=1, description="The trees, in the order of their shares in the vector. The shares add up to 1."
     )
@@ -273,8 +287,9 @@ def json_schema() -> dict[str, Any]:
         "$schema": "https://json-schema.org/draft/2020-12/schema",
         **adapter.json_schema(),
         "title": "topokit mixing schedule, version 1",
-        "description": "Which node mixes with which, with what weights, round after round; kind tells how rounds "
-        "follow one another.",
+        "description": (
+            "Which nodes mix with which weights in each round. The field kind determines how the rounds are generated."
+        ),
     }
 
 

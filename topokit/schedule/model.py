@@ -1,4 +1,4 @@
-"""The mixing schedule: which node mixes with which, round after round.
+"""The mixing schedule: which nodes mix with which weights in each round.
 
 Everything that designs a topology produces a `Schedule`, everything that analyses or trains consumes one.
 """
@@ -46,19 +46,20 @@ class Place:
 
 @dataclass(frozen=True, eq=False)
 class Schedule:
-    """Mixing matrices for round 0, 1, 2, ... without end, with where they come from and what they promise.
+    """An infinite sequence of mixing matrices, one per round, with its provenance and its verified claims.
 
-    Build one with `Schedule.cyclic`, `Schedule.of`, `Schedule.load` or `topokit.design`: they check, the constructor
-    does not. Two schedules are equal when their rounds are: when they have the same `content_hash`.
+    Create a schedule with `Schedule.cyclic`, `Schedule.of`, `Schedule.load` or `topokit.design`. These validate their
+    input; the constructor does not. Two schedules are equal if they have the same rounds, that is, the same
+    `content_hash`.
 
     Parameters
     ----------
     rule : Kind
-        How the rounds come about: a period repeated (`topokit.kinds.Cyclic`), or drawn at random.
+        How the rounds are generated: by repeating a period (`topokit.kinds.Cyclic`), or at random.
     provenance : mapping
         Where the schedule comes from: topology, parameters, weights, seed, topokit (its version).
     claims : Claims
-        What the designer promises.
+        The properties that the schedule claims to have.
     placement : tuple of Place, or None
         Where the nodes are meant to run.
     unchecked : tuple of str
@@ -101,14 +102,14 @@ class Schedule:
         claims: Claims | None = None,
         placement: Iterable[Place] | None = None,
     ) -> Schedule:
-        """Check the rounds of any kind and make a schedule of them.
+        """Validate rounds of any kind, and create a schedule from them.
 
         Parameters
         ----------
         rule, provenance, placement
-            As in `Schedule`. The provenance can be anything that JSON holds.
+            As in `Schedule`. The provenance must be JSON-serializable.
         claims : Claims, optional
-            Checked where given; computed where not.
+            The claims to verify. By default, the claims are computed.
 
         Raises
         ------
@@ -141,7 +142,7 @@ class Schedule:
         claims: Claims | None = None,
         placement: Iterable[Place] | None = None,
     ) -> Schedule:
-        """Check the rounds of one period, used again and again, and make a schedule of them.
+        """Validate the rounds of one period, and create a schedule that repeats them.
 
         Parameters
         ----------
@@ -169,14 +170,14 @@ class Schedule:
 
     @classmethod
     def load(cls, path: str | Path) -> Schedule:
-        """Read and check a schedule file (``.json``, ``.json.gz`` or ``.npz``; told apart by their content).
+        """Read and validate a schedule file (``.json``, ``.json.gz`` or ``.npz``; detected from the content).
 
         Raises
         ------
         InputError
             If the file cannot be read.
         ScheduleError
-            If it is malformed or does not keep what it claims; the message names the place.
+            If the file is malformed or one of its claims is false. The message names the location.
         """
         data = read_bytes(path)
         with located(str(path), ScheduleError):
@@ -214,7 +215,7 @@ class Schedule:
 
     @property
     def kind(self) -> str:
-        """How rounds follow one another: cyclic, sampled, matchings, teleport, pairwise or trees."""
+        """The kind of schedule: cyclic, sampled, matchings, teleport, pairwise or trees."""
         return self.rule.name
 
     @property
@@ -229,17 +230,17 @@ class Schedule:
 
     @property
     def mixing(self) -> Mixing:
-        """Which sums of a round are one."""
+        """Whether the rows, the columns or both sum to one in each round; see `topokit.kinds.Kind`."""
         return self.rule.mixing
 
     @property
     def period(self) -> int | None:
-        """Number of rounds after which the schedule repeats, tau; None where rounds are drawn at random."""
+        """Number of rounds after which the schedule repeats, tau; None for random schedules."""
         return self.rule.period
 
     @property
     def rounds(self) -> tuple[MixingMatrix, ...]:
-        """The rounds of one period; `ScheduleError` where rounds are drawn at random."""
+        """The rounds of one period. Raises `ScheduleError` for random schedules."""
         if not isinstance(self.rule, Cyclic):
             raise ScheduleError(
                 f"{self.name} has random rounds ({self.kind}) and no period; specify the rounds, for instance "
@@ -249,11 +250,11 @@ class Schedule:
 
     @property
     def trees(self) -> tuple[Tree, ...] | None:
-        """The weighted trees along which a round takes the exact mean; None for other kinds of schedules."""
+        """The weighted trees along which a round computes the exact mean; None for other kinds of schedules."""
         return self.rule.trees if isinstance(self.rule, Trees) else None
 
     def round(self, t: int) -> MixingMatrix:
-        """Return the mixing matrix of round t, counted from 0 without end.
+        """Return the mixing matrix of round t, for any t >= 0.
 
         Examples
         --------
@@ -265,11 +266,11 @@ class Schedule:
 
     @property
     def name(self) -> str:
-        """Short name for people: the topology and the number of nodes."""
+        """Short display name: the topology and the number of nodes."""
         return f"{self.provenance.get('topology') or 'schedule'}-{self.nodes}"
 
     def sentence(self) -> str:
-        """Say in short what the schedule is, and how it averages.
+        """Describe the schedule and how well it averages in one line.
 
         Examples
         --------
@@ -298,12 +299,12 @@ class Schedule:
 
     @cached_property
     def labels(self) -> tuple[int | str, ...] | None:
-        """Names of the nodes by their number, as the user's graph has them (``labels`` of the provenance), or None."""
+        """The node names from the user's graph, by node number (``labels`` in the provenance), or None."""
         labels = self.provenance.get("labels")
         return tuple(labels) if isinstance(labels, list) and len(labels) == self.nodes else None
 
     def content(self, encode: Encoder = round_content) -> dict[str, Any]:
-        """Return everything but the hash as JSON values, with defaults written out, and rounds as `encode` does."""
+        """Return all fields except the hash as JSON values, including defaults. `encode` serializes each round."""
         content: dict[str, Any] = {
             "format": self.FORMAT,
             "version": self.VERSION,
@@ -319,17 +320,17 @@ class Schedule:
 
     @cached_property
     def content_hash(self) -> str:
-        """Hash of what the schedule does, ``"sha256:..."``: of its rounds, whoever made it, for whatever machines.
+        """Hash of the schedule's rounds, ``"sha256:..."``. It does not depend on provenance, claims or placement.
 
-        SHA-256 over the JSON text of ``kind``, ``nodes`` and what the kind carries in the file, with sorted keys and
+        SHA-256 over the JSON text of ``kind``, ``nodes`` and the fields specific to the kind, with sorted keys and
         without spaces, in ASCII.
         """
         return _sha256(lambda encode: {"kind": self.kind, "nodes": self.nodes, **self.rule.content(encode)})
 
     def has_hash(self, stored: str | None) -> bool:
-        """Say whether a stored hash is that of this schedule, also one that topokit 0.1.0 stored.
+        """Return whether a stored hash matches this schedule. Hashes written by topokit 0.1.0 are also recognised.
 
-        That version took its hashes of all of `content`, with its own version in the provenance.
+        That version hashed all of `content`, including its own version number in the provenance.
 
         Examples
         --------
@@ -389,7 +390,7 @@ def _sha256(content: Content) -> str:
 
 
 def canonical_text(content: Content) -> Iterator[str]:
-    """Yield JSON with sorted keys and without spaces, in pieces: that of a large schedule takes gigabytes."""
+    """Yield compact JSON with sorted keys in pieces, because the text of a large schedule takes gigabytes."""
     arrays: list[tuple[MixingMatrix, str]] = []
 
     def apart(W: MixingMatrix) -> dict[str, Any]:

@@ -1,14 +1,14 @@
-"""What is left of a schedule when nodes are lost: weights for the others that keep their mean.
+"""Remove lost nodes from a schedule, with new weights that preserve the mean of the survivors.
 
 With L the surviving and d the lost nodes, the round W becomes the stochastic complement
 
     W' = W_LL + W_Ld (I - W_dd)^-1 W_dL
 
-What the lost nodes would have handed on goes straight from those they listen to, to those who listen to them. As a
-random walk: the walk of W, seen only while it is on surviving nodes. Rows and columns go on to sum to one, also where
-messages go one way: weights put back on oneself would keep the rows, and lose the columns and with them the mean.
-See C. D. Meyer, Stochastic complementation, uncoupling Markov chains, and the theory of nearly reducible systems,
-SIAM Review 31, 1989.
+Values that a lost node would have forwarded go directly from its senders to its receivers. In terms of random walks, W'
+is the walk of W observed only while it is on surviving nodes. Rows and columns still sum to one, even for directed
+rounds. Adding the lost weights to the self weights instead would preserve the row sums, but not the column sums, and so
+not the mean. See C. D. Meyer, Stochastic complementation, uncoupling Markov chains, and the theory of nearly reducible
+systems, SIAM Review 31, 1989.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ DRAWS = 256  # rounds of a sampler that are looked at for messages between survi
 
 
 def stochastic_complement(matrix: MixingMatrix, lost: Iterable[int]) -> MixingMatrix:
-    """Take nodes out of a doubly stochastic round, so that the others keep their mean; exact where the weights are.
+    """Remove nodes from a doubly stochastic round, preserving the mean of the others. Exact weights stay exact.
 
-    The lost nodes are taken out one at a time, which comes to the same. A node's 1 - w_dd is taken to be the sum of its
-    other weights: with weights that are not negative nothing cancels, so the result has none either. A lost group that
-    talks to nobody else leaves the others as they are.
+    The lost nodes are eliminated one at a time, which is equivalent to the block formula. For each node, 1 - w_dd is
+    computed as the sum of its other weights. This avoids cancellation, so nonnegative weights stay nonnegative.
+    Removing a group of nodes that has no edges to the others leaves the others unchanged.
     """
     gone = _checked(matrix.nodes, lost)
     if not len(gone):
@@ -107,7 +107,7 @@ def _checked(nodes: int, lost: Iterable[int]) -> IntArray:
 
 
 class Survivors:
-    """The rounds of a schedule without the `lost` nodes; node ``living[i]`` of the schedule is row i of them."""
+    """The rounds of a schedule without the `lost` nodes. Row i corresponds to node ``living[i]`` of the schedule."""
 
     def __init__(self, schedule: Schedule, lost: Iterable[int]) -> None:
         if schedule.mixing != "doubly-stochastic" or schedule.copies != 1 or schedule.kind == "teleport":
@@ -160,7 +160,7 @@ class Survivors:
         return both[(both >= 0).all(axis=1)]
 
     def sentence(self) -> str:
-        """Say whether the survivors are still connected."""
+        """Return a sentence that states whether the survivors are still connected."""
         if not self.lost:
             return "no node is lost"
         names = self.schedule.labels or range(self.schedule.nodes)
@@ -179,7 +179,7 @@ def _shown(part: Sequence[int | str]) -> str:
 
 
 def survivors(schedule: Schedule, lost: Iterable[int]) -> Schedule:
-    """Return the schedule of the survivors, numbered anew in their order; pairs with a lost node are left out."""
+    """Return the schedule of the survivors, renumbered in order. Pairwise edges with a lost node are dropped."""
     left = Survivors(schedule, lost)
     rule, provenance = schedule.rule, dict(schedule.provenance) | {"without": list(left.lost)}
     provenance.pop("optimality", None)  # of the weights before

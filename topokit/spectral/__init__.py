@@ -1,7 +1,7 @@
-"""Spectra of mixing matrices and graphs, at any size: each number comes with the bounds that it lies between.
+"""Spectra of mixing matrices and graphs of any size. Every result comes with a lower and an upper bound.
 
-`one_matrix` has the SLEM and beta of a mixing matrix, `laplacians` the ends of a graph's Laplacian spectrum, `periods`
-products of rounds. They use Fourier transforms (`groups`), dense decompositions, or else `lanczos`.
+`one_matrix` computes the SLEM and beta of a mixing matrix, `laplacians` the ends of a graph's Laplacian spectrum,
+`periods` products of rounds. They use Fourier transforms (`groups`), dense decompositions, or else `lanczos`.
 """
 
 from topokit.spectral.bounds import DENSE_LIMIT, Bounds, Interval, Spectrum

@@ -1,4 +1,4 @@
-"""What a spectral result claims: a number, the bounds that it lies between, and how sure these are."""
+"""Spectral results: a value, its lower and upper bounds, and the probability that a bound is wrong."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ ROUNDING = 1e-5  # relative to the gap: bounds that close are printed as one num
 
 @dataclass(frozen=True)
 class Interval:
-    """Where a number lies: lower <= number <= upper."""
+    """The interval lower <= number <= upper."""
 
     lower: float
     upper: float
@@ -29,9 +29,14 @@ class Interval:
 class Bounds(Interval):
     """Bounds on ||W - J||_2.
 
-    lower, upper: the norm is at least, and at most, this
-    failure: probability, over the random start of an iteration, that a bound is wrong; 0 where both are proved
-    how_lower, how_upper: how each side was obtained, in a phrase
+    Attributes
+    ----------
+    lower, upper
+        Lower and upper bound on the norm.
+    failure
+        Probability that a bound is wrong, over the random start vector of an iteration; 0 if both bounds are proved.
+    how_lower, how_upper
+        A short description of how each bound was obtained.
     """
 
     failure: float
@@ -40,11 +45,11 @@ class Bounds(Interval):
 
     @property
     def how(self) -> tuple[str, str]:
-        """Both phrases."""
+        """The pair (`how_lower`, `how_upper`)."""
         return self.how_lower, self.how_upper
 
     def words(self) -> str:
-        """Say how the bounds were obtained."""
+        """Describe how the bounds were obtained."""
         if self.how_lower == self.how_upper:
             return self.how_lower
         doubt = f", with a failure probability of {self.failure:.2g}" if self.failure else ""
@@ -53,19 +58,30 @@ class Bounds(Interval):
 
 @dataclass(frozen=True)
 class Spectrum:
-    """How fast one mixing matrix averages, and how that was found out.
+    """How fast one mixing matrix averages, and how this was computed.
 
-    slem: spectral radius of W - J; None where it cannot be computed reliably
-    gap: 1 - SLEM; where it is small, with an accuracy of its own, which subtraction would lose
-    beta: ||W - J||_2
-    normal: whether W commutes with its transpose; then SLEM = beta
-    method: "circulant" or "Fourier" (over a product of cycles), "dense", "Lanczos", "inertia" (Lanczos, proved by the
-        signs of pivots), or "components" (the norm 1 of a disconnected or bipartite graph)
-    residual: unused; kept for backward compatibility
-    reason: why there is no SLEM, or why its bounds are wider than was asked for
-    bounds: on ||W - J||_2, which for normal matrices is the SLEM
-    ends: largest and smallest eigenvalue of W - J on the complement of the constant vector, where W is symmetric. Of
-        Lanczos, the one that does not decide the SLEM may be a rough estimate.
+    Attributes
+    ----------
+    slem
+        Spectral radius of W - J, or None if it cannot be computed reliably.
+    gap
+        1 - SLEM. A small gap is computed directly, which is more accurate than the subtraction.
+    beta
+        ||W - J||_2.
+    normal
+        Whether W commutes with its transpose, in which case SLEM = beta.
+    method
+        "circulant", "Fourier" (over a product of cycles), "dense", "Lanczos", "inertia" (Lanczos, proved by the signs
+        of pivots), or "components" (the norm is 1 because the graph is disconnected or bipartite).
+    residual
+        Unused; kept for backward compatibility.
+    reason
+        Why there is no SLEM, or why its bounds are wider than requested.
+    bounds
+        Bounds on ||W - J||_2, which equals the SLEM for normal matrices.
+    ends
+        If W is symmetric, the largest and smallest eigenvalue of W - J on the complement of the constant vector. With
+        Lanczos, the eigenvalue that does not determine the SLEM may be a rough estimate.
     """
 
     slem: float | None
@@ -80,7 +96,7 @@ class Spectrum:
 
     @property
     def relative_width(self) -> float:
-        """Distance of the bounds relative to that of the norm from 1; infinity where the norm may be 1."""
+        """Width of the bounds relative to the distance of the norm from 1; infinite if the norm may be 1."""
         if self.bounds.width == 0:
             return 0.0
         nearest = min(abs(1 - self.bounds.lower), abs(1 - self.bounds.upper))
@@ -88,7 +104,7 @@ class Spectrum:
         return self.bounds.width / nearest if apart and nearest > 0 else float("inf")
 
     def sentence(self) -> str:
-        """Say it in one sentence.
+        """Summarise the result in one sentence.
 
         Examples
         --------

@@ -1,7 +1,8 @@
 """Translation-invariant matrices on a product of cyclic groups: a Fourier transform gives all eigenvalues.
 
-Circulant matrices are those of one cycle. Tori and hypercubes are those of products: W[i, j] depends on the difference
-of i and j in mixed radix, digit by digit. That is read off the matrix, so that nothing rests on a name.
+Circulant matrices are invariant on a single cycle. Tori and hypercubes are invariant on products of cycles: W[i, j]
+depends on the difference of i and j in mixed radix, digit by digit. This structure is detected from the matrix, not
+from the name of the topology.
 """
 
 from __future__ import annotations
@@ -24,8 +25,8 @@ MAX_SHAPES = 8  # shapes that are compared with the whole matrix
 def group_shape(W: sparse.csr_array) -> tuple[int, ...] | None:
     """Find sizes (a, b, ...) such that W is invariant under a shift of any digit of the node's number.
 
-    Node i has the digits ``np.unravel_index(i, shape)``. It is one cycle, (n,), where that is possible. Weights must
-    agree exactly. W has sorted rows; with stored zeros no shape is found.
+    Node i has the digits ``np.unravel_index(i, shape)``. A single cycle, (n,), is preferred. Weights must agree
+    exactly. W must have sorted rows and no stored zeros.
     """
     n = W.shape[0]
     if n < 2 or W.nnz == 0 or not W.data.all() or (np.diff(W.indptr) != W.nnz // n).any():
@@ -71,7 +72,7 @@ def group_symbol(W: sparse.csr_array, shape: tuple[int, ...]) -> Any:
 
 
 def turns(modes: Any, nodes: Any, shape: tuple[int, ...]) -> FloatArray:
-    """Return the angles of Fourier modes at nodes, as parts of a whole turn from -1/2 to 1/2, shape (modes, nodes)."""
+    """Return the angles of Fourier modes at nodes, in full turns from -1/2 to 1/2, shape (modes, nodes)."""
     result = np.zeros((len(modes), len(nodes)))
     digits = (np.unravel_index(numbers, shape) for numbers in (modes, nodes))
     for size, i, j in zip(shape, *digits, strict=True):
@@ -80,7 +81,7 @@ def turns(modes: Any, nodes: Any, shape: tuple[int, ...]) -> FloatArray:
 
 
 def laplacian_modes(W: sparse.csr_array, shape: tuple[int, ...], modes: Any = None) -> FloatArray:
-    """Return the row sum less the eigenvalue of all or some modes of a symmetric matrix, accurate where it is tiny."""
+    """Return the row sum minus the eigenvalue for some or all modes of a symmetric matrix, without cancellation."""
     chosen = np.arange(W.shape[0]) if modes is None else np.atleast_1d(modes)
     gaps = np.zeros(chosen.size)
     for column, weight in zip(W.indices[: W.indptr[1]], W.data, strict=False):

@@ -28,7 +28,7 @@ def factorised(matrix: sparse.csr_array) -> Any:
 def proved_floor(matrix: sparse.csr_array, point: float, exceptions: int = 0) -> float | None:
     """Prove that all eigenvalues of a symmetric matrix but `exceptions` are at least about `point`.
 
-    Returns the point less an allowance for rounding errors, or None if there is no proof.
+    Returns the point minus an allowance for rounding errors, or None if there is no proof.
 
     The computed factors satisfy A - s I = L U + E with |E| <= g |L| |U|, where g is about the unit roundoff times the
     number of entries in a row of L [1]_. With D the diagonal of U and F = U - D L^T, the matrix L D L^T has the inertia

@@ -1,8 +1,9 @@
 """Both ends of the spectrum of a symmetric operator, bounded on both sides, by the Lanczos iteration.
 
-A Ritz value is a Rayleigh quotient: the largest eigenvalue is at least that. What bounds it from above is that a random
-start is hardly ever almost orthogonal to its eigenvector: an eigenvalue far beyond the Ritz values would have shown.
-SciPy's `eigsh` has only a residual, which says that some eigenvalue is near, and takes twice as long on expanders.
+A Ritz value is a Rayleigh quotient, so it is a lower bound on the largest eigenvalue. The upper bound is probabilistic:
+a random start vector is very unlikely to be almost orthogonal to the top eigenvector, so an eigenvalue far beyond the
+Ritz values would have been detected. SciPy's `eigsh` provides only a residual, which shows that some eigenvalue is
+nearby, and it takes twice as long on expanders.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ class Goal(NamedTuple):
 
 
 class Ends(NamedTuple):
-    """Where the smallest and the largest eigenvalue lie, after so many steps, and whether that is proved."""
+    """Intervals for the smallest and the largest eigenvalue, the number of steps, and whether they are proved."""
 
     low: Interval
     high: Interval
@@ -46,9 +47,9 @@ class Ends(NamedTuple):
 def lanczos(apply: Apply, nodes: int, within: Interval, too_wide: TooWide, work: float, goal: Goal) -> Ends:
     """Narrow the bounds `within` of a spectrum, at `work` multiplications a step, until they suffice or time is up.
 
-    Without reorthogonalisation it takes three vectors. Rounding destroys their orthogonality, which costs steps but
-    little else: the coefficients are those of an exact iteration with a matrix whose eigenvalues lie in tiny clusters
-    around the true ones (Greenbaum 1989). The bounds allow for that.
+    Without reorthogonalisation the iteration stores only three vectors. Rounding destroys their orthogonality, which
+    costs steps but little else: the coefficients are those of an exact iteration with a matrix whose eigenvalues lie in
+    tiny clusters around the true ones (Greenbaum 1989). The bounds allow for that.
     """
     deadline = time.perf_counter() + goal.max_seconds
     # A component of a random unit vector is below t with a probability of at most t sqrt(2 n / pi).

@@ -1,8 +1,8 @@
-"""The ends of a graph's Laplacian spectrum: algebraic connectivity and largest eigenvalue, between bounds.
+"""The ends of a graph's Laplacian spectrum: algebraic connectivity and largest eigenvalue, with bounds.
 
-Lanczos is done after some hundred products on graphs that mix well. On others, such as paths and grids, the largest
-eigenvalue of the inverse is found in some ten steps, where small separators make a triangular factorisation cheap.
-Two more factorisations then prove the bounds.
+On graphs that mix well, Lanczos converges within a few hundred matrix-vector products. On other graphs, such as paths
+and grids, small separators make a triangular factorisation cheap, and the largest eigenvalue of the inverse is found in
+about ten steps. Two more factorisations then prove the bounds.
 """
 
 from __future__ import annotations
@@ -31,10 +31,14 @@ BACK = 1e-6  # relative distance from mu_2 at which the signs of pivots are clea
 
 @dataclass(frozen=True)
 class LaplacianBounds:
-    """Where the ends of a Laplacian's spectrum lie.
+    """Bounds on both ends of a Laplacian's spectrum.
 
-    fiedler, largest: bounds on mu_2 and mu_n
-    failure: probability, over the random start of an iteration, that a bound is wrong; 0 where all are proved
+    Attributes
+    ----------
+    fiedler, largest
+        Bounds on mu_2 and on mu_n.
+    failure
+        Probability that a bound is wrong, over the random start vector of an iteration; 0 if all bounds are proved.
     """
 
     fiedler: Interval
@@ -53,9 +57,13 @@ def laplacian_bounds(
 ) -> LaplacianBounds:
     """Bound the second smallest and the largest eigenvalue of the unweighted graph Laplacian.
 
-    graph: shape (n, n); undirected graph of at least 2 nodes, or the pattern of its adjacency matrix. Edge attributes,
-        values and self-loops are ignored.
-    tolerance, failure, seed, max_seconds: as in `spectrum`; the tolerance is relative to each eigenvalue
+    Parameters
+    ----------
+    graph : networkx.Graph or sparse array, shape (n, n)
+        An undirected graph with at least 2 nodes, or its adjacency matrix. Edge attributes, matrix values and
+        self-loops are ignored.
+    tolerance, failure, seed, max_seconds
+        As in `spectrum`, except that the tolerance is relative to each eigenvalue.
 
     Examples
     --------
@@ -95,7 +103,7 @@ def fiedler_value(graph: GraphLike) -> float:
 
 
 def weighted_connectivity(weights: sparse.csr_array, goal: Goal, widest: float, floor: float = 0.0) -> Interval:
-    """Bound mu_2 of a weighted graph, or refuse where the bounds stay wider than `widest` of it and than `floor`.
+    """Bound mu_2 of a weighted graph. Raise if the interval stays wider than both `widest` * mu_2 and `floor`.
 
     The upper end is a Rayleigh quotient, and the best estimate.
     """

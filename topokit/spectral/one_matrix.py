@@ -1,10 +1,10 @@
-"""SLEM, spectral gap and beta of one mixing matrix, between bounds.
+"""SLEM, spectral gap and beta of one mixing matrix, with bounds.
 
-Two numbers describe how fast one matrix W averages, with J the matrix of all 1/n: the norm beta = ||W - J||_2, by
-which one round shrinks the worst consensus error, and the SLEM, the spectral radius of W - J, the factor per round
-after many rounds. They are equal for normal matrices, hence for symmetric and circulant ones. The eigenvalues of other
-matrices cannot be trusted to floating point (a nilpotent W - J of 1,024 nodes comes out with radius 0.02 instead of 0),
-so the SLEM of those is not computed: beta and the norm of a period are.
+Two numbers describe how fast a matrix W averages, where all entries of J are 1/n. The norm beta = ||W - J||_2 is the
+worst-case factor by which one round multiplies the consensus error. The SLEM, the spectral radius of W - J, is the
+asymptotic factor per round. They are equal for normal matrices, which include symmetric and circulant ones. For other
+matrices, floating-point eigenvalues are unreliable (a nilpotent W - J of 1,024 nodes gets the radius 0.02 instead of
+0), so only beta and the norm of a period are computed.
 """
 
 from __future__ import annotations
@@ -74,19 +74,30 @@ def spectrum(
     seed: int = 0,
     max_seconds: float = MAX_SECONDS,
 ) -> Spectrum:
-    """Compute SLEM, spectral gap and beta of one mixing matrix, between bounds.
+    """Compute SLEM, spectral gap and beta of one mixing matrix, with bounds.
 
-    matrix: shape (n, n); W, whose rows and columns sum to 1
-    tolerance: how wide the bounds may be, relative to the gap. They are narrower where that costs little.
-    failure: probability with which bounds from a random start may be wrong. Other methods prove theirs.
-    seed: of the random start
-    max_seconds: seconds after which an iteration stops and the bounds that it reached are given; a factorisation, which
-        is only begun if it is short, is not interrupted
-    returned: its `reason` says so where the bounds are wider than the tolerance
+    The first applicable method is used: a Fourier transform, if W is invariant under a group; up to 1,000 nodes dense
+    eigenvalues; then Lanczos, on the Laplacian I - W of a symmetric W with row sums 1, and on (W - J)^T (W - J) for any
+    other. On graphs with small separators, such as paths, trees and grids, factorisations prove the bounds of Lanczos.
 
-    In this order: a Fourier transform, where W is invariant under a group; up to 1,000 nodes dense eigenvalues; then
-    Lanczos, on the Laplacian I - W of a symmetric W with row sums 1, and on (W - J)^T (W - J) for any other.
-    On graphs with small separators, such as paths, trees and grids, factorisations prove the bounds of Lanczos.
+    Parameters
+    ----------
+    matrix : MixingMatrix, ndarray or sparse array, shape (n, n)
+        The matrix W, whose rows and columns sum to 1.
+    tolerance : float
+        Maximum width of the bounds, relative to the gap. The bounds are narrower if that costs little.
+    failure : float
+        Allowed probability that bounds from a random start vector are wrong. All other bounds are proved.
+    seed : int
+        Seed of the random start vector.
+    max_seconds : float
+        Time after which an iteration stops and returns its current bounds. A factorisation is started only if it will
+        be short, and is not interrupted.
+
+    Returns
+    -------
+    Spectrum
+        If the bounds are wider than the tolerance, its attribute `reason` says so.
 
     Examples
     --------
@@ -130,7 +141,8 @@ def _spectrum(W: sparse.csr_array, goal: Goal) -> Spectrum:
 def slem(matrix: MatrixLike) -> float:
     """Second largest eigenvalue modulus of W: the spectral radius of W - J.
 
-    W has to be normal, with rows that sum to 1; `beta` serves other matrices. `spectrum` also tells the bounds.
+    W must be normal, with rows that sum to 1. For other matrices, use `beta`. `topokit.spectral.spectrum` also returns
+    the bounds.
 
     Examples
     --------
@@ -173,7 +185,7 @@ def _rates(matrix: MatrixLike) -> tuple[float, float]:
 
 
 def beta(matrix: MatrixLike) -> float:
-    """Norm ||W - J||_2: the factor by which one round shrinks the worst consensus error; see `spectrum`.
+    """Norm ||W - J||_2: the worst-case factor by which one round multiplies the consensus error; see `spectrum`.
 
     Examples
     --------

@@ -1,4 +1,4 @@
-"""Products of rounds: formed, or only applied, their eigenvalues and their norms."""
+"""Products of rounds, as dense matrices or as operators, and their eigenvalues and norms."""
 
 from __future__ import annotations
 
@@ -27,7 +27,10 @@ Rounds = Sequence[MixingMatrix]
 def period_product(rounds: Rounds, *, limit: int = PRODUCT_LIMIT) -> FloatArray:
     """Multiply the rounds of a period, round 0 acting first: W^(tau-1) ... W^(0), dense.
 
-    limit: refuse more nodes than this: the result has n^2 entries
+    Parameters
+    ----------
+    limit : int
+        Maximum number of nodes. The result has n^2 entries.
 
     Examples
     --------
@@ -44,7 +47,7 @@ def period_product(rounds: Rounds, *, limit: int = PRODUCT_LIMIT) -> FloatArray:
 
 
 def mixed(rounds: Rounds, state: FloatArray) -> FloatArray:
-    """Apply rounds to the columns of an array, the first one first."""
+    """Apply rounds to the columns of an array, in order."""
     for W in rounds:
         state = W @ state
     return state
@@ -53,10 +56,17 @@ def mixed(rounds: Rounds, state: FloatArray) -> FloatArray:
 def eigenvalues(rounds: Rounds) -> np.ndarray[Any, Any] | None:
     """Return the eigenvalues of the product of a period, W^(tau-1) ... W^(0), dense: for 2,000 nodes at most.
 
-    rounds: one round or several, round 0 first, whose rows and columns sum to 1
-    returned: shape (n,); the 1 of the mean comes first, then the others: real ones of a symmetric product from the
-        largest down, complex ones of a product that is only normal by their modulus. None for other products: rounding
-        can move their eigenvalues anywhere.
+    Parameters
+    ----------
+    rounds : sequence of MixingMatrix
+        One or more rounds, starting with round 0, whose rows and columns sum to 1.
+
+    Returns
+    -------
+    ndarray of shape (n,), or None
+        The eigenvalue 1 comes first. For a symmetric product, the others are real and in descending order. For any
+        other normal product, they are complex and sorted by descending modulus. None if the product is not normal,
+        because rounding errors then make the eigenvalues unreliable.
 
     Examples
     --------
@@ -83,7 +93,7 @@ def eigenvalues(rounds: Rounds) -> np.ndarray[Any, Any] | None:
 def squared_symbols(rounds: Rounds) -> FloatArray | None:
     """Return the squared moduli of the eigenvalues of rounds that are invariant under one group, or None.
 
-    The shape is (rounds, *group), with a Fourier mode at each place of the group. That of the mean is set to 0.
+    The shape is (rounds, *group), with a Fourier mode at each place of the group. The entry for the mean is set to 0.
     """
     matrices = [W.to_csr() for W in rounds]
     if (shape := _common_group(matrices)) is None:
@@ -103,7 +113,7 @@ def _common_group(matrices: Sequence[sparse.csr_array]) -> tuple[int, ...] | Non
 
 
 def require_rounds(rounds: Rounds) -> int:
-    """Check that there are rounds, all of one size, and give the number of nodes."""
+    """Check that there are rounds, all of one size, and return the number of nodes."""
     if not rounds:
         raise InputError("a period needs at least one round")
     nodes = rounds[0].nodes
@@ -114,7 +124,7 @@ def require_rounds(rounds: Rounds) -> int:
 
 
 def centred(rounds: Rounds, copies: int = 1) -> tuple[Apply, Apply]:
-    """Apply W^(tau-1) ... W^(0) - J, and its transpose, without forming it.
+    """Return functions that apply W^(tau-1) ... W^(0) - J and its transpose, without forming the product.
 
     With two copies it is the first block row of the product minus [J, 0].
     """
@@ -135,12 +145,15 @@ def centred(rounds: Rounds, copies: int = 1) -> tuple[Apply, Apply]:
 
 
 def iterative_norm(apply: Apply, transposed: Apply, nodes: int) -> tuple[float, float]:
-    """Largest singular value of an operator that is only applied, with the relative residual of the eigenpair.
+    """Return the largest singular value of a matrix-free operator, and the relative residual of the eigenpair.
 
-    The value is a Rayleigh quotient, so that the norm is no smaller; that it is no larger is not proved, see
-    `topokit.spectral.spectrum` for one matrix.
+    The value is a Rayleigh quotient, so it is a lower bound on the norm. No upper bound is proved; for a single matrix,
+    see `topokit.spectral.spectrum`.
 
-    nodes: length of the vectors that `apply` takes
+    Parameters
+    ----------
+    nodes : int
+        Length of the vectors that `apply` accepts.
 
     Examples
     --------

@@ -1,9 +1,9 @@
 """The families of topologies; importing this package fills the registry.
 
-A static family builds a graph (or brings its mixing matrix), a sequence builds the rounds of one period, a random one
-says how rounds are drawn. Each builder takes the number of nodes first; `sizes` in its decorator says which exist, from
-2 on. It raises `GraphError`, with the nearest sizes that will do, where the family does not exist, and `InputError`
-where a parameter makes no sense. A `seed` is a whole number from 0 to 2^64 - 1.
+A static family builds a graph or a mixing matrix, a sequence builds the rounds of one period, and a random family
+defines how rounds are sampled. The first argument of each builder is the number of nodes, at least 2; `sizes` in its
+decorator states which numbers are supported. For an unsupported number, the builder raises `GraphError` and names the
+nearest supported ones. For an invalid parameter, it raises `InputError`. A `seed` is an integer from 0 to 2^64 - 1.
 """
 
 from topokit.topologies.base_k import base_graph, simple_base_graph

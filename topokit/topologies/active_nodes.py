@@ -47,14 +47,14 @@ POWER_LAWS = {"ring": (3 / (8 * pi**2), 2), "torus": (5 / (8 * pi**2), 1)}  # c 
 
 @dataclass(frozen=True)
 class CandidatePlan:
-    """How to find the best number of active nodes by training, at the cost of two runs.
+    """A plan to find the best number of active nodes experimentally, at the cost of two training runs.
 
     Attributes
     ----------
     together : tuple of int
-        Numbers of active nodes tried at once, on disjoint nodes, in a first run: powers of two.
+        Numbers of active nodes (powers of two) that the first run tries simultaneously, on disjoint nodes.
     alone : int or None
-        The number for a second run, all nodes; None where the inner topology does not exist for so many.
+        Number of active nodes in the second run, which is n. None if the inner topology does not exist for n nodes.
     """
 
     together: tuple[int, ...]
@@ -63,32 +63,32 @@ class CandidatePlan:
 
 @dataclass(frozen=True, eq=False)
 class ActiveNodes:
-    """The number of active nodes with the lowest bound, and the bound of every other.
+    """The number of active nodes with the lowest bound, and the bounds for all other numbers.
 
-    Constants of the bound are taken as 1, and L, r0, sigma, zeta are the user's guesses: take it as a starting point
-    and let the search (`candidate_plan`) decide.
+    The bound's constant factors are set to 1, and L, r0, sigma and zeta are the user's estimates. Use the result as a
+    starting point, and let the search (`candidate_plan`) decide.
 
     Attributes
     ----------
     active : int
-        The k with the lowest bound; all nodes unless their bound is more than 1.25 times that.
+        The k with the lowest bound, or n if the bound for n is at most 1.25 times the lowest.
     bound : float
-        Its bound on the mean squared gradient norm.
+        The bound on the mean squared gradient norm for that k.
     nodes, inner, iterations : int, str, int
         n, the topology among the active nodes, and T.
     counts : ndarray of int64, shape (c,)
-        Every k for which the inner topology exists and was looked at, ascending.
+        Every k for which the inner topology exists and was evaluated, in ascending order.
     bounds, mixing_times : ndarray of float64, shape (c,)
         Their bounds, and their effective mixing times h_k.
     left_out : tuple of int
-        Every k that would take too long: the best might be among them.
+        Every k that was skipped as too expensive to compute. The best k might be among them.
     closed_form : int or None
-        The k that balances the first two terms where h_k follows a power law (ring, torus), which gives the order of
-        the best k and not its value; n on the complete graph.
+        If h_k follows a power law (ring, torus), the k that balances the first two terms. This gives only the order of
+        magnitude of the best k. For the complete graph it is n.
     growth, rate : str or None
-        How the best k grows with T and the bound falls, while k < n; None where that is not known.
+        How the best k grows with T and the bound falls, while k < n; None if that is not known.
     plan : CandidatePlan
-        What a search would try, as far as the inner topology exists.
+        The numbers that a search would try, limited to those for which the inner topology exists.
     candidate : int
         The best k of the plan, by the same rule as `active`.
     """
@@ -138,13 +138,13 @@ class ActiveNodes:
 
 
 def best_of(found: Sequence[ActiveNodes]) -> ActiveNodes:
-    """Choose among inner topologies; the complete graph only if it is alone, as an all-reduce does that for less."""
+    """Return the best result. The complete graph wins only if it is the only option: an all-reduce is cheaper."""
     sparse = [one for one in found if one.inner != "complete"] or found
     return min(sparse, key=lambda one: one.bound * (1 if one.active == one.nodes else EQUAL))
 
 
 def conclusion(found: Sequence[ActiveNodes]) -> str:
-    """Say how many nodes should be active on the best of some inner topologies, and whether that is worth it."""
+    """Return a sentence on the best inner topology, its number of active nodes, and whether TELEPORTATION helps."""
     best = best_of(found)
     most = int(best.counts[-1])
     if best.active == most:
@@ -157,7 +157,7 @@ def conclusion(found: Sequence[ActiveNodes]) -> str:
 
 
 def candidate_plan(nodes: int) -> CandidatePlan:
-    """Return the numbers of active nodes of a search that costs two runs: those of `search_plan` at once, then n.
+    """Return the plan of a two-run search: first the numbers from `search_plan` simultaneously, then n.
 
     Examples
     --------
@@ -180,9 +180,9 @@ def optimal_active_nodes(
 ) -> ActiveNodes:
     """Find the number of active nodes of TELEPORTATION whose bound on the gradient norm is the lowest.
 
-    All k up to n are compared, where the inner topology exists: for ring, torus, complete, exponential, hypercube,
-    one-peer exponential and all families that promise exactness by closed forms or Fourier modes, up to 1,000 nodes in
-    a tenth of a second; for others by their matrices, as many as some seconds allow.
+    Every k up to n for which the inner topology exists is compared. Closed forms or Fourier modes are used for ring,
+    torus, complete, exponential, hypercube, one-peer exponential and all exact families, which takes a tenth of a
+    second up to 1,000 nodes. For other families the matrices are built, for as many k as a few seconds allow.
 
     Parameters
     ----------
@@ -191,9 +191,9 @@ def optimal_active_nodes(
     iterations, smoothness, initial_gap
         T, L and r0 = f(x0) - f*.
     noise, heterogeneity : float, default 1.0
-        sigma and zeta, standard deviations of gradients within and between nodes; not both 0.
+        sigma and zeta, standard deviations of gradients within and between nodes; they must not both be 0.
     seed : int, default 0
-        Of inner graphs that are drawn at random.
+        Seed for random inner graphs.
 
     Examples
     --------

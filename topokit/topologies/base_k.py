@@ -1,8 +1,8 @@
-"""Base-(k+1) and Simple Base-(k+1): exact averaging with at most k peers a round, for any number of nodes.
+"""Base-(k+1) and Simple Base-(k+1): exact averaging with at most k peers per round, for any number of nodes.
 
-Simple Base writes n in base k + 1 and splits the nodes into one set for every digit, which first average within
-themselves. Then every set in turn, the largest first, serves all smaller ones as a hub, after which its own blocks
-average. Base saves rounds by taking the (k+1)-smooth part of n to the end, where a hyper-hypercube is enough.
+Simple Base writes n in base k + 1 and splits the nodes into one set per digit. First each set averages internally. Then
+each set in turn, the largest first, acts as a hub for all smaller sets, after which its own blocks average. Base saves
+rounds by handling the (k+1)-smooth part of n last, with a hyper-hypercube.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ def _serve(nodes: int, hub: _NodeSet, base: int) -> list[Part]:
     linked, left = blocks[:, : later.size], blocks[:, later.size :].ravel()
     meetings = [(later, linked, link), (linked, later, link)]
     kept = [(later, later, 1 - hub.blocks * link), (linked, linked, 1 - link)]
-    # Those left agree already; they average so that they go on mixing when the values change between rounds.
+    # The remaining nodes already agree. They still average, in case training changes their values between rounds.
     whole = left.size // base * base
     return [*meetings, *kept, *means_within(left[:whole].reshape(-1, base)), *means_within(left[None, whole:])]
 
@@ -129,19 +129,19 @@ def _promise(nodes: int, peers: int, smooth: int) -> Promise:
     least={"peers": 1},
 )
 def base_graph(nodes: int, peers: int = 1) -> tuple[MixingMatrix, ...]:
-    """Build one period of the Base-(k+1) sequence, k being the number of peers.
+    """Build one period of the Base-(k+1) sequence, where k is the number of peers.
 
-    With n = p q, p the part of n whose prime factors are at most k + 1: every one of p groups of q nodes runs Simple
-    Base-(k+1), then the groups' nodes of equal number run a k-peer hyper-hypercube. Where Simple Base of all n nodes
-    is shorter, it is taken instead.
+    Write n = p q, where p is the part of n whose prime factors are at most k + 1. Each of p groups of q nodes runs
+    Simple Base-(k+1). Then the nodes with the same index in their groups run a k-peer hyper-hypercube. If Simple Base
+    on all n nodes is shorter, it is used instead.
 
-    The product of the rounds is J. They are symmetric but do not commute: the period has to be run from its start.
+    The product of the rounds is J. The rounds are symmetric but do not commute, so the period must start at round 0.
     Nodes may have fewer peers than others in a round, or none.
 
     Parameters
     ----------
     peers : int
-        Most peers of a node in a round, k, at least 1.
+        Maximum number k of peers per node per round, at least 1.
 
     Examples
     --------
@@ -170,15 +170,15 @@ def base_graph(nodes: int, peers: int = 1) -> tuple[MixingMatrix, ...]:
     ranked=False,  # base is never longer
 )
 def simple_base_graph(nodes: int, peers: int = 1) -> tuple[MixingMatrix, ...]:
-    """Build one period of the Simple Base-(k+1) sequence, k being the number of peers.
+    """Build one period of the Simple Base-(k+1) sequence, where k is the number of peers.
 
-    The rounds are symmetric, and their product is J. They are the k-peer hyper-hypercube where that exists. Else there
-    are 2 floor(log_{k+1} n) + 1, and one more if the leading digit of n in base k + 1 is 2 or more.
+    The rounds are symmetric, and their product is J. If the k-peer hyper-hypercube exists for n, it is returned.
+    Otherwise there are 2 floor(log_{k+1} n) + 1 rounds, plus one if the leading digit of n in base k + 1 is 2 or more.
 
     Parameters
     ----------
     peers : int
-        Most peers of a node in a round, k, at least 1.
+        Maximum number k of peers per node per round, at least 1.
 
     Examples
     --------

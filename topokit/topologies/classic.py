@@ -1,7 +1,8 @@
-"""Named static topologies, their nodes numbered 0 to n - 1.
+"""Named static topologies, with nodes numbered 0 to n - 1.
 
-Each is an array of edges, of which the registry makes a networkx graph or a sparse matrix. An edge u -> v of a directed
-graph says that u sends to v, so that ``W[v, u]`` is positive; an undirected edge is an exchange.
+Each builder returns an array of edges, which the registry converts to a networkx graph or a sparse matrix. In a
+directed graph, an edge u -> v means that u sends to v, so ``W[v, u]`` is positive. In an undirected graph, the two ends
+of an edge exchange values.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ def _distances(nodes: int, offsets: Sequence[int], directed: bool) -> list[int]:
 
 
 def circulant_edges(nodes: int, offsets: Sequence[int], directed: bool = False) -> IntArray:
-    """Return the edges i + s -> i for all offsets s, or of an undirected graph each edge once."""
+    """Return the edges i + s -> i for all offsets s. For an undirected graph, each edge is listed once."""
     distances = np.array(_distances(nodes, offsets, directed))
     if not directed:
         distances = distances[2 * distances <= nodes]  # the others are the same edges, seen from the other end
@@ -80,7 +81,7 @@ def circulant_graph(nodes: int, offsets: Sequence[int] | None = None, directed: 
     Parameters
     ----------
     offsets : sequence of int
-        Distances s, modulo n: node i receives from i + s, and unless the graph is directed from i - s too. Required.
+        Distances s, modulo n: node i receives from i + s, and also from i - s if the graph is undirected. Required.
     directed : bool, default False
         Whether node i only receives from i + s, and sends to i - s.
 
@@ -142,7 +143,7 @@ def ring_lattice_graph(nodes: int, degree: int = 4) -> IntArray:
     promise=lambda nodes: Promise(degree=min(2, nodes - 1), exact=nodes <= 3),
 )
 def ring_graph(nodes: int) -> IntArray:
-    """Build the ring; of two nodes it is a single edge.
+    """Build the ring. With two nodes, it is a single edge.
 
     With uniform weights 1/3 the spectral gap is (2/3)(1 - cos(2 pi/n)), about 13/n^2.
 
@@ -230,9 +231,9 @@ def grid_graph(nodes: int, rows: int | None = None, columns: int | None = None) 
 def torus_graph(nodes: int, rows: int | None = None, columns: int | None = None) -> IntArray:
     """Build the rows x columns torus; node number = row * columns + column.
 
-    Where a side is 2, the step forward and the step back reach the same node: one edge, not two, so that the degree
-    is 3 (2 x k) or 2 (2 x 2) instead of 4. The graph stays regular. With uniform weights 1/5 the spectral gap of the
-    a x a torus is (2/5)(1 - cos(2 pi/a)) for a >= 3.
+    If a side has length 2, the steps forward and back reach the same node and count as one edge. The degree is then 3
+    (2 x k) or 2 (2 x 2) instead of 4, and the graph stays regular. With uniform weights 1/5, the spectral gap of the a
+    x a torus is (2/5)(1 - cos(2 pi/a)) for a >= 3.
 
     Parameters
     ----------

@@ -1,4 +1,4 @@
-"""What several families need: edges in order, sides of rectangles, circulant rounds and Kronecker products."""
+"""Helpers shared by several families: sorted edges, rectangles, circulant rounds and Kronecker products."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from topokit.matrix import FloatArray, Graph, IntArray, MixingMatrix
 
 
 def edges_of(graph: Graph) -> IntArray:
-    """Return the edges of a networkx graph in order, whatever the order in which a generator added them."""
+    """Return the edges of a networkx graph, sorted."""
     edges = np.array(graph.edges, dtype=np.int64).reshape(-1, 2)
     return sorted_edges(graph.number_of_nodes(), edges[:, 0], edges[:, 1])
 
@@ -34,7 +34,7 @@ def path_edges(first: int, last: int) -> IntArray:
 def circulant(nodes: int, offsets: ArrayLike, numerator: ArrayLike = 1, denominator: int | None = None) -> MixingMatrix:
     """Return the round in which node i weighs node i + offset (mod n) by numerator / denominator.
 
-    By default it is the plain mean over these nodes. Offsets differ modulo n.
+    By default, the round takes the unweighted mean of these nodes. The offsets must be distinct modulo n.
     """
     distance = np.asarray(offsets)
     own = np.arange(nodes)
@@ -46,7 +46,7 @@ def circulant(nodes: int, offsets: ArrayLike, numerator: ArrayLike = 1, denomina
 
 
 def kronecker(outer: int, W: MixingMatrix, inner: int) -> MixingMatrix:
-    """Return I_outer (x) W (x) I_inner, as exactly as W is known: copies of a round side by side."""
+    """Return I_outer (x) W (x) I_inner, which runs copies of a round in parallel. Exact weights stay exact."""
     number = np.arange(outer * W.nodes * inner).reshape(outer, W.nodes, inner)
     if W.filter is not None and outer == 1:
         return MixingMatrix.from_filter(number.size, replace(W.filter, shift=W.filter.shift * inner))
@@ -55,17 +55,17 @@ def kronecker(outer: int, W: MixingMatrix, inner: int) -> MixingMatrix:
 
 
 def six_decimals(values: FloatArray) -> FloatArray:
-    """Round optimised numbers to six decimals of the largest: the last digits differ from machine to machine."""
+    """Round values to six digits relative to the largest one, because later digits differ between machines."""
     return values.round(6 - ceil(log10(values.max())))
 
 
 def no_power_of_two(nodes: int) -> str | None:
-    """Say why a family that needs a power of two does not exist, or None."""
+    """Return an error text if the number of nodes is not a power of two, otherwise None."""
     return None if nodes >= 2 and nodes & (nodes - 1) == 0 else "needs a power of two"
 
 
 def too_few_for_peers(nodes: int, peers: int = 1, **_: Any) -> str | None:
-    """Say why a node cannot have so many peers in a round, or None."""
+    """Return an error text if there are too few nodes for this number of peers, otherwise None."""
     return None if nodes > peers else f"with {count(peers, 'peer')} per round needs at least {peers + 1} nodes"
 
 
@@ -76,7 +76,7 @@ def tree_degree(nodes: int, arity: int) -> int:
 
 
 def rectangle(nodes: int, first: int | None = None, second: int | None = None) -> tuple[int, int]:
-    """Complete the sides of a rectangle of nodes: by default the factors closest to each other, the smaller first."""
+    """Fill in the missing sides of a rectangle of nodes. Default: the two closest factors, the smaller first."""
     if first is None:
         square = (side for side in range(isqrt(nodes), 0, -1) if nodes % side == 0)
         first = next(square) if second is None else nodes // second
@@ -84,7 +84,7 @@ def rectangle(nodes: int, first: int | None = None, second: int | None = None) -
 
 
 def no_rectangle(nodes: int, least: tuple[int, int], **sides: int | None) -> str | None:
-    """Say why nodes do not fill a rectangle with these sides, each at least so long, or None."""
+    """Return an error text if the nodes do not fill a rectangle with sides of at least `least`, otherwise None."""
     for (name, side), shortest in zip(sides.items(), least, strict=True):
         if side is not None and side < shortest:
             raise InputError(f"{name} must be at least {shortest}, got {side}")

@@ -1,8 +1,7 @@
-"""De Bruijn graphs: one static round that averages exactly after as many rounds as n has digits.
+"""De Bruijn graphs: one static round that averages exactly after log_p n repetitions.
 
-Node i receives from the nodes whose number ends in the digits of i without its first one: from p i, p i + 1, ...,
-p i + p - 1, modulo n. After s rounds it has heard of p^s nodes in a row, and of every node equally often as soon as n
-divides p^s.
+Node i receives from nodes p i, p i + 1, ..., p i + p - 1, modulo n. After s rounds, its value combines p^s consecutive
+nodes. All nodes have equal weight as soon as n divides p^s.
 """
 
 from __future__ import annotations
@@ -41,14 +40,14 @@ def _promise(nodes: int, base: int = 2) -> Promise:
 def de_bruijn(nodes: int, base: int = 2) -> MixingMatrix:
     """Build the de Bruijn matrix of n = p^m nodes: W[i, (p i + r) mod n] = 1/p for r = 0 ... p - 1.
 
-    W is doubly stochastic; W^m = J, and no lower power is. W is not normal: all eigenvalues but one are 0, and yet ||W
-    - J||_2 = 1 for m >= 2, so that measures of a single round say nothing about it. Only the p nodes with equal digits
-    keep a part of their own value.
+    W is doubly stochastic, W^m = J, and no lower power equals J. W is not normal: all eigenvalues but one are 0, yet
+    ``||W - J||_2 = 1`` for m >= 2. Metrics of a single round are therefore uninformative. Only the p nodes whose digits
+    are all equal have a nonzero self weight.
 
     Parameters
     ----------
     base : int, default 2
-        The number p, at least 2: how many values a node takes the mean of.
+        The base p, at least 2: the number of values that a node averages.
 
     Examples
     --------
@@ -79,8 +78,8 @@ def generalized_de_bruijn(nodes: int, base: int = 2) -> MixingMatrix:
     Parameters
     ----------
     base : int, default 2
-        The number p, at least 2: how many values a node takes the mean of. Where it exceeds the number of nodes, some
-        of these values are the same.
+        The base p, at least 2: the number of values that a node averages. If p exceeds the number of nodes, some values
+        count more than once.
 
     Examples
     --------

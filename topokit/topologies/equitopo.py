@@ -1,6 +1,6 @@
 """EquiStatic: static circulant graphs from a few random shifts, whose averaging speed does not depend on n.
 
-The basis matrix A(u) gives the node u places ahead the weight (n - 1)/n and the own value 1/n. These odd-looking
+The basis matrix A(u) gives weight (n - 1)/n to the node u places ahead, and weight 1/n to the node itself. These
 weights make the mean of A(1), ..., A(n - 1) exactly J, so that the mean of a few of them, drawn at random, is near J.
 """
 
@@ -22,9 +22,9 @@ ROUNDING = 1e-9  # norms closer than this are taken as equal: noise of the trans
 def equistatic_shifts(nodes: int, epsilon: float, failure: float) -> int:
     """Return a number of shifts that makes ||W - J||_2 < epsilon likely: M = floor(8 ln(2n/P) / (3 epsilon^2)).
 
-    P is the probability of `failure`; it and epsilon are between 0 and 1. The rule is that of Song et al. 2022 (arXiv
-    2210.07881). It is a bound for one draw, and far from tight: d-equistatic of 300 nodes has a norm of 0.44 on average
-    with 28 shifts, where this rule asks for 92 to be below 0.5.
+    P is the probability `failure`. Both P and epsilon are between 0 and 1. The rule is from Song et al. 2022 (arXiv
+    2210.07881). It bounds a single draw and is far from tight: for 300 nodes it requires 92 shifts to get below 0.5,
+    while d-equistatic reaches a norm of 0.44 on average with 28 shifts.
 
     Examples
     --------
@@ -68,8 +68,8 @@ def d_equistatic(nodes: int, shifts: int | None = None, tries: int = 20, seed: i
 
     Row i has the exact weight (n - 1)/(n M) at column i + u (mod n) for each time that u was drawn.
 
-    A single set of few shifts has a heavy tail, to the point of not being connected when all shifts have a divisor in
-    common with n; that is why several are tried. ``make reproduce NAME=topologies`` measures the distribution.
+    A single small set of shifts can mix very slowly, and is disconnected if all shifts share a divisor with n.
+    Several sets are therefore tried. ``make reproduce NAME=topologies`` measures the distribution.
 
     Parameters
     ----------
@@ -77,10 +77,10 @@ def d_equistatic(nodes: int, shifts: int | None = None, tries: int = 20, seed: i
         Number M of shifts, drawn from 1 ... n - 1 with replacement. Default: ceil(log2 n), the degree of the static
         exponential graph. `equistatic_shifts` gives the size rule of the paper.
     tries : int, default 20
-        Sets of shifts that are drawn; the one with the smallest ||W - J||_2 is kept. The paper draws one.
+        Number of sets of shifts to draw; the one with the smallest ||W - J||_2 is kept. The paper draws one.
     seed : int, default 0
-        Set t is drawn from round t of this seed, see `topokit.kinds.draws.Words`: its word number m (after rejections)
-        is shift m, less one.
+        Set t is drawn from round t of this seed (see `topokit.kinds.draws.Words`). Shift m is 1 plus the m-th integer
+        drawn.
 
     Examples
     --------
@@ -108,12 +108,12 @@ def u_equistatic(nodes: int, shifts: int | None = None, tries: int = 20, seed: i
     Parameters
     ----------
     shifts : int, optional
-        Number M of shifts, drawn from 1 ... n - 1 with replacement; each brings up to two neighbours. Default:
-        ceil(log2 n).
+        Number M of shifts, drawn from 1 ... n - 1 with replacement; each adds up to two neighbours. Default: ceil(log2
+        n).
     tries : int, default 20
-        Sets of shifts that are drawn; the one with the smallest ||W - J||_2 is kept. The paper draws one.
+        Number of sets of shifts to draw; the one with the smallest ||W - J||_2 is kept. The paper draws one.
     seed : int, default 0
-        Sets are drawn as those of `d_equistatic`.
+        Sets are drawn as in `d_equistatic`.
 
     Examples
     --------

@@ -1,16 +1,17 @@
-"""Euclid sequences: exact averaging in pairs for every n, what searches found for small n, made a rule.
+"""Euclid sequences: exact pairwise averaging for every n, generalised from search results for small n.
 
-In the round with shift s, node i of a ring of m nodes is joined with node s - i: a reflection, and a round mixes the
-identity and a reflection. An even number of nodes n = 2 m makes two rings, node i of one joined with node i + s of the
-other, which multiplies alike. So a period is a product of weights on the 2 m rotations and reflections of a ring, and
-exact where it ends with all of them equal. For that, cut the ring into two arcs of coprime lengths x + y = m. In every
-round the longer arcs lose a piece as long as the shorter ones, as in Euclid's algorithm: of p arcs of the longer length
-and q of the shorter one, there are p and p + q after it. The shift is the longer length and the weight p/(2p + q), the
-share of what is cut off. At the end all m arcs have length 1. A mean of pairs at shift m before that, and one at shift
-1 after it, do the rest.
+In the round with shift s, node i of a ring of m nodes is paired with node s - i. This pairing is a reflection, so each
+round is a weighted sum of the identity and a reflection. An even number of nodes n = 2 m forms two rings, and node i of
+one ring is paired with node i + s of the other; these pairings multiply in the same way. The product of a period is
+therefore a weighted sum of the 2 m rotations and reflections of a ring, and it is exact if all weights are equal.
 
-A factor of m at a time is shorter still: what has been averaged over already is one place of a smaller ring. That this
-averages exactly is proved for each sequence, by `topokit.prove_exact_averaging`, not in general.
+To achieve this, cut the ring into two arcs of coprime lengths x + y = m. In every round, each longer arc loses a piece
+as long as a shorter arc, as in Euclid's algorithm: p longer and q shorter arcs become p and p + q arcs. The round's
+shift is the longer length, and its weight is p/(2p + q), the fraction that is cut off. At the end, all m arcs have
+length 1. A pairwise mean with shift m before these rounds, and one with shift 1 after them, complete the period.
+
+Handling one factor of m at a time can be shorter still: a group that has already averaged acts as one position of a
+smaller ring. Exact averaging is proved for each sequence by `topokit.prove_exact_averaging`; there is no general proof.
 """
 
 from __future__ import annotations
@@ -41,11 +42,11 @@ Step = tuple[int, Fraction]  # shift and weight
 def euclid_sequence(nodes: int) -> tuple[MixingMatrix, ...]:
     """Build one period of the shortest Euclid sequence.
 
-    The rounds are symmetric, with one peer a node (of an odd number all but one) and weights up to 1/2. Their product
-    is J. They do not commute: the period has to be run from its start.
+    The rounds are symmetric, with one peer per node (one node is idle if n is odd) and weights up to 1/2. Their product
+    is J. They do not commute, so the period must start at round 0.
 
-    It takes log2 n rounds for powers of two, and up to about 1.44 log2 n for others, where base-2 has up to 2 log2 n:
-    for 100 nodes 8 and 11.
+    The period has log2 n rounds for powers of two, and up to about 1.44 log2 n rounds otherwise. In comparison, base-2
+    needs up to 2 log2 n rounds: 11 instead of 8 for 100 nodes.
     """
     return tuple(pair_averages(nodes, _pairs(nodes, shift), weight) for shift, weight in _steps(nodes))
 

@@ -1,4 +1,4 @@
-"""Sequences of few peers in every round, at distances that grow: exponential ones, and the one-peer hypercube."""
+"""Exponential sequences and the one-peer hypercube: few peers per round, at growing distances."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def one_peer_exponential(nodes: int) -> tuple[MixingMatrix, ...]:
     instead=("one-peer-exponential", "base-2"),
 )
 def one_peer_hypercube(nodes: int) -> tuple[MixingMatrix, ...]:
-    """Build one period of the one-peer hypercube: round t pairs i with i XOR 2^t, both taking their mean.
+    """Build one period of the one-peer hypercube: round t pairs i with i XOR 2^t, and both take their mean.
 
     Examples
     --------
@@ -87,18 +87,18 @@ def _k_peer_promise(nodes: int, peers: int = 1) -> Promise:
     least={"peers": 1},
 )
 def k_peer_exponential(nodes: int, peers: int = 1) -> tuple[MixingMatrix, ...]:
-    """Build one period of the k-peer exponential sequence, k being the number of peers.
+    """Build one period of the k-peer exponential sequence, where k is the number of peers.
 
-    With q = (k+1)^tau, tau = floor(log_{k+1} n) the period, a period is a moving average over q of the n nodes. It
-    shrinks the worst-case error to the largest of ``|sin(pi i q / n) / (q sin(pi i / n))|`` over i = 1 ... n - 1.
+    The period is tau = floor(log_{k+1} n), and its product is a moving average over q = (k+1)^tau of the n nodes. Its
+    contraction is the maximum of ``|sin(pi i q / n) / (q sin(pi i / n))|`` over i = 1 ... n - 1.
 
-    One peer gives the one-peer exponential sequence, but for numbers of nodes between two powers of two with one round
-    fewer, as its authors define it: `one_peer_exponential` rounds the logarithm up.
+    With one peer, this is the one-peer exponential sequence if n is a power of two. For other n it has one round fewer,
+    because its authors round the logarithm down, while `one_peer_exponential` rounds it up.
 
     Parameters
     ----------
     peers : int
-        Peers that every node receives from in a round, k, at least 1.
+        Number k of peers that every node receives from per round, at least 1.
 
     Examples
     --------

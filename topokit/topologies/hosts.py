@@ -1,4 +1,4 @@
-"""Sequences for hosts of several GPUs, where messages inside a host are cheap and those between hosts are not.
+"""Sequences for hosts of several GPUs, where messages inside a host are cheap and messages between hosts are expensive.
 
 Node number = host * (GPUs per host) + local rank, as launchers number their ranks.
 """
@@ -65,14 +65,14 @@ def two_level(
     are W_t (x) I_G, W_t being the rounds of the outer topology among the hosts: every local rank mixes with the same
     local rank of other hosts. The product of two such rounds is W_t (x) J_G.
 
-    One round with the matrix W_t (x) J_G would do the same, but sends G times as many messages between hosts: from
-    every GPU to all G of a neighbouring host rather than to one.
+    One round with the matrix W_t (x) J_G would do the same, but would send G times as many messages between hosts:
+    every GPU would send to all G GPUs of a neighbouring host instead of one.
 
     Parameters
     ----------
     hosts, gpus : int, optional
-        Number of hosts, and of GPUs per host, G: at least 2 each. One follows from the other. Default: the factors of
-        `nodes` closest to each other, not more hosts than GPUs per host.
+        Number of hosts, and of GPUs per host, G: at least 2 each. If only one is given, the other is derived from
+        `nodes`. Default: the factors of `nodes` closest to each other, with no more hosts than GPUs per host.
     outer : str, default "exponential"
         Name of a static topology or a sequence among the hosts, with its own weights.
 
@@ -115,24 +115,25 @@ def _inner_outer_promise(nodes: int, hosts: int | None = None, gpus: int | None 
 def inner_outer_exponential(nodes: int, hosts: int | None = None, gpus: int | None = None) -> tuple[MixingMatrix, ...]:
     """Build one period of BlueFog's one-peer sequence for hosts of several GPUs.
 
-    In round t local rank t mod G of every host sends to the same local rank of the host at distance 2^(t mod E_out),
-    so that one message leaves a host. The G - 1 other local ranks, in their cyclic order, send to the one at distance
-    2^(t mod E_in) among them. Everybody takes the mean of its own value and the one it receives.
+    In round t local rank t mod G of every host sends to the same local rank of the host at distance 2^(t mod E_out), so
+    that one message leaves a host. The G - 1 other local ranks, in their cyclic order, send to the rank at distance
+    2^(t mod E_in) among them. Every node averages its own value with the value that it receives.
 
     E_out is ceil(log2 hosts), and E_in is ceil(log2(G - 1)).
 
-    Messages go to the node at a distance, as in BlueFog; in `one_peer_exponential` they come from there. A local rank
-    leaves its host in every G-th round only: where G and E_out have a common factor, it does not use all distances.
+    As in BlueFog, a node sends to the node at the given distance; in `one_peer_exponential` it receives from that node.
+    Each local rank sends outside its host only in every G-th round, so it does not use all distances if G and E_out
+    have a common factor.
 
     Parameters
     ----------
     hosts, gpus : int, optional
-        Number of hosts, at least 2, and of GPUs per host, G, at least 3. One follows from the other. Default: the
-        factors of `nodes` closest to each other, not more hosts than GPUs per host.
+        Number of hosts, at least 2, and of GPUs per host, G, at least 3. If only one is given, the other is derived
+        from `nodes`. Default: the factors of `nodes` closest to each other, with no more hosts than GPUs per host.
 
     Examples
     --------
-    Two hosts of three GPUs: in round 0 nodes 0 and 3 exchange, and on each host the other two.
+    Two hosts of three GPUs: in round 0 nodes 0 and 3 exchange, and so do the other two nodes of each host.
 
     >>> W = inner_outer_exponential(6)[0]
     >>> [int(np.flatnonzero(row)[np.flatnonzero(row) != i][0]) for i, row in enumerate(W.to_dense())]

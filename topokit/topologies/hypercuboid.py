@@ -1,4 +1,4 @@
-"""Hyper-cuboids: nodes numbered in mixed radix, and in round t cliques of those that differ in digit t only.
+"""Hyper-cuboids: nodes are numbered in mixed radix, and in round t those that differ only in digit t average.
 
 With sides of at most k + 1 this is the k-peer hyper-hypercube, whose rounds `topokit.topologies.base_k` builds on.
 """
@@ -18,12 +18,12 @@ from topokit.registry import Promise, topology
 
 
 def cliques(size: int, side: int, stride: int) -> IntArray:
-    """Group the numbers below `size`, one group a row, that differ only in the digit of this radix and stride."""
+    """Return the groups of numbers below `size` that differ only in one digit (radix `side`), one group per row."""
     return np.arange(size).reshape(-1, side, stride).swapaxes(1, 2).reshape(-1, side)
 
 
 def hyper_cuboid_rounds(sides: Sequence[int], stride: int = 1) -> tuple[MixingMatrix, ...]:
-    """Build the rounds of a hyper-cuboid, least digit first, among groups of `stride` consecutive nodes."""
+    """Build the rounds of a hyper-cuboid, lowest digit first, among groups of `stride` consecutive nodes."""
     nodes = stride * prod(sides)
     groups = (cliques(nodes, side, stride * prod(sides[:t])) for t, side in enumerate(sides))
     return tuple(round_of_parts(nodes, means_within(of_round)) for of_round in groups)
@@ -56,16 +56,16 @@ def _promise(sides: Sequence[int]) -> Promise:
     ranked=False,  # base is the same sequence wherever this one exists
 )
 def hyper_hypercube(nodes: int, peers: int = 1) -> tuple[MixingMatrix, ...]:
-    """Build one period of the k-peer hyper-hypercube, k being the number of peers.
+    """Build one period of the k-peer hyper-hypercube, where k is the number of peers.
 
-    The number of nodes is written as a product of factors up to k + 1, as few as possible; with these as sides the
-    sequence is that of `hyper_cuboid`. A node has fewer than k peers where no factor of k + 1 is at hand: for powers of
-    two, two peers are no better than one.
+    The number of nodes is written as a product of as few factors up to k + 1 as possible. The sequence is
+    `hyper_cuboid` with these factors as sides. A node has fewer than k peers in rounds whose factor is below k + 1. For
+    example, if n is a power of two, two peers are no better than one.
 
     Parameters
     ----------
     peers : int
-        Most peers of a node in a round, k, at least 1.
+        Maximum number k of peers per node per round, at least 1.
 
     Examples
     --------
@@ -101,8 +101,8 @@ def _no_cuboid(nodes: int, sides: Sequence[int] | None = None) -> str | None:
 def hyper_cuboid(nodes: int, sides: Sequence[int] | None = None) -> tuple[MixingMatrix, ...]:
     """Build one period of the hyper-cuboid with given sides.
 
-    Node numbers are read in mixed radix, the first side being the radix of the least digit. In round t the nodes whose
-    numbers differ in digit t only form a clique, which averages. The rounds commute, and their product is J.
+    Node numbers are read in mixed radix, with the first side as the radix of the lowest digit. In round t the nodes
+    whose numbers differ in digit t only form a clique, which averages. The rounds commute, and their product is J.
 
     Parameters
     ----------

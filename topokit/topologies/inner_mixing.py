@@ -26,8 +26,8 @@ ITERATIVE_FROM = 100  # nodes from which norms are found by iteration
 def inner_mixing(name: str, nodes: int, seed: int = 0) -> tuple[FloatArray, tuple[int, ...]]:
     """Return the effective mixing times h_1 ... h_n of a topology, and the sizes that would take too long.
 
-    A time is infinite where there is no such topology, where it does not contract, and where it was left out. The work
-    goes to powers of two and n first, then to the others from small to large.
+    A mixing time is infinite if the topology does not exist for that size, does not contract, or was skipped. Powers of
+    two and n are computed first, then the other sizes in ascending order.
     """
     rounds_obstacle(2, name)  # refuses what is no inner topology whatever its size
     entry, parameters = TOPOLOGIES.resolve(name)

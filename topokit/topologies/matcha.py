@@ -1,8 +1,8 @@
-"""MATCHA: matchings of a graph that are active with chosen probabilities, so that a round costs a part of the graph.
+"""MATCHA: activate the matchings of a graph at random, so that a round costs only a fraction of the whole graph.
 
-A graph is decomposed into matchings, whose exchanges can all happen at the same time. Given how many of them may be
-active on average (the budget), their probabilities are chosen such that the expected graph is connected best, and then
-the mixing weight such that a round contracts best in expectation.
+A graph is decomposed into matchings; all exchanges of one matching can run at the same time. The budget limits how many
+matchings are active on average. The activation probabilities are chosen to maximise the connectivity of the expected
+graph, and the mixing weight is then chosen to minimise the expected contraction.
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ def _require_budget(budget: float) -> None:
 def activation_probabilities(matchings: Sequence[Any], nodes: int, budget: float) -> tuple[FloatArray, float, float]:
     """Choose the probabilities p of M matchings that maximise mu_2(sum_j p_j L_j) subject to sum_j p_j <= budget * M.
 
-    Returned are p, mu_2, and a bound that no other choice exceeds. Of several optimal choices it is the one in their
-    centre: matchings that a symmetry of the problem interchanges get the same probability.
+    Returns p, mu_2, and an upper bound on mu_2 for any choice of p. If the optimum is not unique, the centre of the
+    optimal set is returned, so matchings that a symmetry of the problem interchanges get the same probability.
     """
     _require_budget(budget)
     everything = np.ones(len(matchings))
@@ -96,9 +96,9 @@ def mixing_weight(matchings: Sequence[Any], nodes: int, probabilities: Sequence[
 
 
 def matcha_rounds(matchings: Sequence[Any], nodes: int, budget: float, seed: int = 0) -> Matchings:
-    """Make the rounds of MATCHA from matchings: probabilities within the budget, then the mixing weight for them.
+    """Build MATCHA's rounds from matchings: choose probabilities within the budget, then the mixing weight.
 
-    Both are rounded to six digits: the same schedule then comes out on machines whose last digits differ.
+    Both are rounded to six digits, so that machines with different rounding errors build the same schedule.
     """
     probabilities, mu2, bound = activation_probabilities(matchings, nodes, budget)
     p = six_decimals(probabilities).tolist()
@@ -139,18 +139,18 @@ def matcha_topology(nodes: int, graph: str | Graph = "erdos-renyi", budget: floa
     of the active ones). The probabilities maximise the algebraic connectivity of the expected graph within the budget,
     alpha minimises ||E[W^T W] - J||_2. `matcha_rounds` does the same with matchings of your own.
 
-    Activating everything is not always the best use of a round: with independent matchings the weight has to suit all
-    that can be active together, and leaving out matchings that connect little lets it grow.
+    Activating all matchings is not always best. The mixing weight has to suit every combination of matchings that can
+    be active together, so omitting matchings that add little connectivity allows a larger weight.
 
     Parameters
     ----------
     graph : str or networkx.Graph, default "erdos-renyi"
         Connected, undirected, nodes numbered 0 to n - 1; or the name of an undirected static topology.
     budget : float, default 0.5
-        Part of the matchings that are active on average, more than 0 and at most 1. Matchings run one after the other
-        in the model of the paper, so that this is the communication time as a part of that of the whole graph.
+        Fraction of the matchings that are active on average, above 0 and at most 1. In the paper's model, matchings run
+        one after the other, so this is also the communication time relative to the whole graph.
     seed : int, default 0
-        Decides the matchings of each round, and the graph itself where it is drawn at random.
+        Seed for the active matchings of each round, and for the graph if it is random.
 
     Examples
     --------

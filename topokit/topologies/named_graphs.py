@@ -1,4 +1,4 @@
-"""Graphs with a name: those that stress a method (bottlenecks, trees), and those that experiments were run on."""
+"""Named graphs: hard cases (bottlenecks, trees), and graphs used in published experiments."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def _no_barbell(nodes: int, path: int = 0) -> str | None:
     ranked=False,
 )
 def barbell_graph(nodes: int, path: int = 0) -> IntArray:
-    """Build two cliques of (n - path)/2 nodes, the last node of one joined to the first of the other.
+    """Build two cliques of (n - path)/2 nodes, joined by an edge or a path.
 
     Parameters
     ----------
@@ -113,7 +113,7 @@ def _no_lollipop(nodes: int, clique: int | None = None) -> str | None:
     ranked=False,
 )
 def lollipop_graph(nodes: int, clique: int | None = None) -> IntArray:
-    """Build a clique of the first nodes, the others on a path that starts at its last node.
+    """Build a clique of the first nodes, with the remaining nodes on a path that starts at the clique's last node.
 
     Parameters
     ----------
@@ -194,7 +194,7 @@ def davis_women_graph(nodes: int = 32) -> IntArray:
     ranked=False,
 )
 def karate_club_graph(nodes: int = 34) -> IntArray:
-    """Build the friendships of Zachary's karate club, without their strengths.
+    """Build the friendship graph of Zachary's karate club, without edge weights.
 
     Examples
     --------

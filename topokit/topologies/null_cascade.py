@@ -1,8 +1,8 @@
-"""Null-cascade: circulant rounds that remove the Fourier modes of disagreement one group after the other, for any n.
+"""Null-cascade: circulant rounds that remove the error's Fourier modes one group after the other, for any n.
 
-A moving average over the multiples of m = n / (b f), f of them, removes the modes that are multiples of b but not of
-b f. A filter with two peers at distance m r removes only one pair of such modes, but keeps to two peers however large
-f is. With b running through the products 1, f1, f1 f2, ... of the factors of n, no mode but the mean is left.
+A moving average over the multiples of m = n / (b f), f of them, removes the modes that are multiples of b but not of b
+f. A filter with two peers at distance m r removes only one pair of such modes, but needs only two peers for any f. With
+b running through the products 1, f1, f1 f2, ... of the factors of n, no mode but the mean is left.
 """
 
 from __future__ import annotations
@@ -43,20 +43,21 @@ def _promise(nodes: int, peers: int = 2) -> Promise:
     least={"peers": 2},  # as a filter has
 )
 def null_cascade(nodes: int, peers: int = 2) -> tuple[MixingMatrix, ...]:
-    """Build one period of the null-cascade with at most k peers, k being the number of peers.
+    """Build one period of the null-cascade with at most k = `peers` peers per node.
 
-    The rounds are circulant, and their product is J. There is one for each of the fewest factors up to k + 1 into which
-    the part of n without larger primes can be written, and (p - 1) / 2 for each larger prime factor p: 100 nodes take 6
-    rounds.
+    The rounds are circulant, and their product is J. The (k+1)-smooth part of n is written as a product of as few
+    factors up to k + 1 as possible, and each factor takes one round. Each larger prime factor p takes (p - 1) / 2
+    rounds. For example, 100 nodes take 6 rounds.
 
-    The filters have irrational weights; `MixingMatrix.filter` says which modes they remove exactly. For a factor f and
-    s = 1 ... (f - 1)/2, the distance is m r with r s = (f - 1)/2 modulo f, so that it is always the fastest of the
-    modes j m r / n, at the angle pi (f - 1)/f, that is removed, with peers' weights just above 1/4.
+    The filters have irrational weights; `MixingMatrix.filter` defines exactly which modes they remove. For a factor f
+    and s = 1 ... (f - 1)/2, the distance to the peers is m r, with r s = (f - 1)/2 modulo f. With this choice, each
+    filter removes the fastest of the modes j m r / n, at the angle pi (f - 1)/f, and the peers' weights are just above
+    1/4.
 
     Parameters
     ----------
     peers : int
-        Most peers of a node in a round, k, at least 2.
+        Maximum number k of peers per node per round, at least 2.
 
     Examples
     --------

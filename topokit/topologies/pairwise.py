@@ -56,21 +56,22 @@ def pairwise_topology(
     """Let every edge {i, j} of a graph average as a Poisson process, by default of rate (rate/2) (1/d_i + 1/d_j).
 
     These rates are exact fractions that sum to n rate / 2. Not all graphs give every node the same rate: the centre of
-    a star takes part in every averaging. `topokit.convergence.acid.acid_constants` computes what A²CiD² makes of them.
+    a star takes part in every averaging event. `topokit.convergence.acid.acid_constants` computes the parameters of
+    A²CiD² from these rates.
 
     Parameters
     ----------
     graph : str or networkx.Graph, default "ring"
         Connected, undirected, nodes numbered 0 to n - 1; or the name of an undirected static topology.
     rate : float, default 1.0
-        Expected averagings of a node for each of its gradients (the unit of time): of every node where all degrees are
-        equal, else in the mean over the nodes. 0.1 is taken as 1/10.
+        Expected number of averaging events of a node per gradient step (the unit of time). This holds for every node if
+        all degrees are equal, otherwise on average over the nodes. 0.1 is read as exactly 1/10.
     rates : {"degrees", "optimal", "optimal-mean"}, optional
-        "optimal" takes the rates with the smallest chi_1 among those with which no node averages more often than
-        `rate`; "optimal-mean" among those with which the nodes do so in the mean. They are rounded to six decimals of
-        the largest one, by which the limit may be exceeded, and edges that bring nothing never fire.
+        "optimal" minimises chi_1 such that no node averages more often than `rate`. "optimal-mean" applies that limit
+        only to the mean over the nodes. The rates are rounded to six digits relative to the largest one, so the limit
+        may be exceeded by that rounding. Edges that do not help never fire.
     seed : int, default 0
-        Decides which edge fires in each event, and the graph itself where it is drawn at random.
+        Seed for the edge that fires in each event, and for the graph if it is random.
 
     Examples
     --------
@@ -78,7 +79,7 @@ def pairwise_topology(
     >>> kind.edges.tolist(), [str(rate) for rate in kind.rates]
     ([[0, 1], [1, 2], [2, 3]], ['3/8', '1/4', '3/8'])
 
-    Those with which no node averages more often than once for each gradient, and in the mean:
+    Optimal rates if each node, or the mean over the nodes, is limited to one averaging event per gradient step:
 
     >>> pairwise_topology(4, graph="path", rates="optimal").rates
     (0.5, 0.5, 0.5)

@@ -1,6 +1,6 @@
 """Families whose rounds are drawn at random, from a seed: matchings, groups, EquiDyn, epidemic learning.
 
-Every one is a sampler of `topokit.kinds.samplers` with parameters that fit the number of nodes.
+Each family is a sampler from `topokit.kinds.samplers`, with parameters that fit the number of nodes.
 """
 
 from __future__ import annotations
@@ -55,8 +55,8 @@ WITH_SHIFTS: dict[str, Any] = {
 def random_matching(nodes: int, peers: int = 1, seed: int = 0) -> Drawn:
     """Draw `peers` random perfect matchings in every round: W = (I + sum_m P_m) / (peers + 1).
 
-    With one peer a round leaves 1/2 - 1/(2 (n - 1)) of the squared consensus distance in expectation for even n, and
-    1/2 for odd n, where one node idles.
+    With one peer, a round multiplies the expected squared consensus distance by 1/2 - 1/(2 (n - 1)) for even n, and by
+    1/2 for odd n, where one node is idle.
 
     Parameters
     ----------
@@ -82,15 +82,15 @@ def random_matching(nodes: int, peers: int = 1, seed: int = 0) -> Drawn:
     **WITH_PEERS,
 )
 def random_groups(nodes: int, peers: int = 1, seed: int = 0) -> Drawn:
-    """Cut a random order of the nodes into groups of ``peers + 1`` in every round; groups average exactly.
+    """Split the nodes into random groups of ``peers + 1`` in every round. Each group averages exactly.
 
-    If n is no multiple of peers + 1, the last group is smaller. A round leaves (g - 1)/(n - 1) of the squared consensus
-    distance in expectation, g the number of groups.
+    If n is not a multiple of peers + 1, the last group is smaller. A round multiplies the expected squared consensus
+    distance by (g - 1)/(n - 1), where g is the number of groups.
 
     Parameters
     ----------
     peers : int, default 1
-        Most peers of a node, k.
+        Maximum number k of peers per node.
 
     Examples
     --------
@@ -111,15 +111,17 @@ def random_groups(nodes: int, peers: int = 1, seed: int = 0) -> Drawn:
 def od_equidyn(nodes: int, eta: str = "1/2", shifts: Sequence[int] | None = None, seed: int = 0) -> Drawn:
     """Draw a shift u in every round: W = (1 - eta) I + eta A_u, where A_u weighs i by 1/n and i + u by (n - 1)/n.
 
-    With all shifts a round leaves (1 - eta)^2 + eta^2 (1 - 2/n) of the squared consensus distance in expectation, about
-    a half at any n. The best eta is n / (2 (n - 1)), for instance 17/32 for 17 nodes; 1/2 is near it.
+    With all shifts, a round multiplies the expected squared consensus distance by (1 - eta)^2 + eta^2 (1 - 2/n), which
+    is about 1/2 for any n. The best eta is n / (2 (n - 1)), for instance 17/32 for 17 nodes; the default 1/2 is close
+    to it.
 
     Parameters
     ----------
     eta : str, default "1/2"
         A number or a fraction, above 0 and at most 1; "0.53" is exactly 53/100.
     shifts : sequence of int, optional
-        The basis that u is drawn from, 1 to n - 1 each; one given twice is drawn twice as often. All by default.
+        The values that u is drawn from, each from 1 to n - 1. A repeated value is drawn more often. Default: all
+        shifts.
 
     Examples
     --------
@@ -139,15 +141,16 @@ def od_equidyn(nodes: int, eta: str = "1/2", shifts: Sequence[int] | None = None
 def ou_equidyn(nodes: int, eta: str = "1/2", shifts: Sequence[int] | None = None, seed: int = 0) -> Drawn:
     """Draw a shift u and a start, and match i with i + u wherever both are free; pairs exchange with eta (n - 1)/n.
 
-    From 5 nodes on, 7 to 20 % of the nodes find no partner in a round (11 % in the limit) and keep their values; with
-    eta = 1/2 and all shifts a round leaves 0.51 to 0.58 of the squared consensus distance in expectation.
+    With 5 or more nodes, 7 to 20 % of the nodes (11 % in the limit) have no partner in a round and keep their values.
+    With eta = 1/2 and all shifts, a round multiplies the expected squared consensus distance by 0.51 to 0.58.
 
     Parameters
     ----------
     eta : str, default "1/2"
         A number or a fraction, above 0 and at most 1; "0.53" is exactly 53/100.
     shifts : sequence of int, optional
-        The basis that u is drawn from, 1 to n - 1 each; one given twice is drawn twice as often. All by default.
+        The values that u is drawn from, each from 1 to n - 1. A repeated value is drawn more often. Default: all
+        shifts.
 
     Examples
     --------
@@ -168,13 +171,13 @@ def ou_equidyn(nodes: int, eta: str = "1/2", shifts: Sequence[int] | None = None
 def epidemic(nodes: int, peers: int = 1, seed: int = 0) -> Drawn:
     """Draw a graph with `peers` senders and receivers at every node in every round; all weights are 1/(peers + 1).
 
-    A round is a circulant graph of random shifts under a random numbering. It leaves (n/(k + 1) - 1)/(n - 1) of the
-    squared consensus distance in expectation, less than 1/(k + 1).
+    A round is a circulant graph with random shifts on randomly renumbered nodes. It multiplies the expected squared
+    consensus distance by (n/(k + 1) - 1)/(n - 1), which is less than 1/(k + 1).
 
     Parameters
     ----------
     peers : int, default 1
-        Number of nodes that each one sends to, k; log2 n is what the paper suggests.
+        Number k of nodes that each node sends to. The paper suggests log2 n.
 
     Examples
     --------
@@ -202,12 +205,13 @@ def epidemic(nodes: int, peers: int = 1, seed: int = 0) -> Drawn:
 def epidemic_local(nodes: int, peers: int = 1, seed: int = 0) -> Drawn:
     """Let every node send to `peers` others in every round; a node averages its own value and all that arrive.
 
-    Only the rows of a round sum to one: nodes agree in the end, on a value near the mean of where they started.
+    Only the rows of a round sum to one, so the nodes converge to a value near their initial mean, not to the mean
+    itself.
 
     Parameters
     ----------
     peers : int, default 1
-        Number of nodes that each one sends to, k.
+        Number k of nodes that each node sends to.
 
     Examples
     --------

@@ -1,4 +1,4 @@
-"""TELEPORTATION: a few tokens train, on nodes drawn anew in every round, and mix by a small topology."""
+"""TELEPORTATION: a few models (tokens) move to random nodes in every round, and mix with a small topology."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from topokit.topologies.underlying import rounds_obstacle, underlying_rounds
 
 
 def search_plan(nodes: int) -> tuple[int, ...]:
-    """Return the numbers of active nodes that are tried at once in the search for the best: 1, 2, 4, ... 2^m.
+    """Return the numbers of active nodes that a search tries simultaneously: 1, 2, 4, ... 2^m.
 
-    m = floor(log2(n + 1)) - 1, so that all of them together are at most n, and 2^m is at least (n + 1)/4. Some
-    candidate is within a factor of 2 of every number up to 2^(m + 1); n itself takes a run of its own. The search
-    is that of Takezawa and Stich, "Scalable Decentralized Learning with Teleportation", ICLR 2025.
+    m = floor(log2(n + 1)) - 1, so that the numbers add up to at most n, and 2^m is at least (n + 1)/4. Some candidate
+    is within a factor of 2 of every number up to 2^(m + 1); n itself needs a separate run. The search is from Takezawa
+    and Stich, "Scalable Decentralized Learning with Teleportation", ICLR 2025.
 
     Examples
     --------
@@ -84,20 +84,21 @@ def _promise(nodes: int, active: Sequence[int] | None = None, inner: str = "base
 def teleportation_topology(
     nodes: int, active: Sequence[int] | None = None, inner: str = "base-2", seed: int = 0
 ) -> Teleport:
-    """Let k tokens (models) travel: in every round they move to k nodes drawn at random, train there, and mix.
+    """Build a schedule in which k models (tokens) move to k random nodes in every round, train there, and mix.
 
-    Besides its messages to peers, an active node sends its model to the node that is active after it. With k = 1 it
-    is SGD on a random walk. k = n is not plain decentralized SGD: nodes still change their places on the topology.
+    Besides the messages to its peers, an active node hands its model over to the next active node. With k = 1 this is
+    SGD on a random walk. Even k = n is not plain decentralized SGD, because the nodes still change their positions in
+    the topology.
 
     Parameters
     ----------
     active : sequence of int
-        How many nodes are active at once, k, up to n; several numbers train side by side on disjoint nodes, to find
-        out which is best (`search_plan`). Required.
+        Number k of simultaneously active nodes, at most n. Several numbers train in parallel on disjoint nodes, to find
+        the best one (`search_plan`). Required.
     inner : str, default "base-2"
         Name of a static topology or a sequence among the k tokens, with its own weights. A single token needs none.
     seed : int, default 0
-        Decides the nodes of each round, and the inner graph where it is drawn at random.
+        Seed for the active nodes of each round, and for the inner graph if it is random.
 
     Examples
     --------

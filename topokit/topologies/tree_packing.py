@@ -35,14 +35,14 @@ def _no_trees(nodes: int, **_: object) -> str | None:
     ranked=False,  # `recommend` adds it where a network is given
 )
 def tree_packing(nodes: int, network: Network | str | Path | None = None, message_bytes: Size | None = None) -> Trees:
-    """Give each share of the vector a spanning tree, such that all nodes have the exact mean soonest.
+    """Assign each share of the vector to a spanning tree, to minimise the time until all nodes have the exact mean.
 
     Parameters
     ----------
     network : Network or path of a links file, optional
-        Without one, the trees are n stars with equal shares, which is optimal on equal hosts.
+        Without a network, the trees are n stars with equal shares, which is optimal on identical hosts.
     message_bytes : str or float, optional
-        Size of the vector on the wire, so after compression: "100MB", or bytes. Required with a network.
+        Size of the vector as transmitted, after any compression: "100MB", or bytes. Required with a network.
 
     Examples
     --------

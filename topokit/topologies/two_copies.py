@@ -1,10 +1,10 @@
-"""Families of which a node keeps two copies: CECA, and push-pull trees.
+"""Families in which each node keeps two copies of its state: CECA and push-pull trees.
 
-CECA averages any number of nodes exactly in ceil(log2 n) rounds of one message a node. A node keeps x, the mean over
-itself and N others, and x^, the mean over these N others alone. From two nodes with N others each, one round makes one
-with 2 N + 1 others (the peer sends x) or with 2 N (the peer sends x^), so that the binary digits of n - 1 tell how to
-arrive at exactly n - 1 others. The rounds are row-stochastic. After a period, counted from the start, copy 0 of every
-node is the mean of all copies 0, and copy 1 the mean of those of the other nodes, whatever copies 1 held.
+CECA averages any number of nodes exactly in ceil(log2 n) rounds, with one message per node per round. A node keeps x,
+the mean over itself and N other nodes, and x^, the mean over those N nodes only. One round increases N to 2 N + 1 (the
+peer sends x) or to 2 N (the peer sends x^), so the binary digits of n - 1 determine how to reach exactly N = n - 1. The
+rounds are row-stochastic. After one period starting at round 0, copy 0 of every node is the mean of all initial copies
+0, and copy 1 is the mean of the other nodes' initial copies 0. The initial copies 1 have no effect.
 
 In push-pull trees, values are pulled down from the root, and pushed up to it, over the same edges.
 """
@@ -31,9 +31,10 @@ def _digits(nodes: int) -> Iterator[tuple[int, int]]:
 
 
 def _round(senders: IntArray, others: int, digit: int) -> MixingMatrix:
-    """Return the round on 2 n rows in which node i hears from node ``senders[i]``.
+    """Return the round on 2 n rows in which node i receives from node ``senders[i]``.
 
-    The mean that is heard joins both of the receiver's, each weighted by the number of nodes that it is over.
+    The received mean is combined with both of the receiver's means, each weighted by the number of nodes that it
+    covers.
     """
     nodes = senders.size
     own = np.arange(nodes)
@@ -67,8 +68,8 @@ def _promise(nodes: int) -> Promise:
 def ceca_2p(nodes: int) -> Cyclic:
     """Build the CECA schedule with two ports: a node receives from one node and sends to another.
 
-    With N the number that the binary digits of n - 1 before the round's digit d make, node i receives from
-    i - N - d (mod n): the sender's copy 0 where d is 1, its copy 1 where d is 0.
+    Let d be the round's binary digit of n - 1, and N the number formed by the digits before d. Node i receives from i -
+    N - d (mod n). The sender sends its copy 0 if d is 1, and its copy 1 if d is 0.
 
     Examples
     --------
@@ -100,8 +101,8 @@ def _odd(nodes: int) -> str | None:
 def ceca_1p(nodes: int) -> Cyclic:
     """Build the CECA schedule with one port: in every round the nodes form pairs, which exchange.
 
-    With N the number that the binary digits of n - 1 before the round's digit d make, an odd node j and the node
-    j + 2 N + 1 (mod n), which is even, exchange their copies 0 where d is 1, their copies 1 where d is 0.
+    Let d be the round's binary digit of n - 1, and N the number formed by the digits before d. Each odd node j is
+    paired with the even node j + 2 N + 1 (mod n). They exchange their copies 0 if d is 1, and their copies 1 if d is 0.
 
     Examples
     --------
@@ -126,20 +127,21 @@ def ceca_1p(nodes: int) -> Cyclic:
     least={"arity": 1},
 )
 def tree_push_pull(nodes: int, arity: int = 2) -> Cyclic:
-    """Build the round of a push-pull tree, for algorithms that keep two copies a node and mix them apart.
+    """Build the round of a push-pull tree, for algorithms that keep two copies per node and mix them separately.
 
-    The root is node 0 and the parent of node i is (i - 1) // arity. Pull copies, R: the root keeps its own, every other
-    node takes over its parent's. Push copies, C = R^T: every node sends its own to its parent and keeps nothing, the
-    root adds what arrives to what it has. After as many rounds as the tree is deep, about log n to the base arity, all
-    pull copies are what the root's was at the start, and the root's push copy is the sum of all.
+    The root is node 0, and the parent of node i is (i - 1) // arity. Pull copies mix with R: the root keeps its copy,
+    and every other node adopts its parent's copy. Push copies mix with C = R^T: every other node sends its copy to its
+    parent and keeps nothing, and the root adds what it receives to its own copy. After as many rounds as the tree is
+    deep (about log n to the base arity), all pull copies equal the root's initial copy, and the root's push copy is the
+    sum of all initial push copies.
 
     An algorithm such as B-ary tree push-pull steps the pull copies along the push copies, which track the sum of the
-    gradients. Nothing here averages by itself. The round has 2 n rows, the pull copies first.
+    gradients. The round does not average by itself. The round has 2 n rows, the pull copies first.
 
     Parameters
     ----------
     arity : int, default 2
-        Most children of a node; with 1 the tree is a path.
+        Maximum number of children per node; with 1 the tree is a path.
 
     Examples
     --------

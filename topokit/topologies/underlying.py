@@ -1,4 +1,4 @@
-"""What families are built upon: a graph of the user's own or of another family, or the rounds of another family."""
+"""The inputs of families that build on others: a user's graph, or the graph or rounds of another family."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from topokit.registry import TOPOLOGIES, WEIGHTS, Topology
 
 
 def graph_obstacle(nodes: int, graph: str | Graph) -> str | None:
-    """Say why there is no such graph of this many nodes, or give None."""
+    """Return an error text if the graph does not exist for this number of nodes, otherwise None."""
     if isinstance(graph, nx.Graph):
         size = graph.number_of_nodes()
         return None if nodes == size else f"on a graph of {size} nodes needs {size}"
@@ -42,7 +42,7 @@ def underlying_graph(nodes: int, graph: str | Graph, seed: int, what: str) -> Gr
 
 
 def rounds_obstacle(nodes: int, name: str) -> str | None:
-    """Say why the topology of this name has no rounds for this many nodes, or give None."""
+    """Return an error text if the named topology has no rounds for this number of nodes, otherwise None."""
     entry, parameters = TOPOLOGIES.resolve(name)
     if entry.kind == "random":
         raise InputError(f"a static topology or a sequence is needed, but the rounds of {name} are drawn at random")
@@ -50,7 +50,7 @@ def rounds_obstacle(nodes: int, name: str) -> str | None:
 
 
 def underlying_rounds(nodes: int, name: str, seed: int) -> tuple[MixingMatrix, ...]:
-    """Build one period of the topology of this name, graphs with the weights that suit them."""
+    """Build one period of the named topology. A graph gets its default weights."""
     entry, parameters = TOPOLOGIES.resolve(name)
     built = entry.build(nodes, **entry.arguments(parameters, seed))
     if isinstance(built, nx.Graph):

@@ -1,4 +1,4 @@
-"""The part of a network that holds its trees back, and what twice its rate would save."""
+"""Find the part of a network that limits its trees, and the time that doubling its bandwidth would save."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ PlaceT = TypeVar("PlaceT", Host, Site)
 
 @dataclass(frozen=True)
 class Bottleneck:
-    """Parts of a network, by name, and the fraction of the seconds that new trees save if their rates are doubled."""
+    """Named parts of a network, and the fraction of time that redesigned trees save if their bandwidth is doubled."""
 
     parts: tuple[str, ...]
     name: str
@@ -45,9 +45,9 @@ class Bottleneck:
 def find_bottleneck(
     trees: Sequence[Tree], capacities: Capacities, prices: FloatArray, size: float, seconds: float
 ) -> Bottleneck:
-    """Try the limit with the highest price alone, and else all limits that have a price or are full.
+    """Try doubling only the limit with the highest price; if that hardly helps, all priced or saturated limits.
 
-    Each try designs the trees again for the faster network, so the saving includes latency and the next bottleneck.
+    Each attempt designs the trees again for the faster network, so the saving includes latency and the next bottleneck.
     """
     load = capacities.loads(np.array([tree.parents for tree in trees])) @ np.array([float(t.share) for t in trees])
     full = (load > 0) & (load >= FULL * load.max())

@@ -15,7 +15,7 @@ from topokit.trees.growth import cheapest_cost
 
 
 def price_bound(capacities: Capacities, prices: FloatArray) -> float:
-    """Return the seconds per byte that prices prove necessary for any set of trees.
+    """Return the lower bound on the seconds per byte of any set of trees that the prices prove.
 
     The busiest limit is busy at least as long as the mean of all limits, weighted by their prices. That mean is the
     mean cost of the trees, weighted by their shares, so it is at least the cost of a minimum spanning tree.
@@ -26,20 +26,20 @@ def price_bound(capacities: Capacities, prices: FloatArray) -> float:
 
 
 def latency_bound(capacities: Capacities) -> float:
-    """Return the latency of the slowest way to the best root, plus that of the slowest way back."""
+    """Return the largest latency to the best root, plus the largest latency back from it."""
     distances = shortest_path(csgraph_from_dense(capacities.latency, null_value=np.inf))
     return float((distances.max(axis=0) + distances.max(axis=1)).min())
 
 
 class Cut(NamedTuple):
-    """Some of the nodes, and the seconds per byte of the vector that their connection to the others needs."""
+    """A set of nodes, and the seconds per byte of the vector needed to cross between it and the other nodes."""
 
     nodes: tuple[int, ...]
     byte_seconds: float
 
 
 def narrowest_cut(network: Network) -> Cut:
-    """Find a narrow cut. Whatever the algorithm, one vector must leave any set of nodes, and one must enter it.
+    """Find a narrow cut. With any algorithm, one vector must leave any set of nodes, and one must enter it.
 
     The sets that are tried are each node, host and site, and the groups that form when the fastest links are joined
     first. The bound holds for every set, so a narrower cut that is not among them only makes it weaker.

@@ -1,4 +1,4 @@
-"""What a schedule file says about the design of its trees: the network, the size of the vector, and the prices."""
+"""The design data of trees in a schedule file: the network, the size of the vector, and the dual prices."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class _PackingFile(FileModel):
 
 
 class StoredDesign(NamedTuple):
-    """The network and the size of the vector for which trees were designed, the bound claimed, and its prices."""
+    """The network and the size of the vector for which trees were designed, the claimed bound, and its prices."""
 
     network: Network
     message_bytes: float
@@ -49,7 +49,7 @@ class StoredDesign(NamedTuple):
     prices: dict[Limit, float]
 
     def price_array(self, capacities: Capacities) -> FloatArray:
-        """Return the price of each limit of the network; `ScheduleError` for a price on anything else."""
+        """Return the price of each limit of the network. Raise if a price refers to an unknown limit."""
         unknown = self.prices.keys() - set(capacities.limits[1:])
         if unknown:
             raise ScheduleError(f"provenance.{KEY} has a price for {min(unknown)}, which its network does not have")
@@ -57,7 +57,7 @@ class StoredDesign(NamedTuple):
 
 
 def certified_trees(network: Network, message_bytes: float) -> Trees:
-    """Design trees for a network; their remarks, which go into the provenance, hold the certificate."""
+    """Design trees for a network. The certificate is in their `remarks`, which go into the provenance."""
     packing = pack_trees(network, message_bytes)
     prices = [{**limit._asdict(), "price": price} for limit, price in packing.prices.items()]
     remarks: dict[str, Any] = {
@@ -76,7 +76,7 @@ def certified_trees(network: Network, message_bytes: float) -> Trees:
 
 
 def stored_design(schedule: Schedule) -> StoredDesign | None:
-    """Read what a schedule of trees was designed for; None for other schedules, and for trees without a network.
+    """Return the stored design data, or None if the schedule has no trees or was designed without a network.
 
     Raises
     ------
@@ -106,17 +106,17 @@ def stored_design(schedule: Schedule) -> StoredDesign | None:
 
 
 def trees_among(schedule: Schedule, nodes: Sequence[int], message_bytes: float | None = None) -> Schedule:
-    """Design the trees again for some of the nodes; node ``nodes[k]`` is node k of the result.
+    """Redesign the trees for a subset of the nodes. Node ``nodes[k]`` becomes node k of the result.
 
     Parameters
     ----------
     schedule : Schedule
-        If it holds the network that it was designed for, the new trees are designed for the part of that network.
-        Otherwise they are the even trees.
+        If the schedule stores the network that it was designed for, the new trees are designed for the corresponding
+        part of that network. Otherwise they are `even_trees`.
     nodes : sequence of int
-        Different nodes of the schedule, at least one.
+        Distinct nodes of the schedule, at least one.
     message_bytes : float, optional
-        Size of the vector on the wire. Default: that of the first design.
+        Size of the vector as transmitted, in bytes. Default: the size in the original design.
 
     Raises
     ------

@@ -1,4 +1,4 @@
-"""The pieces in which trees pipeline their shares, and the seconds that any set of trees takes on a network."""
+"""Predict the time of any set of trees on a network, and the number of pieces that pipeline each share."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ __all__ = ["piece_count", "tree_seconds"]
 
 
 def tree_seconds(trees: Sequence[Tree], network: Network, message_bytes: str | float) -> float:
-    """Predict the seconds in which any set of trees gives all nodes the mean.
+    """Predict the seconds that a set of trees needs to give all nodes the mean.
 
     Parameters
     ----------
     trees : sequence of Tree
-        Their shares add up to 1. Node i runs as node i of the network.
+        Their shares add up to 1. Node i runs on node i of the network.
     message_bytes : str or float
-        Size of the whole vector on the wire: "100MB", or bytes.
+        Size of the whole vector as transmitted: "100MB", or bytes.
 
     Raises
     ------
     InputError
-        If the network has another number of nodes, or lacks a link that a tree needs.
+        If the network has a different number of nodes, or lacks a link that a tree needs.
 
     Examples
     --------

@@ -51,16 +51,16 @@ def _rooted_at(parents: IntArray, roots: IntArray) -> IntArray:
 
 
 def cheapest_trees(costs: FloatArray, roots: IntArray, delays: FloatArray, most_delay: float = np.inf) -> IntArray:
-    """Grow one tree per root by Prim's rule, and return their parents, shape (trees, n).
+    """Grow one tree per root by Prim's algorithm, and return their parents, shape (trees, n).
 
     Without `most_delay` these are minimum spanning trees; among equal edges the one nearer to the root wins.
 
     Parameters
     ----------
     costs : ndarray of shape (trees, n, n)
-        Of the edges, for each tree; about 1 or less, and infinite where there is no edge.
+        Edge costs for each tree; about 1 or less, and infinite where there is no edge.
     delays : ndarray of shape (n, n)
-        Of the edges. Paths from the root stay within `most_delay` as long as any edge allows that.
+        Edge delays. Paths from the root stay within `most_delay` as long as any edge allows that.
     """
     trees = np.arange(len(roots))
     shape = (len(roots), len(delays))
@@ -94,7 +94,7 @@ def cheapest_cost(costs: FloatArray) -> float:
 
 
 def trees_around_each_other(capacities: Capacities, number: int, weight: float, delays: FloatArray) -> IntArray:
-    """Grow trees with equal shares one after the other, and then each again around all others.
+    """Grow trees with equal shares one after the other, then regrow each to avoid the load of all others.
 
     `weight` is the bytes of the vector divided by the target time; `delays` is as in `_tree_around`.
     """

@@ -1,9 +1,10 @@
 """Choose trees and their shares for a network.
 
-Column generation finds the trees that are best for bandwidth alone, and the prices that prove it. Latency and the cost
-of pieces are not linear in the shares, so further candidates compete with that solution in predicted seconds: stars,
-a few trees grown around each other, and the solutions of the same program with a limit on the delay of a tree. Among
-the candidates within 1% of the fastest, the one with the fewest trees wins, and then the shallowest.
+Column generation finds the trees that are best for bandwidth alone, and the dual prices that prove their optimality.
+Latency and the cost of pieces are not linear in the shares, so further candidates compete with that solution in
+predicted seconds: stars, a few trees grown to avoid each other's load, and the solutions of the same program with a
+limit on the delay of a tree. Among the candidates within 1% of the fastest, the one with the fewest trees wins, and
+then the shallowest.
 """
 
 from __future__ import annotations
@@ -50,13 +51,13 @@ class Packing:
     Attributes
     ----------
     trees : tuple of Tree
-        The largest share first.
+        The trees, sorted by decreasing share.
     seconds : float
-        Predicted for one mean, including latency and the cost of pieces.
+        Predicted time of one averaging, including latency and the overhead per piece.
     bound : float
-        No set of trees takes fewer seconds; docs/trees.md says which schedules that covers.
+        Lower bound on the seconds of any set of trees. docs/trees.md states which schedules the bound covers.
     prices : mapping from Limit to float
-        They add up to 1, and prove the part of the bound that comes from bandwidth.
+        Dual prices of the network's limits. They add up to 1, and prove the bandwidth part of the bound.
     """
 
     trees: tuple[Tree, ...]
@@ -73,17 +74,17 @@ class _Candidate(NamedTuple):
 
 
 def pack_trees(network: Network, message_bytes: str | float) -> Packing:
-    """Choose the trees and shares that give all nodes the exact mean soonest.
+    """Choose the trees and shares that minimise the time until all nodes have the exact mean.
 
-    The search counts its steps and never looks at a clock, so equal input gives equal trees. Another processor or
-    version of SciPy may round differently: design on one machine, and send the trees to the others.
+    The search is limited by step counts, not by time, so the same input gives the same trees. However, another
+    processor or version of SciPy may round differently. Design the trees on one machine, and send them to the others.
 
     Parameters
     ----------
     network : Network
-        Of at most 512 nodes.
+        A network of at most 512 nodes.
     message_bytes : str or float
-        Size of the whole vector on the wire, so after compression: "100MB", or bytes.
+        Size of the whole vector as transmitted, after any compression: "100MB", or bytes.
 
     Raises
     ------

@@ -1,8 +1,8 @@
 """The linear program that gives trees their shares, and the column generation that finds the trees for it.
 
 Minimise the time T such that the shares add up to 1 and no limit is busy for longer than T. The dual solution puts a
-price on each limit. A tree that costs less than T at these prices improves the solution; and since the prices add up
-to 1, no set of trees is faster than the cheapest tree costs.
+price on each limit. A tree that costs less than T at these prices improves the solution; and since the prices add up to
+1, no set of trees is faster than the cost of the cheapest tree.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class Solution(NamedTuple):
 
 
 def best_shares(parents: IntArray, capacities: Capacities) -> Solution:
-    """Choose the shares of the given trees that keep the busiest limit busy for the shortest time."""
+    """Choose the shares of the given trees that minimise the busy time of the busiest limit."""
     from scipy.optimize import linprog  # which is slow to import
 
     loads = capacities.loads(parents).tocsr()
@@ -92,7 +92,7 @@ class Pool:
         return longest_paths(parents, self.delays[np.arange(self.capacities.nodes), parents])
 
     def add(self, parents: IntArray) -> int:
-        """Keep trees, each set of edges with its best root, and count the new ones."""
+        """Add trees, keeping the best root for each set of edges, and return the number of new or improved trees."""
         nodes = np.arange(self.capacities.nodes)
         edges = np.where(parents < 0, -1, np.minimum(parents, nodes) * nodes.size + np.maximum(parents, nodes))
         added = 0
@@ -103,18 +103,18 @@ class Pool:
         return added
 
     def within(self, most_delay: float) -> IntArray:
-        """Return the trees of at most this delay."""
+        """Return the trees whose delay is at most `most_delay`."""
         return np.array([tree for delay, tree in self._trees.values() if delay <= most_delay])
 
     def offer_prices(self, prices: FloatArray) -> None:
-        """Keep prices if they prove more than the best so far."""
+        """Keep prices if they prove a higher bound than the best prices so far."""
         bound = price_bound(self.capacities, prices)
         if bound > self.bound:
             self.bound = bound
             self.prices = prices / prices.sum()
 
     def guess_prices(self, load: FloatArray) -> None:
-        """Offer one price per byte for all limits of a sort that are nearly full.
+        """Offer one price per byte for all limits of one type that are nearly saturated.
 
         Optimal prices often have this form, and with thousands of links the program's own prices take long to find it.
         """
@@ -128,7 +128,7 @@ class Pool:
                 self.offer_prices(prices)
 
     def solve(self, rounds: int, most_delay: float = np.inf) -> Solution:
-        """Improve the trees of at most this delay, of which there must be one, by rounds of column generation."""
+        """Run column generation on the trees with a delay of at most `most_delay`. One such tree must exist."""
         trees = self.within(most_delay)
         solution = best_shares(trees, self.capacities)
         self.offer_prices(solution.prices)

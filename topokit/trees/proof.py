@@ -1,4 +1,4 @@
-"""What `analyze` proves about a schedule of trees: the exact mean, and how far its seconds can be from the best."""
+"""The proofs that `analyze` reports for a schedule of trees: exact averaging, and lower bounds on the time."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ SHOWN = 3  # nodes of a cut
 
 @dataclass(frozen=True)
 class TreeBounds:
-    """Seconds of one mean on the network for which the trees were designed, computed again from the file.
+    """Time of one averaging on the network that the trees were designed for, and its bounds, recomputed from the file.
 
     Attributes
     ----------
     message_bytes, seconds : float
         The size of the vector, and the predicted seconds.
     bound : float
-        The largest of the next three.
+        The maximum of `price_bound`, `latency_bound` and `cut_bound`.
     price_bound, latency_bound : float
-        Hold for all schedules that sum each entry along a spanning tree and return it along the same edges.
+        Lower bounds for all schedules that sum each entry along a spanning tree and return it along the same edges.
     cut_bound : float
-        Holds for every algorithm that sends the vector at this size.
+        Lower bound for every algorithm that sends the vector at this size.
     cut : tuple of str
         The nodes on one side of that cut.
     bottleneck : Bottleneck
@@ -49,7 +49,7 @@ class TreeBounds:
     bottleneck: Bottleneck
 
     def sentence(self) -> str:
-        """Say what is proved, and for which schedules."""
+        """Describe the proved bound and the schedules that it applies to."""
         ratio = f" ({self.seconds / self.bound:.2f} times the bound)" if self.bound else ""
         return (
             f"{self.seconds:.4g} s predicted for {format_size(self.message_bytes)}{ratio}; proved: no schedule that "
@@ -57,7 +57,7 @@ class TreeBounds:
         )
 
     def cut_sentence(self) -> str:
-        """Say what the narrowest cut proves."""
+        """Describe the bound from the narrowest cut."""
         side = ", ".join(self.cut[:SHOWN]) + (f" and {len(self.cut) - SHOWN} more" if len(self.cut) > SHOWN else "")
         return f"{self.cut_bound:.4g} s for any algorithm: one vector must leave {side}, and one must enter"
 
@@ -71,7 +71,7 @@ class TreeProof:
     bounds: TreeBounds | None
 
     def sentence(self) -> str:
-        """Say why the trees give the exact mean."""
+        """Explain why the trees give the exact mean."""
         return (
             f"{count(self.trees, 'tree')}, depth {self.depth}; proved exact: each root sums every node once, "
             "and the shares add up to 1"

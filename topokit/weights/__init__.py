@@ -1,18 +1,18 @@
-"""Mixing weights for a graph: registered rules that turn a connected graph into a mixing matrix.
+"""Registered rules that turn a connected graph into a mixing matrix.
 
-Rules that go by degrees give exact fractions. The Metropolis rule ("local-degree" in [1]_) and the max-degree rule have
-two conventions each, named apart here: [1]_ and [2]_ divide by a degree, [3]_ and decentralized learning by one more.
+Degree-based rules produce exact fractions. The Metropolis rule ("local-degree" in [1]_) and the max-degree rule each
+have two conventions, which have separate names here: [1]_ and [2]_ divide by a degree, while [3]_ and the decentralized
+learning literature divide by the degree plus one.
 
-``fdla`` and ``fmmc`` are optimal: no symmetric weights, or no nonnegative ones, have a smaller SLEM, and the schedule
-carries the proof (`topokit.weights.optimal`).
+``fdla`` has the smallest SLEM of all symmetric weights, and ``fmmc`` the smallest of all nonnegative symmetric weights.
+The schedule contains the proof (`topokit.weights.optimal`).
 
 .. [1] L. Xiao, S. Boyd, "Fast linear iterations for distributed averaging", Systems & Control Letters 53, 2004.
 .. [2] S. Boyd, P. Diaconis, L. Xiao, "Fastest mixing Markov chain on a graph", SIAM Review 46(4), 2004.
 .. [3] L. Xiao, S. Boyd, S.-J. Kim, "Distributed average consensus with least-mean-square deviation", Journal of
    Parallel and Distributed Computing 67(1), 2007.
 
-Directed graphs are served by ``balanced``, whose rows and columns sum to 1 where that is possible, and by
-``push-sum``, whose columns alone do.
+For directed graphs, use ``balanced``, whose rows and columns sum to 1, or ``push-sum``, of which only the columns do.
 """
 
 from topokit.graphs.messages import require_connected

@@ -1,7 +1,8 @@
-"""Weights that go by the degrees of an edge's two ends, as exact fractions, and the best constant weight.
+"""Weights based on the degrees of an edge's two ends, as exact fractions, and the best constant weight.
 
-A graph is a networkx graph or a sparse array of shape (n, n), of which only the pattern counts. It is connected, has
-the nodes 0 to n - 1 and no self-loops; only `uniform_weights` takes a directed one. Other graphs raise `GraphError`.
+A graph is a networkx graph or a sparse array of shape (n, n), of which only the sparsity pattern is used. It must be
+connected, with nodes 0 to n - 1 and no self-loops. Only `uniform_weights` accepts a directed graph. Other graphs raise
+`GraphError`.
 """
 
 from __future__ import annotations
@@ -100,7 +101,7 @@ def uniform_weights(graph: GraphLike) -> MixingMatrix:
     sparse=True,
 )
 def metropolis_hastings_weights(graph: GraphLike) -> MixingMatrix:
-    """Give an edge {i, j} the weight 1/(1 + max(d_i, d_j)) and each node the rest of 1 (always positive).
+    """Give edge {i, j} the weight 1/(1 + max(d_i, d_j)). Self weights fill each row up to 1, and are positive.
 
     `metropolis_boyd_weights` is the convention without the "1 +".
 
@@ -124,10 +125,10 @@ def metropolis_hastings_weights(graph: GraphLike) -> MixingMatrix:
     sparse=True,
 )
 def metropolis_boyd_weights(graph: GraphLike) -> MixingMatrix:
-    """Give an edge {i, j} the weight 1/max(d_i, d_j) and each node the rest of 1, which may be 0.
+    """Give edge {i, j} the weight 1/max(d_i, d_j). Self weights fill each row up to 1, and may be 0.
 
     On a bipartite regular graph the SLEM is 1: the values of the two sides swap for ever. `metropolis_hastings_weights`
-    has no such exception.
+    does not have this problem.
 
     Examples
     --------
@@ -146,9 +147,9 @@ def metropolis_boyd_weights(graph: GraphLike) -> MixingMatrix:
     sparse=True,
 )
 def max_degree_weights(graph: GraphLike) -> MixingMatrix:
-    """Give every edge the weight 1/D, D the largest degree, and each node the rest of 1, which may be 0.
+    """Give every edge the weight 1/D for the largest degree D. Self weights fill each row up to 1, and may be 0.
 
-    On a bipartite regular graph the SLEM is 1; `max_degree_plus_one_weights` has no such exception.
+    On a bipartite regular graph the SLEM is 1; `max_degree_plus_one_weights` does not have this problem.
 
     Examples
     --------
@@ -167,7 +168,7 @@ def max_degree_weights(graph: GraphLike) -> MixingMatrix:
     sparse=True,
 )
 def max_degree_plus_one_weights(graph: GraphLike) -> MixingMatrix:
-    """Give every edge the weight 1/(1 + D), D the largest degree, and each node the rest of 1 (always positive).
+    """Give every edge the weight 1/(1 + D) for the largest degree D. The self weights are always positive.
 
     Examples
     --------

@@ -1,11 +1,12 @@
-"""Weights for directed graphs: doubly stochastic ones, from a circulation, and the column-stochastic ones of push-sum.
+"""Weights for directed graphs: doubly stochastic weights from a circulation, and column-stochastic push-sum weights.
 
-Rows and columns of W both sum to 1 if and only if the weights of the messages are a circulation. Positive ones exist if
-and only if every edge lies on a cycle, that is, for a graph in one piece, if and only if it is strongly connected:
-adding up a cycle through every edge gives such a circulation, and what leaves a part of the graph has to come back.
+Rows and columns of W both sum to 1 if and only if the edge weights form a circulation. A positive circulation exists if
+and only if every edge lies on a cycle, which for a weakly connected graph means that it is strongly connected. (Adding
+up one cycle through each edge gives such a circulation. Conversely, any flow that leaves a part of the graph has to
+return.)
 
-A graph is a networkx graph or a sparse array of shape (n, n), with the nodes 0 to n - 1 and no self-loops. An edge
-u -> v, or an entry A[u, v], says that u sends to v. One that is not strongly connected raises `GraphError`.
+A graph is a networkx graph or a sparse array of shape (n, n), with the nodes 0 to n - 1 and no self-loops. An edge u ->
+v, or an entry A[u, v], means that u sends to v. A graph that is not strongly connected raises `GraphError`.
 """
 
 from __future__ import annotations
@@ -30,10 +31,11 @@ from topokit.registry import weighting
 def balanced_weights(graph: GraphLike) -> MixingMatrix:
     """Give the edges of a directed graph doubly stochastic weights f/D, all positive, with the smallest possible D.
 
-    f is a circulation of whole numbers, at least 1 on every edge, and D is 1 more than the most that leaves a node;
-    a node keeps the rest of 1, at least 1/D. No doubly stochastic weights, positive on edges and nodes, are multiples
-    of 1/D' with D' < D. On an undirected graph f is 1, which gives `max_degree_plus_one_weights`: here as there, one
-    busy node makes all others cautious. The weights are exact. Of several circulations, the graph alone decides.
+    f is an integer circulation that is at least 1 on every edge, and D is 1 plus the largest outflow of a node. Self
+    weights fill each row up to 1, and are at least 1/D. No doubly stochastic weights that are positive on all edges and
+    nodes are multiples of 1/D' with D' < D. On an undirected graph f is 1, which gives `max_degree_plus_one_weights`.
+    As with that rule, one node of high degree lowers all edge weights. The weights are exact. If several circulations
+    are optimal, the choice is deterministic.
 
     References
     ----------
@@ -45,7 +47,7 @@ def balanced_weights(graph: GraphLike) -> MixingMatrix:
 
     Examples
     --------
-    The ring 0 -> 1 -> 2 -> 0 with the shortcut 0 -> 2: the edge 2 -> 0 has to carry back what both carried away.
+    The ring 0 -> 1 -> 2 -> 0 with the shortcut 0 -> 2: the edge 2 -> 0 has to carry back the flow of both paths.
 
     >>> import networkx as nx
     >>> balanced_weights(nx.DiGraph([(0, 1), (0, 2), (1, 2), (2, 0)])).to_dense().round(3)
@@ -75,7 +77,7 @@ def balanced_weights(graph: GraphLike) -> MixingMatrix:
 
 
 def _circulation(messages: Messages) -> tuple[IntArray, IntArray, IntArray]:
-    """Find the circulation of whole numbers, at least 1 on every edge, of which the least leaves the busiest node.
+    """Find the integer circulation, at least 1 on every edge, that minimises the largest outflow of a node.
 
     Return sources, targets and flows. Every node is split into an entrance and an exit, between which `limit` may pass.
     Each edge carries 1 beforehand, which is to be led on from its entrance to the exits. The maximum flow from a
@@ -113,12 +115,13 @@ def _circulation(messages: Messages) -> tuple[IntArray, IntArray, IntArray]:
     sparse=True,
 )
 def push_sum_weights(graph: GraphLike) -> MixingMatrix:
-    """Give all that node u sends, and what it keeps, the weight 1/(1 + d), d being the out-degree of u.
+    """Give the self-loop and all outgoing edges of node u the weight 1/(1 + d), where d is the out-degree of u.
 
-    The weights only need what the sender knows. Columns sum to 1, so that the sum of all values stays what it is, but
-    rows do not: the values x_i tend to n pi_i times the mean, pi being the `topokit.convergence.perron.perron_vector`
-    of W. Push-sum mixes a number w_i, 1 at the start, in the same way; it tends to n pi_i, and x_i / w_i to the mean.
-    An algorithm that does not divide does not average with these weights: `balanced_weights` needs no division.
+    The weights depend only on the sender's out-degree. The columns sum to 1, which preserves the sum of all values, but
+    the rows do not. The values x_i therefore tend to n pi_i times the mean, where pi is the
+    `topokit.convergence.perron.perron_vector` of W. Push-sum also mixes a scalar w_i, initially 1, which tends to n
+    pi_i, so that x_i / w_i tends to the mean. Without this division, these weights do not compute the mean;
+    `balanced_weights` needs no division.
 
     References
     ----------

@@ -1,4 +1,4 @@
-"""Weights that the user's graph carries on its edges, checked."""
+"""Read and validate the weights on the edges of a user's graph."""
 
 from __future__ import annotations
 
@@ -37,27 +37,28 @@ def _number(value: Any, source: int, target: int) -> Fraction | float:
     sparse=True,
 )
 def given_weights(graph: GraphLike, attribute: str = "weight") -> MixingMatrix:
-    """Take the weights from an edge attribute and check that they are doubly stochastic.
+    """Read the weights from an edge attribute and check that they are doubly stochastic.
 
-    A self-loop carries the self weight. A node without one gets what is missing to a row sum of 1.
+    A self-loop holds the self weight. For a node without a self-loop, the self weight fills the row up to 1.
 
     Parameters
     ----------
     graph : networkx.Graph or networkx.DiGraph
-        Connected, nodes 0 to n - 1. The weight of an edge u -> v is that of u's value in the next value of v.
+        Connected, nodes 0 to n - 1. The weight of an edge u -> v is the weight of u's value in the next value of v.
     attribute : str, default "weight"
         Name of the attribute: numbers, or fractions as text (``"1/3"``).
 
     Returns
     -------
     MixingMatrix
-        Exact if every weight is a fraction, an integer, or a float such as 0.25 that is exactly a short binary one.
+        The matrix is exact if every weight is a fraction, an integer, or a float that is a multiple of 2^-20, such as
+        0.25.
 
     Raises
     ------
     GraphError
-        If a weight is missing, not a number or not finite, a row or column does not sum to 1, or the graph is not
-        connected, not simple or a sparse matrix, which `topokit.design_matrix` takes as it is.
+        If a weight is missing, not a number or not finite; if a row or column does not sum to 1; or if the graph is not
+        connected or not simple. Also if the graph is a sparse matrix: pass that to `topokit.design_matrix` instead.
 
     Examples
     --------
@@ -97,7 +98,7 @@ def given_weights(graph: GraphLike, attribute: str = "weight") -> MixingMatrix:
 
 
 def matrix_of_entries(nodes: int, entries: dict[tuple[int, int], Fraction | float]) -> MixingMatrix:
-    """Make a matrix of the weights of (target, source); it is exact if all are fractions of 64-bit integers."""
+    """Build a matrix from a dict of weights by (target, source). It is exact if all weights are 64-bit fractions."""
     target, source = np.array(list(entries), dtype=np.int64).reshape(-1, 2).T
     fractions = [w for w in entries.values() if isinstance(w, Fraction)]
     if len(fractions) == len(entries) and all(max(abs(w.numerator), w.denominator) <= INT64_MAX for w in fractions):

@@ -1,7 +1,7 @@
-"""Optimal weights as rules of the registry: the smallest SLEM that the edges allow, with the proof that it is.
+"""Register optimal weights as weightings: the smallest SLEM that the edges allow, with a proof.
 
-`topokit.weights.optimal.optimal_weights` also returns the proof, and takes limits and a time limit. A graph that is not
-connected or not simple raises `GraphError`.
+`topokit.weights.optimal.optimal_weights` also returns the proof, and accepts constraints and a time limit. A graph that
+is not connected or not simple raises `GraphError`.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ OPTION_NAMES = {
 
 
 def refuse_unknown_options(options: Mapping[str, Any], known: Collection[str], what: str) -> None:
-    """Refuse options that some optimal weights, here called `what`, do not know."""
+    """Raise `InputError` for any option that is not in `known`. `what` names the weights in the message."""
     for name in options:
         if name not in known:
             raise InputError(
@@ -97,7 +97,7 @@ def fdla_weights(graph: GraphLike) -> MixingMatrix:
 def fmmc_weights(graph: GraphLike) -> MixingMatrix:
     """Return the nonnegative symmetric weights with the smallest SLEM (fastest mixing Markov chain).
 
-    Self weights are not negative either.
+    The self weights are also nonnegative.
 
     Examples
     --------
@@ -118,9 +118,9 @@ def fmmc_weights(graph: GraphLike) -> MixingMatrix:
     sparse=True,
 )
 def auto_weights(graph: GraphLike) -> MixingMatrix:
-    """Return optimal weights, nonnegative ones where these cost next to nothing.
+    """Return optimal weights, preferring nonnegative ones if they need at most 1 % more rounds.
 
-    Nonnegative weights keep every value within the range of its neighbours', also when messages are late or lost.
+    Nonnegative weights keep every value within the range of its neighbours' values, even if messages are late or lost.
 
     Examples
     --------

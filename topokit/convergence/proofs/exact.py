@@ -1,17 +1,18 @@
-"""Products of rounds of exact weights: refuted modulo a prime, proved modulo as many as it takes.
+"""Exact products of rounds. Exact averaging is refuted modulo one prime, and proved modulo as many as needed.
 
 A round W with common denominator D is N / D with a matrix N of integers. Two entries of a product of such N that
 are equal modulo primes whose own product exceeds their difference are equal.
 
-Random vectors modulo one prime show, in the time of a simulated period, nearly every product that does not average. Of
-the others, duplicate rows are merged. Nodes whose rows of the first round agree hold equal values after it;
-nodes that add up the same of these in the second round do so after that; and so on. The transposed product shows in the
-same way which columns are equal. Little is left of most periods that average exactly, and often one number.
+Random vectors modulo one prime detect nearly every product that does not average, in the time of one simulated period.
+For the remaining products, duplicate rows are merged: nodes with equal rows in the first round hold equal values after
+it, nodes that combine these values in the same way in the second round are equal after that, and so on. The transposed
+product identifies equal columns in the same way. Most exact periods reduce to very small matrices, often to a single
+number.
 
-Of circulant rounds, the zeros of their symbols tell which Fourier modes they remove, also where weights are irrational.
-The symbol of a circulant matrix with W[i, i + s] = w_s is its eigenvalue sum_s w_s x^s at the roots of unity x. A
-product of circulant rounds is J if and only if the sums of the rounds multiply to 1 and every mode but the mean is
-removed by some round.
+For circulant rounds, the zeros of their symbols determine which Fourier modes they remove, even if weights are
+irrational. The symbol of a circulant matrix with W[i, i + s] = w_s is its eigenvalue sum_s w_s x^s at the roots of
+unity x. A product of circulant rounds is J if and only if the sums of the rounds multiply to 1 and every mode but the
+mean is removed by some round.
 """
 
 from __future__ import annotations
@@ -57,13 +58,13 @@ def exact_rounds(rounds: Sequence[MixingMatrix]) -> list[MixingMatrix] | None:
 
 
 class Budget:
-    """Multiplications that may be done."""
+    """A budget of multiplications."""
 
     def __init__(self, max_work: float | None) -> None:
         self.max_work, self.work = max_work, 0.0
 
     def spend(self, work: float) -> None:
-        """Count multiplications that are about to be done; raise ConvergenceError if they are too many."""
+        """Count multiplications that are about to be done; raise ConvergenceError if they exceed the budget."""
         self.work += work
         if self.max_work is not None and self.work > self.max_work:
             raise ConvergenceError(
@@ -73,12 +74,17 @@ class Budget:
 
 
 class ExactProducts:
-    """Products of rounds of exact weights. A run is a sequence of numbers of rounds, the first of which acts first.
+    """Products of rounds with exact weights. A run is a sequence of round indices, in the order of application.
 
-    rounds: as `exact_rounds` gives them
-    copies: row c * n + i is copy c of node i. Only the rows of copy 0 are looked at.
-    max_work: raise ConvergenceError rather than do more than about so many multiplications, all answers together.
-        Random vectors do not count.
+    Parameters
+    ----------
+    rounds
+        The result of `exact_rounds`.
+    copies
+        Number of copies per node. Row c * n + i is copy c of node i, and only the rows of copy 0 are checked.
+    max_work
+        Approximate maximum number of multiplications over all calls, beyond which ConvergenceError is raised. Tests
+        with random vectors do not count.
     """
 
     def __init__(self, rounds: Sequence[MixingMatrix], copies: int = 1, max_work: float | None = None) -> None:
@@ -156,7 +162,7 @@ class ExactProducts:
 
     @cached_property
     def mean(self) -> list[Fraction]:
-        """A row of [J, 0]: what every row of copy 0 has to be."""
+        """A row of [J, 0], which every row of copy 0 must equal."""
         return [Fraction(1, self.nodes)] * self.nodes + [Fraction(0)] * (self.rows - self.nodes)
 
     @cached_property
@@ -173,7 +179,7 @@ class ExactProducts:
     def wrong_column(self, run: Sequence[int]) -> int | None:
         """Find a column of a product that differs from [J, 0]; None is a proof that there is none.
 
-        It is the first one, unless the random vectors overlook that.
+        The first such column is returned, unless the random vectors miss it.
         """
         start = np.random.default_rng(0).integers(self.prime, size=(self.nodes, PROBES))
         state = np.zeros((self.rows, PROBES), dtype=np.int64)
@@ -282,8 +288,12 @@ def _unique_rows(factors: Sequence[IntMatrix], prime: int | None) -> list[IntMat
 class CirculantProducts(NamedTuple):
     """Products of circulant rounds of rational weights or null filters, by the Fourier modes that each removes.
 
-    removed: shape (rounds, n); whether the symbol of a round is 0 at a mode; never at mode 0, the mean
-    sums: the row sum of each round
+    Attributes
+    ----------
+    removed : ndarray of bool, shape (rounds, n)
+        Whether the symbol of a round is 0 at a mode. Always False at mode 0, the mean.
+    sums
+        The row sum of each round.
     """
 
     removed: BoolArray

@@ -1,7 +1,7 @@
-"""Products in floating point: whether they are J up to rounding, and what they do to consensus errors at worst.
+"""Floating-point products of rounds: whether they equal J up to rounding, and their worst-case contraction.
 
-Errors that decay gradually are told apart from those that a round removes. The worst case is the norm of a product
-minus J, also with two copies.
+An error that decays gradually is distinguished from an error that one round removes. The worst-case contraction is the
+norm of the product minus J; two copies are supported.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ def wrong_float_column(rounds: Rounds, tolerance: float, *, copies: int = 1) -> 
 
 
 def run_contraction(rounds: Rounds, *, copies: int = 1, max_work: float | None = None) -> float | None:
-    """Compute ||W^(T-1) ... W^(0) - J||_2, whatever rows and columns sum to; None if it takes more than `max_work`.
+    """Compute ||W^(T-1) ... W^(0) - J||_2, for any row and column sums; None if the work exceeds `max_work`.
 
     With two copies it is the norm of the first block row of the product minus [J, 0].
     """
@@ -82,7 +82,7 @@ def run_contraction(rounds: Rounds, *, copies: int = 1, max_work: float | None =
 
 
 def product_norm(matrix: FloatArray) -> float:
-    """Compute the spectral norm of a product that was formed, by iteration where it is large and that converges."""
+    """Compute the spectral norm of a dense product. Large matrices use an iterative method if it converges."""
     if matrix.shape[1] > MAX_SVD:
         with suppress(ConvergenceError):
             return iterative_norm(lambda x: matrix @ x, lambda x: matrix.T @ x, matrix.shape[1])[0]

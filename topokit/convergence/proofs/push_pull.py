@@ -1,12 +1,12 @@
-"""Push-pull pairs: after how many rounds the pull copies agree and the push copies are summed up, proved.
+"""Prove after how many rounds the pull copies of a push-pull schedule agree and its push copies are summed.
 
-Each node keeps two copies that do not mix. Pull rounds R have rows that sum to 1, push rounds C columns that do. The
-pull copies agree for every start once the product of the R has equal rows, 1 u^T; the push copies depend on nothing but
-the sum of all starts once the product of the C has equal columns, v 1^T.
+Each node keeps two copies that do not mix. Pull rounds R have rows that sum to 1, and push rounds C have columns that
+sum to 1. The pull copies agree for all initial values once the product of the R has equal rows, 1 u^T; the push copies
+depend only on the sum of the initial values once the product of the C has equal columns, v 1^T.
 
 A random vector shows in one simulated step per round that a product is not of that form: 1 u^T makes every vector
-constant, and v 1^T makes every vector with sum 0 vanish. Where weights are exact the vectors are taken modulo a prime,
-and where they do not show a difference the product itself decides.
+constant, and v 1^T makes every vector with sum 0 vanish. For exact weights, the vectors are computed modulo a prime. If
+they show no difference, the product itself is checked.
 """
 
 from __future__ import annotations
@@ -42,20 +42,28 @@ class Mismatch:
 
 @dataclass(frozen=True)
 class PushPullProof:
-    """What is known about the products of the pull and of the push rounds.
+    """The result of checking the products of the pull rounds and of the push rounds.
 
-    status: whether both products take their final form: proved in exact arithmetic; true up to rounding, where weights
-        are known as floating-point numbers only; or false
-    nodes, period: number of nodes, and of rounds in the period
-    searched: number of rounds after which the search gives up
-    pull_rounds, push_rounds: smallest number of rounds, from round 0 on, after which the pull copies agree, R...R = 1
-        u^T, and after which the push copies depend on their sum only, C...C = v 1^T. None where not found.
-    pull_weights: u: the weight of each node's start in what all pull copies then are. Nodes without weight are left
-        out.
-    push_shares: v: the share of the sum of all starts that each node's push copy then is. Nodes without a share are
-        left out.
-    apart: where the status is false, two nodes that show it, after `searched` rounds
-    never: where the status is false: whether exact arithmetic shows that no larger number of rounds would do either
+    Attributes
+    ----------
+    status
+        Whether both products reach their final form: "proved" in exact arithmetic, "numerical" if floating-point
+        weights reach it up to rounding, or "false".
+    nodes, period
+        Number of nodes, and number of rounds in the period.
+    searched
+        Number of rounds after which the search stops.
+    pull_rounds, push_rounds
+        Smallest number of rounds, starting at round 0, after which the pull copies agree (R...R = 1 u^T), and after
+        which the push copies depend only on their sum (C...C = v 1^T). None if not found.
+    pull_weights
+        The nonzero entries of u: the weight of each node's initial value in the common final pull copy.
+    push_shares
+        The nonzero entries of v: each node's final push copy as a fraction of the sum of all initial values.
+    apart
+        If the status is "false", two nodes that still differ after `searched` rounds.
+    never
+        If the status is "false", whether exact arithmetic proves that no larger number of rounds suffices either.
     """
 
     status: Literal["proved", "numerical", "false"]
@@ -70,7 +78,7 @@ class PushPullProof:
     never: bool = False
 
     def sentence(self) -> str:
-        """Say it in one sentence."""
+        """Summarise the result in one sentence."""
         if self.apart is not None:
             pair = f"nodes {self.apart.first} and {self.apart.second}"
             what = (
@@ -95,7 +103,7 @@ class PushPullProof:
         )
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the attributes under their names as JSON values, exact weights as text, and the sentence."""
+        """Return the attributes and the summary sentence as a JSON-serializable dict. Exact weights become strings."""
         values = asdict(self)
         for name in ("pull_weights", "push_shares"):
             weights = values[name]
@@ -104,7 +112,7 @@ class PushPullProof:
 
 
 def prove_push_pull(rounds: Sequence[MixingMatrix]) -> PushPullProof:
-    """Find after how many rounds the pull copies agree and the push copies are summed up, whatever the start.
+    """Find after how many rounds the pull copies agree and the push copies are summed, for any initial values.
 
     The rounds are one period of a push-pull schedule. It is repeated n - 1 times, for at most 2^14 rounds. No more are
     ever needed: on the n - 1 dimensions in which the copies can differ, the period has to be nilpotent.

@@ -1,7 +1,7 @@
 """How many rounds until exact averaging, started at round 0 or anywhere in the period.
 
 A schedule that averages exactly over one period, started at its first round, may need nearly two periods when it is
-started in the middle; one whose rounds commute does not care.
+started in the middle; if the rounds commute, the start does not matter.
 """
 
 from __future__ import annotations
@@ -25,15 +25,22 @@ OVERHEAD = 25_000  # fixed cost of a round, in multiplications
 
 @dataclass(frozen=True)
 class Windows:
-    """Runs of consecutive rounds of a cyclic schedule, wherever they start.
+    """Exactness and contraction of consecutive rounds of a cyclic schedule, over all start rounds.
 
-    period: number of rounds after which the schedule repeats
-    rounds_to_exact: the smallest T such that every run of T consecutive rounds averages exactly, proved. None if there
-        is none among the lengths searched, or weights are not known exactly.
-    start: the first round of a run of T - 1 rounds that does not average exactly (0 if T is 1)
-    contraction: the largest norm, over all starts, of the product of as many rounds as the period has, minus J; exactly
-        0 where all are proved. None if it takes too long.
-    contraction_start: the first round of such a run
+    Attributes
+    ----------
+    period
+        Number of rounds after which the schedule repeats.
+    rounds_to_exact
+        The smallest T such that any T consecutive rounds provably average exactly. None if no length that was searched
+        works, or if the weights are not exact.
+    start
+        A start round from which T - 1 rounds do not average exactly (0 if T is 1).
+    contraction
+        The largest contraction of one period over all start rounds. It is exactly 0 if every start is proved exact, and
+        None if it would take too long to compute.
+    contraction_start
+        A start round with that contraction.
     """
 
     period: int
@@ -43,7 +50,7 @@ class Windows:
     contraction_start: int | None
 
     def sentence(self) -> str:
-        """Say it in one sentence."""
+        """Summarise the result in one sentence."""
         text = "no number of consecutive rounds is proved exact from every start round"
         if self.rounds_to_exact == 1:
             text = "any round is exact, proved"
@@ -62,15 +69,23 @@ class Windows:
 def exact_after(
     rounds: Rounds, *, copies: int = 1, limit: int | None = None, max_work: float | None = None
 ) -> int | None:
-    """Find the smallest number of rounds, from round 0 on, that average exactly, and prove it.
+    """Find the smallest number of rounds, starting at round 0, that provably average exactly.
 
-    rounds, copies, max_work: see `prove_exact_averaging`; the period is used again and again
-    limit: the largest number of rounds to try; two periods, and 64 if they are shorter, by default
-    returned: None if no number of rounds up to the limit averages exactly, or weights are not known exactly
+    Parameters
+    ----------
+    rounds, copies, max_work
+        As in `prove_exact_averaging`. The period is repeated.
+    limit : int, optional
+        The largest number of rounds to try. Default: two periods, but at least 64 rounds.
+
+    Returns
+    -------
+    int or None
+        None if no number of rounds up to the limit averages exactly, or if the weights are not exact.
 
     Examples
     --------
-    The de Bruijn matrix is a root of J, though it shrinks no error by itself:
+    The de Bruijn matrix is a root of J, although a single round does not reduce the worst-case error:
 
     >>> from topokit.topologies import de_bruijn
     >>> exact_after([de_bruijn(8)])
@@ -82,11 +97,18 @@ def exact_after(
 
 
 def worst_window(rounds: Rounds, *, copies: int = 1, max_work: float = WINDOW_WORK) -> Windows:
-    """Find out what a schedule does to whoever starts it anywhere in its period.
+    """Compute the worst case of a schedule over all start rounds in its period.
 
-    rounds, copies, max_work: see `prove_exact_averaging`; the period is used again and again
-    returned: lengths are searched up to 2 tau - 1, tau the period, and at least up to 64. If a period of doubly
-        stochastic rounds is exact, every run of 2 tau - 1 rounds is, for it contains one.
+    Parameters
+    ----------
+    rounds, copies, max_work
+        As in `prove_exact_averaging`. The period is repeated.
+
+    Returns
+    -------
+    Windows
+        Lengths are searched up to 2 tau - 1 for a period tau, and at least up to 64. If a period of doubly stochastic
+        rounds is exact, then any 2 tau - 1 consecutive rounds are exact, because they contain a full period.
 
     Examples
     --------

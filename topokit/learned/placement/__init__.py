@@ -1,1 +1,1 @@
-"""Which node of a schedule runs where on a network."""
+"""Assign the nodes of a schedule to the nodes of a network."""

@@ -1,4 +1,4 @@
-"""Which node takes whose place: a local search for quadratic assignment problems, that of nodes to machines."""
+"""Local search for the quadratic assignment problem of placing nodes on machines."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import numpy as np
 from topokit.matrix import FloatArray, IntArray
 from topokit.search import Search, local_search, unless_worse
 
-KICK = 8  # one swap at random for so many nodes, before a search goes on from the best
+KICK = 8  # nodes per random swap, when a search restarts from the best permutation
 SAME = 1e-9  # relative difference that is rounding
 
 # Of equal costs their second part decides: a cost can depend on few nodes, and most swaps then change nothing.
@@ -19,7 +19,7 @@ Cost: TypeAlias = Callable[[IntArray], tuple[float, float]]
 
 
 class Permutation(NamedTuple):
-    """The place of each node, and what that costs."""
+    """The position of each node, and the cost of that assignment."""
 
     place: IntArray
     cost: tuple[float, float]
@@ -28,7 +28,7 @@ class Permutation(NamedTuple):
 def random_swaps(
     start: IntArray, free: IntArray, cost: Cost, rng: np.random.Generator, steps: int, deadline: float
 ) -> Iterator[Permutation]:
-    """Let two of the free nodes change places, again and again, unless that costs more."""
+    """Repeatedly swap two random free nodes, and keep each swap that does not increase the cost."""
 
     def swapped(state: Permutation) -> Permutation:
         place, pair = state.place.copy(), free[rng.integers(free.size, size=2)]
@@ -50,11 +50,11 @@ def assign(
     polish: int = 0,
     at_most: float = -np.inf,
 ) -> None:
-    """Search for the permutation p of least cost, which is near where flow[i, j] distance[p[i], p[j]] has a small sum.
+    """Search for the permutation p of least cost, guided by the sum of flow[i, j] * distance[p[i], p[j]].
 
-    Flow and distance are symmetric, with zeros on the diagonal. Descents of that sum start from the numbers as they
-    are, from nodes that are placed one by one, and from near the best. After each come `polish` random swaps for each
-    node. A cost of `at_most` ends the search.
+    Flow and distance are symmetric, with zeros on the diagonal. Descents on that sum start from the identity, from
+    greedy placements, and from perturbations of the best permutation. Each descent is followed by `polish` random swaps
+    per node. The search ends early at a cost of `at_most`.
     """
     n = len(flow)
     free = np.setdiff1d(np.arange(n), pinned)

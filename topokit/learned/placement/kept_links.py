@@ -1,4 +1,4 @@
-"""The numbering of a schedule that uses the links of an older one again, for a cluster that has changed."""
+"""Renumber a schedule so that it reuses the links of an older schedule, after a cluster has changed."""
 
 from __future__ import annotations
 
@@ -34,19 +34,19 @@ class KeptLinks(NamedTuple):
 def keep_links(
     schedule: Schedule, old: Schedule, *, network: Network | None = None, pinned: Iterable[int] = (), seed: int = 0
 ) -> KeptLinks:
-    """Return a schedule whose nodes are numbered such that it uses as many links of an old one as a search finds.
+    """Renumber the nodes of a schedule so that it reuses as many links of an old schedule as a search can find.
 
-    A link is a pair of machines that ever exchange a message. Machines are the same where they have the same name, or,
-    unless both schedules name them, the same number. Names and places stay with the numbers.
+    A link is a pair of machines that exchange a message in any round. Machines are matched by name if both schedules
+    name them, and otherwise by node number. Each node number keeps its name and its placement.
 
     Parameters
     ----------
     schedule : Schedule
-        Of at most 512 nodes, and of a kind that `renumbered` takes.
+        A schedule of at most 512 nodes, of a kind that `renumbered` accepts.
     old : Schedule
-        Of any number of nodes, and of any kind.
+        The old schedule, of any kind and any number of nodes.
     network : Network, optional
-        Pairs without a link there are avoided.
+        Pairs without a link in this network are avoided.
     pinned : iterable of int
         Nodes that keep their number.
 
@@ -57,7 +57,7 @@ def keep_links(
 
     Examples
     --------
-    A ring of machines that were numbered otherwise, of which the last is gone:
+    The old ring has its machines in a different order, and the last machine has been removed:
 
     >>> from topokit.designer import design
     >>> old = renumbered(design("ring", 6), [0, 2, 4, 1, 3, 5])
@@ -103,7 +103,7 @@ def keep_links(
 
 
 def machines_of(schedule: Schedule) -> list[int | str] | None:
-    """Return the name of the machine of each node, from its labels or else its placement; None where it has neither."""
+    """Return the machine name of each node, from the labels or else the placement. None if there is neither."""
     if schedule.labels is not None:
         return list(schedule.labels)
     hosts = {place.node: place.host for place in schedule.placement or () if place.host is not None}

@@ -1,4 +1,4 @@
-"""Which node of a schedule runs where on a network, as good as a local search over permutations finds it."""
+"""Assign the nodes of a schedule to the nodes of a network, by local search over permutations."""
 
 from __future__ import annotations
 
@@ -33,9 +33,10 @@ class Placement:
     permutation : ndarray of int64, shape (n,)
         Node i of the schedule runs as node ``permutation[i]`` of the network.
     before, seconds : float
-        Mean seconds of a round with node i as node i, infinite where a message has no link, and with this placement.
+        Mean seconds per round before and after placement. `before` is for the identity permutation, and is infinite if
+        a message has no link.
     lower : float
-        No placement takes less.
+        Lower bound on the seconds per round of any placement.
     stopped : {"end", "bound", "time", "interrupt"}
         Why the search ended.
     """
@@ -48,15 +49,15 @@ class Placement:
     network: Network = field(repr=False)
 
     def relabelled(self, schedule: Schedule, *, device: str | None = None, nodes_per_rank: int = 1) -> Schedule:
-        """Return the schedule with nodes numbered as the network's, and its `placement` filled in.
+        """Return the schedule with its nodes renumbered to match the network, and with `placement` filled in.
 
-        Node i of the result is node i of the network, so that started on ranks in this order it runs in its places.
+        Node i of the result is node i of the network, so launching the ranks in this order realises the placement.
         `device` and `nodes_per_rank` are as in `places`.
 
         Raises
         ------
         InputError
-            If the schedule has another number of nodes or draws its rounds by node number.
+            If the schedule has a different number of nodes or draws its rounds by node number.
         """
         require_nodes(schedule.nodes, self.network)
         places = self.places(device=device, nodes_per_rank=nodes_per_rank)
@@ -68,19 +69,19 @@ class Placement:
         return replace(made, provenance={**made.provenance, "labels": hosts})  # a node has the name of its machine
 
     def places(self, *, device: str | None = None, nodes_per_rank: int = 1) -> list[Place]:
-        """Return host and rank of each node of the schedule, by its own number.
+        """Return the host and rank of each node, indexed by the schedule's original node numbers.
 
         Parameters
         ----------
         device : str, optional
-            Kind of device, such as "cuda": ranks of a host take "cuda:0", "cuda:1", ... in their order.
+            Device type, such as "cuda". The ranks of a host get "cuda:0", "cuda:1", ... in order.
         nodes_per_rank : int, default 1
-            Nodes of the network that a rank holds, the first so many on rank 0.
+            Number of consecutive network nodes per rank, starting with rank 0.
 
         Raises
         ------
         InputError
-            If the nodes do not fill the ranks.
+            If the number of nodes is not a multiple of `nodes_per_rank`.
         """
         n = self.permutation.size
         if nodes_per_rank < 1 or n % nodes_per_rank:
@@ -96,7 +97,7 @@ class Placement:
         return [Place(node, *found[there]) for node, there in enumerate(self.permutation.tolist())]
 
     def sentence(self) -> str:
-        """Give the seconds of a round before and after, and their lower bound."""
+        """Describe the seconds per round before and after placement, and their lower bound."""
         before = "a link was missing" if math.isinf(self.before) else f"{self.before:.3g} s"
         return f"placed: {self.seconds:.3g} s per round (before: {before}; lower bound: {self.lower:.3g} s)"
 
@@ -112,21 +113,21 @@ def place(
     tell: Tell | None = None,
     pinned: Iterable[int] = (),
 ) -> Placement:
-    """Search for the nodes of a network that the nodes of a schedule should run as.
+    """Search for the assignment of a schedule's nodes to a network's nodes that minimises the time per round.
 
     Parameters
     ----------
     schedule : Schedule
-        Of any kind that can be renumbered: a period, rounds or matchings drawn from a list. Of rounds drawn
-        at random the first 100 are looked at.
+        A schedule that can be renumbered: a period, or rounds or matchings drawn from a list. For random schedules, the
+        first 100 rounds count.
     network : Network
-        Of as many nodes.
+        A network with the same number of nodes.
     message_bytes : str or float
         Size of one vector: "100MB", or bytes.
     restarts : int, default 24
-        Searches after the one that begins with the numbering as it is.
+        Number of additional searches after the first, which starts from the current numbering.
     deadline : float
-        Value of `time.monotonic()` at which the best so far is given. Ctrl-C does the same.
+        Value of `time.monotonic()` at which to return the best placement so far. Ctrl-C has the same effect.
     tell : callable, optional
         Called with progress.
     pinned : iterable of int
@@ -142,7 +143,8 @@ def place(
 
     Examples
     --------
-    The ring of two hosts of four nodes, with neighbours on different hosts; they could do with two messages each way:
+    A ring on two hosts of four nodes, in which all neighbours are on different hosts. With a good placement, only two
+    messages cross in each direction:
 
     >>> from topokit.designer import design
     >>> network = Network.uniform(8, "1Gbit/s", nodes_per_host=4)

@@ -20,10 +20,10 @@ from topokit.weights.optimal.recheck import KEY
 def renumbered(schedule: Schedule, permutation: ArrayLike, *, placement: Iterable[Place] | None = None) -> Schedule:
     """Return the schedule with its nodes renumbered: node i becomes node ``permutation[i]``.
 
-    Weights stay as exact as they are, except that a round with a null filter, whose irrational weights are defined by
-    distances between node numbers, keeps them as rounded numbers: exact averaging is then only numerical, and
-    not claimed. Certificates of optimal weights, names of nodes and, by default, their `placement` are renumbered
-    too. The provenance tells the old numbers, as ``order``: node r was node ``order[r]``.
+    Exact weights stay exact, except in rounds with a null filter. Their irrational weights are defined by distances
+    between node numbers, so they become rounded floats; averaging is then exact only numerically, and exactness is not
+    claimed. Certificates of optimal weights, node names and, by default, the `placement` are renumbered too. The
+    provenance records the old numbers as ``order``: node r was node ``order[r]``.
 
     Examples
     --------
@@ -54,7 +54,7 @@ def renumbered(schedule: Schedule, permutation: ArrayLike, *, placement: Iterabl
 
 
 def checked_pins(pinned: Iterable[int], nodes: int) -> IntArray:
-    """Take the nodes that keep their number."""
+    """Validate and return the pinned nodes, which keep their number."""
     fixed = np.unique(np.array(list(pinned), dtype=np.int64))
     if fixed.size and not 0 <= fixed[0] <= fixed[-1] < nodes:
         raise InputError(f"pinned nodes must be from 0 to {nodes - 1}")
@@ -62,7 +62,7 @@ def checked_pins(pinned: Iterable[int], nodes: int) -> IntArray:
 
 
 def require_renumberable(schedule: Schedule) -> None:
-    """Refuse schedules whose rounds are drawn by node number."""
+    """Raise `InputError` if the schedule's random rounds depend on the node numbers."""
     if not isinstance(schedule.rule, Cyclic | Sampled | Matchings | Pairwise):
         raise InputError(
             f"{schedule.name} draws its rounds by node number ({schedule.kind}), so it cannot be renumbered; "

@@ -1,1 +1,1 @@
-"""Short periods of rounds with few messages each: exact if possible, or the fewest seconds on a network of hosts."""
+"""Search for short periods with few messages per round: exact if possible, or fastest on a network of hosts."""

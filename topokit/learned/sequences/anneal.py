@@ -1,4 +1,4 @@
-"""Simulated annealing of periods, many at a time: arrays of a few small matrices cost as much as one."""
+"""Simulated annealing of periods. Many chains run as one batch, which costs about as much as a single chain."""
 
 from __future__ import annotations
 
@@ -39,9 +39,9 @@ def anneal(periods: Exchanges | Permutations, steps: int, deadline: float) -> It
 class Exchanges:
     """Periods of rounds in which nodes exchange; their weights follow by Levenberg-Marquardt steps.
 
-    A round is a list of stubs, as many of a node as it may have peers, and stubs 0 and 1, 2 and 3, ... are joined. To
-    swap two stubs joins others; degrees stay as they are. Edges from a node to itself and edges that are not allowed
-    carry nothing, so that every list is a round. Where weights are not free, all are 1/(degree + 1).
+    A round is a list of stubs, with one stub per node for each peer that it may have. Stubs 0 and 1, 2 and 3, ... form
+    the edges, so swapping two stubs changes edges but preserves degrees. Self-loops and disallowed edges are ignored,
+    so every list is a valid round. Unless the weights are free, they are all 1/(degree + 1).
     """
 
     def __init__(
@@ -60,7 +60,7 @@ class Exchanges:
         self.start = self._fitted(order, weights, 15)
 
     def joined(self, stubs: IntArray) -> tuple[IntArray, BoolArray]:
-        """Return the edges of rounds, shape (..., edges, 2), and which of them carry something."""
+        """Return the edges of rounds, shape (..., edges, 2), and a mask of those that are valid."""
         edges = stubs[..., : 2 * self.edges].reshape(*stubs.shape[:-1], self.edges, 2)
         return edges, self.allowed[edges[..., 0], edges[..., 1]]
 
@@ -88,7 +88,7 @@ class Exchanges:
         return {"stubs": stubs, "weights": weights, "cost": np.log(error_norms(products(D, weights)[0][-1]) + SMALLEST)}
 
     def rounds(self, chain: Chains) -> tuple[MixingMatrix, ...]:
-        """Return the rounds of one chain, with fractions where weights are not free."""
+        """Return the rounds of one chain, with exact fractions unless the weights are free."""
         edges, used = self.joined(chain["stubs"])
         weights = (chain["weights"] * used).tolist()
         if not self.free:
@@ -97,12 +97,12 @@ class Exchanges:
 
 
 class Permutations:
-    """Periods of directed rounds: every node hears so many peers, is heard by as many, and takes the mean.
+    """Periods of directed rounds in which every node sends to and receives from `degree` peers, and averages.
 
-    With one peer that is the kind of the one-peer exponential: a node hears one and tells another, so that its values
-    are two links away after two rounds where pairs of nodes only go back and forth. A third of the chains starts with
-    the best shifts of all nodes alike. Whom each node hears, itself for nobody, has the shape (chains, rounds, degree,
-    n).
+    With one peer, these rounds are like those of the one-peer exponential: a node receives from one node and sends to
+    another. Values can thus travel two links in two rounds, whereas in a fixed pair they only go back and forth. A
+    third of the chains start from the best circulant shifts. The array of each node's senders has the shape (chains,
+    rounds, degree, n); a node that receives nothing lists itself.
     """
 
     def __init__(self, allowed: BoolArray, degree: int, period: int, rng: np.random.Generator) -> None:
@@ -116,7 +116,7 @@ class Permutations:
         self.start = {"heard": heard, "cost": np.log(_directed_norms(heard))}
 
     def moved(self, chains: Chains) -> Chains:
-        """Let two nodes of every chain swap whom they hear."""
+        """Swap the senders of two nodes in every chain."""
         heard, trial = chains["heard"], chains["heard"].copy()
         most = (self.period, self.degree, len(self.allowed), len(self.allowed))
         b, (t, j, one, other) = np.arange(DIRECTED), (self.rng.integers(limit, size=DIRECTED) for limit in most)
@@ -130,7 +130,7 @@ class Permutations:
 
 
 def directed_rounds(heard: IntArray) -> tuple[MixingMatrix, ...]:
-    """Make rounds in which every node takes the mean of its own value and of those that it hears, exact fractions."""
+    """Build rounds with exact weights in which every node averages its own value with those that it receives."""
     rounds = []
     _, degree, nodes = heard.shape
     own = np.arange(nodes)
@@ -141,9 +141,9 @@ def directed_rounds(heard: IntArray) -> tuple[MixingMatrix, ...]:
 
 
 def best_shifts(nodes: int, degree: int, period: int, rng: np.random.Generator) -> IntArray:
-    """Find the shifts s whose rounds, in which node i hears nodes i + s, shrink errors most, shape (rounds, degree)."""
+    """Find the shifts s, shape (rounds, degree), with the best contraction if node i receives from nodes i + s."""
     turn = np.exp(2j * np.pi * np.outer(np.arange(nodes), np.arange(1, nodes // 2 + 1)) / nodes)
-    batch = min(SHIFTS, max(1, 4_000_000 // (degree * period * turn.shape[1])))  # so many Fourier coefficients
+    batch = min(SHIFTS, max(1, 4_000_000 // (degree * period * turn.shape[1])))  # limit on Fourier coefficients
     best, least = np.zeros((period, degree), dtype=np.int64), np.inf
     for _ in range(0, SHIFTS, batch):
         shifts = rng.integers(nodes, size=(batch, period, degree))

@@ -1,10 +1,11 @@
-"""Sequences for hosts of several nodes: all average inside their host, then few nodes exchange with other hosts.
+"""Sequences for multi-node hosts: all nodes average inside their host, then a few exchange with other hosts.
 
-After an average inside, all G nodes of a host hold its mean. An exchange of weight w between one node of host A and one
-of host B followed by another average moves the means by (w/G_A)(x_B - x_A) and (w/G_B)(x_A - x_B): consensus among
-the hosts, the masses of which are their numbers of nodes. With w = G_A G_B/(G_A + G_B) both hosts arrive at their
-common mean, with one message each way where equal ranks of equal hosts would send G. Such a weight is above 1, the
-sending node's own weight negative, and for the one round errors may grow; nonnegative weights need at least w messages.
+After averaging inside a host, all its G nodes hold the host's mean. An exchange of weight w between one node of host A
+and one of host B, followed by another average inside the hosts, moves the means by (w/G_A)(x_B - x_A) and (w/G_B)(x_A -
+x_B). This is consensus among the hosts, each weighted by its number of nodes. With w = G_A G_B/(G_A + G_B), both hosts
+reach their common mean with one message each way, whereas pairing equal local ranks would send G messages. Such a
+weight can exceed 1. The sender's self weight is then negative, and the error may grow during that round. Nonnegative
+weights need at least w messages.
 """
 
 from __future__ import annotations
@@ -52,41 +53,45 @@ def host_sequence(
     tell: Tell | None = None,
     on_better: Callable[[LearnedSequence], None] | None = None,
 ) -> LearnedSequence:
-    """Search for the sequence that shrinks errors 1000-fold in the fewest seconds on a network of hosts.
+    """Search for the sequence that reduces the error 1000-fold in the least time on a network of hosts.
 
     Parameters
     ----------
     message_bytes : str or float
         Size of one vector.
     degree : int, optional
-        Most peers of a node in a round; by default any number.
+        Maximum number of peers per node per round. Default: no limit.
     allowed : ndarray of bool, shape (n, n), optional
-        Symmetric: which pairs may exchange, if there are links both ways. All pairs inside a host must be allowed.
+        Symmetric mask of the pairs that may exchange, provided that they have links in both directions. All pairs
+        inside a host must be allowed.
     nonnegative : bool, default False
-        Whether weights and self weights are to be at least 0; it takes more messages between hosts.
+        Whether all weights, including self weights, must be at least 0. This needs more messages between hosts.
     steps : int, default 400
-        How many orders of the hosts are tried: so many over the number of hosts.
+        Search effort. The number of host orderings that are tried is about `steps` divided by the number of hosts.
     seed, deadline, tell, on_better
         As in `learn_sequence`.
 
     Returns
     -------
     LearnedSequence
-        With `seconds`, and the hosts' exchanges among the `details`. After Ctrl-C, the best so far.
+        The sequence with its `seconds`, and with the exchanges between hosts in `details`. After Ctrl-C, the best
+        sequence so far.
 
     Raises
     ------
     InputError
-        If the allowed pairs with links both ways are not all of those inside hosts, or do not connect the hosts.
+        If some pair inside a host is not allowed or lacks a link in either direction, or if the usable pairs do not
+        connect the hosts.
 
     Notes
     -----
-    The period starts and ends with averages inside the hosts. Where weights may be negative, `amplification` tells how
-    much a single round can enlarge errors; before an average has been made inside a host, it does.
+    The period starts and ends with averaging inside the hosts. If weights may be negative, `amplification` is the
+    factor by which a single round can amplify the error. This happens if the nodes of a host differ when the round is
+    applied.
 
     Examples
     --------
-    Two hosts of four nodes need one message each way between them, where pairs of equal ranks send four:
+    Two hosts of four nodes need one message each way between them, whereas pairing equal local ranks sends four:
 
     >>> network = Network.uniform(8, "1Gbit/s", nodes_per_host=4, inside_bandwidth="10Gbit/s")
     >>> found = host_sequence(network, "100MB", steps=20)
@@ -108,7 +113,7 @@ def host_sequence(
 
 @dataclass
 class _HostSearch:
-    """The search on one network; a node has at `most` so many peers in a round."""
+    """The search on one network, with at most `most` peers per node per round."""
 
     network: Network
     size: float

@@ -1,11 +1,16 @@
-"""Exchanges in which hosts average, put together of groups that do.
+"""Build exact averaging among hosts from exact averaging within groups of hosts.
 
-A group averages in one round where all exchange with all, in several with fewer peers each, or in halves that agree
-before they exchange. Slow hosts come in tiers: they agree while the fast ones do, then each of them exchanges with a
-fast one. After that the slow hosts know the mean, and what the fast ones hold has the right sum: they average once
-more. So slow cards work in few rounds, whatever the number of hosts, and the fast ones may be in tiers again. Or the
-fastest is a hub: after a round with the other fast ones it knows their mean, and exchanges with the slow ones while the
-others agree without it. What it has learned then takes one more round to them. All of it is exact.
+A group can average in one all-to-all round, in several rounds with fewer peers, or by averaging its two halves and then
+exchanging between them.
+
+Hosts are split into tiers by speed. The slow and the fast hosts first average among themselves, and then each slow host
+exchanges with a fast one. The slow hosts now hold the mean, and the fast hosts hold the correct sum, so they average
+once more. Slow network cards are thus used in only a few rounds, regardless of the number of hosts. The fast hosts may
+be split into tiers again.
+
+Alternatively, the fastest host acts as a hub. After one round with the other fast hosts it holds their mean. It then
+exchanges with the slow hosts while the other fast hosts average without it, and passes the update on to them in one
+more round. All of these constructions are exact.
 """
 
 from __future__ import annotations
@@ -28,7 +33,7 @@ Rounds = tuple[tuple[Exchange, ...], ...]  # of hosts, whose weight is how many 
 
 @lru_cache(maxsize=256)
 def exact_rounds(nodes: int, peers: int) -> tuple[MixingMatrix, ...]:
-    """Return a short sequence that averages exactly, with so many peers a node."""
+    """Return a short sequence that averages exactly, with at most `peers` peers per node."""
     if nodes == 1:
         return ()
     return euclid_sequence(nodes) if peers == 1 else base_graph(nodes, peers=min(peers, nodes - 1))
@@ -40,9 +45,10 @@ def tiers(
     kinds: Sequence[object],
     seconds: Callable[[tuple[Exchange, ...]], float],
 ) -> Rounds:
-    """Return the fastest rounds of this kind; the first hosts in the order work most.
+    """Return the fastest tiered rounds. The hosts that come first in `order` send the most.
 
-    Masses are numbers of nodes. Tiers end where the kinds of hosts differ: among equal ones, there is nothing to gain.
+    `masses` are the numbers of nodes of the hosts. A tier ends only where `kinds` changes, because splitting identical
+    hosts gains nothing.
     """
     ends = [k for k in range(1, len(order)) if kinds[order[k - 1]] != kinds[order[k]]]
 
@@ -81,7 +87,7 @@ def tiers(
 
     @cache
     def fastest(count: int) -> Rounds:
-        """Let the first so many hosts average."""
+        """Return the fastest rounds that average the first `count` hosts."""
         found = [among(tuple(order[:count]))]
         for fast in (end for end in ends if end < count):
             found += in_two_tiers(tuple(order[:fast]), tuple(order[fast:count]))
@@ -121,12 +127,12 @@ def _merged(one: Sequence[int], other: Sequence[int], masses: Sequence[int]) -> 
 
 
 def in_parallel(*groups: Rounds) -> Rounds:
-    """Let groups exchange at the same time; the shorter ones pause at the end."""
+    """Merge the rounds of several groups so that they run in parallel. Groups with fewer rounds idle at the end."""
     return tuple(sum(parts, ()) for parts in zip_longest(*groups, fillvalue=()))
 
 
 def exchanges_of(rounds: Sequence[MixingMatrix], hosts: Sequence[int], masses: Sequence[int]) -> Rounds:
-    """Let hosts exchange as the nodes of a sequence do."""
+    """Convert the rounds of a sequence to exchanges between hosts."""
     found = []
     for W in rounds:
         entries = zip(W.target.tolist(), W.source.tolist(), W.fractions() or W.weight.tolist(), strict=True)

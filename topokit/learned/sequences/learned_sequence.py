@@ -1,4 +1,4 @@
-"""What a search over short periodic sequences of rounds has found, and what no sequence can beat."""
+"""The result of a search for short periodic sequences, and a lower bound on their length."""
 
 from __future__ import annotations
 
@@ -23,24 +23,25 @@ from topokit.weights.optimal.period import period_norm
 
 @dataclass(frozen=True)
 class LearnedSequence:
-    """A period of rounds that was searched for.
+    """A period of rounds found by a search.
 
     Attributes
     ----------
     rounds : tuple of MixingMatrix
-        Round 0 first; exact fractions where the period is proved to average exactly.
+        The rounds, starting with round 0. The weights are exact fractions if the period provably averages exactly.
     contraction : float
-        ||W_(p-1) ... W_0 - J||_2 of the period p, 0 where exact.
+        ||W_(p-1) ... W_0 - J||_2 of the period p, or 0 if averaging is exact.
     exact : bool
         Whether the period averages exactly, proved in rational arithmetic.
     bound : int
-        No sequence with as many peers averages exactly in fewer rounds; see `least_rounds`.
+        Lower bound on the rounds of any exact sequence with this number of peers; see `least_rounds`.
     method : str
-        Where it comes from: "search", "product of 2 x 5", or the name of a topology that was not beaten.
+        How the sequence was found: "search", "product of 2 x 5", or the name of a topology that the search could not
+        improve on.
     seconds : float or None
-        To shrink errors 1000-fold on the network that was given.
+        Time to reduce the consensus error 1000-fold, if a network was given.
     evaluations : int
-        Periods whose product was computed.
+        Number of candidate periods that were evaluated.
     """
 
     rounds: tuple[MixingMatrix, ...]
@@ -55,7 +56,7 @@ class LearnedSequence:
 
     @classmethod
     def of(cls, rounds: tuple[MixingMatrix, ...], bound: int, method: str = "search", **more: Any) -> LearnedSequence:
-        """Measure rounds: exact only where that is proved.
+        """Evaluate rounds. The result is marked as exact only if exactness is proved.
 
         Examples
         --------
@@ -73,27 +74,27 @@ class LearnedSequence:
 
     @property
     def solved(self) -> bool:
-        """Whether the period averages exactly, but perhaps for rounding."""
+        """Whether the period averages exactly, at least up to rounding."""
         return self.exact or self.contraction < 1e-12
 
     @property
     def per_round(self) -> float:
-        """Mean factor of a round, contraction^(1/period)."""
+        """Geometric mean of the contraction per round, contraction^(1/period)."""
         return float(self.contraction ** (1 / self.period))
 
     @cached_property
     def amplification(self) -> float:
-        """Largest ||W||_2 of a single round: above 1 where weights are negative, and errors may grow for a while."""
+        """Largest ||W||_2 of a single round. With negative weights it can exceed 1, and amplify the error."""
         return max(float(np.linalg.norm(W.to_dense(), 2)) for W in self.rounds)
 
     def provenance(self) -> dict[str, Any]:
-        """Return what a schedule file says about it."""
+        """Return the entry for the provenance of a schedule file."""
         names = ("method", "period", "contraction", "exact", "bound", "seconds", "amplification", "evaluations")
         figures = {name: getattr(self, name) for name in names}
         return {**figures, "stopped": self.stopped, "summary": self.sentence(), **self.details}
 
     def sentence(self) -> str:
-        """Say it in one sentence."""
+        """Summarise the result in one sentence."""
         rounds = count(self.period, "round")
         if self.solved:
             how = "exact" if self.exact else "exact up to rounding"
@@ -130,21 +131,22 @@ def _rank(found: LearnedSequence) -> tuple[float, float, int]:
 
 
 def least_rounds(nodes: int, degree: int, *, directed: bool = False) -> int:
-    """Bound from below the rounds in which two or more nodes average exactly, with so many peers a node and round.
+    """Return a lower bound on the rounds for exact averaging of n >= 2 nodes with k = `degree` peers per round.
 
-    A round multiplies the values that a node has heard of by k + 1 at most, so that ceil(log_(k+1) n) are needed. In
-    pairs of an odd number of nodes somebody pauses in every round, and it takes one more (Knödel, "New gossips and
-    telephones", Discrete Mathematics 13, 1975); not so where nodes may receive from one peer and send to another.
+    A round multiplies the number of initial values that have reached a node by at most k + 1, so ceil(log_(k+1) n)
+    rounds are needed. With pairwise exchanges and odd n, one node is idle in every round, and one more round is needed
+    (Knödel, "New gossips and telephones", Discrete Mathematics 13, 1975). This does not apply if nodes may receive from
+    one peer and send to another.
     """
     pause = degree == 1 and not directed and nodes % 2 == 1
     return floor_log(nodes - 1, degree + 1) + 1 + pause
 
 
 def sequence_seconds(rounds: tuple[MixingMatrix, ...], network: Network, message_bytes: str | float) -> float:
-    """Predict the seconds in which the rounds shrink every error 1000-fold; infinite if they never do.
+    """Predict the seconds to reduce the consensus error 1000-fold in the worst case; infinite if that never happens.
 
-    As `consensus_seconds`, but not less than the rounds that it takes last one after the other: where rounds differ,
-    the mean round can be shorter than those that are needed.
+    This is `consensus_seconds`, but at least the total time of the rounds that are actually needed. If rounds differ in
+    duration, those rounds can be slower than the mean round.
     """
     found = consensus_seconds(Schedule.cyclic(rounds), network, message_bytes)
     if found.worst_rounds is None or found.worst_seconds is None:

@@ -1,15 +1,16 @@
-"""Weights of the edges of a period that bring the product of its rounds near J, and fractions that make it J.
+"""Fit the edge weights of a period so that its product approaches J, and recover fractions that make it exact.
 
-A round is W = I - sum_e w_e d_e d_e^T with d_e = e_a - e_b. The derivative of the product by w_e is -l_e r_e^T, with
-l_e what the later rounds make of d_e and r_e what the earlier ones do: scalar products of these are all that
-Gauss-Newton steps need.
+A round is W = I - sum_e w_e d_e d_e^T with d_e = e_a - e_b. The derivative of the product by w_e is -l_e r_e^T, where
+l_e is d_e multiplied by the later rounds, and r_e is d_e multiplied by the earlier rounds. Gauss-Newton steps need only
+inner products of these vectors.
 
-Arrays are of many periods, called chains: edges have the shape (chains, rounds, edges, 2), their weights w and whether
-they are used (chains, rounds, edges), and the vectors d_e are the columns of D, (chains, rounds, n, edges).
+Arrays hold a batch of periods, called chains. The edges have the shape (chains, rounds, edges, 2). Their weights w and
+the mask of used edges have the shape (chains, rounds, edges). The vectors d_e are the columns of D, which has the shape
+(chains, rounds, n, edges).
 
-Solutions of the equations of exact averaging often come in families. As long as a weight can move with the equations
-holding, it is set to a simple fraction nearby and the others follow; what is left are points, and weights of isolated
-rational points show in their digits. Whether the fractions are right is for `prove_exact_averaging` to say.
+The equations of exact averaging often have continuous families of solutions. While some weight is still free, it is
+fixed at a simple fraction nearby and the other weights are refitted. This ends at an isolated solution, whose rational
+weights can be recognised from their digits. `prove_exact_averaging` then verifies the fractions.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ def incidence(edges: IntArray, used: IntArray | BoolArray, nodes: int) -> FloatA
 
 
 def products(D: FloatArray, w: FloatArray) -> tuple[list[FloatArray], list[FloatArray]]:
-    """Return the products of the rounds before each, at the end that of all, and of those after each."""
+    """Return the products of the rounds before each round (ending with the full product), and after each round."""
     chains, rounds, n, _ = D.shape
     W = np.eye(n) - (D * w[:, :, None, :]) @ D.swapaxes(2, 3)
     one = np.broadcast_to(np.eye(n), (chains, n, n))
@@ -73,7 +74,7 @@ def fit_weights(
     touches, damping = (D != 0).astype(np.float64), np.full((len(D), 1, 1), 1e-2)
 
     def within(w: FloatArray) -> FloatArray:
-        """Bring weights within their limits, and the sums at nodes: an edge gives way by its more crowded end."""
+        """Clip weights to their limits, and scale each edge down by the larger overload at its two ends."""
         w = np.clip(w, *_range(nonnegative))
         if not nonnegative:
             return w
@@ -112,9 +113,9 @@ def _range(nonnegative: bool) -> tuple[float, float]:
 def exact_weights(
     edges: IntArray, used: BoolArray, weights: FloatArray, nodes: int, nonnegative: bool, deadline: float
 ) -> tuple[FloatArray, list[list[Fraction]] | None]:
-    """Solve for exact averaging from weights close to it, and guess the fractions; None if they do not look like any.
+    """Refine nearly exact weights, and return them with the matching fractions, or with None if no fractions match.
 
-    Edges and weights are those of one period; those that are not used carry nothing.
+    The edges and weights describe one period. Edges that are not `used` are ignored.
     """
     D = incidence(edges[None], used[None], nodes)
     free = np.abs(D[0]).sum(axis=1) > 0

@@ -1,4 +1,4 @@
-"""The order of the search for sequences: which numbers of rounds are tried, and what is known without searching."""
+"""The strategy of the sequence search: which periods to try, and which known sequences to start from."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ CLOSE = -7.0  # ln ||product - J||_2 from which a chain is worth an end
 
 @dataclass
 class SequenceSearch:
-    """The search for a sequence without a network; `learn_sequence` says what the parameters are."""
+    """The search for a sequence without a network; see `learn_sequence` for the parameters."""
 
     found: BestSequence
     allowed: BoolArray
@@ -52,7 +52,7 @@ class SequenceSearch:
                 self.known.append(("euclid", euclid_sequence(self.nodes)))
 
     def shortest(self) -> LearnedSequence:
-        """Search for the fewest rounds that average exactly, else for those that shrink errors most."""
+        """Search for the shortest exact sequence or, if none is found, for the sequence with the best contraction."""
         found = self.found
         if not self.known:
             for period in range(self.bound, self.bound + LONGER + 1):
@@ -86,7 +86,7 @@ class SequenceSearch:
             self._offer(rounds, f"product of {a} x {b}")
 
     def of_period(self, period: int) -> LearnedSequence:
-        """Search among sequences of so many rounds: for one that is exact, then for one that shrinks errors most."""
+        """Search among sequences of `period` rounds for an exact one or, failing that, for the best contraction."""
         for name, rounds in self.known:
             if len(rounds) <= period:  # exact; what follows keeps it so
                 self._offer((rounds * period)[:period], name)

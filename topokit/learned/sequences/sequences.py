@@ -1,8 +1,8 @@
-"""Search over short periodic sequences of rounds in which nodes exchange with few peers: learned, time-varying graphs.
+"""Learned time-varying graphs: search for short periodic sequences of rounds with few peers per node.
 
-With one peer a round and one copy of the values, base-2 averages exactly in about 2 log2 n rounds where n is no power
-of two. Other weights do it in fewer: which ones is a system of polynomial equations for every choice of the pairs, and
-the pairs are searched. It starts from `topokit.topologies.euclid`, the rule behind what it found for small n.
+With one peer per round and one copy of the values, base-2 averages exactly in about 2 log2 n rounds if n is not a power
+of two. Other weights need fewer rounds. For each choice of pairs, these weights solve a system of polynomial equations,
+and the search is over the pairs. It starts from `topokit.topologies.euclid`, which generalises its results for small n.
 """
 
 from __future__ import annotations
@@ -40,25 +40,28 @@ def learn_sequence(
     tell: Tell | None = None,
     on_better: Callable[[LearnedSequence], None] | None = None,
 ) -> LearnedSequence:
-    """Search for a short periodic sequence of rounds with few peers a node, exact if possible.
+    """Search for a short periodic sequence of rounds with few peers per node, exact if possible.
 
     Parameters
     ----------
     degree : int, default 1
-        Most peers of a node in a round; with one, rounds are matchings.
+        Maximum number of peers per node per round. With one peer, the rounds are matchings.
     period : int, optional
-        Number of rounds. By default, as few as average exactly; where none do, those that shrink errors most a round.
+        Number of rounds. Default: the fewest rounds found to average exactly or, if none do, the number with the best
+        contraction per round.
     allowed : ndarray of bool, shape (n, n), optional
-        Symmetric: which pairs may exchange. By default all.
+        Symmetric mask of the pairs that may exchange. Default: all pairs.
     network, message_bytes : optional
-        Search for the fewest seconds that shrink errors 1000-fold instead; see `host_sequence`.
+        If given, minimise the time to reduce the consensus error 1000-fold on this network instead; see
+        `host_sequence`.
     weights : {"free", "equal"}
-        Whether every edge has a weight of its own, or all 1/(degree + 1): pairs take their mean.
+        With "free", every edge has its own weight. With "equal", all weights are 1/(degree + 1), so pairs take their
+        mean.
     nonnegative : bool, default True
-        Whether weights and self weights are to be at least 0.
+        Whether all weights, including self weights, must be at least 0.
     directed : bool, default False
-        Whether a node may receive from one peer and send to another, with the same number of messages. Where rounds are
-        too few to be exact, that shrinks errors more. Needs a period.
+        Whether a node may receive from one peer and send to another, with the same number of messages. If the period is
+        too short for exact averaging, this improves the contraction. Requires `period`.
     steps : int, optional
         Steps of simulated annealing for each period that is tried: 1000 by default, and 400 among hosts.
     deadline, tell, on_better
@@ -67,14 +70,14 @@ def learn_sequence(
     Returns
     -------
     LearnedSequence
-        The rounds are symmetric unless directed ones are asked for. Where neither the pairs nor the period nor the
-        weights are limited, never longer than `base_graph` of this degree, or with one peer than `euclid_sequence`.
-        It is proved to be shortest only where it meets `bound`. After Ctrl-C, the best so far.
+        The rounds are symmetric unless `directed` is True. If pairs, period and weights are all unconstrained, the
+        sequence is never longer than `base_graph` of this degree or, with one peer, than `euclid_sequence`. It is
+        provably the shortest only if its length equals `bound`. After Ctrl-C, the best sequence so far is returned.
 
     Raises
     ------
     GraphError
-        If the allowed pairs, or those of them that have links both ways, leave the nodes disconnected.
+        If the allowed pairs do not connect the nodes. On a network, only pairs with links in both directions count.
 
     Examples
     --------

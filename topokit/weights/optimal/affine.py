@@ -100,7 +100,7 @@ class AffineNorm:
         return np.asarray(np.bincount(self.group, np.einsum("ri,ri->r", self.left @ G, self.right)), dtype=np.float64)
 
     def bound(self, point: Point) -> float:
-        """Return the lower bound on the norm that a dual point proves, less an allowance for rounding errors.
+        """Return the lower bound on the norm that a dual point proves, minus an allowance for rounding errors.
 
         For any G whose singular values sum to at most 1, and any prices p >= 0 of the sums, it is
         <G, M(0)> - sum p + sum_k min of x_k (<G, D_k> + p's of k).
@@ -119,11 +119,11 @@ class AffineNorm:
         return [_embedded(self.constant, 0.0)]
 
     def change(self, s: float, x: FloatArray) -> Matrices:
-        """Return its change."""
+        """Return the change of the matrix for a change of s and x."""
         return [_embedded(self.linear(x), s)]
 
     def paired(self, matrices: Matrices) -> FloatArray:
-        """Return the inner products of its derivatives with a matrix."""
+        """Return the inner products of the matrix's derivatives with the given matrix."""
         T, n = matrices[0], len(self.constant)
         return np.append(np.trace(T), self.inner(T[:n, n:] + T[n:, :n].T))
 

@@ -7,11 +7,11 @@ With S_k = C_k + s A_k0 + sum_i x_i A_ki, the problem and its dual are
                                                                sum_k <A_ki, Y_k> + (G^T y)_i = 0,
 
 and the points with S_k Y_k = mu I and z_i y_i = mu are the central path, which ends in the centre of all optima as mu
-goes to 0. What the matrices are made of, a `Program` knows: the linear system of a step has the entries
-tr(A_ki S_k^-1 A_kj Y_k), and a general solver would spend n times as much on them.
+goes to 0. A `Program` exploits the structure of the matrices to compute the entries tr(A_ki S_k^-1 A_kj Y_k) of each
+step's linear system. A general solver would need n times as much work for them.
 
-Steps are by Mehrotra's predictor and corrector in the direction of Helmberg, Kojima and Monteiro (HKM). Some 15 lead
-to eight digits, whatever the size.
+The steps use Mehrotra's predictor-corrector method with the direction of Helmberg, Kojima and Monteiro (HKM). About 15
+steps give eight digits, regardless of the size.
 
 .. [1] S. Mehrotra, "On the implementation of a primal-dual interior point method", SIAM J. Optim. 2(4), 1992.
 .. [2] C. Helmberg, F. Rendl, R. J. Vanderbei, H. Wolkowicz, "An interior-point method for semidefinite programming",
@@ -40,7 +40,7 @@ SHORTER = 0.8 ** np.arange(40)  # backtracking, as the distance to the boundary 
 
 
 class Program(Protocol):
-    """The matrices C_k and A_ki, by what they do."""
+    """The operations that the solver needs on the matrices C_k and A_ki."""
 
     limits: LinearLimits  # of the weights
     basis: FloatArray | None  # columns that span the directions that equations leave free; None without equations
@@ -53,14 +53,14 @@ class Program(Protocol):
         """Return s A_k0 + sum_i x_i A_ki for each k."""
 
     def paired(self, matrices: Matrices) -> FloatArray:
-        """Return sum_k <A_ki, M_k> for each i, that of s first."""
+        """Return sum_k <A_ki, M_k> for each i, starting with the entry for s."""
 
     def gram(self, inverses: Matrices, duals: Matrices) -> FloatArray:
         """Return the symmetric matrix of sum_k tr(A_ki X_k A_kj Y_k)."""
 
 
 class Point:
-    """Primal and dual variables, with the Cholesky factors of their matrices; LinAlgError unless all are interior."""
+    """Primal and dual variables with their Cholesky factors. Raises LinAlgError unless the point is interior."""
 
     def __init__(self, program: Program, s: float, x: FloatArray, duals: Matrices, multipliers: FloatArray) -> None:
         self.s, self.x, self.duals, self.multipliers = s, x, duals, multipliers
@@ -74,10 +74,10 @@ class Point:
 
 
 def central_path(program: Program, x: FloatArray, optimum: float, accuracy: float = 0.0) -> Iterator[Point]:
-    """Go along the central path from weights strictly within the limits, until rounding errors allow no better.
+    """Follow the central path from strictly feasible weights, until rounding errors prevent further progress.
 
-    `optimum` is the least s at these weights, and `accuracy` the distance of s from the optimum, relative to s, at
-    which to go no further, but to the centre.
+    `optimum` is the smallest feasible s at these weights. Once the relative distance of s from its optimal value
+    reaches `accuracy`, further steps only move towards the centre.
     """
     s = optimum + max(abs(optimum) / 2, 1e-9)
     inverses = [_inverse(_cholesky(S)) for S in _matrices(program, s, x)]
@@ -222,7 +222,7 @@ class LinearLimits:
 
     @cached_property
     def slope(self) -> Any:
-        """How all slacks change with x: those of finite `low`, of finite `high`, and of `most`; dense if small."""
+        """The Jacobian of the slacks (of finite `low`, finite `high`, and `most`) with respect to x; dense if small."""
         eye = sparse.eye_array(self.low.size, format="csr")
         rows = eye[np.isfinite(self.low)], -eye[np.isfinite(self.high)], -self.sums
         slope = sparse.csr_array(sparse.vstack(rows))
@@ -237,11 +237,11 @@ class LinearLimits:
         return np.asarray(self._constant + self.slope @ x, dtype=np.float64)
 
     def prices(self, multipliers: FloatArray) -> FloatArray:
-        """Return the multipliers of the sums, out of those of all slacks."""
+        """Return the multipliers of the sum constraints, given the multipliers of all constraints."""
         return multipliers[multipliers.size - self.most.size :]
 
     def inside(self, x: FloatArray) -> FloatArray:
-        """Return a point a little off x that touches no limit; x itself must keep them, and ranges must be finite."""
+        """Return a strictly feasible point near x. x must be feasible, and all ranges must be finite."""
         width = self.high - self.low
         room, need = self.most - self.sums @ self.low, self.sums @ width
         share = min(0.5, 0.5 * float(np.min(room / np.maximum(need, EPS), initial=1.0)))

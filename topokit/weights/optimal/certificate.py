@@ -1,16 +1,16 @@
-"""Proof that no weights on the same edges can be much better: a lower bound that anyone can recompute.
+"""Certificates of optimality: a lower bound on the SLEM of all weights on the same edges that anyone can recompute.
 
-Let ||Y||_* <= 1 (the nuclear norm). For every W = I - sum_e w_e L_e within the limits of a problem,
-||W - J||_2 >= <Y, W - J> = <Y, I - J> - sum_e w_e y_e with y_e = <Y, L_e>. What the sum can be at most follows
-from the range of each weight and from prices p_i, the Lagrange multipliers of the nodes' sums (at least 0 where the sum
-of weights at a node is at most 1, of any sign where it is 1):
+Let ||Y||_* <= 1 (the nuclear norm). For every W = I - sum_e w_e L_e within the limits of a problem, ||W - J||_2 >= <Y,
+W - J> = <Y, I - J> - sum_e w_e y_e with y_e = <Y, L_e>. An upper bound on the sum follows from the range of each weight
+and from prices p_i, the Lagrange multipliers of the nodes' sums (at least 0 where the sum of weights at a node is at
+most 1, of any sign where it is 1):
 
     sum_e w_e y_e <= sum_i p_i + sum_e max over w_e in its range of w_e (y_e - p_u - p_v).
 
 Weights of a directed graph are a circulation, so adding q_u - q_v to y_e changes no sum, for any potentials q.
 
-No condition is left that Y or the prices could fail: whatever they are, the number is a bound, and only good ones give
-a good one. Y is stored in factors, Y = L R^T, whose columns show that ||Y||_* is at most the sum of ||l_k|| ||r_k||.
+Y and the prices have no further conditions to satisfy: any choice gives a valid bound, and a good choice gives a tight
+one. Y is stored in factored form, Y = L R^T, so ||Y||_* is at most the sum of ||l_k|| ||r_k|| over the columns.
 """
 
 from __future__ import annotations
@@ -42,10 +42,11 @@ def width(upper: float, lower: float) -> float:
 
 
 def dual_bound(problem: WeightProblem, trace: float, worth: FloatArray, prices: FloatArray, slem: float) -> float:
-    """Return the bound on the optimal SLEM that a dual point proves, less an allowance for rounding errors.
+    """Return the bound on the optimal SLEM that a dual point proves, minus an allowance for rounding errors.
 
-    `trace` is <Y, I - J>, `worth` y_e = <Y, L_e> of each edge, for ||Y||_* <= 1; `prices` are those of the nodes' sums,
-    cut to what the problem allows; some weights reach the `slem`, so that the optimum is no more.
+    `trace` is <Y, I - J>, and `worth` is y_e = <Y, L_e> for each edge, with ||Y||_* <= 1. `prices` are the multipliers
+    of the node sums, which are clipped to their feasible range. `slem` is a value that some feasible weights achieve,
+    and thus an upper bound on the optimum.
     """
     if problem.self_weights == "free":
         prices = np.zeros_like(prices)
@@ -61,16 +62,16 @@ def dual_bound(problem: WeightProblem, trace: float, worth: FloatArray, prices: 
 
 @dataclass(frozen=True)
 class Certificate:
-    """A dual point of a problem, in factors.
+    """A dual point of a `WeightProblem`, in factored form.
 
     Attributes
     ----------
     left, right : ndarray of float64, shape (n, r)
-        Y = left right^T; any scale.
+        The factors of Y = left right^T, at any scale.
     prices : ndarray of float64, shape (n,)
         Lagrange multipliers of the nodes' sums, for Y scaled to norm 1.
     potentials : ndarray of float64, shape (n,), optional
-        Of a directed problem: the multipliers of the column sums, on the same scale.
+        For a directed problem: the multipliers of the column sums, on the same scale.
     """
 
     problem: WeightProblem
@@ -83,7 +84,7 @@ class Certificate:
     def symmetric(
         cls, problem: WeightProblem, positive: FloatArray, negative: FloatArray, prices: FloatArray
     ) -> Certificate:
-        """Make one of Y = positive positive^T - negative negative^T."""
+        """Create a certificate from Y = positive positive^T - negative negative^T."""
         return cls(problem, np.hstack((positive, negative)), np.hstack((positive, -negative)), prices)
 
     def bound(self, slem: float) -> float:
@@ -104,11 +105,11 @@ class Certificate:
         return dual_bound(self.problem, trace - lost, terms.sum(axis=1), self.prices, slem)
 
     def to_dict(self) -> dict[str, Any]:
-        """Return JSON values, of which `from_dict` makes an equal certificate (large ones in single precision).
+        """Return JSON values that `from_dict` can read back. Large certificates are stored in single precision.
 
         ``edges`` and the limits ``nonnegative``, ``self_weights``, ``upper`` and ``directed`` are those of the problem.
-        ``left`` and ``right`` are the factors of Y; ``signs`` stand for ``right`` where its columns are those of
-        ``left`` times 1 or -1. Arrays of n rows, ``prices`` among them, are ``{"type": "<f8" or "<f4", "columns": r,
+        ``left`` and ``right`` are the factors of Y; ``signs`` replaces ``right`` if the columns of ``right`` are those
+        of ``left`` times 1 or -1. Arrays of n rows, ``prices`` among them, are ``{"type": "<f8" or "<f4", "columns": r,
         "base64": ...}``: n r little-endian numbers, row by row.
         """
         problem = self.problem
@@ -131,7 +132,7 @@ class Certificate:
 
     @classmethod
     def from_dict(cls, nodes: int, content: Mapping[str, Any]) -> Certificate:
-        """Read a certificate for a graph of this many nodes."""
+        """Read a certificate for a graph with `nodes` nodes."""
         try:
             edges, upper = np.array(content["edges"], dtype=np.int64).reshape(-1, 2), content.get("upper")
             if ((edges < 0) | (edges >= nodes)).any():
@@ -175,9 +176,9 @@ def _unpacked(stored: Mapping[str, Any], nodes: int) -> FloatArray:
 
 @dataclass(frozen=True)
 class Iterate:
-    """How far a solver has come: weights within the limits, and bounds on their SLEM and on that of any others.
+    """The state of a solver: feasible weights, an upper bound on their SLEM, and a lower bound on the optimum.
 
-    ``certificate()`` gives the dual point behind `lower`; it may take a while, so that solvers do it on demand.
+    ``certificate()`` returns the dual point that proves `lower`. It can be slow, so it is computed on demand.
     """
 
     weights: FloatArray
@@ -191,7 +192,7 @@ class Iterate:
         return width(self.upper, self.lower)
 
     def joined(self, other: Iterate | None) -> Iterate:
-        """Return the better weights with the better proof."""
+        """Combine two iterates: keep the better weights and the better lower bound."""
         if other is None:
             return self
         best, proof = min(self, other, key=lambda one: one.upper), max(self, other, key=lambda one: one.lower)
@@ -199,7 +200,7 @@ class Iterate:
 
 
 def compact(certificate: Certificate, upper: float) -> Certificate:
-    """Keep as many of the largest eigenvalues of Y as it takes to prove nearly as much as all of them."""
+    """Truncate Y to as few of its largest eigenvalues as are needed to prove nearly the same bound."""
     left, right = (factor - factor.mean(axis=0) for factor in (certificate.left, certificate.right))
     basis, triangle = np.linalg.qr(left)
     values, vectors = np.linalg.eigh(triangle @ (right.T @ basis))

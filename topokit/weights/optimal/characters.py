@@ -1,17 +1,18 @@
 """Optimal weights of Abelian Cayley graphs, by a linear program over the characters of their group.
 
-On a product of cycles whose edges look the same from every node, some optimal weights do, too: the SLEM is convex, so
-that the mean over all shifts is as good. Such weights, one w_k for each difference g_k of numbers, have the eigenvalues
+If the edges on a product of cycles are invariant under shifts, then so are some optimal weights: the SLEM is convex, so
+the mean over all shifts is at least as good. Such weights, one w_k for each difference g_k of node numbers, have the
+eigenvalues
 
     lambda_chi = 1 - sum_k w_k d_k(chi),   d_k(chi) = 2 (1 - cos angle(chi, g_k))   or, directed,   1 - conj chi(g_k),
 
-of which |lambda_chi| is to be small for all characters but the constant. That is max over angles t of
-Re(exp(-it) lambda_chi), with t = 0 and pi alone where eigenvalues are real: linear inequalities, of which few matter.
-They are found one by one (cutting planes). Their multipliers make the dual matrix: the sum of the projectors onto the
-characters, turned by t.
+and the goal is to minimise |lambda_chi| over all characters except the constant one. The modulus is the maximum over
+angles t of Re(exp(-it) lambda_chi), where only t = 0 and pi are needed for real eigenvalues. This gives linear
+inequalities, of which few are active. The active ones are found one by one (cutting planes). Their multipliers define
+the dual matrix: the sum of the projectors onto the characters, rotated by t.
 
 Boyd, Diaconis, Parrilo and Xiao, "Fastest mixing Markov chain on graphs with symmetries", SIAM Journal on Optimization
-20(2), 2009, have the invariance under automorphisms.
+20(2), 2009, show the invariance under automorphisms.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ PROGRAMS = 60  # that are solved at most
 
 
 def cayley_shape(problem: WeightProblem) -> tuple[int, ...] | None:
-    """Find the product of cycles that edges and bounds are invariant under; node i has its digits in this shape."""
+    """Return the shape of a product of cycles under which the edges and bounds are invariant, or None."""
     bounds = np.zeros(len(problem.edges)) if problem.upper is None else problem.upper
     colours = np.unique(bounds, return_inverse=True)[1].astype(np.float64) + 1
     return group_shape(off_diagonal(problem.sparse_laplacian(colours)))
@@ -109,7 +110,7 @@ class _Program:
         self.unit = lazy if lazy > 0 else 1.0
 
     def feasible(self, weights: FloatArray) -> FloatArray:
-        """Take away what rounding, or the tolerance of HiGHS, leaves beyond the limits."""
+        """Project weights onto the limits, to undo rounding errors and the tolerance of HiGHS."""
         weights = np.clip(weights, self.low, self.high)
         excess = float(self.peers @ weights) - 1
         if self.problem.self_weights == "free" or (excess < 0 and self.problem.self_weights == "nonnegative"):

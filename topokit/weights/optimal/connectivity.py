@@ -5,7 +5,7 @@ dual: let Z be positive semidefinite with Z 1 = 0 and trace 1, and p >= 0 prices
 
     mu_2(sum_k x_k L_k) <= sum_k x_k <Z, L_k> <= b^T p + sum_k x_k (<Z, L_k> - (A^T p)_k).
 
-Z is multiplied out of a factor and prices are cut to what they may be, so that the bound holds whatever they are.
+Z is computed from a factor and the prices are clipped at 0, so the bound is valid for any input.
 """
 
 from __future__ import annotations
@@ -33,18 +33,18 @@ MEMORY = 4e9  # bytes, for some 12 matrices of n^2 numbers and 4 of K^2
 
 @dataclass(frozen=True)
 class Connectivity:
-    """Weights of edges, their algebraic connectivity, and an upper bound on that of any others.
+    """Edge weights, their algebraic connectivity, and an upper bound on the connectivity of any feasible weights.
 
     Attributes
     ----------
     edges, groups : ndarray of int64, shapes (m, 2) and (m,)
-        The edges, and the number of the group of each.
+        The edges, and the group index of each edge.
     values : ndarray of float64, shape (K,)
         Weight of the edges of each group, within the limits.
     mu2 : float
         Second smallest eigenvalue of the weighted Laplacian, computed from the values.
     bound : float
-        No values within the limits reach more than this.
+        Upper bound on mu_2 for all values within the limits.
     """
 
     edges: IntArray
@@ -68,7 +68,7 @@ class Connectivity:
 
 @dataclass(frozen=True)
 class ConnectivityProblem:
-    """The limits A and b, without negative entries, and the group of each edge, 0 to K - 1; edges have to connect."""
+    """The nonnegative limits A and b, and the group (0 to K - 1) of each edge. The graph must be connected."""
 
     nodes: int
     edges: IntArray
@@ -85,11 +85,11 @@ class ConnectivityProblem:
         return int(self.limits.shape[1])
 
     def start(self) -> FloatArray:
-        """Return weights within the limits: of every limit, each group takes at most an equal part."""
+        """Return feasible initial weights, based on dividing every limit equally among its groups."""
         return self.filled(self._within(np.maximum(np.diff(self.limits.tocsr().indptr), 1)))
 
     def _within(self, parts: FloatArray | IntArray) -> FloatArray:
-        """Return the largest weight of each group that takes at most one of so many parts of each limit."""
+        """Return the largest weight of each group that uses at most 1 / `parts` of each limit."""
         entries = self.limits.tocoo()
         used = entries.data > 0
         row, column = entries.row[used], entries.col[used]
@@ -102,11 +102,11 @@ class ConnectivityProblem:
         return float(np.linalg.eigvalsh(WeightProblem(self.nodes, self.edges).laplacian(values[self.groups]))[1])
 
     def filled(self, values: FloatArray) -> FloatArray:
-        """Scale weights so that they just keep all limits."""
+        """Scale weights so that the tightest limit is just met."""
         return np.asarray(values * ((1 - 4 * EPS) / float((self.limits @ values / self.bounds).max())))
 
     def bound(self, factor: FloatArray, prices: FloatArray) -> float:
-        """Return what Z = P F F^T P / trace(P F F^T P), P = I - J, and prices at the scale of F F^T prove."""
+        """Return the bound proved by Z = P F F^T P / trace(P F F^T P), P = I - J, and prices scaled like F F^T."""
         F = np.ascontiguousarray(factor - factor.mean(axis=0))  # by rows, which are gathered
         rounding = (self.nodes + 8) * EPS  # of a sum of n squares
         trace = float(np.vdot(F, F)) * (1 - rounding)
@@ -124,11 +124,11 @@ class ConnectivityProblem:
 def maximal_connectivity(
     problem: ConnectivityProblem, *, tolerance: float = TOLERANCE, time_limit: float | None = None
 ) -> Connectivity:
-    """Maximise mu_2(sum_k x_k L_k) by an interior-point method, some 15 iterations of some n^3 + m^2 + K^3 operations.
+    """Maximise mu_2(sum_k x_k L_k) by an interior-point method: about 15 iterations of O(n^3 + m^2 + K^3) each.
 
-    It ends at a relative duality gap of `tolerance`, or with the best values so far; an iteration that would overrun
-    the time limit is not begun. Where several values are optimal, those close to the centre of all optima are taken:
-    groups that a symmetry of the problem interchanges get the same.
+    The solver stops at a relative duality gap of `tolerance`, or returns the best values so far. It does not start an
+    iteration that would overrun the time limit. If the optimum is not unique, values near the centre of the optimal set
+    are returned, so groups that a symmetry of the problem interchanges get the same value.
     """
     memory = 8 * (12 * problem.nodes**2 + 4 * problem.count**2)
     if memory > MEMORY:
@@ -156,7 +156,7 @@ def maximal_connectivity(
 
 
 def path_of(problem: ConnectivityProblem, accuracy: float) -> Iterator[Point]:
-    """Go along the central path, whose s is the negative of a connectivity, as near to the optimum as `accuracy`."""
+    """Follow the central path to within `accuracy` of the optimum. Its variable s is the negative connectivity."""
     K = problem.count
     limits = LinearLimits(np.zeros(K), np.full(K, np.inf), problem.limits, problem.bounds)
     start = 0.9 * problem.start()
@@ -195,13 +195,15 @@ def fastest_mixing_process(
     Parameters
     ----------
     graph : networkx.Graph or sparse array, shape (n, n)
-        Connected, undirected, nodes 0 to n - 1, without self-loops. Of an adjacency matrix, only the pattern counts.
+        Connected, undirected, nodes 0 to n - 1, without self-loops. For an adjacency matrix, only the sparsity pattern
+        is used.
     costs : array of shape (m,), optional
         Positive cost of each edge (sorted, smaller node first), d_e^2 in the paper; 1 by default.
     budget : float, default 1.0
-        The number of edges, costs being 1, gives the absolute algebraic connectivity.
+        Upper bound on the total cost. With unit costs and a budget equal to the number of edges, the result is the
+        absolute algebraic connectivity.
     groups : ndarray of int64, shape (m,), optional
-        Edges of a group, 0 to K - 1, get the same rate; by default each edge is one.
+        Group index (0 to K - 1) of each edge. Edges in one group get the same rate. Default: one group per edge.
     tolerance : float, default 1e-8
         Relative duality gap at which to stop.
     time_limit : float, optional
@@ -244,15 +246,16 @@ def optimal_rates(
     tolerance: float = TOLERANCE,
     time_limit: float | None = None,
 ) -> Connectivity:
-    """Choose rates of the edges that maximise mu_2 of their Laplacian, no node averaging more often than its limit.
+    """Choose edge rates that maximise mu_2 of their Laplacian, such that no node averages more often than `limit`.
 
-    The chi_1 = 1 / mu_2 of A²CiD² is then smallest: the time in which plain averaging shrinks differences. Edges that
-    bring nothing get a rate of nearly 0.
+    This minimises chi_1 = 1 / mu_2 of A²CiD², the time scale on which plain averaging reduces differences. Edges that
+    do not help get a rate of nearly 0.
 
     Parameters
     ----------
     limit : float or array of shape (n,), default 1.0
-        Most averagings of a node in one unit of time, the time of one gradient: the sum of the rates of its edges.
+        Maximum number of averaging events of a node per unit of time (one gradient step), that is, the maximum sum of
+        the rates of its edges.
     upper : float or array of shape (m,), optional
         Largest rate of an edge (sorted, smaller node first).
     graph, groups, tolerance, time_limit
@@ -302,7 +305,7 @@ def optimal_rates(
 
 
 def connectivity_remark(mu2: float, bound: float) -> dict[str, Any]:
-    """Return what the provenance of a schedule says about its connectivity, in digits that all machines agree on."""
+    """Return the provenance entry for a schedule's connectivity, rounded so that it is the same on all machines."""
     return {"connectivity": {"mu2": float(f"{mu2:.6g}"), "bound": float(f"{bound:.6g}")}}
 
 

@@ -1,15 +1,15 @@
-"""Optimal weights of large graphs, by an augmented Lagrangian: a few extreme eigenpairs a step.
+"""Optimal weights of large graphs, by an augmented Lagrangian: each step needs only a few extreme eigenpairs.
 
-||W - J||_2 is the largest <P - N, W - J> over positive semidefinite P and N of traces 1 together. For multipliers P'
-and N', taking ||P - P'||^2 / (2 s_P) and ||N - N'||^2 / (2 s_N) off makes it a smooth function of the weights. Its
+||W - J||_2 is the largest <P - N, W - J> over positive semidefinite P and N whose traces sum to 1. For multipliers P'
+and N', subtracting ||P - P'||^2 / (2 s_P) and ||N - N'||^2 / (2 s_N) makes it a smooth function of the weights. Its
 maximiser comes from the eigenvalues a > s_P t of P' + s_P (W - J), lowered by s_P t, and from those of N' - s_N (W - J)
-in the same way, with one t for both traces. Few eigenvalues are as large, whatever the number of edges. Limits of node
-sums and of weights enter as in any augmented Lagrangian [1]_. Quasi-Newton steps minimise it, and the maximiser becomes
-the next multiplier. Any maximiser is a dual point that proves a bound.
+in the same way, with one t for both traces. Only few eigenvalues are that large, regardless of the number of edges.
+Limits of node sums and of weights enter as in any augmented Lagrangian [1]_. Quasi-Newton steps minimise this function,
+and the maximiser becomes the next multiplier. Any maximiser is a dual point that proves a bound.
 
-The ends of the spectrum have sizes of their own: the gap 1 - SLEM at the upper, 1 + SLEM at the lower, and traces in
-the inverse ratio. The choice of s_P / s_N = (1 + SLEM) / (1 - SLEM) makes the steps of both alike; with one s, grids
-took five times as many steps.
+The two ends of the spectrum have different scales: 1 - SLEM at the upper end and 1 + SLEM at the lower end, with traces
+in the inverse ratio. Choosing s_P / s_N = (1 + SLEM) / (1 - SLEM) balances the steps at both ends. With a single s,
+grids need five times as many steps.
 
 .. [1] R. T. Rockafellar, "Augmented Lagrangians and applications of the proximal point algorithm in convex
    programming", Math. Oper. Res. 1(2), 1976.
@@ -42,7 +42,7 @@ STALLED = 150  # changes of the multipliers in which the bounds hardly come near
 
 
 def first_order(problem: WeightProblem) -> Iterator[Iterate]:
-    """Approach optimal symmetric weights; weights, `upper` and `lower` are the best so far."""
+    """Yield iterates that converge to the optimal symmetric weights. Each holds the best weights and bounds so far."""
     solver, steps = _Solver(problem), 0
     while True:
         yield Iterate(solver.weights, solver.upper, min(solver.lower, solver.upper), solver.proof)

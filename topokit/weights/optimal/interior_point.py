@@ -1,7 +1,7 @@
-"""Optimal weights of graphs up to some thousand edges, to ten digits, by a primal-dual interior-point method.
+"""Optimal weights of graphs with up to a few thousand edges, to ten digits, by a primal-dual interior-point method.
 
 The spectral gap of an undirected graph is the largest g with L - g (I - J) and (2 - g) (I - J) - L positive
-semidefinite, for L = I - W. Of a directed graph, ||W - J||_2 is minimised. Its rows sum to 1 by the self weights, and
+semidefinite, for L = I - W. For a directed graph, ||W - J||_2 is minimised. Its rows sum to 1 by the self weights, and
 its columns do so if the weights of the edges are a circulation: the method moves within circulations.
 """
 
@@ -28,7 +28,7 @@ MOST_NODES, MOST_EDGES = 1000, 5000  # of directed graphs, whose matrices are al
 
 
 def interior_point(problem: WeightProblem) -> Iterator[Iterate]:
-    """Approach the optimal weights from inside of their limits; weights and bound are the best so far."""
+    """Yield strictly feasible iterates that converge to the optimum. Each holds the best weights and bound so far."""
     best: Iterate | None = None
     for iterate in _directed(problem) if problem.directed else _undirected(problem):
         best = iterate.joined(best)
@@ -75,7 +75,7 @@ def _iterate(problem: WeightProblem, program: Laplacians, point: Point) -> Itera
 
 
 def weights_inside(problem: WeightProblem) -> tuple[FloatArray, BoolArray]:
-    """Return weights with room to their limits, and which edges have none: all such weights agree there."""
+    """Return weights in the interior of the limits, and a mask of the edges whose weight the limits fix."""
     fixed = np.zeros(len(problem.edges), dtype=np.bool_)
     if problem.self_weights != "zero":
         safe = problem.metropolis_weights()
@@ -141,7 +141,7 @@ def _directed(problem: WeightProblem) -> Iterator[Iterate]:
 
 
 def rebalanced(problem: WeightProblem, weights: FloatArray) -> FloatArray:
-    """Return the nearest circulation on the edges that have weight, scaled down to where no self weight is negative."""
+    """Return the nearest circulation on the edges with nonzero weight, scaled so that no self weight is negative."""
     eye, (u, v) = np.eye(problem.nodes), problem.edges.T
     incidence = (eye[u] - eye[v]) * (weights != 0)[:, None]
     found: FloatArray = weights - incidence @ np.linalg.lstsq(incidence, weights)[0]

@@ -1,4 +1,4 @@
-"""Which method solves a problem of optimal weights: the one that was asked for, or the first that suits."""
+"""Select the solver for a problem of optimal weights: the requested one, or the first that is applicable."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from topokit.weights.optimal.sdp import sdp_weights
 METHODS = ("auto", "closed-form", "characters", "interior-point", "first-order", "sdp")
 CLOSED_NODES = 1000  # up to which `auto` tries the closed form, which needs all eigenvectors
 PROVED = 1e-7  # width of a certificate that is rounding
-# An iteration of the interior-point method takes too long beyond so many nodes or edges; on fewer, no method is faster.
+# Above MOST_NODES or MOST_EDGES, the interior-point method is too slow. Up to FEW_NODES, it is the fastest method.
 MOST_NODES, MOST_EDGES, FEW_NODES = 2500, 10_000, 250
 CHECKPOINTS = ((400, 1e-2), (1000, 0.0))  # iterations of the first-order method, and widths that it should have then
 
@@ -26,7 +26,7 @@ Iterates: TypeAlias = Iterator[tuple[str, Iterate]]
 
 
 def iterates(problem: WeightProblem, method: str, search: Search[Iterate]) -> Iterates:
-    """Yield the name of the method and what it has reached after each iteration; refuse a method that does not suit."""
+    """Yield the method's name and its iterate after each iteration. Raise if the method is not applicable."""
     if method == "auto":
         return _automatic(problem, search)
     if method == "characters":

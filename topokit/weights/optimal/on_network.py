@@ -1,10 +1,10 @@
-"""Weights for a given network: the least seconds until the nodes agree, not the fewest rounds.
+"""Weights for a given network, which minimise the time to consensus instead of the number of rounds.
 
-Errors shrink by a factor F in ln F / -ln(SLEM) rounds, and a round takes as long as what is busy longest: a host's
-network card, a link, the switch. Edges through it cost time, and the fewer there are, the slower a round mixes. For
-given edges the SLEM is a convex problem; which edges are worth their time is a combinatorial one, which is searched:
-all edges, then fewer and fewer, always those of least weight out of what is too busy. At each limit on the seconds of a
-round that is met this way, edges that cost nothing more come back where the dual point says that they help.
+Reducing the error by a factor F takes ln F / -ln(SLEM) rounds. A round takes as long as the busiest resource: a host's
+network card, a link, or the switch. Removing edges that use this resource makes a round faster, but mixes more slowly.
+For fixed edges, minimising the SLEM is a convex problem. Choosing the edges is a combinatorial problem, which is solved
+by search: start with all edges, and repeatedly remove the lowest-weight edges from overloaded resources. At each limit
+on the time per round, edges that add no time are put back if the dual point shows that they help.
 """
 
 from __future__ import annotations
@@ -36,23 +36,24 @@ ROUNDING = 1 + 1e-9
 
 @dataclass(frozen=True)
 class NetworkWeights:
-    """Weights that agree fast on a network.
+    """Weights that reach consensus quickly on a network.
 
     Attributes
     ----------
     matrix, edges, weights, slem
         The mixing matrix, the edges that it uses, shape (k, 2), their weights, and its SLEM.
     round_seconds, rounds, seconds : float
-        Seconds of a round; ln(factor) / -ln(slem), at least 1 and not rounded up; their product.
+        Seconds per round; the number of rounds, ln(factor) / -ln(slem), at least 1 and not rounded up; and the product
+        of the two.
     lower : float
-        No weights on any of the graph's edges need fewer seconds.
+        Lower bound on the seconds for any weights on the graph's edges.
     optimal_seconds, metropolis_seconds : float
-        What the weights of the smallest SLEM take, and Metropolis-Hastings weights on all edges.
+        Seconds with the weights that minimise the SLEM, and with Metropolis-Hastings weights on all edges.
     solved : int
-        Sets of edges whose optimal weights were computed.
+        Number of edge sets whose optimal weights were computed.
     stopped : {"end", "time", "interrupt"}
     elapsed : float
-        Seconds of the search.
+        Duration of the search in seconds.
     """
 
     matrix: MixingMatrix = field(repr=False)
@@ -70,7 +71,7 @@ class NetworkWeights:
     elapsed: float
 
     def provenance(self) -> dict[str, Any]:
-        """Return what a schedule file says about the weights."""
+        """Return the entry for the provenance of a schedule file."""
         return {
             "method": "network",
             "solved": self.solved,
@@ -85,7 +86,7 @@ class NetworkWeights:
         }
 
     def sentence(self) -> str:
-        """Say it in one sentence."""
+        """Summarise the result in one sentence."""
         edges = count(len(self.edges), "edge")
         return (
             f"{self.seconds:.4g} s: {self.rounds:.4g} rounds of {self.round_seconds:.4g} s on {edges}, SLEM "
@@ -105,40 +106,40 @@ def network_weights(
     time_limit: float | None = None,
     progress: TellValue | None = None,
 ) -> NetworkWeights:
-    """Choose edges and weights such that errors shrink by a factor in the fewest seconds on a network.
+    """Choose edges and weights that minimise the time to reduce the consensus error by `factor` on a network.
 
     Parameters
     ----------
     graph : networkx.Graph, sparse array of shape (n, n), or None
         Connected, undirected, nodes 0 to n - 1: the edges that may be used. None for all pairs that have links.
     network : Network
-        Node i of the graph runs as node i of it.
+        Node i of the graph runs on node i of the network.
     message_bytes : str or float
         Size of one vector: "100MB", or bytes.
     objective : {"fmmc", "fdla"}
         Nonnegative weights, or weights of any sign.
     time_limit : float, optional
-        Seconds of the search. Ctrl-C ends it, too, with the best so far.
+        Time limit of the search in seconds. At the limit or on Ctrl-C, the best result so far is returned.
     progress : callable, optional
-        Called with the seconds to consensus and the seconds of the search, whenever the former are fewer.
+        Called at every improvement with the seconds to consensus and the elapsed seconds of the search.
 
     Returns
     -------
     NetworkWeights
-        Never slower than the weights of the smallest SLEM. Which edges are best is searched, not proved; `lower` says
-        how much better others could be at most.
+        The result is never slower than the weights that minimise the SLEM. The choice of edges is heuristic; `lower`
+        bounds the time of any other choice.
 
     Raises
     ------
     InputError
-        If the network has another number of nodes or no link that an edge needs, or a number is out of range.
+        If the network has a different number of nodes or lacks a link that an edge needs, or a number is out of range.
     GraphError
         If the graph is directed or not connected.
 
     Examples
     --------
-    The hub of a wheel takes part in every exchange of the smallest SLEM, and a round waits for it; with one spoke left
-    it takes more rounds, and less than half of the time:
+    With the weights that minimise the SLEM, the hub of a wheel exchanges with all nodes and slows every round down.
+    Keeping only one spoke needs more rounds, but less than half of the time:
 
     >>> import networkx as nx
     >>> found = network_weights(nx.wheel_graph(9), Network.uniform(9, "1Gbit/s"), "125MB")
@@ -178,7 +179,7 @@ def network_weights(
 
 
 def rounds_to_shrink(slem: float, factor: float) -> float:
-    """Return the rounds in which errors shrink by a factor: at least 1, and not rounded up."""
+    """Return the number of rounds that reduce the error by `factor`: at least 1, and not rounded up."""
     if slem >= 1:
         return math.inf
     return 1.0 if slem <= 1 / factor else math.log(factor) / -math.log(slem)

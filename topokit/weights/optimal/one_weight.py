@@ -1,4 +1,4 @@
-"""Weights in closed form: the best common one, optimal where all edges are alike, and others that have to be beaten."""
+"""Closed-form weights: the best constant, which is optimal on edge-transitive graphs, and simple baselines."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ KEPT = 1e-12  # what a limit may be missed by
 
 
 def one_weight(problem: WeightProblem) -> Iterate:
-    """Return all edges the best common weight, with a certificate that is tight where the graph is edge-transitive.
+    """Give all edges the best constant weight, with a certificate that is tight if the graph is edge-transitive.
 
-    Without limits the weight is 2/(mu_2 + mu_n) and the SLEM (mu_n - mu_2)/(mu_n + mu_2); a limit that is smaller
-    leaves 1 - weight mu_2. The dual point is the mean of the extreme eigenvectors over the automorphisms, that is, over
-    their whole eigenspaces: whether the weight is optimal, the certificate says. Without self-loops it may miss the
-    limits.
+    Without limits, the weight is 2/(mu_2 + mu_n) and the SLEM is (mu_n - mu_2)/(mu_n + mu_2). If a limit forces a
+    smaller weight, the SLEM is 1 - weight * mu_2. The dual point averages the extreme eigenvectors over the
+    automorphisms, that is, over their whole eigenspaces. The certificate shows whether the weight is optimal. If
+    self-loops are forbidden, the weight may violate the limits.
     """
     count = len(problem.edges)
     degree = problem.degrees()
@@ -50,9 +50,10 @@ def _scaled(vectors: FloatArray, part: float) -> FloatArray:
 
 
 def simple_weights(problem: WeightProblem) -> tuple[FloatArray, float] | None:
-    """Return the best of the closed-form weights that keep the limits, with its SLEM; None if none keeps them.
+    """Return the best feasible closed-form weights and their SLEM, or None if no closed-form weights are feasible.
 
-    Constant weights 2/(mu_2 + mu_n) and 1/(largest degree), and Metropolis-Hastings weights, cut to the bounds.
+    The candidates are the constants 2/(mu_2 + mu_n) and 1/(largest degree), and Metropolis-Hastings weights, all
+    clipped to the bounds.
     """
     low, high = laplacian_extremes(adjacency_of_edges(problem.nodes, problem.edges))
     degree = problem.degrees()

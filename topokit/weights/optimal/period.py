@@ -1,13 +1,13 @@
-"""Weights for all rounds of a period: the norm of their product, not that of each round, is what counts.
+"""Optimise the weights of all rounds of a period, by minimising the norm of their product minus J.
 
-Let W_t = I + sum_k w_tk D_tk, where D_tk moves what edge k of round t carries. In the weights of one round alone,
-W_(p-1) ... W_0 - J is affine, and its norm convex. In all of them together it is not, but to first order it is affine
-again: both problems are one, the least spectral norm of an affine matrix (`affine`), whose dual point bounds the
-norm from below. Steps in all weights come first, kept short by a trust region, then a sweep over the rounds, one at a
-time, which improves what is left or proves that no round can be changed alone to any gain.
+Let W_t = I + sum_k w_tk D_tk, where D_tk is the update along edge k of round t. W_(p-1) ... W_0 - J is affine in the
+weights of any single round, so its norm is convex in them. In all weights together it is affine only to first order.
+Both cases lead to the same subproblem: minimising the spectral norm of an affine matrix (`affine`), whose dual point
+bounds the norm from below. The solver first takes trust-region steps in all weights. It then sweeps over the rounds one
+at a time, which either improves the result or proves that no single round can be improved.
 
-Rounds together may still have a better optimum elsewhere: no method is known that rules it out. What bounds the norm
-from below without conditions is how far values can travel in a period.
+The result may be a local optimum; no known method rules that out. The only unconditional lower bound on the norm comes
+from how far values can travel in one period.
 """
 
 from __future__ import annotations
@@ -51,15 +51,16 @@ class PeriodWeights:
     rounds : tuple of MixingMatrix
         Round 0 first; edges of weight 0 are left out.
     norm, norm_before : float
-        ||W_(p-1) ... W_0 - J||_2, by which errors shrink at least in a period; the same of the start.
+        The worst-case contraction of a period, ||W_(p-1) ... W_0 - J||_2, with the optimised and with the initial
+        weights.
     lower : float
-        No weights on these edges have a smaller norm, as far as values can travel in a period.
+        Lower bound on the norm for any weights on these edges, derived from how far values can travel in a period.
     bounds : tuple of float
-        For each round, no weights of it have a smaller norm while the other rounds stay as they are.
+        For each round, a lower bound on the norm if only that round's weights may change.
     exact : bool
         Whether the norm is 0 up to rounding: at most 1e-9/n.
     steps : int
-        Convex problems solved.
+        Number of convex problems solved.
     """
 
     rounds: tuple[MixingMatrix, ...]
@@ -74,16 +75,16 @@ class PeriodWeights:
 
     @property
     def per_round(self) -> float:
-        """Mean factor of a round, norm^(1/p)."""
+        """Geometric mean of the contraction per round, norm^(1/p)."""
         return float(self.norm ** (1 / len(self.rounds)))
 
     def provenance(self) -> dict[str, Any]:
-        """Return what a schedule file says about the weights."""
+        """Return the entry for the provenance of a schedule file."""
         figures = {name: getattr(self, name) for name in ("steps", "stopped", "norm", "norm_before", "lower")}
         return {"method": "period", **figures, "summary": self.sentence()}
 
     def sentence(self) -> str:
-        """Say it in one sentence."""
+        """Summarise the result in one sentence."""
         before = f"{self.norm_before:.6g}"
         if self.exact and self.norm_before == self.norm:
             return "the period already averages exactly, so no weights are better"
@@ -115,31 +116,33 @@ def period_weights(
     Parameters
     ----------
     rounds : Schedule, or sequence of MixingMatrix, graphs, or arrays of edges of shape (m, 2)
-        Which nodes exchange values in each round, round 0 first. The weights of mixing matrices are the start; on
-        graphs, it is 1/(1 + largest degree). A directed round must be a permutation. All messages along a cycle of it
-        have the same weight then, as all sums are 1.
+        Which nodes exchange values in each round, starting with round 0. Mixing matrices provide the initial weights;
+        graphs start with 1/(1 + largest degree). A directed round must be a permutation. Since all row and column sums
+        are 1, all messages along one of its cycles then have the same weight.
     nodes : int, optional
-        Where the rounds are arrays of edges; by default one more than the largest.
+        Number of nodes, if the rounds are arrays of edges. Default: the largest node number plus one.
     nonnegative : bool, default True
-        Whether all weights, self weights too, are to be at least 0. Else they are at most 100 in size.
+        If True, all weights, including self weights, must be at least 0. Otherwise, their magnitude is at most 100.
     tolerance : float, default 1e-6
-        Ends where no round can be changed alone to gain more than this part of the norm.
+        Stop when changing a single round cannot improve the norm by more than this fraction.
     starts, seed : int
-        Starts beyond the first are drawn at random. Where all rounds are on one graph, Chebyshev weights are tried too.
+        Number of starting points, and the seed. All starting points after the first are random. If all rounds use the
+        same graph, Chebyshev weights are also tried.
     progress : callable, optional
-        Called with the norm and the seconds, whenever it is smaller.
+        Called with the norm and the elapsed seconds at every improvement.
 
     Returns
     -------
     PeriodWeights
-        Never worse than the start. After Ctrl-C or `time_limit` seconds, the best so far.
+        The result is never worse than the initial weights. After Ctrl-C or `time_limit` seconds, it is the best so far.
 
     Raises
     ------
     GraphError
-        If the rounds together leave the graph disconnected, or a directed round is no permutation.
+        If the rounds together leave the graph disconnected, or a directed round is not a permutation.
     InputError
-        If a start is not doubly stochastic, sizes differ, or weights are negative and must not be.
+        If an initial matrix is not doubly stochastic, sizes differ, or a weight is negative although `nonnegative` is
+        True.
 
     Examples
     --------
@@ -290,7 +293,7 @@ class _Descent:
         return self.norm > self.zero and not self.search.timed_out
 
     def _move(self, weights: FloatArray, norm: float) -> None:
-        """Go on from these weights, and keep them if they are the best."""
+        """Continue from these weights, and keep them if they are the best."""
         self.weights, self.norm = weights, norm
         if self.search.offer(weights, norm):
             self.bounds = [0.0] * len(self.rounds)

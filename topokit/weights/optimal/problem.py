@@ -1,4 +1,4 @@
-"""What optimal weights are asked for: the edges, and what the weights on them and on the nodes themselves may be."""
+"""The optimisation problem for optimal weights: the edges, and the constraints on edge and self weights."""
 
 from __future__ import annotations
 
@@ -22,16 +22,16 @@ SelfWeights = Literal["free", "nonnegative", "zero"]
 class WeightProblem:
     """Minimise ||W - J||_2 over W = I - sum_e w_e (the Laplacian of e alone), within limits.
 
-    FDLA leaves all weights free. FMMC wants all of them, self weights too, to be at least 0.
+    FDLA allows weights of any sign. FMMC requires all weights, including self weights, to be at least 0.
 
     Attributes
     ----------
     edges : ndarray of int64, shape (m, 2)
-        Undirected edges, each once; of a directed problem, (u, v) says that u sends to v.
+        Undirected edges, each listed once. In a directed problem, (u, v) means that u sends to v.
     nonnegative : bool
-        Whether no weight of an edge may be negative.
+        Whether all edge weights must be at least 0.
     self_weights : {"free", "nonnegative", "zero"}
-        What 1 - (sum of the weights at a node) may be.
+        The constraint on the self weights, 1 - (sum of the edge weights at a node).
     upper : ndarray of float64, shape (m,), or None
         Largest weight of each edge.
     """
@@ -45,11 +45,11 @@ class WeightProblem:
 
     @property
     def name(self) -> str:
-        """``"fdla"`` or ``"fmmc"``, by the sign of the weights."""
+        """``"fmmc"`` if the weights must be nonnegative, otherwise ``"fdla"``."""
         return "fmmc" if self.nonnegative else "fdla"
 
     def node_sums(self, of_edges: FloatArray) -> FloatArray:
-        """Sum numbers, one for each edge, at each node; of a directed problem, at the receiver."""
+        """Sum per-edge values at each node. In a directed problem, each value counts only at the receiver."""
         u, v = self.edges.T
         sums = np.bincount(v, weights=of_edges, minlength=self.nodes)
         if not self.directed:
@@ -57,7 +57,7 @@ class WeightProblem:
         return np.asarray(sums, dtype=np.float64)
 
     def ends_sum(self, of_nodes: FloatArray) -> FloatArray:
-        """Sum numbers, one for each node, over the ends of each edge: the transpose of `node_sums`."""
+        """Sum per-node values over the ends of each edge. This is the transpose of `node_sums`."""
         u, v = self.edges.T
         return np.asarray(of_nodes[v] if self.directed else of_nodes[u] + of_nodes[v], dtype=np.float64)
 
@@ -69,11 +69,11 @@ class WeightProblem:
         return sparse.csr_array(entries, shape=(self.nodes, len(ends)))
 
     def degrees(self) -> IntArray:
-        """Count the edges at each node; of a directed problem, those that end there."""
+        """Count the edges at each node. In a directed problem, only incoming edges count."""
         return np.rint(self.node_sums(np.ones(len(self.edges)))).astype(np.int64)
 
     def metropolis_weights(self) -> FloatArray:
-        """Return Metropolis-Hastings weights, with which every node keeps a part of its value."""
+        """Return Metropolis-Hastings weights, whose self weights are all positive."""
         return np.asarray(1 / (1.0 + self.degrees()[self.edges].max(axis=1)))
 
     def laplacian(self, weights: FloatArray) -> FloatArray:
@@ -108,16 +108,16 @@ class WeightProblem:
         return MixingMatrix.from_matrix(W)
 
     def box(self, slem: float) -> tuple[FloatArray, FloatArray]:
-        """Return the least and the largest weight that an edge has in any matrix with at most this SLEM.
+        """Return the smallest and largest weight that an edge can have in a matrix with at most this SLEM.
 
-        The entries of W - J are at most its norm, hence those of W at most the norm and 1/n.
+        The entries of W - J are at most its norm, so the entries of W are at most the norm plus 1/n.
         """
         most = np.full(len(self.edges), slem + 1 / self.nodes)
         low = np.zeros(most.size) if self.nonnegative else -most
         return low, most if self.upper is None else np.minimum(most, self.upper)
 
     def repaired(self, weights: FloatArray) -> FloatArray:
-        """Move weights of an undirected problem to where they keep the limits, the less the nearer they are."""
+        """Move the weights of an undirected problem to a nearby feasible point."""
         if self.self_weights == "zero":
             missing = 1 - self.node_sums(weights)
             return np.asarray(weights + sparse.linalg.lsqr(self.sums, missing, atol=1e-15, btol=1e-15)[0])
@@ -130,7 +130,7 @@ class WeightProblem:
         return np.asarray(fixed, dtype=np.float64)
 
     def excess(self, weights: FloatArray) -> float:
-        """Return the most by which weights leave their limits; 0 where they keep all of them."""
+        """Return the largest constraint violation of the weights, or 0 if they are feasible."""
         selves = 1 - self.node_sums(weights)
         beyond = [np.zeros(1), {"free": 0 * selves, "nonnegative": -selves, "zero": abs(selves)}[self.self_weights]]
         if self.nonnegative:
@@ -147,25 +147,25 @@ def weight_problem(
     upper: float | Sequence[float] | Any | None = None,
     self_loops: bool = True,
 ) -> WeightProblem:
-    """State a problem for a graph, and refuse what cannot have an answer.
+    """Create the optimisation problem for a graph, and reject input that cannot have a solution.
 
     Parameters
     ----------
     graph : networkx.Graph or sparse array, shape (n, n)
-        Connected, nodes 0 to n - 1, without self-loops. Of an adjacency matrix, only the pattern counts. An edge u -> v
-        of a directed graph says that u sends to v.
+        Connected, nodes 0 to n - 1, without self-loops. For an adjacency matrix, only the sparsity pattern is used. An
+        edge u -> v of a directed graph means that u sends to v.
     objective : {"fdla", "fmmc"}
-        Weights of any sign, or none negative, self weights included.
+        "fdla" allows weights of any sign. "fmmc" requires nonnegative weights, including self weights.
     upper : float, array of shape (m,), or mapping of pairs to float, optional
-        Largest weight of an edge: one for all, one for each edge of `problem.edges` (sorted, smaller node first), or
-        one for some pairs.
+        Upper bound on edge weights: one number for all edges, one per edge of `problem.edges` (sorted, smaller node
+        first), or a mapping for selected pairs.
     self_loops : bool, default True
-        Whether a node may keep a part of its own value.
+        Whether self weights may be nonzero.
 
     Raises
     ------
     InputError
-        If the objective is unknown or a bound is no number, or names no edge.
+        If the objective is unknown, or a bound is not a number or refers to a pair that is not an edge.
     GraphError
         If the graph cannot be given weights.
 
@@ -204,7 +204,7 @@ def _is_bipartite(nodes: int, edges: IntArray) -> bool:
 
 
 def no_weights(problem: WeightProblem) -> GraphError:
-    """Return the error of a problem without self-loops whose limits no weights keep."""
+    """Return the error for a problem without self-loops that has no feasible weights."""
     if problem.upper is not None:
         return GraphError(
             "without self-loops, no weights between their bounds sum to 1 at every node of this graph: raise the "
@@ -230,7 +230,7 @@ def _upper(edges: IntArray, upper: Any, directed: bool) -> FloatArray:
 
 
 def numbers_of(places: IntArray, values: Any, what: str, *, positive: bool = False) -> FloatArray:
-    """Return one number for each edge or node, given these or one for all; `positive` refuses 0 and infinity, too."""
+    """Broadcast and validate one number per edge or node. If `positive`, 0 and infinity are also rejected."""
     kind = "edge" if places.ndim == 2 else "node"
     try:
         numbers = np.array(np.broadcast_to(np.asarray(values, dtype=np.float64), (len(places),)))

@@ -1,4 +1,4 @@
-"""Check what a schedule file says about the optimality of its weights, from nothing but the file."""
+"""Verify a schedule file's claim that its weights are optimal, using only the file."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from topokit.weights.optimal.certificate import Certificate, width
 from topokit.weights.optimal.problem import WeightProblem
 
 KEY = "optimality"  # in the provenance
-SEARCHED = ("network", "period")  # weights that were searched, with figures that no certificate proves
+SEARCHED = ("network", "period")  # weights that were searched, with metrics that no certificate proves
 STOPPED = {**ENDINGS, "end": "; the solver could do no better"}
 HUGE = 1e6  # what no SLEM of a file can be
 NARROW = 1e-6  # width that is near enough, however the solver ended
@@ -43,7 +43,7 @@ class Optimality:
     directed: bool = False
 
     def sentence(self) -> str:
-        """Say what is proved."""
+        """Describe what is proved in one sentence."""
         kind = "nonnegative weights" if self.objective == "fmmc" else "weights"
         shown = "0" if self.width < 1e-12 else f"{self.width:.2g}"
         limits = f" ({self.limits})" if self.limits else ""
@@ -58,7 +58,7 @@ class Optimality:
 
 
 def summary(provenance: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a provenance without the numbers of its certificate, for people and for short outputs."""
+    """Return a provenance without its certificates, for display."""
     short = dict(provenance)
     for part, stored in provenance.items():
         if isinstance(stored, Mapping):

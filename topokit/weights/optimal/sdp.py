@@ -15,7 +15,7 @@ from topokit.weights.optimal.problem import WeightProblem
 
 
 def sdp_weights(problem: WeightProblem, time_limit: float | None) -> Iterate:
-    """Solve a weight problem by the solver for semidefinite programs that cvxpy brings."""
+    """Solve a weight problem with Clarabel, the semidefinite programming solver that comes with cvxpy."""
     try:
         cp: Any = import_module("cvxpy")
     except ImportError:

@@ -1,4 +1,4 @@
-"""From a graph to optimal weights: the method that suits it, until the certificate is tight or time is up."""
+"""Compute optimal weights for a graph: run a suitable solver until the certificate is tight or time runs out."""
 
 from __future__ import annotations
 
@@ -38,18 +38,19 @@ class Reached(News):
 
 @dataclass(frozen=True)
 class OptimalWeights:
-    """Weights, and a dual certificate of how near to the optimum they are.
+    """Weights, and a dual certificate that bounds their distance from the optimum.
 
     Attributes
     ----------
     weights : ndarray of float64, shape (m,)
-        Of the edges ``problem.edges``.
+        The weights of the edges ``problem.edges``.
     slem : float
         ||W - J||_2, recomputed by an eigensolver.
     lower : float
-        No weights within the limits of the `problem` have a smaller one. Anyone can recompute it from `certificate`.
+        Lower bound on ||W - J||_2 for all feasible weights of `problem`. It can be recomputed from `certificate`.
     stopped : {"width", "end", "time", "interrupt"}
-        Whether the certificate became tight enough, the solver could do no better, time was up, or Ctrl-C was pressed.
+        Why the solver stopped: the certificate was tight enough, no further progress was possible, the time limit was
+        reached, or Ctrl-C was pressed.
     """
 
     problem: WeightProblem
@@ -78,7 +79,7 @@ class OptimalWeights:
         return width_of(self.slem, self.lower)
 
     def sentence(self) -> str:
-        """Say how good the weights are, in one sentence.
+        """Describe how good the weights are, in one sentence.
 
         Examples
         --------
@@ -95,9 +96,9 @@ class OptimalWeights:
         )
 
     def provenance(self) -> dict[str, Any]:
-        """Return what a schedule file says about the weights, certificate included.
+        """Return the entry for the provenance of a schedule file, including the certificate.
 
-        No times, so that a schedule that is designed again is the same.
+        It contains no timings, so designing the schedule again gives the same file.
         """
         figures = {name: getattr(self, name) for name in ("method", "iterations", "stopped", "slem", "lower")}
         return {**figures, "width": self.certificate_width, "certificate": self.certificate.to_dict()}
@@ -114,7 +115,7 @@ def optimal_weights(
     method: str = "auto",
     progress: Tell | None = None,
 ) -> OptimalWeights:
-    """Find the symmetric weights with the smallest SLEM, and prove how small it can be.
+    """Find the symmetric weights with the smallest SLEM, and prove a lower bound on it.
 
     The problems are FDLA (Xiao, Boyd 2004) and FMMC (Boyd, Diaconis, Xiao 2004). A directed graph gets the doubly
     stochastic weights with the smallest beta = ||W - J||_2, which bounds the SLEM.
@@ -122,13 +123,14 @@ def optimal_weights(
     Parameters
     ----------
     graph, objective, upper, self_loops
-        As in `weight_problem`. `graph` may also be such a problem, which then stands for all four.
+        As in `weight_problem`. `graph` may also be a `WeightProblem`, which then replaces all four arguments.
     width : float
         Tolerance: stop when the relative duality gap (SLEM - bound)/(1 - SLEM) is at most this.
     time_limit : float, optional
         Stop after this many seconds, at the end of an iteration, with the best weights so far. Ctrl-C does the same.
     method : {"auto", "closed-form", "characters", "interior-point", "first-order", "sdp"}
-        By default the fastest that proves an optimum. Any other is used or refused. "sdp" needs cvxpy.
+        The solver. By default, the fastest one that proves an optimum. If a named method is not applicable, an error is
+        raised. "sdp" needs cvxpy.
     progress : callable, optional
         Called after every iteration with a `Progress` that also has the bounds `upper` and `lower`.
 
@@ -140,9 +142,9 @@ def optimal_weights(
     Raises
     ------
     InputError
-        If the method does not exist or does not suit the graph, or a number is out of range.
+        If the method does not exist or is not applicable to the graph, or a number is out of range.
     GraphError
-        If the graph is not connected, or no weights within the limits can mix.
+        If the graph is not connected, or no weights within the limits converge.
 
     Examples
     --------
