@@ -19,7 +19,7 @@ TAIL = """## JSON
 
 `--json` writes these keys. Values that do not exist or were not computed are null.
 
-- `design`: `name`, `kind`, `nodes`, `period`, `provenance`, `claims`, `hash`, `file`; for a ranking also `best`, `why`, `all_reduce_seconds`, `ranking`; with `--step-time` only `best`, `why`, `compute_seconds`, `plans`. With `-o -` the schedule is printed instead.
+- `design`: `name`, `kind`, `nodes`, `period`, `provenance`, `claims`, `hash`, `file`; for a ranking also `best`, `why`, `all_reduce_seconds`, `ranking`; with `--step-time` only `best`, `why`, `caveats`, `compute_seconds`, `plans`. With `-o -` the schedule is printed instead.
 - `analyze`, one line per file: `name`, `nodes`, `kind`, `copies`, `mixing`, `period`, `hash`, `symmetric`, `doubly_stochastic`, `nonnegative`, `connected`, `slem`, `spectral_gap`, `beta`, `spectrum`, `fiedler_value`, `contraction`, `contraction_per_round`, `gap_per_round`, `exact_averaging`, `exact_after`, `windows`, `expected_contraction`, `expectation_method`, `expectation_interval`, `expectation_confidence`, `effective_neighbours`, `mixing_time`, `transient`, `resistance`, `acid`, `push_pull`, `perron`, `optimality`, `trees`, `in_degree`, `out_degree`, `messages`, `rounds_to_shrink`, `faults`, `notes` (why a number is null), `rounds`, `eigenvalues` (complex ones as [re, im]).
 - `compare`, an array: the keys of `analyze`, on a network also `prediction`; all-reduces, several node counts or seeds, and `--columns` use the columns of `--csv` as keys.
 - `active-nodes`, an array: `inner`, `nodes`, `iterations`, `active`, `bound`, `closed_form`, `growth`, `rate`, `search` (together, alone, candidate); for all compared node counts `counts`, `bounds`, `mixing_times`, `left_out`.

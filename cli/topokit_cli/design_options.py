@@ -14,7 +14,19 @@ from topokit_cli.sources import topologies, weight_options
 SEARCH_SHARE = 0.8  # share of the time limit for the search, if optimal weights or a placement follow
 NEEDS = {  # options that require another option
     "learn": ("objective", "period", "edges", "min_edges", "host_edges", "workers"),
-    "step_time": ("optimizer", "heterogeneity", "speeds", "noise_scale", "memory", "explain"),
+    "step_time": (
+        "optimizer",
+        "heterogeneity",
+        "speeds",
+        "noise_scale",
+        "memory",
+        "explain",
+        "frozen_size",
+        "jitter",
+        "pass_time",
+        "script",
+        "train_options",
+    ),
 }
 NO_NETWORK = "predicting seconds requires a network: pass --model-size, and --links FILE or --bandwidth"
 
@@ -151,6 +163,19 @@ class DesignOptions:
         None, "--noise-scale", "Gradient noise scale in batches, as reported by `topokit measure --model`.", "B"
     )
     memory: str | None = option(None, "--memory", "Memory per node, excluding activations, such as 16GB.", "SIZE")
+    frozen_size: str | None = option(
+        None, "--frozen-size", "Size of the frozen parameters, which need memory but are not sent: 14GB.", "SIZE"
+    )
+    jitter: float = option(0.0, "--jitter", "Standard deviation of the step time, divided by its mean.", "X", min=0)
+    pass_time: str | None = option(
+        None, "--pass-time", "Time of one pass over the trained parameters, from topokit measure --model.", "TIME"
+    )
+    script: str | None = option(
+        None, "--script", "Your training script with its arguments; only plans that it can run are ranked.", "TEXT"
+    )
+    train_options: str | None = option(
+        None, "--train-options", "Options to add to the printed topokit train command.", "TEXT"
+    )
     explain: bool = option(False, "--explain", "Show the formulas and their inputs.")
 
     out: str | None = option(None, "--out -o", "File to write (.json, .json.gz, .npz); - for stdout.", "FILE", "Output")

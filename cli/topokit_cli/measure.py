@@ -20,18 +20,19 @@ from topokit_trainer.config import TrainConfig, flag
 if TYPE_CHECKING:
     from topokit_trainer.ranks.measure import Measurement, StepCost
 
+NOTABLE_JITTER = 0.05  # less than this changes no plan
 StepOptions: Any = settings_options(("data", "data_path", "batch_size", "optimizer", "lr", "momentum", "steps"))
 
 
 def measure(
     path: str = option("links.csv", "--out -o", "Links file to write (.csv).", "FILE"),
-    size: str | None = option(None, "--size", "Largest message; default: what passes in 0.2 s, up to 64MB.", "SIZE"),
+    size: str | None = option(None, "--size", "Largest message (default: 0.2 s of data, at most 64MB).", "SIZE"),
     repeats: int = option(4, "--repeats", "How often each size is timed.", "R", min=1),
-    time_limit: str = option("300s", "--time-limit", "Total time, 300 or 5min; messages get smaller to fit.", "TIME"),
-    every_pair: bool = option(False, "--every-pair", "Measure every pair of ranks, not one for each pair of hosts."),
+    time_limit: str = option("300s", "--time-limit", "Total time, such as 5min; messages shrink to fit.", "TIME"),
+    every_pair: bool = option(False, "--every-pair", "Measure every pair of ranks, not one per pair of hosts."),
     device: str = option("auto", "--device", "auto, cpu, cuda or cuda:N.", "DEVICE"),
     backend: Literal["auto", "gloo", "nccl"] = option("auto", "--backend", "Backend of torch.distributed."),
-    timeout: str = option("60s", "--timeout", "Time-out of a wait for another rank: 60 or 60s.", "TIME"),
+    timeout: str = option("60s", "--timeout", "How long to wait for another rank, such as 60s.", "TIME"),
     model: str | None = option(
         None,
         "--model",
@@ -50,16 +51,16 @@ def measure(
       torchrun --nnodes 8 --rdzv-backend c10d --rdzv-endpoint host0:29500 -m topokit_cli measure
       torchrun --nproc-per-node 8 -m topokit_cli measure --model package.module:function --batch-size 64
 
-    Every link is measured alone, then each host in both directions, then all hosts at once. Rank 0 prints and writes.
-    With --model, it also prints the seconds of a step, the gradient noise scale, and the command that uses all this.
-    The noise scale is estimated in a run of --steps (200), which ends after half of --timeout at the latest.
+    It measures each link alone, then each host under load, then all hosts at once. Rank 0 prints the results and writes
+    the file. With --model, it also measures a training step and the gradient noise scale, and prints the planner's
+    command for these results. The noise scale is estimated in a run of --steps (200), limited to half of --timeout.
     """
     from topokit.network import parse_size
 
     given = {name: value for name, value in vars(training).items() if value is not None}
     adaptive = training.optimizer not in (None, "sgd")
     if given and model is None:
-        refuse(flag(next(iter(given))), "it is of a training step: give --model")
+        refuse(flag(next(iter(given))), "it describes a training step: pass --model too")
     first = os.environ.get("RANK", "0") == "0"
     try:
         from topokit_trainer.launch.step_cost import measure_step
@@ -88,7 +89,9 @@ def measure(
                 out.json(cost._asdict())
             else:
                 _show_step(cost)
-            out.note("the network needs several ranks: torchrun --nproc-per-node 8 -m topokit_cli measure --model ...")
+            out.note(
+                "to measure the network, start several ranks: torchrun --nproc-per-node 8 -m topokit_cli measure ..."
+            )
             return
         found = run_measurement(settings, path, out.note if first else lambda line: None, step)
     except TopokitError:
@@ -101,18 +104,32 @@ def measure(
         out.note(f"wrote {path} after {found.seconds:.0f} s")
         if found.step is not None and not json:
             words = ["topokit", "design", "--links", path, *_show_step(found.step)]
-            words += ["--optimizer", "adamw"] if adaptive else []
-            out.text(shlex.join(words))
+            if adaptive:
+                words += ["--optimizer", "adamw"]
+            out.text(shlex.join([*words, "--train-options", _train_options({"model": model, **given})]))
+
+
+def _train_options(settings: dict[str, Any]) -> str:
+    """Return the measured settings as options of `topokit train`, without the length of the measuring run."""
+    words = []
+    for name, value in settings.items():
+        if name != "steps":
+            words += [flag(name), str(value)]
+    return shlex.join(words)
 
 
 def _show_step(cost: StepCost) -> list[str]:
-    """Print what was found of a training step, and return it as options of `topokit design`."""
+    """Print the measurements of a training step, and return them as options of `topokit design`."""
     from topokit.network import format_seconds, format_size
 
-    seconds, size = (float(f"{value:.3g}") for value in cost[:2])
-    told = format_seconds(seconds), format_size(size)
-    out.text(f"a training step takes {told[0]} without messages, and the model has {told[1]}")
-    words = ["--step-time", told[0], "--model-size", told[1]]
+    seconds = format_seconds(_rounded(cost.step_seconds))
+    size = format_size(_rounded(cost.model_bytes))
+    out.text(f"a training step takes {seconds} without communication, and the trained parameters have {size}")
+    words = ["--step-time", seconds, "--model-size", size]
+    if cost.frozen_bytes:
+        frozen = format_size(_rounded(cost.frozen_bytes))
+        out.text(f"the frozen parameters have {frozen}; they need memory, but are not sent")
+        words += ["--frozen-size", frozen]
     if cost.noise_scale:
         out.text(f"the gradient noise scale is {cost.noise_scale:.3g} batches; it usually grows in a longer run")
         words += ["--noise-scale", f"{cost.noise_scale:.3g}"]
@@ -120,7 +137,15 @@ def _show_step(cost: StepCost) -> list[str]:
         out.note("the gradient noise scale is unknown: try a lower --lr, or a larger --batch-size")
     if faster := [f"{rank}:{speed:.3g}" for rank, speed in enumerate(cost.speeds) if speed > 1.1]:
         words += ["--speeds", ",".join(["1", *faster])]
+    if cost.jitter >= NOTABLE_JITTER:
+        words += ["--jitter", f"{cost.jitter:.2g}"]
+    if cost.pass_seconds:
+        words += ["--pass-time", format_seconds(_rounded(cost.pass_seconds))]
     return words
+
+
+def _rounded(value: float) -> float:
+    return float(f"{value:.3g}")
 
 
 def _seconds(text: str, option: str) -> float:
@@ -137,7 +162,10 @@ def _show(found: Measurement, json: bool) -> None:
         out.json(found.to_dict())
         return
     network = found.network
-    for header, *rows in format_tables(network.hosts, network.sites, network.fabric, network.overhead, network.links):
+    tables = format_tables(
+        network.hosts, network.sites, network.fabric, network.overhead, network.links, network.window
+    )
+    for header, *rows in tables:
         out.table(header, rows)
         out.text()
     if len(network.hosts) > 1 and (half := [host.name for host in network.hosts if host.duplex == "half"]):

@@ -19,10 +19,10 @@ class NetworkOptions:
     """A network of equal hosts, or one from a file."""
 
     model_size: str | None = option(
-        None, "--model-size", "Size of a message, the parameters of a model: 100MB.", "SIZE", "Network"
+        None, "--model-size", "Size of the trained parameters, and so of a message: 100MB.", "SIZE", "Network"
     )
-    bandwidth: str | None = option(None, "--bandwidth", "Of a host, in each direction: 1Gbit/s, 100MB/s.", "RATE")
-    latency: str | None = option(None, "--latency", "Of a message between hosts: 50us, 1ms.", "TIME")
+    bandwidth: str | None = option(None, "--bandwidth", "Bandwidth per host and direction: 1Gbit/s, 100MB/s.", "RATE")
+    latency: str | None = option(None, "--latency", "One-way latency between hosts: 50us, 1ms.", "TIME")
     duplex: Literal["full", "half"] | None = option(
         None, "--duplex", "Whether a host sends and receives at full rate at the same time."
     )
@@ -30,8 +30,11 @@ class NetworkOptions:
         None, "--nodes-per-host", "Nodes that share a host and its network card.", "G", min=1
     )
     sites: int | None = option(None, "--sites", "Number of equal sites, each behind one uplink.", "S", min=2)
-    uplink: str | None = option(None, "--uplink", "Bandwidth of a site; UP,DOWN if they differ.", "RATE")
-    uplink_latency: str | None = option(None, "--uplink-latency", "Added to a message between sites: 100ms.", "TIME")
+    uplink: str | None = option(None, "--uplink", "Bandwidth per site; UP,DOWN if the directions differ.", "RATE")
+    uplink_latency: str | None = option(None, "--uplink-latency", "Latency added between sites: 100ms.", "TIME")
+    tcp_window: str | None = option(
+        None, "--tcp-window", "Bytes that one connection carries per round trip (default: 4MiB); inf for RDMA.", "SIZE"
+    )
     links: str | None = option(
         None, "--links", "Measured links: a table, or output of topokit measure, iperf3 or ping.", "FILE"
     )
@@ -39,20 +42,20 @@ class NetworkOptions:
 
     @property
     def given(self) -> str | None:
-        """The option that says what the links are like; None where there is no network."""
+        """The option that describes the links; None if there is no network."""
         return "--links" if self.links else "--bandwidth" if self.bandwidth else None
 
     def read(self, nodes: int | None) -> Network | None:
-        """Return the network, which must have `nodes` nodes if given; None where the options describe none."""
+        """Return the network, which must have `nodes` nodes if given; None if the options describe no network."""
         from topokit.network import Network, parse_size
 
         self._check()
         if self.given is None:
             return None
         if self.model_size is None:
-            refuse(self.given, "give --model-size too: seconds depend on it")
+            refuse(self.given, "pass --model-size too, because the predicted times depend on it")
         if parse_size(self.model_size, "the size of the model") <= 0:
-            raise InputError("the size of the model must be more than nothing, for instance 100MB")
+            raise InputError("the size of the model must be positive, for instance 100MB")
         if self.links is not None:
             return self._from_file(self.links, nodes)
         if nodes is None:
@@ -64,10 +67,19 @@ class NetworkOptions:
             duplex=self.duplex or "full",
             nodes_per_host=self.nodes_per_host or 1,
         )
-        return self._in_sites(network) if self.sites or self.uplink or self.uplink_latency else network
+        if self.sites or self.uplink or self.uplink_latency:
+            network = self._in_sites(network)
+        return self._with_window(network)
+
+    def _with_window(self, network: Network) -> Network:
+        from topokit.network.quantities import parse_window
+
+        if self.tcp_window is None:
+            return network
+        return replace(network, window=parse_window(self.tcp_window, "--tcp-window"))
 
     def _check(self) -> None:
-        """Refuse options that do not go together."""
+        """Reject options that conflict."""
         values = {
             "--latency": self.latency,
             "--duplex": self.duplex,
@@ -75,23 +87,24 @@ class NetworkOptions:
             "--sites": self.sites,
             "--uplink": self.uplink,
             "--uplink-latency": self.uplink_latency,
+            "--tcp-window": self.tcp_window,
         }
         details = [flag for flag, value in values.items() if value is not None]
         if self.links is None and self.avoid:
-            refuse("--avoid", "hosts are known from a links file: give --links FILE")
+            refuse("--avoid", "it names a host of a links file: pass --links FILE")
         for flag in details:
-            if self.links is not None and flag != "--latency":
-                refuse(flag, "a links file says it all: leave it out")
+            if self.links is not None and flag not in ("--latency", "--tcp-window"):
+                refuse(flag, "the links file already describes the network: remove this option")
         if self.given is None and details:
-            refuse(details[0], "give --bandwidth too, or a links file (--links)")
+            refuse(details[0], "pass --bandwidth too, or a links file (--links)")
 
     def _in_sites(self, network: Network) -> Network:
         from topokit.network import Site, parse_rate, parse_seconds
 
         if not self.sites or not self.uplink:
-            refuse("--sites", "sites need their number and their uplink: give --sites S and --uplink RATE")
+            refuse("--sites", "pass --sites S and --uplink RATE together")
         if len(network.hosts) % self.sites:
-            refuse("--sites", f"{len(network.hosts)} hosts do not fill them equally: give a divisor, or --links FILE")
+            refuse("--sites", f"{len(network.hosts)} hosts cannot be divided equally: pass a divisor, or --links FILE")
         up, _, down = self.uplink.partition(",")
         send, receive = (parse_rate(rate, "--uplink") for rate in (up, down or up))
         both = max(send, receive) if self.duplex == "half" else inf
@@ -105,7 +118,7 @@ class NetworkOptions:
         from topokit.network import Network
 
         assert self.links is not None
-        return Network.load(self.links, nodes=nodes, bandwidth=self.bandwidth, latency=self.latency)
+        return self._with_window(Network.load(self.links, nodes=nodes, bandwidth=self.bandwidth, latency=self.latency))
 
     def _from_file(self, path: str, nodes: int | None) -> Network:
         from topokit.network import without_hosts
@@ -121,6 +134,6 @@ class NetworkOptions:
         left = without_hosts(network, hosts)
         if nodes not in (None, left.nodes):
             raise InputError(
-                f"{path} has {left.nodes} nodes without {', '.join(hosts)}, and {nodes} are wanted; give {left.nodes}"
+                f"{path} has {left.nodes} nodes without {', '.join(hosts)}, but --nodes is {nodes}; pass {left.nodes}"
             )
         return left

@@ -1,10 +1,11 @@
-"""What ``topokit design --step-time`` says: the quickest plans of training on a network."""
+"""The output of ``topokit design --step-time``: the fastest training plans on a network, and how to run the best."""
 
 from __future__ import annotations
 
 import re
+import shlex
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from math import ceil, inf
 from typing import TYPE_CHECKING
@@ -15,98 +16,157 @@ from topokit_cli.sources import write_schedule
 
 if TYPE_CHECKING:
     from topokit.planner import Plan, Plans
+    from topokit.schedule import Schedule
     from topokit_cli.design_options import DesignOptions
 
 HOST_NAME = re.compile(r"[A-Za-z0-9][\w.-]*", re.ASCII)  # or an IPv4 address
 
 
 def show_plans(options: DesignOptions) -> None:
-    """Print the best plans, the commands that train by the first, and whether it pays."""
+    """Print the best plans, how to run the first, and whether it pays off."""
+    script = _words(options.script, "--script") or ["train.py"]
+    settings = _words(options.train_options, "--train-options")
     plans = _plans(options)
-    best, file = plans.best, None if options.out == "-" else options.out
+    if options.script is not None:
+        plans = plans.for_own_script()
     if options.noise_scale is None:
-        assumed = f"--noise-scale {best.task.noise_scale:g}, which `topokit measure --model` estimates"
+        assumed = f"--noise-scale {plans.best.task.noise_scale:g}, which `topokit measure --model` estimates"
         out.note(f"assumed: {assumed}; {plans.sensitivity()}")
+    if options.pass_time is None and plans.best.method.has_outer_momentum:
+        out.note("assumed: compression and isotropy run on one CPU core; `topokit measure --model` finds --pass-time")
     for line in plans.too_large():
         out.note(line)
+    to_stdout = options.out == "-"
+    say = out.note if to_stdout else out.text
     if options.json:
         out.json(plans.to_dict(), indent=2)
     else:
-        say = out.note if options.out == "-" else out.text
-        out.table(plans.columns, plans.rows(), as_note=options.out == "-")
+        out.table(plans.columns, plans.rows(), as_note=to_stdout)
         if options.explain:
             say(plans.explanation())
-        for line in _commands(plans, file):
+        for line in (*plans.caveats(), *_instructions(plans, None if to_stdout else options.out, script, settings)):
             say(line)
-        if best.command(file):
-            rates = "--lr and --outer-step" if "diloco" in best.algorithm else "--lr"
-            out.note(
-                f"digits are trained unless --data, --model and --batch-size name your own; tune {rates} for the plan"
-            )
     if options.out is not None:
-        write_schedule(best.schedule, options.out)
+        write_schedule(plans.best.schedule, options.out)
     if not options.json:
         say(plans.sentence())
 
 
-def _commands(plans: Plans, file: str | None) -> Iterator[str]:
-    """Yield what to type, and where, for the best plan."""
+def _words(text: str | None, flag: str) -> list[str]:
+    """Split the value of an option as a shell would."""
+    try:
+        return shlex.split(text or "")
+    except ValueError as error:
+        refuse(flag, f"it cannot be split into words: {str(error).lower()}")
+
+
+def _indented(lines: Iterable[str]) -> list[str]:
+    return [f"  {line}" for line in lines]
+
+
+def _instructions(plans: Plans, file: str | None, script: list[str], settings: list[str]) -> Iterator[str]:
+    """Yield what to type, and where, to run the best plan."""
     from topokit.page.command import design_command
 
     best = plans.best
     hosts = Counter(plans.network.hosts[plans.network.host_of[node]].name for node in best.machines)
-    command = _train_command(best, file)
-    mixer = best.in_a_loop(file)
-    if command and best.algorithm == "async-gossip":
-        yield "asynchronous ranks need a folder that all hosts share, here run/:"
-    if file is None and (command or mixer):
-        made = design_command(best.schedule)
-        yield f"  {made}" if made else f"add -o {best.schedule.name}.json to write the schedule"
+    design = None if file else design_command(best.schedule)
+    name = None if file else _topology_name(best.schedule)
+    command = _train_command(best, file, settings)
     if best is plans.alone:
-        yield f"on {next(iter(hosts))}:"
-        yield f"  {command}"
-        return
+        yield f"run your script on {next(iter(hosts))}:"
+        yield f"  {shlex.join(['python', *script])}"
+    elif best.method.has_mixer:
+        yield from _script_lines(best, file or name)
+        yield from _launch_lines(best, hosts, shlex.join(script))
+        yield _settings_line(best, settings)
     if command:
-        yield f"  {command}"
-    lines = best.set_up()
-    if mixer:
-        lines.append(f"mixer = {mixer}")
-    if lines:
-        yield "or in your own loop:" if command else "in your own train.py:"
-        yield from (f"  {line}" for line in lines)
-    yield from _launch_lines(best, hosts, command)
+        if best.method.has_mixer:
+            yield "or train without a script:"
+        else:
+            yield "only topokit train can run this plan; pass --script FILE to plan for your own script:"
+        yield from _indented(filter(None, (design, command)))
+    if command and not best.method.has_mixer:
+        if best.algorithm == "async-gossip":
+            yield "all hosts must share the folder run/"
+        yield from _launch_lines(best, hosts, command.replace("topokit train", "-m topokit_trainer", 1))
+    if file is None and not (name or (design and command)):
+        yield f"add -o {best.schedule.name}.json to write the schedule, and copy it to every host"
 
 
-def _train_command(plan: Plan, file: str | None) -> str | None:
-    """Return the plan's command with the steps and the folder that it needs; None if only a loop can train so."""
-    from topokit.planner.planning import FEWEST_ROUNDS
+def _topology_name(schedule: Schedule) -> str | None:
+    """Return the name from which a mixer builds this schedule without a file, if there is one."""
+    from topokit.page.command import design_command
 
+    name = schedule.provenance.get("topology")
+    plain = f"topokit design --topology {name} --nodes {schedule.nodes} -o {schedule.name}.json"
+    return str(name) if design_command(schedule) == plain else None
+
+
+def _script_lines(plan: Plan, schedule: str | None) -> Iterator[str]:
+    """Yield the lines for a training loop, and for the Hugging Face Trainer."""
+    yield "add to your training script:"
+    yield from _indented(plan.script_lines(schedule))
+    callback = plan.trainer_lines(schedule)
+    if callback:
+        slower = " (slower, because it cannot overlap messages with a step)" if plan.method.exchange == "hidden" else ""
+        yield f"or to a script with the Hugging Face Trainer{slower}:"
+        yield from _indented(callback)
+    elif not plan.sharded:
+        yield "the Hugging Face Trainer uses DDP by default, and needs no change"
+
+
+def _settings_line(plan: Plan, settings: Sequence[str]) -> str:
+    """Return the settings that the plan assumes for the user's script."""
+    steps = _planned_steps(plan)
+    length = ""
+    if steps is not None:
+        length = f"train for {'at least ' if plan.seconds is None else ''}{steps} steps, and "
+    measured = f" ({shlex.join(settings)})" if settings else ""
+    return f"{length}keep the batch size per rank{measured}; use the learning rate that suits DDP on these machines"
+
+
+def _planned_steps(plan: Plan) -> int | None:
+    """Return the steps of the run, in whole rounds; None where the default of `topokit train` will do."""
+    from topokit.planner.steps import fewest_steps
+
+    if plan.seconds is not None:
+        local_steps = plan.method.local_steps
+        return local_steps * ceil(round(plan.seconds / plan.step_seconds, 6) / local_steps)
+    if plan.method.extrapolated or plan.method.exchange == "sparse":  # the default can have too few rounds
+        return fewest_steps(plan.method)
+    return None
+
+
+def _train_command(plan: Plan, file: str | None, settings: Sequence[str]) -> str | None:
+    """Return the plan's command with its steps and the user's settings; None if it needs a script."""
+    flags = {word.partition("=")[0] for word in settings}
+    if {"--optimizer", "--lr"} <= flags:
+        plan = replace(plan, task=plan.task._replace(optimizer="sgd"))  # whose command sets neither of the two
     command = plan.command(file)
     if command is None:
         return None
-    if plan.seconds is not None:
-        command += f" --steps {ceil(plan.seconds / plan.step_seconds)}"
-    elif plan.method.extrapolated:  # the default number of steps can end before the first round
-        command += f" --steps {FEWEST_ROUNDS * plan.method.local_steps}"
+    steps = _planned_steps(plan)
+    if steps is not None:
+        command += f" --steps {steps}"
     if plan.algorithm == "async-gossip":
         command += " --out run"
-    return command
+    return " ".join([command, *map(shlex.quote, settings)])
 
 
-def _launch_lines(plan: Plan, hosts: Counter[str], command: str | None) -> Iterator[str]:
-    """Yield how to start the ranks on each host; `hosts` has their numbers of ranks."""
+def _launch_lines(plan: Plan, hosts: Counter[str], program: str) -> Iterator[str]:
+    """Yield the torchrun command for each host; `hosts` has the number of ranks per host."""
     first = next(iter(hosts))
     equal = len(set(hosts.values())) == 1
     names = [name if equal else f"{name} (G = {ranks})" for name, ranks in hosts.items()]
     in_order = plan.machines == tuple(range(len(plan.machines)))
-    program = command.replace("topokit train", "-m topokit_trainer", 1) if command else "train.py"
     order = numbered(names, 8 if equal and in_order else len(names))
     if HOST_NAME.fullmatch(first):
         address = first
-        yield f"on each host, with K: {order}"
-    else:  # a label, such as that of a cloud's region
+        yield f"launch it on each host, with K: {order}"
+    else:  # a label, such as the name of a cloud region
         address = "ADDRESS"
-        yield f"on each host, with the ADDRESS of {first}, and K: {order}"
+        yield f"launch it on each host, with the ADDRESS of {first}, and K: {order}"
     yield (
         f"  torchrun --nnodes {len(hosts)} --nproc-per-node {hosts[first] if equal else 'G'} --node-rank K "
         f"--rdzv-backend static --rdzv-endpoint {address}:29500 {program}"
@@ -114,7 +174,7 @@ def _launch_lines(plan: Plan, hosts: Counter[str], command: str | None) -> Itera
 
 
 def _plans(options: DesignOptions) -> Plans:
-    """Rank the plans, and say what had to be assumed."""
+    """Rank the plans, and print the assumptions."""
     from topokit.network.names import node_names
     from topokit.planner import plan
     from topokit.planner.steps import NOISE_SCALE
@@ -130,7 +190,7 @@ def _plans(options: DesignOptions) -> Plans:
     if not options.heterogeneity:
         out.note("assumed: i.i.d. data (--heterogeneity 0)")
     if options.iterations is None:
-        out.note("assumed: a long run; with --iterations, the steps of one machine alone, seconds are predicted")
+        out.note("assumed: a long run; for a short one, pass --iterations, the steps that one machine needs")
     network = asked.read(options.nodes)
     assert network is not None
     nodes = network.nodes
@@ -150,6 +210,9 @@ def _plans(options: DesignOptions) -> Plans:
         noise_scale=NOISE_SCALE if options.noise_scale is None else options.noise_scale,
         iterations=options.iterations,
         memory=options.memory or inf,
+        frozen_bytes=options.frozen_size or 0,
+        jitter=options.jitter,
+        pass_seconds=options.pass_time,
         max_degree=options.max_degree,
         undirected=options.undirected,
         seed=options.seed,
@@ -157,6 +220,6 @@ def _plans(options: DesignOptions) -> Plans:
 
 
 def numbered(names: Sequence[object], most: int = 8) -> str:
-    """Return the numbers of the first nodes, with their names."""
+    """Return the first `most` names with their numbers, as text."""
     shown = [f"{node} = {name}" for node, name in enumerate(names[:most])]
     return ", ".join([*shown, "..."] if len(names) > most else shown)

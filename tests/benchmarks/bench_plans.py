@@ -43,9 +43,14 @@ from topokit_trainer.ranks.measure import MeasureSettings, measure
 from topokit_trainer.ranks.process_group import open_world
 from topokit_trainer.ranks.world import World
 
-STEP, SIZE = 0.03, 500_000  # seconds that a computer of speed 1 waits in a step, and bytes of the stand-in
+STEP = 0.03  # seconds that a computer of speed 1 waits in a step
+LAYERS = 12  # square matrices, so that isotropy and fragments have their usual work
+WIDTH = 102
+SIZE = 4 * LAYERS * WIDTH**2  # bytes of the stand-in: 500 kB
 TIMED = 24  # steps, at least
 RIVALS = 2
+COUNTED = 3  # plans from the top of the ranking
+RIVAL_KINDS = ("allreduce", "outer-auto", "sparse-isoloco")
 FASTEST = 300  # Mbit/s that two cores can fill on eight hosts
 
 
@@ -116,13 +121,13 @@ CASES = [
 ]
 
 
-class StandIn(nn.Linear):
+class StandIn(nn.Sequential):
     """A model of SIZE bytes that waits: a third of its seconds in the forward pass, the rest in the backward pass."""
 
     seconds = 0.0
 
     def __init__(self) -> None:
-        super().__init__(SIZE // 40, 10, bias=False)
+        super().__init__(*(nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(LAYERS)))
 
     def forward(self, inputs: Tensor) -> Tensor:
         time.sleep(self.seconds / 3)
@@ -134,7 +139,7 @@ class StandIn(nn.Linear):
 
 def step_seconds(one: Plan | None, world: World, speed: float) -> float:
     """Time steps of a plan, over whole periods of its schedule; without a plan, of this rank alone."""
-    data = TensorDataset(torch.randn(16, SIZE // 40), torch.arange(16) % 10)
+    data = TensorDataset(torch.randn(16, WIDTH), torch.arange(16) % 10)
     StandIn.seconds, local = 0.0, one.method.local_steps if one else 1
     step: Callable[[int], object]
     if one and one.team > 1:
@@ -185,10 +190,14 @@ def steps_of(case: Case, counts: Counts, one: Plan, train: bool = True) -> float
 
 
 def count(case: Case, counts: Counts) -> None:
-    """Count the steps of the first five plans for the configured network, and of DDP and DiLoCo on all hosts."""
-    _, plans = planned(case, counts, case.nominal(), [STEP / speed for speed in case.speeds])
-    usual = [p for p in plans if p.algorithm in ("allreduce", "diloco") and p.schedule.nodes == len(case.rates)]
-    for one in plans[:5] + usual:
+    """Count the steps of the first plans for the configured network, and of the best plan of each kind in RIVAL_KINDS.
+
+    Sparse steps are among these kinds, although the planner excludes them from runs with so few rounds.
+    """
+    ranking, plans = planned(case, counts, case.nominal(), [STEP / speed for speed in case.speeds])
+    of_all = [one for one in ranking.considered if len(one.machines) == len(case.rates)]
+    usual = [next(one for one in of_all if one.algorithm == kind) for kind in RIVAL_KINDS]
+    for one in plans[:COUNTED] + usual:
         steps_of(case, counts, one)
 
 

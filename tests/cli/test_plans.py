@@ -1,22 +1,31 @@
 """``topokit design --step-time``: what it says, and that its commands train."""
 
+import ast
 import json
+import math
+import re
 import shlex
+import subprocess
+import sys
+from itertools import takewhile
 
 import pytest
 import torch
-from network_workers import weight_after
+from network_workers import weight_after, weights_after_lines
 from page_workers import ROUNDS
 from problems import CLASSES, FEATURES, blobs
 from ranks import in_turn, run_ranks
+from released_runs import free_port
 from torch import nn
 
 from topokit import design
 from topokit.network import Network
 from topokit.planner import plan
+from topokit.planner.exchanges import INT4
 from topokit.planner.methods import METHODS
 from topokit_trainer import TrainConfig, train
 from topokit_trainer.averaging import compressed
+from topokit_trainer.averaging.trees import bytes_per_number
 from topokit_trainer.gossip import GossipMixer, OuterStep
 
 
@@ -52,11 +61,11 @@ def narrow():
 @pytest.mark.parametrize("optimizer", ["sgd", "adamw"])
 def test_every_plan_can_be_trained(optimizer, tmp_path, monkeypatch):
     monkeypatch.setattr(compressed, "ROUNDS", ROUNDS)  # in which CHOCO-SGD looks for its step
-    asked = {"message_bytes": "100MB", "step_seconds": "200ms", "schedules": [design("ring", 16)], "max_degree": 2}
+    asked = {"message_bytes": "100MB", "step_seconds": "200ms", "schedules": [design("ring", 16)]}
     found = plan(16, network=Network.uniform(16, "1Gbit/s"), optimizer=optimizer, most_steps=1000, **asked)
-    assert {one.algorithm for one in found.plans} == {m.algorithm for m in METHODS if m.optimizer in (None, optimizer)}
-    for one in (one for one in found.plans if len(one.machines) == 16 and one.method.local_steps <= 60):
-        if optimizer == "adamw" and one.algorithm not in ("diloco", "gossip-diloco"):
+    assert {one.algorithm for one in found.plans} == {method.algorithm for method in METHODS}
+    for one in (one for one in found.plans if len(one.machines) == 16 and one.method.local_steps <= 30):
+        if optimizer == "adamw" and not one.method.has_outer_momentum:
             continue  # trained with SGD
         config = TrainConfig(
             algorithm=one.algorithm, steps=1, batch_size=4, checkpoint_every=0, optimizer=optimizer, **one.options
@@ -70,7 +79,7 @@ def test_every_plan_can_be_trained(optimizer, tmp_path, monkeypatch):
 
 def test_one_machine_is_a_plan_that_trains(run):
     lines = run("design", "-n", 2, "--step-time", "1ms", "-T", 1000, "-o", "a plan.json").stdout.splitlines()
-    assert lines[-1].startswith("train on one machine, in 1s: 2 would take")
+    assert lines[-1].startswith("Train on one machine, in 1s: 2 would take")
     assert lines[-2].endswith("--steps 1000")
     assert run(*shlex.split(lines[-2])[1:], "--steps", 2).status == 0
 
@@ -84,8 +93,8 @@ def test_sites_come_with_their_commands(run):
     asked = "design", "-n", 4, "--step-time", "1s", "--bandwidth", "100Gbit/s", "--uplink", "50Mbit/s,1Gbit/s"
     said = run(*asked, "--sites", 2, "--uplink-latency", "100ms").stdout
     assert all(part in said for part in ("(2, 2)", 'mesh=mesh["gossip"]', "--rdzv-endpoint host0:29500 train.py"))
-    assert "do not fill" in run(*asked, "--sites", 3).stderr
-    assert "give --sites S" in run(*asked).stderr
+    assert "cannot be divided" in run(*asked, "--sites", 3).stderr
+    assert "pass --sites S" in run(*asked).stderr
 
 
 @pytest.mark.dist
@@ -103,3 +112,111 @@ def test_the_name_of_a_region_is_no_endpoint(run, tmp_path):
     said = run("design", "--links", "regions.csv", "--model-size", "1MB", "--step-time", "1s").stdout
     assert "with the ADDRESS of cloudA:north-1, and K: 0 = cloudA:north-1" in said
     assert "--rdzv-endpoint ADDRESS:29500 " in said
+
+
+def test_the_planner_knows_the_size_of_compressed_messages():
+    assert bytes_per_number("int:4") == 4 * INT4
+
+
+def lines_under(heading, said):
+    """Return the indented lines that follow a heading."""
+    lines = said.splitlines()
+    below = lines[1 + next(k for k, line in enumerate(lines) if line.startswith(heading)) :]
+    return [line.strip() for line in takewhile(lambda line: line.startswith("  "), below)]
+
+
+FINE_TUNING = "design", "-n", 2, "--bandwidth", "10Mbit/s", "--model-size", "2.36MB", "--step-time", "643ms", "-T", 600
+
+
+def test_the_users_text_stays_text(run):
+    file, script = """a "b"\\ $(c)'.json""", ["my script.py", "--name", "$(d); e"]
+    settings = ["--model", "f:g", "--data-path", "h i; j", "--optimizer", "muon", "--lr", "0.02"]
+    given = "-o", file, "--script", shlex.join(script), "--train-options", shlex.join(settings), "--optimizer", "adamw"
+    said = run(*FINE_TUNING, *given).stdout
+    mixer = ast.parse(lines_under("add to your", said)[1]).body[0].value
+    assert mixer.args[1].value == file
+    assert shlex.split(lines_under("launch it", said)[0])[-3:] == script
+    training = shlex.split(lines_under("or train without", said)[0])
+    assert (training[2], training[-8:], training.count("--lr")) == (file, settings, 1)
+    assert "cannot be split" in run(*FINE_TUNING, "--script", "'a").stderr
+
+
+def test_a_script_gets_a_plan_that_a_mixer_can_run(run):
+    asked = "design", "-n", 2, "--step-time", "1s", "--bandwidth", "100Gbit/s", "--speeds", "1,1:1.5"
+    assert "pass --script FILE" in run(*asked).stdout
+    said = run(*asked, "--script", "own.py").stdout
+    assert "async-gossip" not in said
+    assert lines_under("launch it", said)[0].endswith(" own.py")
+
+
+def test_the_tcp_window_is_an_option(run):
+    asked = "design", "-n", 2, "--bandwidth", "5Gbit/s", "--latency", "100ms", "--step-time", "1s"
+    assert "only 168Mbit/s" in run(*asked).stdout
+    assert "only 336Mbit/s" in run(*asked, "--tcp-window", "8MiB").stdout
+    assert "TCP" not in run(*asked, "--tcp-window", "inf").stdout
+    assert "--tcp-window is '0B'" in run(*asked, "--tcp-window", "0B").stderr
+
+
+@pytest.mark.slow
+@pytest.mark.dist
+def test_the_script_lines_of_every_kind_of_plan_synchronize_the_ranks():
+    found = plan(2, network=Network.uniform(2, 1e6), message_bytes=1e6, step_seconds=1)
+    plans = [p for p in found.for_own_script().plans if len(p.machines) == 2 and p.method.local_steps in (1, 4, 30)]
+    assert {p.algorithm for p in plans} == {method.algorithm for method in METHODS if method.has_mixer}
+    first, second = run_ranks(in_turn, 2, [(weights_after_lines, one) for one in plans])
+    for one, mine, yours in zip(plans, first, second, strict=True):
+        apart, apart_alone = (math.dist(a, b) for a, b in zip(mine, yours, strict=True))
+        assert apart < 0.8 * apart_alone, one.label
+
+
+LOOP = """
+import os, torch
+torch.manual_seed(int(os.environ["RANK"]))
+model = torch.nn.Sequential(*(torch.nn.Linear(8, 8) for _ in range(3)))
+optimizer = torch.optim.AdamW(model.parameters())
+{set_up}
+for _ in range({steps}):
+    optimizer.zero_grad()
+    model(torch.randn(4, 8)).square().mean().backward()
+    optimizer.step()
+    {mix}
+torch.save((mixer.rounds, model.state_dict()), "loop" + os.environ["RANK"])
+
+from transformers import Trainer, TrainingArguments
+class Model(torch.nn.Sequential):
+    def forward(self, x):
+        return (super().forward(x).square().mean(),)
+arguments = TrainingArguments("run", max_steps={steps}, use_cpu=True, save_strategy="no", report_to=[])
+trainer = Trainer(Model(*model), arguments, train_dataset=[dict(x=torch.randn(8)) for _ in range(64)])
+{callback}
+trainer.train()
+torch.save((trainer.callback_handler.callbacks[-1].mixer.rounds, model.state_dict()), "trainer" + os.environ["RANK"])
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.dist
+def test_the_printed_lines_run_under_the_printed_torchrun_command(run, tmp_path):
+    pytest.importorskip("transformers")
+    (tmp_path / "links.csv").write_text("from,to,bandwidth\nlocalhost,other,10Mbit/s\n")
+    said = run("design", "--links", "links.csv", *FINE_TUNING[5:], "-o", "my plan.json").stdout
+    *set_up, mix = lines_under("add to your", said)
+    assert 'outer="auto"' in set_up[-1]
+    steps = int(re.search(r"train for (\d+) steps", said)[1])
+    callback = "\n".join(lines_under("or to a script with", said))
+    (tmp_path / "train.py").write_text(LOOP.format(set_up="\n".join(set_up), mix=mix, steps=steps, callback=callback))
+    (launch,) = lines_under("launch it", said)
+    launch = launch.replace("29500", str(free_port()))
+    commands = [shlex.split(launch.replace(" K ", f" {host} "))[1:] for host in range(2)]
+    hosts = [
+        subprocess.Popen([sys.executable, "-m", "torch.distributed.run", *each], cwd=tmp_path) for each in commands
+    ]
+    try:
+        assert [host.wait(300) for host in hosts] == [0, 0]
+    finally:
+        for host in hosts:
+            host.terminate()
+    for front in ("loop", "trainer"):
+        (rounds, first), (_, second) = (torch.load(tmp_path / f"{front}{rank}") for rank in range(2))
+        assert rounds >= 4
+        torch.testing.assert_close(first, second)

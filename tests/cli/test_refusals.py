@@ -34,7 +34,7 @@ REFUSED = """
 1 | design --graph petersen.graphml -n 9 | has 10 nodes, but --nodes asks for 9
 1 | design --graph two.csv | disconnected
 1 | design -t ring -n 8 --keep no.json | there is no such file
-1 | design -t ring -n 8 --avoid c $HOSTS | has 7 nodes without c, and 8 are wanted; give 7
+1 | design -t ring -n 8 --avoid c $HOSTS | has 7 nodes without c, but --nodes is 8; pass 7
 1 | design -t ring -n 8 --avoid x $HOSTS | there is no host x in the network; its hosts are a, b,
 1 | design -n 8 --step-time soon | the time of a step is 'soon'
 2 | design | pass the number of nodes, or --graph FILE
@@ -55,7 +55,7 @@ REFUSED = """
 2 | design -n 8 -t ring --keep ring.json --place $HOSTS | pass only one of them
 2 | design -n 8 -t ring --pin 2 | when nodes are renumbered: pass --keep or --place
 2 | design -n 10 -t ring --keep ring.json --pin x | there is no node x: pass a number from 0 to 9, or a host
-2 | design -n 8 -t ring --avoid c | hosts are known from a links file: give --links FILE
+2 | design -n 8 -t ring --avoid c | it names a host of a links file: pass --links FILE
 2 | design -n 8 --edges 9 | it only applies with --learn: add --learn
 2 | design -n 8 --explain | it only applies with --step-time: add --step-time
 2 | design -n 8 --step-time 1s -t ring | it ranks complete training plans
@@ -106,9 +106,9 @@ REFUSED = """
 2 | compare ring -n 8 --json --csv | one of --json, --csv and --latex
 2 | compare ring.json --eigenvalues | only applies with --csv
 1 | compare ring.json --label a --label b | --label is given 2 times for 1 schedule; pass it once per schedule
-2 | compare ring -n 8 --bandwidth 1Gbit/s | give --model-size too
-2 | compare ring -n 8 --latency 1ms | give --bandwidth too, or a links
-2 | compare ring -n 8 --links l.csv --duplex half | says it all
+2 | compare ring -n 8 --bandwidth 1Gbit/s | pass --model-size too
+2 | compare ring -n 8 --latency 1ms | pass --bandwidth too, or a links
+2 | compare ring -n 8 --links l.csv --duplex half | already describes the network
 1 | plot ring.json -o ring.bmp | the name must end in .png, .svg or .pdf
 1 | plot ring.json -o x.png --rounds 3:3 | --rounds must be a:b with 0 <= a < b, such as 0:4
 2 | plot ring.json -o x.png --rounds 0:2 --what consensus | only applies to --what graph, not to --what consensus
@@ -122,7 +122,7 @@ REFUSED = """
 2 | compare-runs run --against bytes | it only applies with --plot
 2 | list topology | not one of 'topologies', 'weights'
 2 | list weights uniform | only topologies can be described
-2 | measure --batch-size 3 | it is of a training step: give --model
+2 | measure --batch-size 3 | it describes a training step: pass --model
 2 | train ring.json --seed 0,x | expected a whole number, or several such as 0,1,2; got '0,x'
 1 | train ring.json ring.json | two of the runs would have the same name
 2 | train ring.json run.toml | to combine run.toml with other schedules, pass it as --config

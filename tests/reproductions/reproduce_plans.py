@@ -2,7 +2,7 @@
 
 Virtual nodes train by every method, on i.i.d. data and on data that differs. The steps of each run are counted
 until the averaged model has the test loss that an all-reduce after every step reaches in 50 and in 100 steps. The
-constants of `topokit.planner` are fitted to the digits, and to text for AdamW; MNIST is held out. What more machines
+constants of `topokit.planner` are fitted to the digits; MNIST, and text with AdamW, are held out. What more machines
 save, and what a short run loses of that, is fitted to the runs of `tuned_steps`.
 
 ``make reproduce NAME=plans MNIST=FOLDER TEXT=FOLDER`` runs what the results file does not hold yet, fits the constants,
@@ -32,7 +32,7 @@ from topokit.designer import design
 from topokit.network import Host, Link, Network
 from topokit.planner import Plan, plan
 from topokit.planner.methods import UNPACKED, Method
-from topokit.planner.steps import EFFECTS, EXACT, MOST_STEPS, Effect, Scaling, Task
+from topokit.planner.steps import EXACT, GOSSIP, MOST_STEPS, Effect, Scaling, Task
 
 RESULTS = RESULTS_FOLDER / "plan-results.jsonl"
 SCHEDULES = ("one-peer-exponential", "exponential", "ring")
@@ -64,7 +64,7 @@ TASKS: dict[str, dict[str, Any]] = {
     "text": {"lr": 2e-3, "batch_size": 4, "hidden": 8, "steps": 360, "every": 15, "test_every": 16},
 }
 HETEROGENEITY = {"iid": 0.0, "dirichlet": 0.5, "sorted": 1.0}  # ten classes, concentration 0.1
-FITTED = ("digits", "text")
+FITTED = ("digits",)
 TARGETS = (50, 100)  # steps of an all-reduce
 BANDWIDTHS = ("10Gbit/s", "2Gbit/s", "500Mbit/s", "100Mbit/s")
 SIZE, STEP = "100MB", "200ms"
@@ -287,10 +287,7 @@ def tables(results: Results) -> Mapping[str, Table]:
     """Return the tables, by name."""
     fits = []
     for task in TASKS:
-        optimizer = "adamw" if task == "text" else "sgd"
-        found = errors(
-            EFFECTS[optimizer], EXACT[optimizer], list(points(results, [c for c in CELLS if c.task == task]))
-        )
+        found = errors(GOSSIP, EXACT, list(points(results, cells_of(task))))
         if found:
             kind = "fitted" if task in FITTED else "held out"
             fits.append([task, kind, str(len(found)), f"{100 * median(map(abs, found)):.0f} %"])
@@ -323,9 +320,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if missing and not options.draw:
             place = folder_of(folder, "reproduce NAME=plans", data)
             failed += perform_all(missing, results, place, options.processes, lambda line: print(line, flush=True))
-    for optimizer, task in (("sgd", "digits"), ("adamw", "text")):
-        found = fit(list(points(results, cells_of(task))))
-        print(optimizer, *([round(x, 3) for x in effect] for effect in found))
+    print(*([round(x, 3) for x in effect] for effect in fit(list(points(results, cells_of("digits"))))))
     print(fit_scaling(tuned_steps.Counts(folders=vars(options))))
     made = tables(results)
     for name, table in made.items():

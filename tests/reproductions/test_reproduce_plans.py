@@ -23,7 +23,7 @@ from results_page import documented
 from training_runs import Result, Results
 from tuned_steps import Counts, best_rate
 
-from topokit.planner.steps import CALIBRATION, EFFECTS, EXACT, SCALING, Effect
+from topokit.planner.steps import CALIBRATION, EXACT, GOSSIP, SCALING, Effect
 
 
 @pytest.fixture(scope="module")
@@ -50,10 +50,9 @@ def test_the_fit_finds_the_constants_that_factors_were_made_with():
         assert effect == pytest.approx(expected, rel=1e-3)
 
 
-@pytest.mark.parametrize(("optimizer", "task"), [("sgd", "digits"), ("adamw", "text")])
-def test_the_planner_has_the_constants_of_the_fit(results, optimizer, task):
-    found = list(points(results, cells_of(task)))
-    refitted, own = errors(*fit(found), found), errors(EFFECTS[optimizer], EXACT[optimizer], found)
+def test_the_planner_has_the_constants_of_the_fit(results):
+    found = list(points(results, cells_of("digits")))
+    refitted, own = errors(*fit(found), found), errors(GOSSIP, EXACT, found)
     assert sum(map(abs, own)) == pytest.approx(sum(map(abs, refitted)), rel=0.02)
 
 

@@ -18,6 +18,7 @@ import numpy as np
 import torch
 from torch import nn
 
+from topokit.designer import design
 from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
 from topokit.schedule import Schedule
@@ -30,6 +31,7 @@ from topokit_trainer.local.models import mlp
 
 RESULTS = Path(__file__).parent / "results" / "tuned-steps.jsonl"
 ALONE = Schedule.cyclic([MixingMatrix.from_matrix(np.ones((1, 1)))])
+EXACT_MEANS = ("local-sgd", "diloco", "average", "outer-auto", "sparse-isoloco")
 SEEDS, EVERY, TESTED = 4, 10, 400  # runs of a curve, steps between evaluations, and their samples
 
 
@@ -141,7 +143,9 @@ class Counts:
             return alone["steps"]
         if schedule.nodes == 2 and algorithm in ("dsgd", "gossip-diloco") and "local_steps" in options:
             algorithm = "local-sgd" if algorithm == "dsgd" else "diloco"  # a round of two nodes is their exact mean
-        along = [schedule.name] if schedule.nodes > 2 and algorithm not in ("local-sgd", "diloco") else []
+        along = [schedule.name] if schedule.nodes > 2 and algorithm not in EXACT_MEANS else []
+        if schedule.trees is not None:  # their shape hardly changes the steps, so one count serves all networks
+            schedule = design("tree-packing", schedule.nodes)
         run = " ".join([task, f"{schedule.nodes}x{team}", algorithm, *along, *(f"{k}={v}" for k, v in options.items())])
         if run not in self.rows:
             if not train:

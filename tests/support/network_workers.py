@@ -6,14 +6,10 @@ from typing import Any
 
 import torch
 from torch import nn
-from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import fully_shard
-from torch.nn.parallel import DistributedDataParallel
 
 from topokit.planner import Plan, plan
 from topokit.schedule import Schedule
 from topokit_trainer import TrainConfig, Trainer
-from topokit_trainer.gossip import GossipMixer, OuterStep
 from topokit_trainer.ranks.measure import MeasureSettings, measure
 from topokit_trainer.ranks.process_group import open_world
 
@@ -43,20 +39,42 @@ def connections_after(schedule: Schedule, config: TrainConfig) -> tuple[float, s
 
 def loop_of(one: Plan, model: nn.Module, inputs: torch.Tensor, lr: float = 1e-4) -> Callable[[int], None]:
     """Run the lines that a plan prints for a loop of one's own; return a step of that loop."""
-    used = init_device_mesh, fully_shard, DistributedDataParallel, GossipMixer, OuterStep
-    names = {what.__name__: what for what in used} | {"model": model, "forward": model, "device": inputs.device}
+    names = {"model": model, "device": inputs.device}
     with TemporaryDirectory() as folder:
         one.schedule.save(file := f"{folder}/plan.json")
-        exec("\n".join([*one.set_up(), f"mixer = {one.in_a_loop(file)}"]), names)
+        lines = one.script_lines(file)
+        # The worker has its process group already.
+        exec("\n".join(line for line in lines if not line.startswith(("mixer.", "init_process_group"))), names)
     optimizer = torch.optim.SGD(model.parameters(), lr=lr)
+
+    def run_line(place: str) -> None:
+        exec("\n".join(line for line in lines if f"# in the loop, {place}" in line), names)
 
     def step(_: int) -> None:
         optimizer.zero_grad()
-        names["forward"](inputs).square().mean().backward()
+        run_line("before the forward pass")
+        names.get("forward", names["model"])(inputs).square().mean().backward()
+        run_line("between the backward pass and optimizer.step()")
         optimizer.step()
-        names["mixer"].mix()
+        run_line("after optimizer.step()")
 
     return step
+
+
+def weights_after_lines(one: Plan) -> list[list[float]]:
+    """Train on this rank's own inputs with the lines of a plan, and then without; return both sets of weights."""
+    weights = []
+    with open_world(CPU) as world:
+        inputs = torch.randn(4, 8, generator=torch.Generator().manual_seed(world.rank))
+        for each in (one, Plan()):
+            torch.manual_seed(0)
+            model = nn.Sequential(*(nn.Linear(8, 8) for _ in range(3)))
+            step = loop_of(each, model, inputs, 0.01)
+            for number in range(60):
+                step(number)
+            weights.append(nn.utils.parameters_to_vector(model.parameters()).tolist())
+        world.barrier()
+    return weights
 
 
 def weight_after(one: Plan) -> float:

@@ -1,4 +1,4 @@
-"""What communication costs: networks of links and shared network cards, and the seconds that rounds take on them."""
+"""The cost of communication: networks of links and shared network cards, and the predicted time of rounds."""
 
 from topokit.network.allreduce import allreduce_seconds
 from topokit.network.cost import BytesPerNode, RoundCost, bytes_per_node, message_seconds, round_seconds

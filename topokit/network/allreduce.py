@@ -1,4 +1,4 @@
-"""Seconds of an all-reduce, what decentralized training is compared with: over a ring, or over a binary tree."""
+"""The time of an all-reduce over a ring or a binary tree: the baseline for decentralized training."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from topokit.network.model import Network
 from topokit.network.quantities import parse_size
 
 Algorithm = Literal["ring", "tree"]
-SEGMENTS = (1, 4, 16, 64, 256)  # that are tried for a pipelined tree
+SEGMENTS = (1, 4, 16, 64, 256)  # the numbers of segments that are tried for a pipelined tree
 
 
 def allreduce_seconds(
@@ -24,7 +24,7 @@ def allreduce_seconds(
     *,
     segments: int = 1,
 ) -> float:
-    """Predict the seconds in which all nodes get the mean of a vector.
+    """Predict the seconds until all nodes have the mean of a vector.
 
     Parameters
     ----------
@@ -35,12 +35,12 @@ def allreduce_seconds(
         node i + 1. Tree: node i's parent is (i - 1) // 2; every node adds what its children send and passes the sum up,
         then the sum of all goes down.
     segments : int, default 1
-        Pieces into which the tree cuts the vector: a node passes one piece on while the next comes in.
+        The number of pieces in which the tree pipelines the vector: a node forwards one while the next arrives.
 
     Notes
     -----
-    On a full-duplex network of one rate B and latency a, the ring takes 2(n - 1)(a + M / (n B)). The tree of
-    n = 2^d - 1 nodes and one piece takes 2(d - 1)(a + 2 M / B): a parent's card passes the vectors of both children.
+    On a full-duplex network with bandwidth B and latency a, the ring takes 2(n - 1)(a + M / (n B)). The tree of
+    n = 2^d - 1 nodes and one piece takes 2(d - 1)(a + 2 M / B): a parent receives the vectors of two children.
 
     Examples
     --------
@@ -64,7 +64,7 @@ def allreduce_seconds(
 def linked_allreduce_seconds(
     network: Network, message_bytes: str | float, algorithm: Algorithm = "ring"
 ) -> float | None:
-    """Return `allreduce_seconds`, of a tree pipelined at its best; None where a link that it needs is missing."""
+    """Return `allreduce_seconds` with the best number of segments; None if a necessary link is missing."""
     tried = SEGMENTS if algorithm == "tree" else (1,)
     with suppress(LinkError):
         return min(allreduce_seconds(network, message_bytes, algorithm, segments=pieces) for pieces in tried)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
 from functools import cached_property
 from typing import Literal, NamedTuple
 
@@ -27,7 +26,7 @@ class Limit(NamedTuple):
     Attributes
     ----------
     part : {"fabric", "uplink", "card", "inside", "link"}
-        What has the rate.
+        The kind of part that has the rate.
     where : tuple of int
         The index of the site (uplink) or host (card, inside), the source and target of a link, nothing for the fabric.
     direction : {"send", "receive", "both"}
@@ -53,20 +52,20 @@ class Capacities:
     Attributes
     ----------
     limits : list of Limit
-        Those with a finite rate, after a first one that stands for no limit.
+        The limits with a finite rate. The first entry is a placeholder that stands for no limit.
     byte_seconds : ndarray of shape (limits,)
-        One over the rate of each.
+        The inverse of each limit's rate.
     used : ndarray of int, shape (slots, n, n)
         The limits that a message from i to j counts against; 0 in the slots that it does not need.
     linked : ndarray of bool, shape (n, n)
         The pairs that can be an edge of a tree: those with links in both directions.
     latency : ndarray of shape (n, n)
-        Infinite between other pairs.
+        The one-way latency; infinite between pairs that are not linked.
 
     Raises
     ------
     LinkError
-        If those pairs do not connect all nodes.
+        If the linked pairs do not connect all nodes.
     """
 
     def __init__(self, network: Network) -> None:
@@ -100,14 +99,15 @@ class Capacities:
         return np.array(sorted(k for _, k in best.values()), dtype=np.int64)
 
     def name_of(self, limit: Limit) -> str:
-        """Return what a message calls the part of the network that a limit belongs to."""
+        """Return the name of a limit's part of the network, for messages to the user."""
         if limit.part == "fabric":
             return "the fabric between the hosts"
         if limit.part == "uplink":
             return f"{self.network.sites[limit.where[0]].name}'s uplink"
         if limit.part == "link":
             one, other = (name_of(self.network, node) for node in limit.where)
-            return f"the link between {one} and {other}"
+            what = "TCP window" if self.network.limited_by_window(*limit.where) else "link"
+            return f"the {what} between {one} and {other}"
         host = self.network.hosts[limit.where[0]].name
         return f"{host}'s network card" if limit.part == "card" else f"the connection inside {host}"
 
@@ -122,7 +122,7 @@ class Capacities:
         return sparse.csc_array(entries, shape=(len(self.limits), len(parents)))
 
     def edge_costs(self, prices: FloatArray) -> FloatArray:
-        """Return what one byte in each direction costs between all pairs, shape (n, n); infinite without an edge."""
+        """Return the cost of one byte in each direction for all pairs, shape (n, n); infinite without an edge."""
         one_way = (prices * self.byte_seconds)[self.used].sum(axis=0)
         return np.where(self.linked, one_way + one_way.T, np.inf)
 
@@ -148,8 +148,9 @@ def _groups(network: Network) -> Iterator[_Group]:
     number = np.full(leaves.shape, -1)
     number[network.linked] = np.arange(len(pairs))
     links = [Limit("link", tuple(pair), "send") for pair in pairs.tolist()]
-    bandwidth, _ = replace(network, sites=()).link_matrices  # a link's own rate: uplinks are limits of their own
-    yield _Group(links, bandwidth[network.linked].tolist(), [number])
+    # Uplinks are limits of their own, but their latency counts for the window of a link.
+    rates = np.minimum(network.bare_links[0][network.linked], network.window_rate(*pairs.T))
+    yield _Group(links, rates.tolist(), [number])
 
 
 def _ports(part: Part, places: Sequence[Host | Site], place_of: IntArray) -> Iterator[_Group]:

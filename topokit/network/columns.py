@@ -14,12 +14,12 @@ from topokit.network.quantities import RATES, TIMES
 
 HOSTS = ("host", "nodes", "send", "receive", "both", "inside")
 SITES = ("site", "nodes", "send", "receive", "both", "latency")
-FABRIC = ("fabric", "overhead")
+FABRIC = ("fabric", "overhead", "window")
 LINKS = ("from", "to", "bandwidth", "latency")
 TABLES = {"host": HOSTS, "fabric": FABRIC, "from": LINKS, "site": SITES}
 REQUIRED = {"host": HOSTS[:2], "fabric": FABRIC[:1], "from": LINKS[:2], "site": SITES[:2]}
 MEASURED = ("bandwidth", "latency", "rtt")  # of a link; rtt is the time of a round trip
-QUANTITIES = {*HOSTS[2:], *FABRIC, *MEASURED}
+QUANTITIES = {*HOSTS[2:], "fabric", "overhead", *MEASURED}  # rates and times
 
 # A column of links is named by one of these words, and any of the words that may go with it.
 PLACES = {"region", "zone", "az", "site", "host", "hostname", "machine", "node", "name", "id", "ip", "address"}
@@ -155,12 +155,12 @@ def _with_usual_unit(column: Column, notes: list[str]) -> Column:
 
 
 def looks_like_unit(text: str) -> bool:
-    """Say whether a text is the unit of a rate or a time, in any case."""
+    """Return whether a text is the unit of a rate or a time, in any case."""
     return is_rate(text) or text.lower() in ANY_CASE
 
 
 def is_rate(unit: str) -> bool:
-    """Say whether a text is the unit of a rate, in any case."""
+    """Return whether a text is the unit of a rate, in any case."""
     return unit in RATES or ANY_CASE.get(unit.lower()) in RATES or bool(BITS_OR_BYTES.fullmatch(unit))
 
 

@@ -1,12 +1,11 @@
-"""Seconds and bytes of a round: messages start together, and what they share is shared fairly.
+"""The time and the bytes of a round, in which all messages start together and share resources fairly.
 
-A message pays the latency of its link, and its bytes pass its link, the network card that it leaves by, the one that
-it arrives by, and the fabric between. Each of these is busy for (bytes through it) / (its rate); a round takes as long
-as what is busy longest, plus the largest latency of the messages through that.
+A message uses these resources: its link, the sender's network card, the receiver's network card, the uplinks of their
+sites, and the fabric. Each resource is busy for (bytes through it) / (its rate). A round takes as long as the busiest
+resource, plus the largest latency of the messages through that resource.
 
-For messages of equal length this bound is met, whatever the topology: a resource that max-min fair sharing (TCP's aim)
-gives out divides its rate among the messages that are under way, so that a message of m bytes gets at least
-m / (busiest time) everywhere on its way, and none takes longer than the busiest resource.
+For messages of equal size, max-min fair sharing (which TCP aims at) reaches this bound on any topology. Each resource
+divides its rate equally, so a message of m bytes gets a rate of at least m / (busiest time) everywhere on its path.
 """
 
 from __future__ import annotations
@@ -36,20 +35,20 @@ from topokit.schedule import Schedule
 
 @dataclass(frozen=True)
 class RoundCost:
-    """What a round costs; of several rounds, the mean.
+    """The cost of a round, or the mean cost of several rounds.
 
     Attributes
     ----------
     seconds : float
         ``transfer + latency + overhead``.
     transfer, latency : float
-        Seconds in which the bottleneck passes its bytes, and the largest latency of the messages through it.
+        The seconds for which the bottleneck is busy, and the largest latency of the messages through it.
     overhead : float
-        What the busiest node spends on its messages beyond the first.
+        The seconds that the busiest node spends on its messages after the first.
     bottleneck : str
-        What takes longest; of several rounds, what does so most often.
+        The resource that is busy longest; for several rounds, the most frequent one.
     messages : float
-        Messages of all nodes.
+        The total number of messages.
     """
 
     seconds: float
@@ -65,14 +64,14 @@ class RoundCost:
 
 
 class BytesPerNode(NamedTuple):
-    """Bytes that a node sends in a round: the mean over nodes and rounds, and the most that any sends in any."""
+    """The bytes that a node sends in a round: the mean and the maximum over all nodes and rounds."""
 
     mean: float
     max: float
 
 
 class _Shared(NamedTuple):
-    """One kind of thing that messages share: which one each message uses (-1: none), their rates and names."""
+    """One kind of shared resource: which one each message uses (-1: none), their rates and names."""
 
     used: IntArray
     rate: FloatArray
@@ -80,12 +79,12 @@ class _Shared(NamedTuple):
 
 
 def message_seconds(network: Network, source: ArrayLike, target: ArrayLike, size: ArrayLike) -> RoundCost:
-    """Predict how long messages take that start together.
+    """Predict the time of messages that start together.
 
     Parameters
     ----------
     source, target : array_like of int, shape (m,)
-        Nodes, which must differ and have a link; else `InputError`.
+        The sender and the receiver of each message. They must differ and be linked, or `InputError` is raised.
     size : float or array_like of float, shape (m,)
         Bytes of each message.
 
@@ -99,7 +98,7 @@ def message_seconds(network: Network, source: ArrayLike, target: ArrayLike, size
     sources, targets = (np.atleast_1d(np.asarray(ends, dtype=np.int64)) for ends in (source, target))
     sizes = np.broadcast_to(np.asarray(size, dtype=np.float64), sources.shape)
     if any(((ends < 0) | (ends >= network.nodes)).any() for ends in (sources, targets)):
-        raise InputError(f"a message goes between nodes that are not there; they are numbered 0 to {network.nodes - 1}")
+        raise InputError(f"a message names a node that does not exist; nodes are numbered 0 to {network.nodes - 1}")
     if (sources == targets).any():
         raise InputError(f"node {sources[sources == targets][0]} sends a message to itself; expected two nodes")
     # Messages of one pair share its link, so that there is one longer one.
@@ -127,7 +126,7 @@ def _cost(network: Network, messages: MessageList, size: float, count: IntArray 
 
 
 def shared_things(network: Network, source: IntArray, target: IntArray) -> Iterator[_Shared]:
-    """Yield what messages share, the widest first."""
+    """Yield the resources that messages share, from the fabric down to the hosts."""
     hosts = network.hosts
     leaves, arrives = network.host_of[source], network.host_of[target]
     between = leaves != arrives
@@ -145,7 +144,7 @@ def _ports(places: Sequence[Host | Site], leaves: IntArray, arrives: IntArray) -
     """Yield the network cards of hosts, or the uplinks of sites."""
     out, into = (np.where(leaves != arrives, end, -1) for end in (leaves, arrives))
     both = np.array([place.both for place in places])
-    if (both < math.inf).any():  # a message takes from both of its ends: it is counted as two
+    if (both < math.inf).any():  # a message counts at both of its ends
         yield _Shared(np.concatenate((out, into)), both, lambda k: f"what {places[k].name} sends and receives")
     yield _Shared(out, np.array([place.send for place in places]), lambda k: f"what {places[k].name} sends")
     yield _Shared(into, np.array([place.receive for place in places]), lambda k: f"what {places[k].name} receives")
@@ -154,7 +153,7 @@ def _ports(places: Sequence[Host | Site], leaves: IntArray, arrives: IntArray) -
 def _busy(
     network: Network, messages: MessageList, size: float
 ) -> Iterator[tuple[FloatArray, FloatArray, Callable[[int], str]]]:
-    """Yield for each kind of thing the seconds in which each passes its bytes, the largest latency there, and names."""
+    """Yield, for each kind of resource, the busy seconds, the largest latencies, and a function for the names."""
     source, target, vectors = messages
     bandwidth, latency = network.link(source, target)
     for shared in shared_things(network, source, target):
@@ -164,14 +163,19 @@ def _busy(
         delay = np.zeros(shared.rate.size)
         np.maximum.at(delay, used, np.tile(latency, times)[through])
         yield np.bincount(used, sizes, shared.rate.size) / shared.rate, delay, shared.names
-    yield vectors * size / bandwidth, latency, lambda k: f"the link from node {source[k]} to node {target[k]}"
+
+    def link_name(k: int) -> str:
+        what = "TCP window" if network.limited_by_window(source[k], target[k]) else "link"
+        return f"the {what} from node {source[k]} to node {target[k]}"
+
+    yield vectors * size / bandwidth, latency, link_name
 
 
 def busy_seconds(network: Network, messages: MessageList, size: float) -> FloatArray:
     """Return for how long links, cards and the fabric are busy with messages that start together.
 
-    The largest is the seconds of the round but for its overhead, which is the same wherever nodes run. Infinite where a
-    message has no link.
+    The maximum is the time of the round without its overhead, which does not depend on the placement of the nodes. The
+    result is infinite if a message has no link.
     """
     if np.isnan(network.link(messages.source, messages.target)[0]).any():
         return np.array([math.inf])
@@ -195,24 +199,26 @@ def round_seconds(
     Parameters
     ----------
     what : Schedule, MixingMatrix, ndarray or SciPy sparse array of shape (n, n)
-        A schedule, whose rounds are averaged over a period (or the first 100, where they are drawn at random), or the
-        matrix of one round. Node i runs as node i of the network, or on the host of its name.
+        A schedule, or the matrix of one round. For a schedule, the result is the mean over a period, or over the first
+        100 random rounds. Node i runs as node i of the network, or on the host with the same name.
     message_bytes : str or float
-        Size of one vector, that is usually of the model: "100MB", or bytes.
+        The size of one vector, usually the model: "100MB", or bytes.
     copies : int, default 1
-        Of a matrix: number of states of a node. With two, a message holds those that its receiver makes use of.
+        For a matrix, the number of states per node. With two, a message holds the states that its receiver uses.
 
     Raises
     ------
     InputError
-        If the network has another number of nodes, or no link that a message needs.
+        If the network has a different number of nodes, or lacks a link that a message needs.
 
     Notes
     -----
-    Messages of a round start together. TELEPORTATION's hand-overs come before the mixing. Pairwise gossip is
-    asynchronous, and its "round" one event: the events of a unit of time overlap, every node takes part in one at a
-    time, so that they take as long as the busiest node's exchanges one after the other, or the busiest network card;
-    the seconds are these divided by the events. Trees are pipelined; see `topokit.trees.tree_seconds`.
+    Messages of a round start together. TELEPORTATION hands over its tokens before it mixes. Trees are pipelined; see
+    `topokit.trees.tree_seconds`.
+
+    Pairwise gossip is asynchronous, and its "round" is one exchange between two nodes. Exchanges overlap, but each node
+    takes part in only one at a time. The result is the busy time of the busiest node or network card, divided by the
+    number of exchanges.
 
     Examples
     --------
@@ -239,7 +245,7 @@ def round_seconds(
 
 
 def _phases_by_round(what: Schedule | MatrixLike, copies: int) -> tuple[int, Iterable[Iterable[MessageList]]]:
-    """Return the number of nodes, and the phases of each round that figures are taken from."""
+    """Return the number of nodes, and the phases of each round that is evaluated."""
     if isinstance(what, Schedule):
         return what.nodes, [what.rule.phases(t) for t in rounds_looked_at(what.rule)]
     W = MixingMatrix.from_matrix(what)
@@ -258,7 +264,7 @@ def card_rates(network: Network) -> FloatArray:
 
 
 def least_seconds(network: Network, rounds: list[tuple[MessageList, float]], traffic: FloatArray, size: float) -> float:
-    """Bound the mean seconds of a round without overhead from below, wherever its nodes run.
+    """Return a lower bound on the mean seconds of a round, without overhead, for any placement of its nodes.
 
     `rounds` has each phase with the share of rounds that have it, `traffic` the mean vectors between any two nodes.
     Every phase takes at least what its longest message takes on the best link. In the mean, a host of k nodes has at
@@ -323,7 +329,7 @@ def bytes_per_node(what: Schedule | MatrixLike, message_bytes: str | float, *, c
 
 
 def require_nodes(nodes: int, network: Network) -> None:
-    """Refuse a network of another number of nodes."""
+    """Raise `InputError` if the network has a different number of nodes."""
     if nodes != network.nodes:
         raise InputError(f"the schedule has {nodes} nodes and the network {network.nodes}; expected the same number")
 

@@ -15,14 +15,19 @@ from topokit.files import as_text
 from topokit.network.columns import FABRIC, HOSTS, LINKS, SITES
 from topokit.network.logs import is_log, read_log
 from topokit.network.measurements import Measurements, node_range
-from topokit.network.parts import End, Host, Link, LinkTable, Site, index_of
-from topokit.network.quantities import format_rate, format_seconds, parse_rate, parse_seconds
+from topokit.network.parts import WINDOW, End, Host, Link, LinkTable, Site, index_of
+from topokit.network.quantities import format_rate, format_seconds, format_size, parse_rate, parse_seconds, parse_window
 from topokit.network.tables import Rows, once, read_tables
 from topokit.sizes import LINKS_FILE, PAIRS
 
 
 def format_tables(
-    hosts: Sequence[Host], sites: Sequence[Site], fabric: float, overhead: float, links: Sequence[Link]
+    hosts: Sequence[Host],
+    sites: Sequence[Site],
+    fabric: float,
+    overhead: float,
+    links: Sequence[Link],
+    window: float = WINDOW,
 ) -> Iterator[list[Sequence[str]]]:
     """Yield the tables of a links file, each with its header."""
 
@@ -35,8 +40,11 @@ def format_tables(
     yield [HOSTS, *([*place(host), format_rate(host.inside)] for host in hosts)]
     if sites:
         yield [SITES, *([*place(site), format_seconds(site.latency)] for site in sites)]
-    if fabric < math.inf or overhead > 0:
-        yield [FABRIC, (format_rate(fabric), format_seconds(overhead))]
+    shared = [format_rate(fabric), format_seconds(overhead)]
+    if window != WINDOW:
+        yield [FABRIC, [*shared, "inf" if math.isinf(window) else format_size(window)]]
+    elif fabric < math.inf or overhead > 0:
+        yield [FABRIC[:2], shared]
     yield [LINKS, *([*ends(link), format_rate(link.bandwidth), format_seconds(link.latency)] for link in links)]
 
 
@@ -59,7 +67,7 @@ def parse_network(
     tables = _read(as_text(text) if isinstance(text, bytes) else text, measurements)
     hosts = _hosts(tables["host"])
     sites = tuple(_site(*row) for row in tables["site"])
-    fabric, overhead = _fabric(tables["fabric"])
+    fabric, overhead, window = _fabric(tables["fabric"])
     measurements.add_ways_back(exact=bool(hosts))
     lines = measurements.links(
         None if bandwidth is None else parse_rate(bandwidth), None if latency is None else parse_seconds(latency)
@@ -76,7 +84,7 @@ def parse_network(
     notes += _overridden(lines, host_of)[:1]
     links = tuple(link for _, link in lines)
     found = {"hosts": _with_cards(hosts, links), "links": links, "fabric": fabric, "overhead": overhead, "sites": sites}
-    return found | {"notes": tuple(dict.fromkeys(notes))}
+    return found | {"window": window, "notes": tuple(dict.fromkeys(notes))}
 
 
 def _read(text: str, measurements: Measurements) -> dict[str, Rows]:
@@ -105,7 +113,7 @@ def _numbered_hosts(measurements: Measurements, sites: Sequence[Site], nodes: in
         numbers = [end for pair in measurements.pairs for end in pair if isinstance(end, int)]
         numbers += [node for site in sites for node in site.nodes]
         if not numbers:
-            raise InputError("it says nothing of the number of nodes; add a table host,nodes,send,receive")
+            raise InputError("the file does not state the number of nodes; add a table host,nodes,send,receive")
         nodes = max(numbers) + 1
     (LINKS_FILE if list(measurements.pairs) == [(None, None)] else PAIRS).check(nodes)
     return [Host(f"host{k}", (k,), math.nan, math.nan) for k in range(nodes)]
@@ -114,7 +122,7 @@ def _numbered_hosts(measurements: Measurements, sites: Sequence[Site], nodes: in
 def _host_of(hosts: Sequence[Host], nodes: int | None) -> dict[int, str]:
     host_of = {node: host.name for host in hosts for node in host.nodes}
     if nodes is not None and nodes != len(host_of):
-        raise InputError(f"it describes {len(host_of)} nodes, and {nodes} are wanted")
+        raise InputError(f"the file describes {len(host_of)} nodes; expected {nodes}")
     return host_of
 
 
@@ -153,13 +161,14 @@ def _site(line: int, cells: Mapping[str, str]) -> Site:
         return Site(cells["site"], _nodes(cells["nodes"]), send, receive, both, _seconds(cells, "latency"))
 
 
-def _fabric(rows: Rows) -> tuple[float, float]:
-    """Return the rate of the fabric, and the overhead of a message."""
+def _fabric(rows: Rows) -> tuple[float, float, float]:
+    """Return the rate of the fabric, the overhead of a message, and the TCP window."""
     if len(rows) > 1:
-        raise InputError(f"line {rows[1][0]}: there is a row for the fabric in line {rows[0][0]} already; expected one")
+        raise InputError(f"line {rows[1][0]}: the fabric already has a row in line {rows[0][0]}; expected one")
     line, cells = rows[0] if rows else (0, {})
     with located(f"line {line}"):
-        return _rate(cells, "fabric"), _seconds(cells, "overhead")
+        window = parse_window(cells.get("window", WINDOW), "the column window")
+        return _rate(cells, "fabric"), _seconds(cells, "overhead"), window
 
 
 def _nodes(text: str) -> tuple[int, ...]:
@@ -179,27 +188,25 @@ def _known(end: End, nodes: int, hosts: Collection[str], notes: list[str]) -> En
     alike = [name for name in hosts if name.casefold() == end.casefold()]
     if len(alike) != 1:
         raise InputError(f"there is no host {end} in the table of hosts; expected a host, the number of a node or *")
-    notes.append(f"{end} was taken for the host {alike[0]}")
+    notes.append(f"{end} was read as the host {alike[0]}")
     return alike[0]
 
 
 def _overridden(lines: Sequence[tuple[int, Link]], host_of: Mapping[int, str]) -> list[str]:
-    """Return notes on the rows without effect: those of which a later row fits all pairs."""
+    """Return notes on the rows that a later row overrides completely."""
     later: dict[tuple[End, End], int] = {}
     notes = []
     for line, link in reversed(lines):
         ends = link.source, link.target
         wider = [{end, None, host_of[end] if isinstance(end, int) else None} for end in ends]
         if found := [later[pair] for pair in product(*wider) if pair in later]:
-            notes.append(
-                f"line {line} has no effect: line {min(found)} holds for the same links; put general lines first"
-            )
+            notes.append(f"line {line} has no effect: line {min(found)} overrides it; put general lines first")
         later[ends] = line
     return notes[::-1]
 
 
 def _with_cards(hosts: Sequence[Host], links: Sequence[Link]) -> tuple[Host, ...]:
-    """Give hosts without a rate of sending or receiving that of their fastest link to or from another host."""
+    """Fill in missing send and receive rates with the rate of the host's fastest link to or from another host."""
     if not any(math.isnan(host.send + host.receive) for host in hosts):
         return tuple(hosts)
     table, host_of = LinkTable(hosts, links), index_of(hosts, sum(len(host.nodes) for host in hosts))

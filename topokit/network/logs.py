@@ -22,13 +22,13 @@ FPING = re.compile(rf"(\S+) +: xmt/rcv/%loss = \S+(?: min/avg/max = ({NUMBER})/)
 IPERF = re.compile(r"\[ *[0-9]+\] local (\S+) port [0-9]+ connected to (\S+) port")
 IPERF_SUMMARY = re.compile(rf"\[ *(SUM|[0-9]+)\](\[[TR]X-C\])? .* ({NUMBER}) ([KMGT]?)(bits|Bytes)/sec(.*) receiver")
 NO_SOURCE = (
-    "it does not say which host has pinged; run ping with -I ADDRESS, or begin each line with 'HOST: ' as pdsh does"
+    "the host that ran ping is not named; run ping with -I ADDRESS, or begin each line with 'HOST: ' as pdsh does"
 )
-UDP = "iperf3 has sent UDP at a set rate, which is no bandwidth; measure without -u"
+UDP = "iperf3 sent UDP at a fixed rate, which does not measure the bandwidth; run it without -u"
 
 
 def is_log(text: str) -> bool:
-    """Say whether a text is the output of iperf3, ping or fping rather than a table."""
+    """Return whether a text is the output of iperf3, ping or fping rather than a table."""
     if re.match(r"\s*(\[\s*)?\{", text):
         return True
     lines = (_split(line)[1] for line in text.split("\n"))
@@ -47,7 +47,7 @@ def read_log(text: str, measurements: Measurements) -> None:
                 for report in part if isinstance(part, list) else [part]:
                     _read_report(report, line, measurements)
     if not measurements.pairs:
-        raise InputError("no run in it has succeeded; expected the output of iperf3, ping or fping")
+        raise InputError("the file has no successful run; expected the output of iperf3, ping or fping")
 
 
 def _split(line: str) -> tuple[str, str]:
@@ -66,9 +66,9 @@ def _parts(text: str) -> Iterator[tuple[int, Any]]:
             try:
                 part, end = json.JSONDecoder().raw_decode(text, found.end())
             except json.JSONDecodeError as error:
-                raise InputError(f"line {error.lineno}, column {error.colno}: it is not JSON: {error.msg}") from None
+                raise InputError(f"line {error.lineno}, column {error.colno}: invalid JSON: {error.msg}") from None
             except (RecursionError, ValueError) as error:
-                raise InputError(f"line {line}: it is JSON that cannot be read: {error}") from None
+                raise InputError(f"line {line}: the JSON cannot be read: {error}") from None
         else:
             end = text.find("\n", position) + 1 or len(text)
             part = text[position:end].rstrip()
@@ -80,7 +80,7 @@ def _parts(text: str) -> Iterator[tuple[int, Any]]:
 def _read_report(report: Any, line: int, measurements: Measurements) -> None:
     """Read the JSON of one run of iperf3, as its client or its server wrote it."""
     if isinstance(report, dict) and "error" in report:
-        measurements.notes.append(f"line {line}: a failed run was left out: {str(report['error'])[:80]!r}")
+        measurements.notes.append(f"line {line}: a failed run was skipped: {str(report['error'])[:80]!r}")
         return
     try:
         start, end = report["start"], report["end"]
@@ -95,7 +95,7 @@ def _read_report(report: Any, line: int, measurements: Measurements) -> None:
         trips = [stream.get("sender", {}).get("min_rtt", 0) / 1e6 for stream in end["streams"]]
     except (LookupError, TypeError, AttributeError, OverflowError):
         raise InputError(
-            "it is JSON, but no report of iperf3 --json; other measurements go into a table from,to,bandwidth,latency"
+            "this JSON is no report of iperf3 --json; put other measurements into a table from,to,bandwidth,latency"
         ) from None
     if protocol == "UDP":
         raise InputError(UDP)
@@ -125,7 +125,7 @@ class _Run:
         elif (found := PING_SUMMARY.match(text)) and self.pair:
             measurements.add_round_trip(measurements.of(*self.pair, line), parse_seconds(f"{found[1]}ms"))
         elif text.startswith("PING"):  # its summary would count for the pair before
-            raise InputError("this kind of ping is not known; write its times into a table from,to,rtt")
+            raise InputError("this output format of ping is not supported; write its times into a table from,to,rtt")
         elif found := FPING.match(text):
             measured = measurements.of(*_ping_pair(host, found[1]), line)
             if found[2]:
@@ -135,7 +135,7 @@ class _Run:
 
     def _read_iperf(self, text: str, line: int, measurements: Measurements) -> None:
         if text.startswith("Accepted connection"):
-            raise InputError("this is the text of an iperf3 server; use that of its clients, or --json")
+            raise InputError("this is the output of an iperf3 server; use the output of its clients, or --json")
         if text.startswith("Connecting to host"):
             self.reverse = False
         elif text.startswith("Reverse mode"):

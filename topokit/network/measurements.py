@@ -1,4 +1,4 @@
-"""From what was measured between pairs of hosts to links: repeated, failed and missing measurements."""
+"""Turn measurements between pairs of hosts into links, handling repeated, failed and missing measurements."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Pair = tuple[End, End]
 
 @dataclass
 class Measured:
-    """The values of one ordered pair of ends, in bytes a second and seconds one way."""
+    """The values of one ordered pair of ends, in bytes per second and seconds one way."""
 
     line: int  # of the first value
     bandwidths: list[float] = field(default_factory=list)
@@ -60,7 +60,7 @@ class Measurements:
         self._refuse_hidden_failures(failed, list(linked))
         if not has_latencies and latency is None:
             way = "a second matrix, with ms in its first cell," if self.names else "--latency or a column latency"
-            self.notes.append(f"latencies were taken for 0; {way} gives them")
+            self.notes.append(f"latencies are assumed to be 0; {way} sets them")
         self._note_gaps(failed, list(linked) if has_latencies else [])
         return links
 
@@ -78,7 +78,9 @@ class Measurements:
         if any(graph.has_edge(*_folded(pair)[::-1]) for pair in listed + failed):
             return
         if exact or nx.is_strongly_connected(graph):
-            self.notes.append("each pair is listed once, and a row holds in one direction; add rows for the ways back")
+            self.notes.append(
+                "each pair is listed once, and a row applies to one direction; add rows for the reverse directions"
+            )
             return
         self.notes.append("each pair is listed once: its values are used in both directions")
         for pair in listed:
@@ -108,7 +110,7 @@ class Measurements:
         if self.pairs:
             return
         if self.header is None:
-            raise InputError(f"there is no table of links in it; expected a line {','.join(LINKS)} and rows below it")
+            raise InputError(f"the file has no table of links; expected a line {','.join(LINKS)} and rows below it")
         raise InputError(f"line {self.header}: the table of links is empty; expected rows such as *,*,1Gbit/s,50us")
 
     def _latencies(self, pair: Pair) -> list[float]:
@@ -122,7 +124,7 @@ class Measurements:
     def _note_gaps(self, failed: Sequence[Pair], timed: Sequence[Pair]) -> None:
         if failed:
             first = f"{_shown(failed[0])} in line {self.pairs[failed[0]].line}"
-            self.notes.append(f"{count(len(failed), 'pair')} without a measurement left out, the first {first}")
+            self.notes.append(f"{count(len(failed), 'pair')} without a measurement skipped, the first {first}")
         untimed = [pair for pair in timed if not self._latencies(pair)]
         if untimed:
             self.notes.append(
@@ -130,7 +132,7 @@ class Measurements:
             )
         repeated = [pair for pair, each in self.pairs.items() if max(len(each.bandwidths), len(each.latencies)) > 1]
         if repeated:
-            self.notes.append(f"the median is used of repeated measurements, such as those {_shown(repeated[0])}")
+            self.notes.append(f"repeated measurements are replaced by their median, for example {_shown(repeated[0])}")
 
 
 def _check_defaults(has_bandwidths: bool, has_latencies: bool, bandwidth: float | None, latency: float | None) -> None:
@@ -138,13 +140,13 @@ def _check_defaults(has_bandwidths: bool, has_latencies: bool, bandwidth: float 
         raise InputError("no link has a measurement; expected bandwidths such as 1Gbit/s, or latencies such as 50us")
     if not has_bandwidths and bandwidth is None:
         raise InputError(
-            "it has only latencies: pass --bandwidth, or add a column bandwidth; "
-            "a matrix of latencies needs one of bandwidths below it, with Mbit/s in its first cell"
+            "the file has only latencies: pass --bandwidth, or add a column bandwidth; "
+            "a matrix of latencies needs a matrix of bandwidths below it, with Mbit/s in its first cell"
         )
     if has_bandwidths and bandwidth is not None:
-        raise InputError("it has bandwidths of its own: leave --bandwidth out")
+        raise InputError("the file already has bandwidths: remove --bandwidth")
     if has_latencies and latency is not None:
-        raise InputError("it has latencies of its own: leave --latency out")
+        raise InputError("the file already has latencies: remove --latency")
 
 
 def _folded(pair: Pair) -> tuple[str, str]:

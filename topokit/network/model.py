@@ -1,4 +1,4 @@
-"""A network: hosts, the links between their nodes, and what limits them all."""
+"""A network: hosts, the links between their nodes, and the limits that they share."""
 
 from __future__ import annotations
 
@@ -15,35 +15,38 @@ from topokit.errors import InputError, located
 from topokit.files import read_bytes, write_text
 from topokit.matrix import BoolArray, FloatArray, IntArray
 from topokit.network.files import format_tables, parse_network
-from topokit.network.parts import RESERVED, Duplex, Host, Link, LinkTable, Site, index_of
+from topokit.network.parts import RESERVED, WINDOW, Duplex, Host, Link, LinkTable, Site, index_of
 from topokit.network.quantities import parse_rate, parse_seconds
 from topokit.sizes import NETWORK
 
 
 @dataclass(frozen=True)
 class Network:
-    """Hosts, the links between their nodes, and what limits them all.
+    """Hosts, the links between their nodes, and the limits that they share.
 
     Parameters
     ----------
     hosts : tuple of Host
-        Together they hold every node 0 to n - 1 once.
+        Each node from 0 to n - 1 is on exactly one host.
     links : tuple of Link
-        For a pair of nodes the last link that fits it holds.
+        If several links match a pair of nodes, the last one applies.
     fabric : float, default infinite
-        Bytes a second that all hosts together can send to each other: the switch between them, say.
+        The bytes per second that all hosts together can send to each other, for example through a switch.
     overhead : float, default 0
-        Seconds that a node is busy with each message of a round beyond its first, whether it sends or receives it.
+        The seconds that a node spends on each message that it sends or receives in a round, after the first.
     notes : tuple of str
-        What could have been meant otherwise in the file that it was read from.
+        How ambiguous parts of the links file were interpreted.
     sites : tuple of Site
         Uplinks that several hosts share. A node is in one site at most.
+    window : float, default 4 MiB
+        The TCP window in bytes. gloo opens one connection per pair of nodes, and a connection between two hosts carries
+        at most one window per round trip. Pass ``math.inf`` for RDMA, or for many parallel connections.
 
     Raises
     ------
     InputError
         If a node is missing or on two hosts, a name is used twice, a rate is not above 0, or a link names a host or a
-        node that is not there.
+        node that does not exist.
 
     Examples
     --------
@@ -58,6 +61,7 @@ class Network:
     overhead: float = 0.0
     notes: tuple[str, ...] = field(default=(), repr=False, compare=False)
     sites: tuple[Site, ...] = ()
+    window: float = WINDOW
 
     def __post_init__(self) -> None:
         _check_hosts(self.hosts)
@@ -67,11 +71,13 @@ class Network:
                 _check_rate(getattr(host, what), f"the rate '{what}' of host {host.name}")
         _check_rate(self.fabric, "the rate of the fabric")
         _check_seconds(self.overhead, "the overhead")
+        if not self.window > 0:
+            raise InputError(f"the TCP window is {self.window}; expected a positive number of bytes")
         names = {host.name for host in self.hosts}
         for link in self.links:
             for end in (link.source, link.target):
                 if isinstance(end, str) and end not in names:
-                    raise InputError(f"a link names the host {end}, which is none of the {len(names)} hosts")
+                    raise InputError(f"a link names the host {end}, which is not among the {len(names)} hosts")
                 if isinstance(end, int) and not 0 <= end < self.nodes:
                     raise InputError(f"a link names node {end}, but nodes are numbered 0 to {self.nodes - 1}")
             source, target = ("*" if end is None else end for end in (link.source, link.target))
@@ -90,20 +96,20 @@ class Network:
         inside_bandwidth: str | float = math.inf,
         inside_latency: str | float = 0.0,
     ) -> Network:
-        """Make a network of equal hosts, each behind a network card of one rate.
+        """Create a network of equal hosts, whose network cards all have the same rate.
 
         Parameters
         ----------
         bandwidth : str or float
-            What a host can send, and what it can receive: "1Gbit/s", or bytes a second.
+            The rate at which a host sends, and at which it receives: "1Gbit/s", or bytes per second.
         latency : str or float, default 0
-            Of a message between two hosts: "50us", or seconds.
+            The one-way latency between two hosts: "50us", or seconds.
         duplex : {"full", "half"}
             Whether a host can send and receive at the same time at full rate, or shares one rate between both.
         nodes_per_host : int, default 1
-            Nodes that share a host, by number: the first so many are on the first.
+            The number of consecutive nodes that share a host.
         inside_bandwidth, inside_latency : str or float, default infinite and 0
-            Of each message between two nodes of one host.
+            The bandwidth and the latency between two nodes of the same host.
 
         Examples
         --------
@@ -115,7 +121,9 @@ class Network:
             raise InputError(f"a network needs at least one node, got {nodes}")
         NETWORK.check(nodes)
         if nodes_per_host < 1 or nodes % nodes_per_host:
-            raise InputError(f"{nodes} nodes do not fill hosts of {nodes_per_host}; expected a divisor of {nodes}")
+            raise InputError(
+                f"{nodes} nodes cannot be divided into hosts of {nodes_per_host}; expected a divisor of {nodes}"
+            )
         if duplex not in ("full", "half"):
             raise InputError(f"duplex is {duplex!r}; expected 'full' or 'half'")
         rate, delay = parse_rate(bandwidth), parse_seconds(latency)
@@ -145,9 +153,9 @@ class Network:
         Parameters
         ----------
         nodes : int, optional
-            Number of nodes that the network must have. It is needed where the file neither lists hosts nor names nodes.
+            The expected number of nodes. Required if the file neither lists hosts nor names nodes.
         bandwidth, latency : str or float, optional
-            Of all links, for a file that has only latencies, or only bandwidths.
+            The value for all links, if the file has only latencies or only bandwidths.
         """
         return cls.loads(read_bytes(path), str(path), nodes=nodes, bandwidth=bandwidth, latency=latency)
 
@@ -161,7 +169,7 @@ class Network:
         bandwidth: str | float | None = None,
         latency: str | float | None = None,
     ) -> Network:
-        r"""Read the text of a links file, as `load` does; `origin` names it in messages.
+        r"""Read the text of a links file, as `load` does; `origin` names the text in errors.
 
         Examples
         --------
@@ -172,12 +180,12 @@ class Network:
             return cls(**parse_network(text, nodes, bandwidth, latency))
 
     def save(self, path: str | Path) -> None:
-        """Write a links file atomically, from which `load` makes the same network; or raise `InputError`."""
+        """Write a links file atomically; `load` restores the same network. Raises `InputError` on failure."""
         write_text(path, self.dumps())
 
     def dumps(self) -> str:
         """Return the text of the links file."""
-        tables = format_tables(self.hosts, self.sites, self.fabric, self.overhead, self.links)
+        tables = format_tables(self.hosts, self.sites, self.fabric, self.overhead, self.links, self.window)
         return "\n".join("".join(",".join(row) + "\n" for row in table) for table in tables)
 
     @cached_property
@@ -200,8 +208,39 @@ class Network:
         return LinkTable(self.hosts, self.links)
 
     def link(self, source: ArrayLike, target: ArrayLike) -> tuple[FloatArray, FloatArray]:
-        """Return bandwidth (bytes a second) and latency (seconds) between pairs of nodes; NaN where no link fits."""
+        """Return the bandwidth (bytes per second) and the latency (seconds) of one connection between pairs of nodes.
+
+        The bandwidth is limited by the link, the uplinks and the TCP window. Both are NaN for a pair without a link.
+
+        Examples
+        --------
+        >>> Network.uniform(2, "5Gbit/s", "100ms").link([0], [1])  # 4 MiB per round trip of 200 ms
+        (array([20971520.]), array([0.1]))
+        """
         source, target = np.asarray(source, dtype=np.int64), np.asarray(target, dtype=np.int64)
+        bandwidth, latency = self._path(source, target)
+        return np.minimum(bandwidth, self._window_rate(source, target, latency)), latency
+
+    def window_rate(self, source: ArrayLike, target: ArrayLike) -> FloatArray:
+        """Return the bytes per second that the TCP window allows between pairs of nodes; infinite inside a host."""
+        source, target = np.asarray(source, dtype=np.int64), np.asarray(target, dtype=np.int64)
+        return self._window_rate(source, target, self._path(source, target)[1])
+
+    def limited_by_window(self, source: ArrayLike, target: ArrayLike) -> BoolArray:
+        """Return whether the TCP window keeps one connection from filling the link, for pairs of nodes."""
+        source, target = np.asarray(source, dtype=np.int64), np.asarray(target, dtype=np.int64)
+        bandwidth, latency = self._path(source, target)
+        return self._window_rate(source, target, latency) < bandwidth
+
+    def _window_rate(self, source: IntArray, target: IntArray, latency: FloatArray) -> FloatArray:
+        back = self._path(target, source)[1]
+        round_trip = latency + np.where(np.isnan(back), latency, back)
+        limited = (round_trip > 0) & (self.host_of[source] != self.host_of[target])
+        with np.errstate(over="ignore"):
+            return np.divide(self.window, round_trip, out=np.full(round_trip.shape, math.inf), where=limited)
+
+    def _path(self, source: IntArray, target: IntArray) -> tuple[FloatArray, FloatArray]:
+        """Return the bandwidth and the latency of links with their uplinks, without the TCP window."""
         bandwidth, latency = self._table.find(source, target)
         if self.sites:
             uplinks = [(min(k.send, k.both), min(k.receive, k.both), k.latency) for k in self.sites]
@@ -219,6 +258,12 @@ class Network:
         np.fill_diagonal(latency, np.nan)
         return bandwidth, latency
 
+    @cached_property
+    def bare_links(self) -> tuple[FloatArray, FloatArray]:
+        """The bandwidth and latency of the links alone, without uplinks and the TCP window, shape (n, n)."""
+        source, target = np.indices((self.nodes, self.nodes))
+        return self._table.find(source, target)
+
     @property
     def linked(self) -> BoolArray:
         """Which pairs of nodes have links both ways, shape (n, n)."""
@@ -228,7 +273,7 @@ class Network:
 
 def _check_rate(rate: float, what: str) -> None:
     if not rate > 0:
-        raise InputError(f"{what} is {rate}; expected bytes a second, above 0")
+        raise InputError(f"{what} is {rate}; expected bytes per second, above 0")
 
 
 def _check_seconds(seconds: float, what: str) -> None:
@@ -250,7 +295,7 @@ def _check_sites(sites: Sequence[Site], nodes: int) -> None:
 def _check_name(name: str, what: str) -> None:
     plain = name.strip() == name and name.isprintable() and not set(name) & set(',"*#')
     if not name or not plain or name.isdecimal() or name in RESERVED:
-        raise InputError(f"a {what} is called {name!r}; expected a name that is no number and no header")
+        raise InputError(f"a {what} is called {name!r}; expected a name that is neither a number nor a column header")
 
 
 def _check_hosts(hosts: Sequence[Host]) -> None:
@@ -268,4 +313,4 @@ def _check_hosts(hosts: Sequence[Host]) -> None:
     if missing := [node for node in range(len(seen)) if node not in seen]:
         raise InputError(f"node {missing[0]} is on no host, but hosts hold {len(seen)} nodes; expected 0 to n - 1")
     if not seen:
-        raise InputError("a network needs at least one node, and there is no host with one")
+        raise InputError("a network needs at least one node, but no host has any")

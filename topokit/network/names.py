@@ -1,4 +1,4 @@
-"""One machine has one name: nodes that are called like hosts are these hosts, also when others are gone."""
+"""Match nodes to hosts by name, and select parts of a network."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def network_by_name(network: Network, labels: Sequence[int | str] | None) -> Net
 
 
 def without_hosts(network: Network, hosts: Collection[str]) -> Network:
-    """Return a network without the hosts of these names; its nodes are numbered anew, in their order.
+    """Return the network without the named hosts. The remaining nodes are renumbered in order.
 
     Raises
     ------
@@ -82,7 +82,7 @@ def graph_by_name(graph: Graph, network: Network) -> Graph:
 
 
 def name_of(network: Network, node: int) -> str:
-    """Return what a message calls a node: the name of its host, where that is its own."""
+    """Return the name of a node for messages to the user: the name of its host, if it is the only node there."""
     host = network.hosts[network.host_of[node]]
     return host.name if len(host.nodes) == 1 and not _are_unnamed(network) else f"node {node}"
 
@@ -106,7 +106,7 @@ def _nodes_called(network: Network, labels: Sequence[int | str] | None) -> list[
         if any(isinstance(end, int) for link in network.links for end in (link.source, link.target)):
             raise InputError(
                 f"the nodes of the graph are numbered {min(numbers)} to {max(numbers)}, and those of the network 0 to "
-                f"{network.nodes - 1}; number them alike"
+                f"{network.nodes - 1}; use the same numbers in both"
             )
         return as_numbered
     if len(numbers) == len(labels):
@@ -119,7 +119,7 @@ def _nodes_called(network: Network, labels: Sequence[int | str] | None) -> list[
         return as_numbered
     if strange := [label for label in labels if str(label) not in hosts]:
         raise InputError(
-            f"the node {strange[0]} is none of the network's hosts ({_shown(list(hosts))}); call nodes and hosts "
-            "alike, or number the nodes of the graph as the links file does"
+            f"the node {strange[0]} is not a host of the network ({_shown(list(hosts))}); use the same names "
+            "in both, or number the nodes of the graph as the links file does"
         )
     return [hosts[str(label)][0] for label in labels]

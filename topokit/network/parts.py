@@ -15,20 +15,21 @@ Duplex = Literal["full", "half"]
 End = int | str | None  # a node, all nodes of a host, or all nodes
 
 RESERVED = {"host", "fabric", "from"}  # what the tables of a links file start with
+WINDOW = 4.0 * 2**20  # bytes; Linux's largest TCP send buffer by default (net.ipv4.tcp_wmem)
 
 
 @dataclass(frozen=True)
 class Host:
-    """A machine, and what the network card that its nodes share can carry. Rates are bytes a second.
+    """A machine, whose nodes share one network card. Rates are in bytes per second.
 
     Attributes
     ----------
     send, receive : float
-        What all its nodes together can send to other hosts, and receive from them.
+        The total rates at which its nodes can send to other hosts, and receive from them.
     both : float
-        What they can send and receive at the same time, in sum; infinite for a full-duplex card.
+        The limit on the sum of both directions; infinite for a full-duplex card.
     inside : float
-        What all messages between its own nodes together can take; infinite where only their links limit them.
+        The total rate of the messages between its own nodes; infinite if only their links limit them.
     """
 
     name: str
@@ -46,14 +47,14 @@ class Host:
 
 @dataclass(frozen=True)
 class Site:
-    """Nodes in one place, which share an uplink to all others. Rates are bytes a second.
+    """Nodes in one place, which share an uplink to all others. Rates are in bytes per second.
 
     Attributes
     ----------
     send, receive, both : float
-        What the uplink carries, as the network card of a `Host` does.
+        The rates of the uplink, with the same meaning as in `Host`.
     latency : float
-        Seconds that it adds to a message that leaves the site.
+        The seconds that the uplink adds to a message that leaves the site.
 
     Examples
     --------
@@ -74,14 +75,14 @@ class Site:
 
 @dataclass(frozen=True)
 class Link:
-    """What a message from some nodes to some others meets, when nothing else is under way.
+    """The bandwidth and the latency from some nodes to others, on an otherwise idle network.
 
     Attributes
     ----------
     source, target : int, str or None
         A node, the name of a host for all its nodes, or None for all nodes.
     bandwidth, latency : float
-        Bytes a second, and the seconds that a message takes on top of its bytes.
+        Bytes per second, and the one-way latency in seconds.
     """
 
     source: End
@@ -99,7 +100,7 @@ def index_of(groups: Sequence[Host | Site], nodes: int) -> IntArray:
 
 
 class LinkTable:
-    """Links by their ends, for many look-ups at once; of those that fit a pair of nodes, the last holds."""
+    """An index of links for many look-ups at once. If several links match a pair of nodes, the last one applies."""
 
     def __init__(self, hosts: Sequence[Host], links: Sequence[Link]) -> None:
         n = sum(len(host.nodes) for host in hosts)

@@ -1,4 +1,4 @@
-"""From seconds a round to seconds until the nodes agree, beside those of an all-reduce."""
+"""The time until the nodes reach consensus, compared with the time of an all-reduce."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from topokit.schedule.claims import averages
 
 
 class Analysed(Protocol):
-    """What is read of a `topokit.Report`."""
+    """The attributes of a `topokit.Report` that are used here."""
 
     @property
     def worst_case_rounds(self) -> int | None:
@@ -36,9 +36,9 @@ class ConsensusTime:
     Attributes
     ----------
     worst_rounds, worst_seconds : int, float, or None
-        For every start; None where there is no such number, as for rounds drawn at random.
+        For the worst initial values; None if there is no guarantee, as with random rounds.
     simulated_rounds, simulated_seconds : int, float, or None
-        For a random start; None where it does not shrink so far.
+        For random initial values; None if the error does not shrink enough.
     """
 
     factor: float
@@ -50,7 +50,7 @@ class ConsensusTime:
 
     @property
     def seconds(self) -> float | None:
-        """Seconds for every start, else for a random one."""
+        """The worst-case seconds if they are known, and else the simulated seconds."""
         return self.worst_seconds or self.simulated_seconds
 
 
@@ -63,11 +63,11 @@ class Prediction:
     name, message_bytes, step_seconds
         The name of the schedule, and the arguments of `predict`.
     round, bytes_per_node, consensus
-        What `round_seconds`, `bytes_per_node` and `consensus_seconds` give.
+        The results of `round_seconds`, `bytes_per_node` and `consensus_seconds`.
     iteration_seconds : float
-        Work and one round one after the other (ATC, CTA).
+        The time of a step followed by a round (ATC, CTA).
     overlapped_seconds : float
-        The longer of both, as where the exchange overlaps the gradient (AWC).
+        The longer of the two, which applies if the round overlaps the step (AWC).
     allreduce_seconds, tree_seconds : float or None
         An all-reduce of the same vector over a ring, and pipelined over a binary tree; None where a link is missing.
     """
@@ -96,14 +96,14 @@ def consensus_seconds(
     *,
     report: Analysed | None = None,
 ) -> ConsensusTime:
-    """Predict how long communication takes to shrink the consensus error by a factor: rounds times seconds a round.
+    """Predict the time to reduce the consensus error by a factor: the rounds times the seconds per round.
 
     Parameters
     ----------
     schedule, network, message_bytes
-        As in `round_seconds`, which also tells what is refused.
+        As in `round_seconds`, which also lists the errors.
     report : Report, optional
-        Of this schedule: takes its rounds from there, where the factor is 1000, instead of computing them again.
+        The report of this schedule. If the factor is 1000, its numbers of rounds are reused.
 
     Examples
     --------
@@ -123,14 +123,14 @@ def predict(
     *,
     report: Analysed | None = None,
 ) -> Prediction:
-    """Predict what a schedule costs on a network: seconds and bytes a round, until consensus, and of an all-reduce.
+    """Predict the time and bytes per round of a schedule, its time to consensus, and the time of an all-reduce.
 
     Parameters
     ----------
     schedule, network, message_bytes, report
         As in `consensus_seconds`.
     step_seconds : str or float, default 0
-        A node's own work in an iteration: "120ms", or seconds.
+        The compute time of a step: "120ms", or seconds.
 
     Examples
     --------

@@ -1,7 +1,7 @@
 """Rates, sizes and times as people write them: "1Gbit/s", "12.5MB/s", "100MB", "50us".
 
-Inside, everything is bytes, bytes a second and seconds. Bits and bytes are told apart by the words `bit` and `B` alone;
-what could be read either way ("1G", "10Mb") raises an `InputError`, whose message calls the value `what`.
+The internal units are bytes, bytes per second and seconds. Only the words `bit` and `B` distinguish bits from bytes.
+An ambiguous value ("1G", "10Mb") raises an `InputError`, whose message calls the value `what`.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ LARGEST = 1e30  # of anything: far beyond every machine, and far from overflow
 
 
 def parse_rate(value: str | float, what: str = "the bandwidth") -> float:
-    """Read a rate above 0, or ``inf``; give bytes a second. A number is taken as bytes a second.
+    """Parse a positive rate, or ``inf``, and return bytes per second. A plain number means bytes per second.
 
     Examples
     --------
@@ -49,7 +49,7 @@ def parse_rate(value: str | float, what: str = "the bandwidth") -> float:
 
 
 def parse_size(value: str | float, what: str = "the size") -> float:
-    """Read a size; give bytes. A number is taken as bytes.
+    """Parse a size, and return bytes. A plain number means bytes.
 
     Examples
     --------
@@ -59,8 +59,24 @@ def parse_size(value: str | float, what: str = "the size") -> float:
     return _parse(value, BYTES, what, "a number with B, kB, MB, GB, KiB, MiB or GiB, for instance 100MB")
 
 
+def parse_window(value: str | float, what: str = "the TCP window") -> float:
+    """Parse a positive size, or ``inf``, and return bytes.
+
+    Examples
+    --------
+    >>> parse_window("4MiB"), parse_window("inf")
+    (4194304.0, inf)
+    """
+    if value in ("inf", math.inf):
+        return math.inf
+    window = parse_size(value, what)
+    if window <= 0:
+        raise InputError(f"{what} is {value!r}; expected a positive size such as 4MiB, or inf")
+    return window
+
+
 def parse_seconds(value: str | float, what: str = "the latency") -> float:
-    """Read a time; give seconds. A number is taken as seconds.
+    """Parse a time, and return seconds. A plain number means seconds.
 
     Examples
     --------
@@ -71,7 +87,7 @@ def parse_seconds(value: str | float, what: str = "the latency") -> float:
 
 
 def format_rate(rate: float) -> str:
-    """Write a rate so that `parse_rate` reads the same number again.
+    """Format a rate so that `parse_rate` reads the same number again.
 
     Examples
     --------
@@ -84,7 +100,7 @@ def format_rate(rate: float) -> str:
 
 
 def format_size(size: float) -> str:
-    """Write a size so that `parse_size` reads the same number again.
+    """Format a size so that `parse_size` reads the same number again.
 
     Examples
     --------
@@ -95,7 +111,7 @@ def format_size(size: float) -> str:
 
 
 def format_seconds(seconds: float) -> str:
-    """Write a time so that `parse_seconds` reads the same number again.
+    """Format a time so that `parse_seconds` reads the same number again.
 
     Examples
     --------
@@ -121,7 +137,7 @@ def _parse(value: Any, units: Mapping[str, Decimal], what: str, expected: str) -
 
 
 def _format(value: float, units: Mapping[str, Decimal], shown: Sequence[str], plain: str) -> str:
-    """Take the largest unit of which there is at least one."""
+    """Use the largest unit in which the value is at least 1."""
     if value == 0:
         return f"0{plain}"
     exact = Decimal(repr(float(value)))

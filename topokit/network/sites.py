@@ -1,4 +1,4 @@
-"""Sites that nobody has named: groups of hosts with fast links inside, and slow ones between."""
+"""Detect sites: groups of hosts with fast links inside, and slow ones between."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import numpy as np
 
 from topokit.network.model import Network
 
-GAP = 2.5  # how many times slower links between sites are, at least, than those that hold a site together
+GAP = 2.5  # links between sites are at least this many times slower than the links inside a site
 NEVER = 1e30  # seconds of a link that is missing
 
 

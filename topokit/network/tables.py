@@ -49,7 +49,7 @@ def read_tables(text: str, measurements: Measurements) -> dict[str, Rows]:
 def once(lines: dict[Any, int], key: Any, line: int, what: str) -> None:
     """Record the line of a key, and refuse a second one."""
     if key in lines:
-        raise InputError(f"{what} was given before, in line {lines[key]}")
+        raise InputError(f"{what} already appears in line {lines[key]}")
     lines[key] = line
 
 
@@ -80,7 +80,7 @@ class _Reader:
                 once(self.headers, self.table, line, f"the table with the column {self.table}")
                 self.columns = checked_columns(self.table, columns, self.notes)
             elif self._is_title(position):
-                self.notes.append(f"what stands above the header in line {self.rows[position + 1][0]} was left out")
+                self.notes.append(f"the title above the header in line {self.rows[position + 1][0]} was skipped")
             else:
                 self._refuse_broken_matrix(position)
                 self._read_row(line, cells)
@@ -147,7 +147,9 @@ class _Reader:
         rate = parse_rate(text, "the column bandwidth")
         written = next(column.written for column in self.columns if column.name == "bandwidth")
         if rate < SLOWEST and written.lower() in ("throughput_sent", "throughput_received"):
-            raise InputError(f"the column {written} is hardly in bit/s; add its unit, as in {written} [Mbit/s]")
+            raise InputError(
+                f"the column {written} is too small to be in bit/s; add its unit, as in {written} [Mbit/s]"
+            )
         return rate
 
     def _read_matrix(self, line: int, header: Sequence[str], matrix: Sequence[Row]) -> None:
@@ -194,7 +196,9 @@ class _Reader:
         beside = [cells[0] for _, cells in self.rows[position + 1 : position + 1 + len(above)]]
         if (_unit_in(corner) or not self.table) and len(above) > 1 and _share_names(above, beside):
             odd = (name for name in above + beside if not above.count(name) == beside.count(name) == 1)
-            raise InputError(f"a matrix has the same names above and beside it, each once; see {next(odd, corner)!r}")
+            raise InputError(
+                f"a matrix needs the same names for its rows and its columns, each once; see {next(odd, corner)!r}"
+            )
 
 
 def _share_names(above: Sequence[str], beside: Sequence[str]) -> bool:

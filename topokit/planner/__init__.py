@@ -1,4 +1,4 @@
-"""What a cluster should do: plans of training, ranked by the predicted time to a target."""
+"""Training plans for a cluster, ranked by the predicted time to a target loss."""
 
 from topokit.planner.one_plan import Plan
 from topokit.planner.planning import plan

@@ -6,19 +6,19 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from topokit.matrix import FloatArray
+from topokit.matrix import FloatArray, IntArray
 from topokit.network import Network
 from topokit.network.sites import find_sites
 
 Machines = tuple[int, ...]
-GAP = 1.2  # times: what is less slow than the next machine is as fast
-TRIED = 3  # gaps, sites, and sizes of sites
-PEERS = 32  # by whose links a machine is judged
-MOST_CLUSTERED = 2000  # hosts among which sites are looked for
+GAP = 1.2  # machines whose speeds differ by a smaller factor count as equally fast
+TRIED = 3  # the number of gaps, sites, and sizes of sites that are tried
+PEERS = 32  # the number of links by which a machine is judged
+MOST_CLUSTERED = 2000  # the largest number of hosts that are clustered into sites
 
 
 def groupings(network: Network, size: float, pace: FloatArray) -> Iterator[list[Machines]]:
-    """Yield the nodes by host, and by site; each group has its fastest first."""
+    """Yield the nodes grouped by host, and then by site. The fastest node of each group comes first."""
     found = [[host.nodes for host in network.hosts]]
     if network.sites:
         outside = [host.nodes for host in network.hosts if (network.site_of[list(host.nodes)] < 0).all()]
@@ -31,7 +31,7 @@ def groupings(network: Network, size: float, pace: FloatArray) -> Iterator[list[
 
 
 def subsets(network: Network, pace: FloatArray, grouped: list[list[Machines]]) -> list[Machines]:
-    """Return sets of two or more nodes, but not of all, that may be faster than all."""
+    """Return proper subsets of at least two nodes that may train faster than all nodes."""
     rates, nodes = _rates(network), network.nodes
     found = []
     for score in (pace, rates):
@@ -46,7 +46,7 @@ def subsets(network: Network, pace: FloatArray, grouped: list[list[Machines]]) -
 
 
 def clique(network: Network, pace: FloatArray) -> list[Machines]:
-    """Return the nodes of a greedy clique of the links, as an all-reduce and FSDP need; none if it has one node."""
+    """Return a greedy clique of linked nodes, as an all-reduce and FSDP need; nothing if it has only one node."""
     linked, found = network.linked, list[int]()
     for node in np.argsort(-pace * _rates(network), kind="stable").tolist():
         if linked[node, found].all():
@@ -55,18 +55,22 @@ def clique(network: Network, pace: FloatArray) -> list[Machines]:
 
 
 def meshes(groups: list[Machines]) -> Iterator[tuple[Machines, int]]:
-    """Yield nodes site by site, and how many each site gives: a device mesh needs equally many."""
+    """Yield the nodes site by site, and the nodes per site, which a device mesh needs to be equal."""
     for each in sorted({len(group) for group in groups} - {1})[:TRIED]:
         nodes = tuple(node for group in groups if len(group) >= each for node in sorted(group[:each]))
         if len(nodes) > each:
             yield nodes, each
 
 
+def sampled_pairs(nodes: int) -> tuple[IntArray, IntArray]:
+    """Return each node with some evenly spaced peers, as two arrays of shape (peers, nodes)."""
+    own, offset = np.meshgrid(np.arange(nodes), np.arange(1, nodes, max(1, nodes // PEERS)))
+    return own, (own + offset) % nodes
+
+
 def _rates(network: Network) -> FloatArray:
-    """Return the mean rate of each node's exchanges with some others."""
-    n = network.nodes
-    own, offset = np.meshgrid(np.arange(n), np.arange(1, n, max(1, n // PEERS)))
-    ends = np.stack((own, (own + offset) % n))
+    """Return the mean rate of each node's exchanges with some of its peers."""
+    ends = np.stack(sampled_pairs(network.nodes))
     cards = np.array([min(host.send, host.receive) for host in network.hosts])[network.host_of]
     rates = np.minimum(network.link(ends, ends[::-1])[0], cards[ends]).min(axis=0)
     return np.asarray(np.nan_to_num(rates, nan=1e-15, posinf=1e15).mean(axis=0))

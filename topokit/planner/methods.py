@@ -1,99 +1,121 @@
-"""Ways of training, with the seconds and the memory of a step."""
+"""The training methods that are ranked, with the processing time and the memory that each needs."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from collections.abc import Mapping
+from typing import Any, Literal, NamedTuple
 
-UNPACKED = 4  # fitted: compressed rounds leave nodes as far apart as uncompressed ones every so many steps
-TRAINED = 32  # local steps up to which the constants rest on training runs
-BUCKET = 25 * 2**20  # bytes that DistributedDataParallel reduces at once; the last bucket follows the backward pass
-STREAMED = 0.7  # model sizes by which an outer step peaks above what it keeps (bench_real_size.py)
+Exchange = Literal["exact", "trees", "sparse", "round", "hidden", "tokens", "signs", "pairs"]
+
+AUTO = "outer-auto"  # the name of outer="auto" in `topokit train`
+SPARSE = "sparse-isoloco"
+WITH_OUTER_MOMENTUM = (AUTO, SPARSE, "diloco", "gossip-diloco")
+ISOTROPIC = (AUTO, SPARSE)
+
+UNPACKED = 4  # fitted: compressed gossip leaves nodes as far apart as uncompressed gossip with this many local steps
+TRAINED = 32  # the most local steps in the runs that the predictions of steps are based on
 STATE = {"sgd": 3, "adamw": 4}  # model sizes: parameters, gradients, and the optimizer's state
 
-# Seconds of a step by the way of exchanging, with c for computing, x for an exchange and H steps between two: as told,
-# and as computed.
-SECONDS: dict[str, tuple[str, Callable[[float, float, int], float]]] = {
-    "exact": ("c + x/H; with H = 1 the backward pass, 2c/3, hides all but 25 MiB", lambda c, x, H: c + x / H),
-    "shards": ("c + x/H, with shards of 8 bits a number and the time of packing", lambda c, x, H: c + x / H),
-    "round": ("c + x/H", lambda c, x, H: c + x / H),
-    "hidden": ("max(c, x): a round hides behind the next gradient", lambda c, x, H: max(c, x)),
-    "tokens": ("c + x, with a quarter of the nodes active", lambda c, x, H: c + x / H),
-    "signs": ("c + x, with packed messages and the time of packing", lambda c, x, H: c + x),
-    "pairs": ("max(c, x), both on average: nobody waits for the slowest", lambda c, x, H: max(c, x)),
-}
-
-
-def formulas() -> list[str]:
-    """Say how seconds are predicted."""
-    lines = ["step time, with c for computing, x for an exchange, and H local steps between two:"]
-    for exchange, (text, _) in SECONDS.items():
-        order = {"hidden": " --order awc", "shards": " with int:8"}.get(exchange, "")
-        names = dict.fromkeys(method.algorithm + order for method in METHODS if method.exchange == exchange)
-        lines.append(f"  {', '.join(names):30} {text}")
-    return lines
+# Processing is counted in passes: the time to multiply the trained parameters by a number, in place. The source of
+# these values is `make bench NAME=real-size`, with the shapes of GPT-2 on one CPU core.
+REAL_SIZE = 496e6  # bytes of that model
+PASS_SECONDS = 1e-10  # per byte
+PASSES: dict[str, int] = {"exact": 22, "trees": 43, "signs": 54, "sparse": 54}
+ISOTROPY_PASSES = 123  # on top of those
+STREAMED = 0.7  # model sizes by which the memory of an outer step peaks above what it keeps
+CODEC_SECONDS = 3e-3  # of every compressed exchange, however small the model is
+STEP_PASSES = 20  # assumed: a training step takes at least this many passes, which bounds a pass on a faster device
 
 
 class Method(NamedTuple):
-    """A way of training: an algorithm with its options, as `topokit train` has them, and the kind of its exchanges."""
+    """An algorithm with its options, as in `topokit train`, and the kind of its exchanges."""
 
     algorithm: str
     options: Mapping[str, Any]
-    exchange: str  # a key of SECONDS
-    extra: float = 1.0  # steps, over those that the disagreement of the nodes explains
-    optimizer: str | None = None  # that it was tried with; None for all
+    exchange: Exchange
+    extra: float = 1.0  # a factor on the steps, beyond what the disagreement of the nodes explains
     kept: int = 0  # model sizes besides the training state and incoming messages
-    published: bool = False  # whether its steps in a long run follow from published losses
-
-    def step_seconds(self, compute: float, exchange: float, size: float) -> float:
-        """Return the seconds of a step, messages included, for a model of so many bytes."""
-        if self.algorithm == "allreduce":
-            return compute + max(exchange * min(1.0, BUCKET / size), exchange - 2 * compute / 3)
-        return SECONDS[self.exchange][1](compute, exchange, self.local_steps)
-
-    def models(self, optimizer: str, peers: int) -> float:
-        """Return the memory of a node that hears some peers in a round, in model sizes and without activations."""
-        row = 1  # on a GPU, the mixer copies the parameters into one tensor
-        if self.algorithm in dict(OUTER):  # their messages are streamed in blocks
-            return STATE[optimizer] + row + self.kept + STREAMED
-        return STATE[optimizer] + row + self.kept + (0 if self.is_exact else peers)
-
-    @property
-    def is_exact(self) -> bool:
-        """Whether an exchange gives all nodes their mean."""
-        return self.exchange in ("exact", "shards")
-
-    @property
-    def extrapolated(self) -> bool:
-        """Whether it has more local steps than the runs that the constants are fitted to."""
-        return self.local_steps > TRAINED
 
     @property
     def local_steps(self) -> int:
-        """Steps from one exchange to the next."""
+        """The number of steps between two exchanges."""
         return int(self.options.get("local_steps", 1))
+
+    @property
+    def fragments(self) -> int:
+        """The number of parts of the model that are exchanged in turn."""
+        return int(self.options.get("fragments", 1))
+
+    @property
+    def overlap(self) -> int:
+        """The number of local steps that run during the exchange of a fragment."""
+        return int(self.options.get("outer_overlap", 0))
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether an exchange leaves all nodes with the same model."""
+        return self.exchange in ("exact", "trees", "sparse")
+
+    @property
+    def has_outer_momentum(self) -> bool:
+        """Whether it accelerates its outer steps, as DiLoCo does."""
+        return self.algorithm in WITH_OUTER_MOMENTUM
+
+    @property
+    def has_mixer(self) -> bool:
+        """Whether it runs in the user's own script, and not only in `topokit train`."""
+        return self.exchange not in ("tokens", "pairs")
+
+    @property
+    def extrapolated(self) -> bool:
+        """Whether it has more local steps than the runs that the predictions are based on."""
+        return self.local_steps > TRAINED
+
+    def processing_seconds(self, size: float, pass_seconds: float, team: int = 1) -> float:
+        """Return the time of the outer step, compression and isotropy in one exchange of `size` bytes."""
+        if self.algorithm == "allreduce" or self.exchange not in PASSES:
+            return 0.0
+        passes = PASSES[self.exchange] / team  # each machine of a replica handles its share
+        if self.algorithm in ISOTROPIC:
+            # In larger models, the cost per parameter grows with the width: about the cube root of the size.
+            passes += ISOTROPY_PASSES * max(1.0, size / REAL_SIZE) ** (1 / 3)
+        fixed = 0.0 if self.exchange == "exact" else CODEC_SECONDS * self.fragments
+        return float(fixed + passes * pass_seconds)
+
+    def models(self, optimizer: str, peers: int) -> float:
+        """Return the memory of a node with this number of peers per round, in model sizes and without activations."""
+        models = STATE[optimizer] + self.kept + 1  # on a GPU, the mixer copies the parameters into one tensor
+        if not self.is_exact:
+            return models + peers
+        if self.overlap:
+            return models + STREAMED + 2 / self.fragments
+        return models + STREAMED if self.kept else models
+
+
+def _auto(local_steps: int) -> list[Method]:
+    """Return ``auto`` without compression, with 4 bits, and with 4 bits and overlapped fragments."""
+    plain = {"local_steps": local_steps}
+    compressed = plain | {"outer_compressor": "int:4"}
+    # With 30 local steps, 3 fragments and an overlap of 3 cost little loss, and an overlap of 9 costs more.
+    streamed = compressed | {"fragments": 3, "outer_overlap": local_steps // 10}
+    methods = [Method(AUTO, plain, "exact", kept=2), Method(AUTO, compressed, "trees", kept=3)]
+    if local_steps >= 30:
+        methods.append(Method(AUTO, streamed, "trees", kept=3))
+    return methods
 
 
 ALL_REDUCE = Method("allreduce", {}, "exact")
-OUTER = (("diloco", "exact"), ("gossip-diloco", "round"))
-MANY = (60, 125, 250, 500)  # local steps
+# None of these has a setting that needs tuning, apart from the learning rate.
 METHODS = (
     ALL_REDUCE,
     Method("dsgd", {}, "round"),
     Method("dsgd", {"order": "awc"}, "hidden", kept=1),
-    *(Method("dsgd", {"local_steps": H}, "round") for H in (4, 16, 32)),
-    *(Method("local-sgd", {"local_steps": H}, "exact") for H in (4, 16, 32)),
-    Method("teleportation", {}, "tokens", 1.3),
-    Method("diloco", {"local_steps": 30, "outer_step": "0.7,0.5"}, "exact", 0.85, kept=2),
-    *(
-        Method(name, {"local_steps": 30, "outer_step": "1,0.7"}, exchange, 0.9, "adamw", kept=2, published=True)
-        for name, exchange in OUTER
-    ),
-    *(Method(name, {"local_steps": H}, exchange, kept=2, published=True) for name, exchange in OUTER for H in MANY),
-    *(
-        Method("diloco", {"local_steps": H, "outer_compressor": "int:8"}, "shards", kept=3, published=True)
-        for H in MANY
-    ),
+    *(Method("dsgd", {"local_steps": steps}, "round") for steps in (4, 16, 32)),
+    *(Method("local-sgd", {"local_steps": steps}, "exact", kept=2) for steps in (4, 16, 32)),
+    Method("average", {"local_steps": 4, "outer_compressor": "int:4"}, "trees", kept=3),
+    *(method for steps in (15, 30, 60, 120, 240, 480) for method in _auto(steps)),
+    *(Method(SPARSE, {"local_steps": steps}, "sparse", kept=2) for steps in (15, 30)),
+    Method("teleportation", {}, "tokens", extra=1.3),
     Method("choco-sgd", {}, "signs", kept=2),
     Method("async-gossip", {"acid": True}, "pairs", kept=2),
 )

@@ -1,8 +1,7 @@
-"""One plan of training: its time, and the commands that train so."""
+"""One training plan: its predicted time, and the lines and commands that run it."""
 
 from __future__ import annotations
 
-import json
 import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -13,14 +12,26 @@ import numpy as np
 from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
 from topokit.planner.methods import ALL_REDUCE, Method
-from topokit.planner.steps import Task
+from topokit.planner.scripts import (
+    DDP_IMPORT,
+    FSDP_IMPORT,
+    MESH_IMPORT,
+    all_reduce_lines,
+    callback_lines,
+    mixer_arguments,
+    mixer_lines,
+    site_lines,
+)
+from topokit.planner.steps import MOST_OUTER_NODES, Task, fewest_steps
 from topokit.schedule import Schedule
 
-MARGIN = 1.03  # by which a plan has to be faster than an all-reduce to stand before it
+MARGIN = 1.03  # the factor by which a plan must be faster than a simpler one to rank above it
+RISK_MARGIN = 1.15  # the same for sparse steps and untested numbers of local steps, whose cost in steps is uncertain
+FILE_MARGIN = 1.002  # the same for trees that are designed for the network, because every host needs their file
 
 
 def single_node() -> Schedule:
-    """Return the schedule of one replica, which mixes with nobody."""
+    """Return the schedule of a single replica."""
     return Schedule.cyclic([MixingMatrix.from_matrix(np.ones((1, 1)))], provenance={"topology": "alone"})
 
 
@@ -33,28 +44,28 @@ class Plan:
     method : Method
         The algorithm with its options.
     schedule : Schedule
-        What it trains along, with a node for each replica.
+        The schedule, with one node per replica.
     step_seconds : float
-        Seconds of a step, messages included.
+        The mean seconds of a step, including communication.
     exchange_seconds : float
-        Seconds of one exchange alone.
+        The seconds of one exchange, including compression and the outer step.
     memory : float
-        Bytes that a machine needs, without activations.
+        The bytes that each machine needs, without activations.
     task : Task
         What is trained.
     disagreement : tuple of float
-        Of the replicas: from noise, and from data that differs.
+        How far the replicas drift apart: from gradient noise, and from heterogeneous data.
     machines : tuple of int
         The nodes of the network that train, in the order of their ranks.
     team : int
-        Machines of a site, which hold one replica together.
+        The number of machines per site that hold one replica together.
     sharded : bool
-        Whether they do so by FSDP instead of DDP.
+        Whether a site uses FSDP instead of DDP.
 
     Notes
     -----
     To describe a plan by hand, or to change one with `dataclasses.replace`, pass ``algorithm``, ``options``, ``steps``
-    and ``optimizer`` by keyword. They replace what ``method`` and ``task`` say.
+    and ``optimizer`` by keyword. These arguments override ``method`` and ``task``.
     """
 
     method: Method
@@ -114,111 +125,167 @@ class Plan:
 
     @property
     def algorithm(self) -> str:
-        """As `topokit train --algorithm` has it."""
+        """The value of ``topokit train --algorithm``."""
         return self.method.algorithm
 
     @property
     def options(self) -> Mapping[str, Any]:
-        """Its other options there, by the names of `topokit_trainer.TrainConfig`."""
+        """The other options of ``topokit train``, by their names in `topokit_trainer.TrainConfig`."""
         return self.method.options
 
     @property
     def optimizer(self) -> str:
-        """What trains the model."""
+        """The optimizer of the local steps."""
         return self.task.optimizer
 
     @property
     def steps(self) -> float:
-        """Steps to the target, as a multiple of those of the same machines with an all-reduce after every step."""
+        """The steps to the target, relative to the same machines with an all-reduce after every step."""
         return self.task.factor(self.method, len(self.machines), *self.disagreement)
 
     @property
     def time(self) -> float:
-        """Seconds to the target, for each step that one machine alone takes to it."""
-        return self.step_seconds * self.steps * self.task.share(len(self.machines))
+        """The seconds to the target, divided by the number of steps that one machine alone needs."""
+        return self.time_for(self.task)
+
+    def time_for(self, task: Task) -> float:
+        """Return `time` under other assumptions about the task."""
+        machines = len(self.machines)
+        return self.step_seconds * task.factor(self.method, machines, *self.disagreement) * task.share(machines)
 
     @property
     def seconds(self) -> float | None:
-        """Seconds to the target, where the steps of one machine are known."""
+        """The seconds to the target; None if the steps of one machine are not known."""
         return None if self.task.iterations is None else self.time * self.task.iterations
 
     @property
+    def extrapolated(self) -> bool:
+        """Whether it has more local steps, or more nodes with outer momentum, than the runs behind the predictions."""
+        too_many_nodes = self.method.has_outer_momentum and self.schedule.nodes > MOST_OUTER_NODES
+        return self.method.extrapolated or too_many_nodes
+
+    @property
+    def has_enough_rounds(self) -> bool:
+        """Whether the run is long enough for its number of local steps."""
+        return self.seconds is None or self.seconds / self.step_seconds >= fewest_steps(self.method)
+
+    @property
+    def margin(self) -> float:
+        """The factor by which this plan must be faster than an all-reduce to rank above it."""
+        if self.algorithm == "allreduce":
+            return 1.0
+        margin = MARGIN
+        if self.method.overlap:
+            margin *= MARGIN
+        if self.method.extrapolated or self.method.exchange == "sparse":
+            margin *= RISK_MARGIN
+        if "packing" in self.schedule.provenance:
+            margin *= FILE_MARGIN
+        return margin
+
+    @property
     def rank(self) -> float:
-        """The time by which plans are ranked: what is hardly faster than an all-reduce stands behind it."""
-        return self.time * (1 if self.algorithm == "allreduce" else MARGIN)
+        """The value by which plans are sorted: `time`, with a margin in favour of simpler plans."""
+        return self.time * self.margin
 
     @property
     def label(self) -> str:
-        """The algorithm and what it trains along, for instance ``dsgd --order awc on base-2-25``."""
+        """The algorithm with its options and schedule, for instance ``dsgd --order awc on base-2-25``."""
         if self.schedule.nodes == 1:
             return "FSDP" if self.sharded else "alone"
-        sites = f"{'FSDP' if self.sharded else 'DDP'} inside {self.schedule.nodes} sites, " if self.team > 1 else ""
-        where = "" if self.algorithm in ("allreduce", "local-sgd", "diloco") else f" on {self.schedule.name}"
-        return sites + " ".join([self.algorithm, *self._words()]) + where
+        label = " ".join([self.algorithm, *self._words()])
+        if self.team > 1:
+            label = f"{'FSDP' if self.sharded else 'DDP'} inside {self.schedule.nodes} sites, {label}"
+        return label if self.method.is_exact else f"{label} on {self.schedule.name}"
 
     def command(self, file: str | None = None) -> str | None:
-        """Return the command that trains so; None for sites and FSDP, which need a loop of one's own.
+        """Return the ``topokit train`` command of the plan; None for sites and FSDP, which need your own script.
 
         Parameters
         ----------
         file : str, optional
-            The schedule file; by default one with the name of the schedule.
+            The schedule file. Default: the name of the schedule, with ``.json``.
         """
         if self.team > 1:
             return None
-        file, optimizer = shlex.quote(file or f"{self.schedule.name}.json"), self.task.optimizer
-        words = ["topokit train", file, "--algorithm", self.algorithm, *self._words()]
-        # The rate that `topokit train` has by default is one for SGD.
-        return " ".join(words + ([] if optimizer == "sgd" else ["--optimizer", optimizer, "--lr", "0.003"]))
+        words = ["topokit train", shlex.quote(self._file(file)), "--algorithm", self.algorithm, *self._words()]
+        if self.optimizer != "sgd":  # the default learning rate of `topokit train` suits SGD only
+            words += ["--optimizer", self.optimizer, "--lr", "0.003"]
+        return " ".join(words)
 
     def set_up(self) -> list[str]:
-        """Return the lines that make each site one replica in a loop of one's own, before the optimizer is made."""
-        shape = self.schedule.nodes, self.team
-        mesh = f'mesh = init_device_mesh(device.type, {shape}, mesh_dim_names=("gossip", "site"))'
-        wrapped = 'forward = DistributedDataParallel(model, process_group=mesh["site"].get_group())'
-        return [mesh, 'fully_shard(model, mesh=mesh["site"])' if self.sharded else wrapped] if self.team > 1 else []
+        """Return the lines that make each site one replica. Run them before you create the optimizer."""
+        return site_lines(self.schedule.nodes, self.team, self.sharded) if self.team > 1 else []
 
     def in_a_loop(self, file: str | None = None) -> str | None:
-        """Return the mixer that does the same in a training loop of one's own; None where `topokit train` alone can.
+        """Return the `GossipMixer` of the plan as text; None if the plan uses no mixer.
 
         Examples
         --------
-        >>> from topokit.network import Network
-        >>> from topokit.planner import plan
-        >>> found = plan(4, network=Network.uniform(4, "1Gbit/s"), message_bytes="100MB", step_seconds="200ms")
-        >>> found.best.in_a_loop("plan.json")
-        'GossipMixer(model, "plan.json", every=60, outer="diloco", compressor="int:8")'
+        >>> Plan(algorithm="outer-auto", options={"local_steps": 30}).in_a_loop("plan.json")
+        'GossipMixer(model, "plan.json", every=30, outer="auto")'
         """
-        file, every = file or f"{self.schedule.name}.json", self.options.get("local_steps", 1)
-        settings = {
-            "dsgd": "",
-            "local-sgd": ', outer=OuterStep("diloco", lr=1.0, momentum=0.0)',  # which is the exact mean
-            "gossip-diloco": ', outer="gossip-diloco"',
-            "diloco": ', outer="diloco"',
-            "choco-sgd": ', compressor="top-k:0.1+sign"',
-        }
-        if self.algorithm not in settings:
+        arguments = mixer_arguments(self.method, self._file(file), self.team)
+        if arguments is None:
             return None
-        if outer_step := self.options.get("outer_step"):
-            lr, momentum = outer_step.split(",")
-            settings[self.algorithm] = f', outer=OuterStep("{self.algorithm}", lr={lr}, momentum={momentum})'
-        if compressor := self.options.get("outer_compressor"):
-            settings[self.algorithm] += f', compressor="{compressor}"'
         halves = ", with start() and finish()" if self.options.get("order") == "awc" else ""
-        steps = f", every={every}" if every > 1 else ""
-        mesh = ', mesh=mesh["gossip"]' if self.team > 1 else ""
-        return (
-            f"GossipMixer(model, {json.dumps(file, ensure_ascii=False)}{mesh}{steps}{settings[self.algorithm]}){halves}"
-        )
+        return f"GossipMixer(model, {arguments}){halves}"
+
+    def script_lines(self, file: str | None = None) -> list[str]:
+        """Return the Python lines to add to your own training script, which has ``model`` and ``device``.
+
+        The list is empty for one machine, and for plans that only ``topokit train`` can run.
+
+        Parameters
+        ----------
+        file : str, optional
+            The schedule file, or the name of a topology. Default: the name of the schedule, with ``.json``.
+
+        Examples
+        --------
+        >>> Plan(algorithm="dsgd").script_lines("ring")[1:]
+        ['mixer = GossipMixer(model, "ring")', 'mixer.mix()  # in the loop, after optimizer.step()']
+        """
+        lines = []
+        if self.team > 1:
+            lines = [MESH_IMPORT, FSDP_IMPORT if self.sharded else DDP_IMPORT, *self.set_up()]
+        elif self.algorithm == "allreduce" and len(self.machines) > 1:
+            lines = all_reduce_lines()
+        arguments = mixer_arguments(self.method, self._file(file), self.team)
+        if arguments is not None:
+            lines += mixer_lines(self.method, arguments)
+        return sorted(lines, key=lambda line: not line.startswith("from "))
+
+    def trainer_lines(self, file: str | None = None) -> list[str]:
+        """Return the Python lines to add to a script with the Hugging Face ``trainer``; `file` as in `script_lines`.
+
+        The list is empty if the plan uses no mixer, or uses FSDP, which the callback does not support.
+
+        Examples
+        --------
+        >>> Plan(algorithm="dsgd").trainer_lines("ring")[-1]
+        'trainer.add_callback(GossipCallback(trainer, "ring"))'
+        """
+        arguments = mixer_arguments(self.method, self._file(file), self.team)
+        if arguments is None or self.sharded:
+            return []
+        return callback_lines(self.method, arguments, self.schedule.nodes, self.team)
+
+    def _file(self, file: str | None) -> str:
+        if not file:
+            return f"{self.schedule.name}.json"
+        return f"./{file}" if file.startswith("-") else file  # which a command would mistake for an option
 
     def _words(self) -> list[str]:
-        return [
-            f"--{name.replace('_', '-')}" + ("" if value is True else f" {value}")
-            for name, value in self.options.items()
-        ]
+        words = []
+        for name, value in self.options.items():
+            words.append(f"--{name.replace('_', '-')}")
+            if value is not True:
+                words.append(str(value))
+        return words
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the plan as JSON values, with the name of its schedule."""
+        """Return the plan as JSON values. The schedule is represented by its name."""
         return {
             "algorithm": self.algorithm,
             "options": dict(self.options),
@@ -231,6 +298,8 @@ class Plan:
             "machines": list(self.machines),
             "team": self.team,
             "sharded": self.sharded,
-            "extrapolated": self.method.extrapolated,
+            "extrapolated": self.extrapolated,
             "command": self.command(),
+            "script": self.script_lines(),
+            "trainer": self.trainer_lines(),
         }

@@ -1,4 +1,4 @@
-"""Plans of training side by side: the best, and whether it pays."""
+"""The ranking of training plans: the best plan, and whether it pays off."""
 
 from __future__ import annotations
 
@@ -9,28 +9,32 @@ from math import inf
 from typing import Any
 
 from topokit.errors import InputError, count
-from topokit.network import Network, format_seconds, format_size
-from topokit.planner.methods import formulas
+from topokit.network import Network, format_rate, format_seconds, format_size
+from topokit.planner.machines import sampled_pairs
 from topokit.planner.one_plan import Plan
+from topokit.planner.steps import LOSS_RANGE, MOST_OUTER_NODES, PESSIMISTIC, Task
+from topokit.planner.timing import FORMULAS
 from topokit.tables import to_html
 
 SHOWN = 5
-FINER, TRIES = 1.25, 42  # from one noise scale that is tried to the next: up to 10,000 times more or less
+FINER = 1.25  # the factor from one noise scale that `sensitivity` tries to the next
+TRIES = 42  # which reaches 10,000 times more or less
 
 
 @dataclass(frozen=True, init=False)
 class Plans:
-    """All plans that the network allows, the quickest first.
+    """All plans that the network allows, the fastest first.
 
     Attributes
     ----------
     considered : tuple of Plan
-        Also those that take too many steps or too much memory.
+        All plans, including those that need too many steps or too much memory, or have too few rounds.
     network : Network
+        The network that the plans are for.
     compute_seconds : float
-        Seconds of a step of the slowest node without messages.
+        The seconds of a step on the slowest node, without communication.
     memory, most_steps : float
-        The limits of `topokit.plan`.
+        The limits that were passed to `topokit.plan`.
 
     Notes
     -----
@@ -70,7 +74,7 @@ class Plans:
 
     @cached_property
     def plans(self) -> tuple[Plan, ...]:
-        """The best plan of each method and number of machines, among those that can be taken."""
+        """The best plan of each method and number of machines, among the plans that respect the limits."""
         best: dict[str, Plan] = {}
         for one in self.considered:
             if self._serves(one) and one.memory <= self.memory:
@@ -78,14 +82,22 @@ class Plans:
         return tuple(best.values())
 
     def _serves(self, plan: Plan) -> bool:
-        return plan.steps <= self.most_steps and (self._of_all(plan) or not plan.task.heterogeneity)
+        has_all_data = self._of_all(plan) or not plan.task.heterogeneity
+        return has_all_data and plan.steps <= self.most_steps and plan.has_enough_rounds
 
     def _of_all(self, plan: Plan) -> bool:
         return len(plan.machines) == self.network.nodes
 
+    def for_own_script(self) -> Plans:
+        """Return these plans without the ones that only ``topokit train`` can run."""
+        plans = replace(self, considered=tuple(plan for plan in self.considered if plan.method.has_mixer))
+        if not plans.plans:
+            raise InputError("no plan for your own script respects the limits on memory and steps; raise these limits")
+        return plans
+
     @property
     def best(self) -> Plan:
-        """The quickest plan."""
+        """The fastest plan."""
         return self.plans[0]
 
     @cached_property
@@ -98,63 +110,100 @@ class Plans:
 
     @cached_property
     def all_reduce(self) -> Plan | None:
-        """The plan of all machines with an all-reduce after every step; None where links for it are missing."""
+        """The plan of all machines with an all-reduce after every step; None if a link that it needs is missing."""
         return next((plan for plan in self.considered if plan.label == "allreduce" and self._of_all(plan)), None)
 
     def speedup(self, plan: Plan) -> float | None:
-        """Return how many times sooner a plan is at the target than an all-reduce after every step."""
+        """Return the speed-up of a plan over an all-reduce after every step."""
         return None if self.all_reduce is None else self.all_reduce.time / plan.time
 
     def gain(self, plan: Plan) -> float:
-        """Return how many times sooner a plan is at the target than one machine alone."""
+        """Return the speed-up of a plan over one machine alone."""
         return self.alone.time / plan.time
 
     def sentence(self) -> str:
-        """Say whether more machines pay.
+        """Return one sentence that says whether more machines pay off.
 
         Examples
         --------
         >>> from topokit.planner import plan
         >>> print(plan(8, network=Network.uniform(8, "100Gbit/s"), message_bytes="4MB", step_seconds="100ms"))
-        8 machines: 7.4 times as fast as one, with allreduce
+        8 machines train 7.4 times as fast as one.
         """
-        tried = tuple(plan for plan in self.plans if not plan.method.extrapolated)
-        text = self._verdict(self.plans)
-        if self.best.method.extrapolated:
-            text += " (extrapolated)"
-            if tried and len(tried[0].machines) != len(self.best.machines):
-                text += f"; without extrapolation, {self._verdict(tried)}"
-        return text
-
-    def _verdict(self, plans: tuple[Plan, ...]) -> str:
-        best, nodes = plans[0], self.network.nodes
-        took = "" if best.seconds is None else f", in {_duration(best.seconds)}"
+        best = self.best
+        nodes = self.network.nodes
+        duration = "" if best.seconds is None else f", in {_duration(best.seconds)}"
         if best is not self.alone:
             who = self._counted(nodes) if self._of_all(best) else f"{len(best.machines)} of {self._counted(nodes)}"
-            return f"{who}: {_times(self.gain(best))} as fast as one{took}, with {best.label}"
-        slower = (f"{nodes} would take {_times(1 / self.gain(p))} as long" for p in plans if self._of_all(p))
-        return f"train on {self._counted(1)}{took}: {next(slower, f'no plan for {nodes} keeps to the limits')}"
+            remark = " (extrapolated)" if best.extrapolated else ""
+            return f"{who} train {_times(self.gain(best))} as fast as one{duration}{remark}."
+        of_all = next(filter(self._of_all, self.plans), None)
+        if of_all is None:
+            return f"Train on {self._counted(1)}{duration}: no plan for {nodes} respects the limits."
+        return f"Train on {self._counted(1)}{duration}: {nodes} would take {_times(1 / self.gain(of_all))} as long."
 
     def _counted(self, number: int) -> str:
         word = "machine" if len(self.network.hosts) == self.network.nodes else "node"
         return f"one {word}" if number == 1 else count(number, word)
 
     def sensitivity(self) -> str:
-        """Say from which gradient noise scale on another number of machines is best."""
-        task, found = self.best.task, []
+        """Return the gradient noise scales at which another number of machines becomes best."""
+        found = []
         for word, factor in (("less", 1 / FINER), ("more", FINER)):
-            for k in range(1, TRIES):
-                other = task._replace(noise_scale=float(f"{task.noise_scale * factor**k:.2g}"))
-                best = min((replace(plan, task=other) for plan in self.plans), key=lambda plan: plan.rank)
-                if len(best.machines) != len(self.best.machines):
-                    found.append(f"at {other.noise_scale:g} or {word}, take {self._counted(len(best.machines))}")
+            for power in range(1, TRIES):
+                scale = float(f"{self.best.task.noise_scale * factor**power:.2g}")
+                machines = self._best_machines(self.best.task._replace(noise_scale=scale))
+                if machines != len(self.best.machines):
+                    found.append(f"at {scale:g} or {word}, use {self._counted(machines)}")
                     break
-        return "; ".join(found) or "the number of machines does not depend on it"
+        return "; ".join(found) or "the best number of machines does not depend on it"
+
+    def _best_machines(self, task: Task) -> int:
+        return len(min(self.plans, key=lambda plan: plan.time_for(task) * plan.margin).machines)
 
     def too_large(self) -> list[str]:
-        """Name what does not fit into memory: the quickest plan, and one machine alone."""
+        """Return a line each for the fastest plan and for one machine alone, if they do not fit into memory."""
         named = {p.label: p.memory for p in (next(filter(self._serves, self.considered)), self.alone)}
         return [f"does not fit: {label} needs {_size(size)}" for label, size in named.items() if size > self.memory]
+
+    def caveats(self) -> list[str]:
+        """Return what else the reader should know: where the TCP window limits links, and what is extrapolated."""
+        return self._window_lines() + self._extrapolation_lines()
+
+    def _window_lines(self) -> list[str]:
+        network = self.network
+        source, target = sampled_pairs(network.nodes)
+        limited = network.limited_by_window(source, target)
+        if not limited.any():
+            return []
+        rate = network.window_rate(source[limited], target[limited]).min()
+        return [
+            f"one TCP connection carries only {format_rate(_rounded(8 * rate) / 8)} here: one window of "
+            f"{network.window / 2**20:.3g}MiB per round trip of {_short(network.window / rate)}",
+            "  gloo opens one connection per peer; an elastic run with an invitation opens several",
+            "  or raise net.ipv4.tcp_wmem and net.ipv4.tcp_rmem on all hosts, and pass --tcp-window",
+        ]
+
+    def _extrapolation_lines(self) -> list[str]:
+        best = self.best
+        if not best.extrapolated:
+            return []
+        if best.method.extrapolated:
+            worst = self.alone.time / best.time_for(best.task._replace(outer_effect=PESSIMISTIC))
+            lines = [
+                f"extrapolated: {LOSS_RANGE}",
+                f"  the table assumes the lower cost; at the higher cost, this plan's speed-up is {worst:.2g}",
+            ]
+        else:
+            lines = [f"extrapolated: {best.algorithm} has not been tested on more than {MOST_OUTER_NODES} nodes"]
+        tested = next((plan for plan in self.plans if not plan.extrapolated), None)
+        if tested is self.alone:
+            lines.append(f"  without extrapolation, train on {self._counted(1)}")
+        elif tested is not None:
+            lines.append(
+                f"  the best plan without extrapolation has a speed-up of {self.gain(tested):.2g}: {tested.label}"
+            )
+        return lines
 
     def __str__(self) -> str:
         return self.sentence()
@@ -163,18 +212,19 @@ class Plans:
         return f"<p>{escape(self.sentence())}</p>{to_html(self.columns, self.rows())}"
 
     def explanation(self) -> str:
-        """Say how predictions are made, and what went into these."""
+        """Return the formulas of the predictions, and their inputs."""
         given = f"here c = {_short(self.compute_seconds)}"
         if self.all_reduce is not None:
             given += f", x = {_short(self.all_reduce.exchange_seconds)} for an all-reduce"
-        shown = [f"  x = {_short(p.exchange_seconds)} for {p.label}" for p in self.plans[:SHOWN] if p.exchange_seconds]
-        return "\n".join([*formulas(), given, *shown, *self.best.task.formulas()])
+        shown = [f"  x = {_short(p.exchange_seconds)} for {p.label}" for p in self._shown(SHOWN) if p.exchange_seconds]
+        return "\n".join([*FORMULAS, given, *shown, *self.best.task.formulas()])
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the plans as JSON values, and why the first is the best."""
+        """Return the plans and the verdict as JSON values."""
         return {
             "best": self.best.label,
             "why": self.sentence(),
+            "caveats": self.caveats(),
             "compute_seconds": self.compute_seconds,
             "plans": [{**p.to_dict(), "speedup": self.speedup(p), "gain": self.gain(p)} for p in self.plans],
         }
@@ -182,23 +232,31 @@ class Plans:
     columns = ("plan", "nodes", "step time [s]", "steps", "memory", "speed-up")
 
     def rows(self, most: int = SHOWN) -> list[tuple[object, ...]]:
-        """Return the first plans, the best without extrapolation, an all-reduce and one machine as rows.
+        """Return the rows of a table: the best plan of the first `most` algorithms, and some baselines.
 
-        Steps and speed-up are relative to one machine.
+        The baselines are the best plan without extrapolation, an all-reduce, and one machine. Steps and speed-up are
+        relative to one machine.
         """
-        tried = next((p for p in self.plans if self._of_all(p) and not p.method.extrapolated), None)
-        shown = {id(p): p for p in (*self.plans[:most], tried, self.all_reduce, self.alone) if p is not None}
-        return [
-            (
-                p.label + " (extrapolated)" * p.method.extrapolated + " (does not fit)" * (p.memory > self.memory),
-                len(p.machines),
-                p.step_seconds,
-                _rounded(p.time / p.step_seconds),
-                _size(p.memory),
-                _rounded(self.gain(p)),
-            )
-            for p in sorted(shown.values(), key=lambda plan: plan.rank)
-        ]
+        rows: list[tuple[object, ...]] = []
+        for plan in self._shown(most):
+            label = plan.label
+            if plan.extrapolated:
+                label += " (extrapolated)"
+            if plan.memory > self.memory:
+                label += " (does not fit)"
+            steps = _rounded(plan.time / plan.step_seconds)
+            speedup = _rounded(self.gain(plan))
+            rows.append((label, len(plan.machines), plan.step_seconds, steps, _size(plan.memory), speedup))
+        return rows
+
+    def _shown(self, most: int) -> list[Plan]:
+        by_algorithm: dict[tuple[str, bool], Plan] = {}
+        for plan in self.plans:
+            by_algorithm.setdefault((plan.algorithm, plan is self.alone), plan)
+        tested = next((plan for plan in self.plans if self._of_all(plan) and not plan.extrapolated), None)
+        wanted = [*list(by_algorithm.values())[:most], tested, self.all_reduce, self.alone]
+        unique = {id(plan): plan for plan in wanted if plan is not None}
+        return sorted(unique.values(), key=lambda plan: plan.rank)
 
 
 def _rounded(value: float) -> float:

@@ -1,20 +1,24 @@
-"""Steps to a target: what more machines save, and what their disagreement costs."""
+"""Steps to a target loss: what more machines save, and what their disagreement costs.
+
+All constants that predict steps are in this file, each with its source.
+"""
 
 from __future__ import annotations
 
-from math import sqrt
+from math import inf, sqrt
 from typing import NamedTuple
 
 from topokit.planner.methods import Method
 
-MOST_STEPS = 4.0  # predictions go no further
-NOISE_SCALE = 100.0  # batches, where it is not known
+MOST_STEPS = 4.0  # times the steps of an all-reduce; predictions beyond that are not trusted
+NOISE_SCALE = 100.0  # batches; the default where it has not been measured
 
 
 class Effect(NamedTuple):
-    """How disagreement costs steps: 1 + a N^p + b z^r D^q times those with an all-reduce.
+    """The cost of disagreement: 1 + a N^p + b z^r D^q times the steps of an all-reduce.
 
-    N and D are what `topokit.convergence.disagreement` finds of noise and pulls, z is the heterogeneity of the data.
+    N and D are the disagreement from noise and from heterogeneous data (`topokit.convergence.disagreement`), and z is
+    the heterogeneity of the data.
     """
 
     a: float
@@ -24,27 +28,44 @@ class Effect(NamedTuple):
     q: float = 0.0
 
     def __call__(self, noise: float, pull: float = 0.0, heterogeneity: float = 0.0) -> float:
-        """Return the steps to a target, as a multiple of those with an all-reduce."""
+        """Return the steps to a target, as a multiple of the steps of an all-reduce."""
         own = self.b * heterogeneity**self.r * pull**self.q if heterogeneity else 0.0
         return float(1 + self.a * noise**self.p + own)
 
 
 class Scaling(NamedTuple):
-    """What disagreement costs in a short run, each plan at its best learning rate."""
+    """The cost of disagreement in a short run, with each plan at its best learning rate."""
 
     delay: float
     power: float
 
 
-# Fitted by `make reproduce-plans`, whose test holds these numbers to its results. Data that differs was not tried with
-# AdamW, and is taken to cost the same.
-EFFECTS = {"sgd": Effect(0.03, 0.823, 2.23, 3.59, 0.384), "adamw": Effect(0.399, 0.222, 2.23, 3.59, 0.384)}
-EXACT = {"sgd": Effect(0.03, 0.823, 1.04, 2.47, 0.369), "adamw": Effect(0.399, 0.222, 1.04, 2.47, 0.369)}
+# Fitted by `make reproduce NAME=plans`, whose test compares these values with its results. They serve SGD and AdamW.
+GOSSIP = Effect(0.03, 0.823, 2.23, 3.59, 0.384)
+EXACT = Effect(0.03, 0.823, 1.04, 2.47, 0.369)
 SCALING = Scaling(12.3, 0.744)
 CALIBRATION = 0.143  # the noise scale that predicts steps, over the ratio of noise to signal at averaged weights
-# OpenDiLoCo's four workers lose 1.0 % of loss with 125 local steps and 2.4 % with 500 (Jaghouar et al. 2024).
-# The loss is assumed to fall as steps^-0.05, which makes 1.22 and 1.61 times the steps.
+
+# `auto` and sparse steps are assumed to need the steps of tuned DiLoCo. Two published runs bound what many local steps
+# cost. The loss is assumed to fall as steps^-0.05, which turns a higher loss into more steps.
+# OpenDiLoCo (Jaghouar et al. 2024), 4 workers: a loss 1.0 % higher with 125 local steps, and 2.4 % with 500.
 PUBLISHED = Effect(0.0135, 0.728)
+# github.com/Neumann-Labs/ft-diloco, 2 workers, untuned: 6.3 % with 100 local steps, and 9.4 % with 500.
+PESSIMISTIC = Effect(0.548, 0.459)
+LOSS_RANGE = "with 500 local steps, published runs lose 2.4 % to 9.4 % in loss"
+
+# `make reproduce NAME=outer`
+FEWEST_ROUNDS = 4  # the shortest fine-tuning that was run
+FEWEST_SPARSE_ROUNDS = 40  # a sparse step sends 3 % of the entries, and falls behind in a run with fewer rounds
+MOST_OUTER_NODES = 32  # the momentum of `auto` grows with the nodes; beyond this number, its plans are extrapolated
+
+
+def fewest_steps(method: Method) -> int:
+    """Return the length of the shortest run for which a method is planned."""
+    if method.local_steps == 1:
+        return 0
+    rounds = FEWEST_SPARSE_ROUNDS if method.exchange == "sparse" else FEWEST_ROUNDS
+    return rounds * method.local_steps
 
 
 class Task(NamedTuple):
@@ -56,41 +77,44 @@ class Task(NamedTuple):
     iterations: float | None = None
     scaling: Scaling = SCALING
     known_factor: float | None = None  # replaces the prediction of `factor`
+    outer_effect: Effect = PUBLISHED
 
     def share(self, machines: int) -> float:
-        """Return the steps of machines with an all-reduce over those of one (McCandlish et al. 2018)."""
+        """Return the steps of machines with an all-reduce, over the steps of one (McCandlish et al. 2018)."""
         return (1 + self.noise_scale / machines) / (1 + self.noise_scale)
 
     def factor(self, method: Method, machines: int, noise: float, pull: float) -> float:
-        """Return the steps of a method over those of as many machines with an all-reduce, from the disagreement."""
+        """Return the steps of a method, over the steps of the same machines with an all-reduce."""
         if self.known_factor is not None:
             return self.known_factor
-        effect = (EXACT if method.is_exact else EFFECTS)[self.optimizer]
-        data = method.extra * (effect(0.0, pull, self.heterogeneity) - 1)
         if method.exchange == "tokens":  # a quarter of the machines computes
             return max(method.extra, self.share(machines // 4) / self.share(machines))
-        if self.iterations is None or not noise:
-            linear = 1 / (machines * self.share(machines))  # k machines save at most a factor of k
-            return data + max(linear, PUBLISHED(noise) if method.published else method.extra * effect(noise))
-        lost = (self.scaling.delay * noise / (self.iterations * sqrt(self.noise_scale))) ** self.scaling.power
-        long_run = PUBLISHED if "diloco" in method.algorithm else EFFECTS["sgd"]
-        return data + max(long_run(noise), 1 + (1 / self.share(machines) - 1) * float(lost / (1 + lost)))
+        effect = EXACT if method.is_exact else GOSSIP
+        from_data = effect(0.0, pull, self.heterogeneity) - 1
+        long_run = self.outer_effect(noise) if method.has_outer_momentum else effect(noise)
+        return from_data + max(long_run, self._short_run(machines, noise))
+
+    def _short_run(self, machines: int, noise: float) -> float:
+        """Return the factor by which a short run loses a part of what more machines save; 1 in an endless run."""
+        length = (self.iterations or inf) * sqrt(self.noise_scale)
+        lost = float((self.scaling.delay * noise / length) ** self.scaling.power)
+        return 1 + (1 / self.share(machines) - 1) * lost / (1 + lost)
 
     def formulas(self) -> list[str]:
-        """Say how steps are predicted."""
+        """Describe how steps are predicted."""
         delay, power = self.scaling
         lines = [
-            "steps of k machines with an all-reduce, over those of one: s = (1 + B/k)/(1 + B)",
+            "steps of k machines with an all-reduce, over the steps of one: s = (1 + B/k)/(1 + B)",
             f"  with the gradient noise scale B = {self.noise_scale:g}",
-            "steps of other plans: s (1 + a N^p + b z^r D^q), with the disagreement N from noise and D from data that",
-            "  differs, and the heterogeneity z",
+            "steps of other plans: s (1 + a N^p + b z^r D^q), with the disagreement N from noise, the disagreement D",
+            "  from heterogeneous data, and the heterogeneity z",
+            f"  a, p, b, r, q = {', '.join(map(str, GOSSIP))} for gossip",
+            f"  a, p, b, r, q = {', '.join(map(str, EXACT))} for exact averages",
+            f"  a, p = {PUBLISHED.a}, {PUBLISHED.p} for auto and sparse steps",
         ]
-        for averages, effects in (("rounds", EFFECTS), ("exact averages", EXACT)):
-            lines.append(f"  a, p, b, r, q = {', '.join(map(str, effects[self.optimizer]))} for {averages}")
-        lines.append(f"  a, p = {PUBLISHED.a}, {PUBLISHED.p} at the published losses of outer steps")
         if self.iterations is not None:
             lines.append(
-                f"  in a run of T = {self.iterations:g}: the published a N^p (without outer steps SGD's) or, if larger,"
+                f"  in a run of T = {self.iterations:g} steps, a N^p is replaced by this term if it is larger:"
             )
-            lines.append(f"  (1/s - 1) u/(1 + u) with u = ({delay:g} N/(T sqrt(B)))^{power}")
+            lines.append(f"  (1/s - 1) u/(1 + u), with u = ({delay:g} N/(T sqrt(B)))^{power}")
         return lines

@@ -81,7 +81,8 @@ def doubled(network: Network, parts: Sequence[Limit]) -> Network:
     sites = list(network.sites)
     links = list(network.links)
     fabric = network.fabric
-    bandwidth, latency = replace(network, sites=()).link_matrices  # the links' own, without their uplinks'
+    window = network.window
+    bandwidth, latency = network.bare_links
     for part, where, _ in parts:
         if part == "fabric":
             fabric *= 2
@@ -93,7 +94,9 @@ def doubled(network: Network, parts: Sequence[Limit]) -> Network:
             hosts[where[0]] = replace(hosts[where[0]], inside=2 * hosts[where[0]].inside)
         else:
             links += [Link(u, v, 2 * float(bandwidth[u, v]), float(latency[u, v])) for u, v in (where, where[::-1])]
-    return replace(network, hosts=tuple(hosts), sites=tuple(sites), links=tuple(links), fabric=fabric)
+            if network.limited_by_window(where, where[::-1]).any():
+                window = 2 * network.window
+    return replace(network, hosts=tuple(hosts), sites=tuple(sites), links=tuple(links), fabric=fabric, window=window)
 
 
 def _doubled_port(place: PlaceT) -> PlaceT:

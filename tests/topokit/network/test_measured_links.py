@@ -14,7 +14,7 @@ from topokit.network import Network
 def table(network):
     """Return Mbit/s and milliseconds by the names of the two hosts, for the pairs that have a link."""
     names = [host.name for host in network.hosts]
-    bandwidth, latency = network.link_matrices
+    bandwidth, latency = network.bare_links
     return {
         (names[u], names[v]): (round(bandwidth[u, v] * 8 / 1e6, 6), round(latency[u, v] * 1e3, 6))
         for u, v in np.argwhere(~np.isnan(bandwidth))
@@ -74,7 +74,7 @@ def test_a_way_back_that_is_listed_or_has_failed_is_not_replaced():
 def test_a_directed_ring_stays_one():
     network = Network.loads(ONCE.replace("oslo,lyon", "lyon,oslo"))
     assert set(table(network)) == {("oslo", "bonn"), ("bonn", "lyon"), ("lyon", "oslo")}
-    assert "a row holds in one direction" in said(network)
+    assert "a row applies to one direction" in said(network)
 
 
 def test_with_a_table_of_hosts_the_missing_way_back_is_named():
@@ -108,15 +108,15 @@ def test_the_measurements_of_a_cloud(text):
         (south, west): 2890,
     }
     assert table(network) == {pair: pytest.approx((rate, 30)) for pair, rate in rates.items()}
-    assert f"1 pair without a measurement left out, the first from {west} to {south} in line 6" in network.notes
-    assert "latencies were taken for 0; --latency" in said(Network.loads(text))
+    assert f"1 pair without a measurement skipped, the first from {west} to {south} in line 6" in network.notes
+    assert "latencies are assumed to be 0; --latency" in said(Network.loads(text))
 
 
 def test_repeated_measurements_give_their_median():
     rows = "".join(f"{day},a,b,{rate}\n{day},b,a,5\n" for day, rate in (("mo", 900), ("tu", 10), ("we", 940)))
     network = Network.loads("day,from,to,Mbit/s\n" + rows)
     assert table(network) == {("a", "b"): (900, 0), ("b", "a"): (5, 0)}
-    assert "the median is used" in said(network)
+    assert "replaced by their median" in said(network)
 
 
 PINGED = """\
@@ -187,7 +187,7 @@ def test_reports_of_iperf3(text):
         (B, C): (50, 1),
         (C, B): (60, 1),
     }
-    assert "a failed run was left out: 'unable to connect to server'" in said(network)
+    assert "a failed run was skipped: 'unable to connect to server'" in said(network)
 
 
 IPERF_TEXT = f"""\
@@ -247,17 +247,17 @@ def test_ping_and_fping_of_several_hosts_at_once():
         ("from,to,bandwith,latency\n", {}, "no column 'bandwith' in this table; did you mean bandwidth?"),
         ("host,nodes,recieve\n", {}, "no column 'recieve' in this table; did you mean receive?"),
         ("from,to,throughput\na,b,940", {}, "line 2: the column bandwidth is '940'; expected a number with bit/s"),
-        ("src,dst,throughput_sent\na,b,940", {}, "line 2: the column throughput_sent is hardly in bit/s"),
+        ("src,dst,throughput_sent\na,b,940", {}, "line 2: the column throughput_sent is too small to be in bit/s"),
         (",a,b\na,,5\nb,5,", {}, "line 2: the column b is '5', without a unit; write one into the first cell"),
         ("from,to,bandwidth\na,b,n/a", {}, "no link has a measurement"),
-        (PINGED, {}, "it has only latencies: pass --bandwidth"),
-        (ONCE, {"bandwidth": "1Gbit/s"}, "it has bandwidths of its own: leave --bandwidth out"),
-        (ONCE, {"latency": "1ms"}, "it has latencies of its own: leave --latency out"),
-        (report(A, B, 1, protocol="UDP"), {}, "line 1: iperf3 has sent UDP at a set rate"),
-        (REPORTS[2], {}, "no run in it has succeeded"),
-        (REPORTS[0][:-5], {}, "it is not JSON"),
-        ('{"oslo": {"bonn": 12}}', {}, "it is JSON, but no report of iperf3 --json"),
-        ("PING b (10.0.0.2) 56(84) bytes of data.", {}, "line 1: it does not say which host has pinged"),
+        (PINGED, {}, "the file has only latencies: pass --bandwidth"),
+        (ONCE, {"bandwidth": "1Gbit/s"}, "the file already has bandwidths: remove --bandwidth"),
+        (ONCE, {"latency": "1ms"}, "the file already has latencies: remove --latency"),
+        (report(A, B, 1, protocol="UDP"), {}, "line 1: iperf3 sent UDP at a fixed rate"),
+        (REPORTS[2], {}, "the file has no successful run"),
+        (REPORTS[0][:-5], {}, "invalid JSON"),
+        ('{"oslo": {"bonn": 12}}', {}, "this JSON is no report of iperf3 --json"),
+        ("PING b (10.0.0.2) 56(84) bytes of data.", {}, "line 1: the host that ran ping is not named"),
     ],
     ids=lambda value: str(value)[:30],
 )
@@ -325,5 +325,5 @@ def test_ping_over_ipv6():
     assert table(Network.loads(named, bandwidth="1Mbit/s")) == {("a", "b"): (1, 4), ("b", "a"): (1, 4)}
     numbered = f"PING 2001:db8::2(2001:db8::2) from 2001:db8:: : 56 data bytes\n{summary}"
     assert ("2001:db8::", "2001:db8::2") in table(Network.loads(numbered, bandwidth="1Mbit/s"))
-    with pytest.raises(InputError, match="line 3: this kind of ping is not known"):
+    with pytest.raises(InputError, match="line 3: this output format of ping is not supported"):
         Network.loads(f"{named}a: PING6(56=40+8+8 bytes) ::1 --> ::3\na: {summary}", bandwidth="1Mbit/s")

@@ -2,6 +2,7 @@
 
 import math
 import re
+from dataclasses import replace
 
 import networkx as nx
 import numpy as np
@@ -220,7 +221,9 @@ def test_all_reduce(nodes):
 def test_the_tree_is_compared_pipelined_where_that_pays():
     # A parent's card passes two models up and two down; short messages pay the latency of three levels twice.
     assert linked_allreduce_seconds(Network.uniform(15, "1Gbit/s"), "100MB", "tree") == pytest.approx(3.2, rel=0.01)
-    assert linked_allreduce_seconds(Network.uniform(15, "1Gbit/s", "1s"), "8B", "tree") == pytest.approx(6)
+    assert linked_allreduce_seconds(
+        replace(Network.uniform(15, "1Gbit/s", "1s"), window=1e12), "8B", "tree"
+    ) == pytest.approx(6)
 
 
 def _tree_steps(nodes, segments, latency, one):
@@ -267,13 +270,13 @@ NETWORK = Network.uniform(4, B, A)
         (lambda: message_seconds(NETWORK, [0], [4], M), "numbered 0 to 3"),
         (lambda: message_seconds(NETWORK, [2], [2], M), "node 2 sends a message to itself"),
         (lambda: message_seconds(Network(NETWORK.hosts, ()), [0], [1], M), "no link from node 0 to node 1"),
-        (lambda: Network.uniform(4, B, nodes_per_host=3), "4 nodes do not fill hosts of 3"),
+        (lambda: Network.uniform(4, B, nodes_per_host=3), "4 nodes cannot be divided into hosts of 3"),
         (lambda: Network.uniform(4, B, duplex="both"), "expected 'full' or 'half'"),
         (lambda: Network.uniform(0, B), "at least one node"),
         (lambda: Network((Host("a", (0,)), Host("a", (1,))), ()), "two hosts are called a"),
         (lambda: Network((Host("a", (0,)), Host("b", (0,))), ()), "node 0 is on host a and on host b"),
         (lambda: Network((Host("a", (0, 2)),), ()), "node 1 is on no host"),
-        (lambda: Network((Host("7", (0,)),), ()), "expected a name that is no number"),
+        (lambda: Network((Host("7", (0,)),), ()), "expected a name that is neither a number"),
         (lambda: Network((Host("a", (0,), send=0.0),), ()), "'send' of host a is 0.0"),
         (lambda: Network((Host("a", (0,)),), (Link("b", None, B),)), "the host b"),
         (lambda: Network((Host("a", (0,)),), (Link(0, 1, B),)), "names node 1"),
@@ -328,7 +331,7 @@ def test_hosts_are_matched_by_name():
 
 
 def test_names_that_match_no_host_are_refused():
-    with pytest.raises(InputError, match=r"the node gpu-x is none of the network's hosts \(gpu-a, gpu-b, "):
+    with pytest.raises(InputError, match=r"the node gpu-x is not a host of the network \(gpu-a, gpu-b, "):
         predict(design_graph(path_of_hosts(["gpu-a", "gpu-b", "gpu-c", "gpu-x"])), cluster(), 1e8)
     shared = Network((Host("a", (0, 1)), Host("b", (2,))), (Link(None, None, 1e9),))
     with pytest.raises(InputError, match="a is a node of the graph, and a host with several nodes"):

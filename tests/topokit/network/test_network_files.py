@@ -106,9 +106,9 @@ def test_links_files_take_what_files_of_graphs_take():
     for text in (titled, in_header, in_header.replace("a,b,", "A,b,")):
         assert Network.loads(text) == Network.loads(HOSTS)
     assert Network.loads(text).notes == (
-        "what stands above the header in line 2 was left out",
-        "what stands above the header in line 7 was left out",
-        "A was taken for the host a",
+        "the title above the header in line 2 was skipped",
+        "the title above the header in line 7 was skipped",
+        "A was read as the host a",
     )
     alone = Network.loads(HOSTS[HOSTS.index("from") :])
     assert [(host.name, host.nodes) for host in alone.hosts] == [("a", (0,)), ("b", (1,))]
@@ -134,14 +134,14 @@ def test_measured_matrices(separator):
     assert [host.name for host in alone.hosts] == ["oslo", "bonn", "lima"]
     assert (bandwidth[[0, 1, 0, 2, 1, 2], [1, 0, 2, 0, 2, 1]] * 8 / 1e6).tolist() == [940, 800, 45, 40, 50, 500]
     assert latency[0, 1] == 0
-    assert alone.notes == ("latencies were taken for 0; a second matrix, with ms in its first cell, gives them",)
+    assert alone.notes == ("latencies are assumed to be 0; a second matrix, with ms in its first cell, sets them",)
     times = "latency [ms],oslo,bonn,lima\noslo,0,3,9\nbonn,4,0,8\nlima,9,8,0\n"
     both = Network.loads(f"Our sites\n{MATRIX}\n{times}".replace(",", separator))
     assert both.link_matrices[0].tolist()[0][1:] == bandwidth.tolist()[0][1:]
     assert both.link_matrices[1][[0, 1], [1, 0]].tolist() == [0.003, 0.004]
-    with pytest.raises(InputError, match="a matrix of latencies needs one of bandwidths"):
+    with pytest.raises(InputError, match="a matrix of latencies needs a matrix of bandwidths"):
         Network.loads(times)
-    with pytest.raises(InputError, match=r"line 1: a matrix has the same names above .* each once; see 'bon'"):
+    with pytest.raises(InputError, match=r"line 1: a matrix needs the same names .* each once; see 'bon'"):
         Network.loads(MATRIX.replace("bonn", "bon", 1))
     with pytest.raises(InputError, match=r"line 1: .* see 'lima'"):
         Network.loads("Mbit/s,oslo,lima,lima\noslo,,1,1\nlima,1,,1\nlima,1,1,\n")
@@ -165,23 +165,23 @@ LINKS = "from,to,bandwidth,latency\n"
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("", "there is no table of links in it"),
+        ("", "the file has no table of links"),
         (LINKS, "line 1: the table of links is empty"),
         ("0,1,1Gbit,1ms\n", "line 1: a table starts with its header, for instance from,to,bandwidth,latency, not with"),
-        (LINKS + "*,*,1Gbit,1ms\n", "it says nothing of the number of nodes"),
+        (LINKS + "*,*,1Gbit,1ms\n", "the file does not state the number of nodes"),
         (LINKS + "0,1,1G,1ms\n", "line 2: the column bandwidth is '1G'; expected a number with bit/s or B/s"),
         (LINKS + "0,1,0Gbit,1ms\n", "line 2: the column bandwidth is '0Gbit'; expected a rate above 0"),
         (LINKS + "0,1,1Gbit,1\n", "line 2: the column latency is '1'; expected a number with s, ms, us or ns"),
         (LINKS + "0,1,1Gbit,1ms,7\n", "line 2: there are 5 cells under 4 columns"),
-        (LINKS + "0,1,1Gbit,1ms\n\n0,1,1Gbit,1ms\n", "line 4: the link 0,1 was given before, in line 2"),
+        (LINKS + "0,1,1Gbit,1ms\n\n0,1,1Gbit,1ms\n", "line 4: the link 0,1 already appears in line 2"),
         (LINKS + "0,b,1Gbit,1ms\n", "line 2: there is no table of hosts that says which nodes b has"),
         ("host,nodes\na,0\n" + LINKS + "0,b,1Gbit,1ms\n", "line 4: there is no host b in the table of hosts"),
-        (LINKS + LINKS, "line 2: the table with the column from was given before, in line 1"),
+        (LINKS + LINKS, "line 2: the table with the column from already appears in line 1"),
         (LINKS + "0,1234567,1Gbit,1ms\n", "line 2: node 1234567 is beyond the 1000000 nodes"),
         ("from,to,speed,latency\n", "line 1: there is no column 'speed' in this table"),
         ("from,to,to,latency\n", "line 1: the column to is named twice"),
-        ("host,nodes\na,0-1\nb,1\n" + LINKS, "line 3: node 1 was given before, in line 2"),
-        ("host,nodes\na,0\na,1\n" + LINKS, "line 3: the host a was given before, in line 2"),
+        ("host,nodes\na,0-1\nb,1\n" + LINKS, "line 3: node 1 already appears in line 2"),
+        ("host,nodes\na,0\na,1\n" + LINKS, "line 3: the host a already appears in line 2"),
         ("host,nodes\na,1-0\n" + LINKS, "line 2: the range of nodes 1-0 is empty"),
         ("host,nodes\na,0-99999999999\n", "line 2: nodes are '0-99999999999'; expected numbers and ranges"),
         ("host,nodes,send\na,0,fast\n", "line 2: the column send is 'fast'"),
@@ -189,7 +189,7 @@ LINKS = "from,to,bandwidth,latency\n"
         ("host,nodes\na,0-1\n" + LINKS + "0,2,1Gbit,1ms\n", "line 4: there is no node 2; nodes are numbered 0 to 1"),
         ("host,nodes\n12,0-1\n" + LINKS + "*,*,1Gbit,1ms\n", "a host is called '12'"),
         ("site,nodes\na,0-1\nb,1\n" + LINKS + "*,*,1Gbit,0s\n", "site b has node 1; expected 0 to 1, each in one site"),
-        ("fabric\n1Gbit\n2Gbit\n", "line 3: there is a row for the fabric in line 2 already"),
+        ("fabric\n1Gbit\n2Gbit\n", "line 3: the fabric already has a row in line 2"),
         (LINKS + '"0,1,1Gbit,1ms\n', "line 2: it is not CSV"),
         (b"PK\x03\x04\0", "it is not text; if it is a spreadsheet, save it as CSV"),
     ],
@@ -207,7 +207,7 @@ def test_a_host_may_be_called_site():
 
 
 def test_a_file_for_another_number_of_nodes():
-    with pytest.raises(InputError, match="it describes 7 nodes, and 8 are wanted"):
+    with pytest.raises(InputError, match="the file describes 7 nodes; expected 8"):
         Network.loads(CLUSTER, nodes=8)
 
 
@@ -252,6 +252,6 @@ def test_formats_say_the_number_exactly(value):
 def test_a_row_without_effect_is_told():
     text = "from,to,bandwidth,latency\n0,1,1Mbit/s,0s\n1,0,1Gbit/s,0s\n*,*,1Gbit/s,0s\n"
     (note,) = Network.loads(text, nodes=2).notes
-    assert note.startswith("line 2 has no effect: line 4 holds for the same links")
+    assert note.startswith("line 2 has no effect: line 4 overrides it")
     rows = text.splitlines(keepends=True)
     assert not Network.loads(rows[0] + rows[3] + rows[1] + rows[2], nodes=2).notes

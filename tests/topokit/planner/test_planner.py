@@ -12,10 +12,18 @@ from topokit.convergence.disagreement import disagreement
 from topokit.designer import design
 from topokit.errors import InputError
 from topokit.network import Host, Link, Network, Site
-from topokit.planner import plan, planning
-from topokit.planner.steps import PUBLISHED
+from topokit.planner import candidates, plan
+from topokit.planner.exchanges import Exchanges
+from topokit.planner.methods import ALL_REDUCE, Method
+from topokit.planner.steps import PESSIMISTIC, PUBLISHED
+from topokit.planner.timing import waiting_factor
+from topokit.trees import even_trees, tree_seconds
 
 TASK = {"message_bytes": "100MB", "step_seconds": "200ms"}
+
+
+def with_options(found, team=1, **options):
+    return next(one for one in found.plans if (one.algorithm, one.options, one.team) == ("outer-auto", options, team))
 
 
 def labels(found):
@@ -59,7 +67,7 @@ def test_local_steps_and_late_rounds_are_those_of_the_plain_recursion(local_step
 def test_an_all_reduce_where_gossip_does_not_pay():
     found = plan(8, network=Network.uniform(8, "100Gbit/s"), **TASK)
     assert found.best is found.all_reduce
-    assert found.sentence() == "8 machines: 7.3 times as fast as one, with allreduce"
+    assert found.sentence() == "8 machines train 7.3 times as fast as one."
 
 
 @pytest.mark.parametrize(("bandwidth", "heterogeneity"), grid(["20Gbit/s", "1Gbit/s", "50Mbit/s"], [1, 0.5, 0]))
@@ -71,14 +79,14 @@ def test_the_first_plan_is_never_predicted_to_be_slower_than_an_all_reduce(bandw
 
 def test_slow_links_ask_for_fewer_messages():
     fast, slow = (plan(16, network=Network.uniform(16, rate), **TASK) for rate in ("10Gbit/s", "100Mbit/s"))
-    assert slow.best.method.local_steps > 32 > fast.best.method.local_steps
+    assert slow.best.method.local_steps >= 30 > fast.best.method.local_steps
     assert slow.speedup(slow.best) > 5 > fast.speedup(fast.best)
 
 
 def test_unequal_speeds_ask_for_asynchronous_gossip():
     found = plan(8, network=Network.uniform(8, "25Gbit/s"), speeds=[0.2, *[1] * 7], heterogeneity=0.1, **TASK)
     assert found.best.algorithm == "async-gossip"
-    assert found.best.step_seconds == pytest.approx(0.2 * (5 + 7) / 8)
+    assert found.best.step_seconds == pytest.approx(8 / (7 / 0.2 + 1 / 1.0))  # 8 steps, at 36 per second
 
 
 def test_a_round_that_hides_costs_no_time():
@@ -89,7 +97,7 @@ def test_a_round_that_hides_costs_no_time():
 
 @pytest.mark.parametrize("nodes", [100, pytest.param(10_000, marks=pytest.mark.slow)])
 def test_many_nodes(nodes, monkeypatch):
-    monkeypatch.setattr(planning, "MOST_PAIRS", 99)
+    monkeypatch.setattr(candidates, "MOST_PAIRS", 99)
     found = plan(nodes, network=Network.uniform(nodes, "10Gbit/s", "50us"), **TASK)
     assert max(one.schedule.nodes for one in found.plans) == nodes
 
@@ -102,7 +110,11 @@ def test_missing_links_leave_what_goes_along_the_others():
     links = [Link(a, b, 1e8) for k in range(5) for a, b in ((k, k + 1), (k + 1, k))]
     found = plan(6, network=Network(hosts(6), tuple(links)), **TASK)
     assert found.all_reduce is None
-    assert {one.schedule.name for one in found.considered if len(one.machines) == 6} == {"links-6", "one-peer-links-6"}
+    assert {one.schedule.name for one in found.considered if len(one.machines) == 6} == {
+        "links-6",
+        "one-peer-links-6",
+        "tree-packing-6",
+    }
     assert plan(6, network=found.network, memory="250MB", **TASK).best.label == "FSDP"  # of two neighbours
 
 
@@ -115,9 +127,13 @@ def test_missing_links_leave_what_goes_along_the_others():
         ({"noise_scale": float("nan")}, "the noise scale is nan"),
         ({"iterations": 0}, "expected at least 1"),
         ({"memory": "1MB"}, "no plan fits into 1MB of memory; the smallest needs 100MB"),
+        ({"iterations": 10**400}, "at most 1e30"),
+        ({"jitter": float("nan")}, "the jitter is nan"),
+        ({"frozen_bytes": "7G"}, "the size of the frozen parameters is '7G'"),
+        ({"pass_seconds": -1}, "the time of a pass is -1"),
         ({"message_bytes": 0}, "above 0"),
         ({"network": Network.uniform(5, 1e9)}, "expected 4"),
-        ({"network": Network(hosts(4), (Link(0, 1, 1.0), Link(1, 0, 1.0)))}, "in 3 parts, which never agree"),
+        ({"network": Network(hosts(4), (Link(0, 1, 1.0), Link(1, 0, 1.0)))}, "3 disconnected parts"),
     ],
 )
 def test_what_makes_no_sense_is_refused(changes, message):
@@ -140,22 +156,120 @@ HOME = {"network": Network.uniform(2, "90Mbit/s", "2ms"), "message_bytes": "498M
 
 
 def test_two_computers_at_home():
-    found = plan(2, **HOME)
-    whole = next(one for one in found.plans if one.options == {"local_steps": 500})
-    assert whole.step_seconds == pytest.approx(0.4 + 498 * 8 / 90 / 500, rel=1e-3)
-    assert found.sentence().startswith("2 machines: 1.4 times as fast as one")
-    assert found.sentence().endswith("without extrapolation, train on one machine: 2 would take 2.3 times as long")
-    assert plan(2, iterations=1000, **HOME).sentence().startswith("train on one machine, in 400s: 2 would take")
+    found = plan(2, pass_seconds=0, **HOME)
+    assert with_options(found, local_steps=480).step_seconds == pytest.approx(0.4 + 498 * 8 / 90 / 480, rel=1e-3)
+    assert re.fullmatch(r"2 machines train 1\.\d times as fast as one( \(extrapolated\))?\.", found.sentence())
+    assert plan(2, iterations=100, **HOME).sentence().startswith("Train on one machine, in 40s: 2 would take")
 
 
-def test_a_compressed_all_reduce_sends_a_quarter():
-    best = plan(2, **HOME).best
-    assert best.exchange_seconds == pytest.approx(498 * 8 / 90 * (64 + 4) / 256 + 498e6 * planning.PACKING, rel=1e-3)
-    assert best.in_a_loop("a.json") == 'GossipMixer(model, "a.json", every=250, outer="diloco", compressor="int:8")'
+def test_4_bits_send_a_seventh_and_cost_the_measured_passes():
+    options = {"local_steps": 60, "outer_compressor": "int:4"}
+    free, timed = (with_options(plan(2, pass_seconds=seconds, **HOME), **options) for seconds in (0, 0.05))
+    assert free.exchange_seconds == pytest.approx(498 * 8 / 90 * 4.5 / 32, rel=0.01)
+    assert timed.exchange_seconds - free.exchange_seconds == pytest.approx(166 * 0.05, rel=0.01)  # docs/outer-steps.md
+    assert free.in_a_loop("a.json") == 'GossipMixer(model, "a.json", every=60, outer="auto", compressor="int:4")'
+
+
+def test_overlapped_fragments_hide_their_messages_and_cost_steps():
+    found = plan(4, network=Network.uniform(4, "100Mbit/s"), pass_seconds=0, **TASK)
+    options = {"local_steps": 30, "outer_compressor": "int:4"}
+    blocking, streamed = with_options(found, **options), with_options(found, **options, fragments=3, outer_overlap=3)
+    assert streamed.step_seconds == pytest.approx(0.2, rel=0.01)
+    assert blocking.step_seconds == pytest.approx(0.2 + 1.5 * 4.5 / 32 * 8 / 30, rel=0.01)
+    assert streamed.steps > blocking.steps
+
+
+def test_an_extrapolated_plan_comes_with_its_range():
+    found = plan(16, network=Network.uniform(16, "10Mbit/s"), **TASK)
+    first, second, *_ = found.caveats()
+    assert "2.4 % to 9.4 %" in first
+    assert float(second.split()[-1]) < found.gain(found.best) / 2
+    assert plan(8, network=Network.uniform(8, "100Gbit/s"), **TASK).caveats() == []
+
+
+@pytest.mark.parametrize("optimizer", ["sgd", "adamw"])
+def test_an_endless_run_is_the_limit_of_long_runs(optimizer):
+    given = {"network": Network.uniform(8, "1Gbit/s"), "message_bytes": "10MB", "step_seconds": "100ms"}
+    endless, long = (plan(8, optimizer=optimizer, iterations=steps, **given) for steps in (None, 10**9))
+    assert labels(endless) == labels(long)
+    assert [one.time for one in endless.plans] == pytest.approx([one.time for one in long.plans], rel=1e-3)
+
+
+def test_a_frozen_base_needs_memory_and_is_not_sent():
+    given = {"network": Network.uniform(3, "10Mbit/s", "50ms"), "message_bytes": "2MB", "step_seconds": "600ms"}
+    bare, tuned = plan(3, **given), plan(3, frozen_bytes="14GB", **given)
+    assert [one.time for one in tuned.plans] == [one.time for one in bare.plans]
+    assert [one.memory - 14e9 for one in tuned.plans] == pytest.approx([one.memory for one in bare.plans])
+    sharded = plan(3, frozen_bytes="14GB", memory="8GB", **given).best
+    assert sharded.label == "FSDP"
+    assert sharded.step_seconds > 14e9 * 8 / 10e6  # which has to gather the base in every step
+
+
+@pytest.mark.parametrize("iterations", [10, 200, 3000])
+def test_a_short_run_still_has_some_rounds(iterations):
+    found = plan(3, network=Network.uniform(3, "1Mbit/s"), iterations=iterations, **TASK)
+    local = [one for one in found.plans if one.method.local_steps > 1]
+    rounds = [one.seconds / one.step_seconds / one.method.local_steps for one in local]
+    assert min(rounds, default=4) >= 4
+    assert bool(local) == (iterations > 10)
+
+
+def test_sparse_steps_need_many_rounds_and_each_node_receives_all_messages():
+    given = {"network": Network.uniform(4, "20Mbit/s"), "pass_seconds": 0, **TASK}
+    best = plan(4, **given).best
+    assert best.algorithm == "sparse-isoloco"
+    bits = 25e6 / 32 * (2 + 7)  # every 32nd parameter: its value and its position
+    assert best.exchange_seconds == pytest.approx(3 * bits / 20e6, rel=0.02)
+    assert "sparse-isoloco" not in {one.algorithm for one in plan(4, iterations=1000, **given).plans}
+
+
+def test_trees_are_designed_for_a_slow_host():
+    cards = tuple(Host(f"h{k}", (k,), rate, rate) for k, rate in enumerate([1e6, 1e8, 1e8, 1e8]))
+    found = plan(4, network=Network(cards, (Link(None, None, 1e8),)), heterogeneity=0.01, pass_seconds=0, **TASK)
+    chosen = with_options(found, local_steps=240, outer_compressor="int:4")
+    assert chosen.exchange_seconds == pytest.approx(100 * 4.5 / 32, rel=0.05)  # one message; an all-to-all has 1.5
+
+
+def test_the_estimate_of_a_large_all_to_all_is_close_to_the_cost_of_its_trees():
+    network = Network.uniform(100, "100Mbit/s", "5ms")
+    exact = tree_seconds(even_trees(100), network, 1e8 * 4.5 / 32)
+    assert Exchanges(network, 1e8).all_to_all() == pytest.approx(exact, rel=0.03)
+
+
+def test_the_tcp_window_limits_plans_and_is_named():
+    network = Network.uniform(2, "5Gbit/s", "100ms")
+    found = plan(2, network=network, message_bytes="2GB", step_seconds=1)
+    assert found.all_reduce.exchange_seconds == pytest.approx(2e9 / 2**22 * 0.2 + 0.4)
+    assert "only 168Mbit/s" in found.caveats()[0]
+    assert "invitation" in found.caveats()[1]
+    wide = plan(2, network=replace(network, window=float("inf")), message_bytes="2GB", step_seconds=1)
+    assert wide.all_reduce.exchange_seconds == pytest.approx(2 * 8 / 5 + 0.4)
+    assert not any("TCP" in line for line in wide.caveats())
+
+
+@pytest.mark.parametrize("local_steps", [1, 4])
+def test_waiting_for_random_step_times_agrees_with_a_simulation(local_steps):
+    nodes, rounds, jitter = 16, 2000, 0.2
+    work = (1 + jitter * np.random.default_rng(0).standard_normal((rounds, local_steps, nodes))).sum(axis=1)
+    clock = np.zeros(nodes)
+    for number, seconds in enumerate(work):
+        clock = np.maximum(clock + seconds, np.roll(clock + seconds, 2 ** (number % 4)))
+    options = {"local_steps": local_steps}
+    exact = waiting_factor(ALL_REDUCE._replace(options=options), jitter, nodes, 1)
+    gossip = waiting_factor(Method("dsgd", options, "round"), jitter, nodes, 1)
+    assert exact == pytest.approx(work.max(axis=1).mean() / local_steps, rel=0.01)
+    assert gossip == pytest.approx(clock.max() / rounds / local_steps, rel=0.05)
+
+
+def test_gossip_wins_with_latency_small_messages_and_uneven_steps():
+    given = {"network": Network.uniform(16, "1Gbit/s", "50ms"), "message_bytes": "2MB", "step_seconds": "200ms"}
+    found = plan(16, jitter=0.2, iterations=2000, noise_scale=20, **given)
+    assert found.best.algorithm == "async-gossip"
+    assert found.for_own_script().best.algorithm == "dsgd"
 
 
 def test_the_answer_changes_at_the_noise_scale_that_is_named():
-    named = float(re.fullmatch(r"at (\S+) or less, take one machine", plan(2, **HOME).sensitivity())[1])
+    named = float(re.fullmatch(r"at (\S+) or less, use one machine", plan(2, **HOME).sensitivity())[1])
     assert [len(plan(2, noise_scale=scale, **HOME).best.machines) for scale in (named, 1.3 * named)] == [1, 2]
 
 
@@ -164,9 +278,19 @@ def test_many_local_steps_cost_the_published_loss(local_steps, loss):
     assert PUBLISHED(*disagreement(None, 4).at_gradients(local_steps)) ** 0.05 == pytest.approx(loss, abs=1e-4)
 
 
+@pytest.mark.parametrize(("local_steps", "loss"), [(100, 1.063), (500, 1.094)])
+def test_the_upper_end_of_the_range_is_the_other_published_loss(local_steps, loss):
+    assert PESSIMISTIC(*disagreement(None, 2).at_gradients(local_steps)) ** 0.05 == pytest.approx(loss, abs=1e-3)
+
+
 def test_slow_computers_and_slow_links_are_left_out():
     network = Network.uniform(6, "25Gbit/s")
-    assert plan(6, network=network, speeds=[0.1, 1, 1, 0.1, 1, 1], **TASK).best.machines == (1, 2, 4, 5)
+    assert plan(6, network=network, speeds=[0.1, 1, 1, 0.1, 1, 1], **TASK).for_own_script().best.machines == (
+        1,
+        2,
+        4,
+        5,
+    )
     slow = replace(network, links=(*network.links, Link(2, None, 1e4)))
     assert plan(6, network=slow, **TASK).best.machines == (0, 1, 3, 4, 5)
 
@@ -177,9 +301,14 @@ def two_sites(uplink):
 
 
 def test_between_sites_a_model_travels_once():
-    best = plan(8, network=two_sites(1e8), **TASK).best
+    found = plan(8, network=two_sites(1e8), pass_seconds=0, **TASK)
+    best = found.best
     assert (best.machines, best.team, best.command()) == ((0, 2, 4, 6, 1, 3, 5, 7), 4, None)
-    assert best.exchange_seconds == pytest.approx(1 + (0.4 if best.algorithm == "diloco" else 0.2) + 0.75e-3)
+    # Without the TCP window, the uplink is the limit: 100 MB, or 4.5 bits for every 32, at 100 MB/s.
+    found = plan(8, network=replace(two_sites(1e8), window=float("inf")), pass_seconds=0, **TASK)
+    assert with_options(found, 4, local_steps=30).exchange_seconds == pytest.approx(1 + 0.4 + 0.75e-3)
+    compressed = with_options(found, 4, local_steps=30, outer_compressor="int:4")
+    assert compressed.exchange_seconds == pytest.approx(4.5 / 32 + 0.15, rel=0.05)
     assert plan(8, network=two_sites(1e4), **TASK).best.machines == (0, 2, 4, 6)
 
 

@@ -166,7 +166,7 @@ def test_pieces_stay_between_their_limits_and_shrink_with_depth():
 
 def test_networks_without_limits_and_of_one_node():
     assert pack_trees(Network.uniform(1, 1e6), 1e6).trees == (Tree(Fraction(1), (-1,)),)
-    free = pack_trees(cards([math.inf] * 3, latency=0.5), 1e3)
+    free = pack_trees(replace(cards([math.inf] * 3, latency=0.5), window=math.inf), 1e3)
     assert (free.bound, free.prices) == (1.0, {})
     assert free.seconds == pytest.approx(1, abs=0.01)
     assert pack_trees(cards([1, 1, 1]), 0).bound == 0

@@ -129,10 +129,10 @@ def test_a_training_step_in_one_process(capsys, monkeypatch, tmp_path):
     found = json.loads(out)
     assert 0 < found["step_seconds"] < 1
     assert found["model_bytes"] == 4 * (64 * 128 + 128 + 128 * 128 + 128 + 128 * 10 + 10)
-    assert err.startswith("the network needs several ranks: torchrun")
+    assert err.startswith("to measure the network, start several ranks: torchrun")
     assert not list(tmp_path.iterdir())
     assert main(["measure", "--batch-size", "16"]) == 2
-    assert "'--batch-size': it is of a training step: give --model" in capsys.readouterr().err
+    assert "'--batch-size': it describes a training step: pass --model" in capsys.readouterr().err
 
 
 @pytest.mark.dist
@@ -151,6 +151,7 @@ def test_the_command_under_torchrun(tmp_path):
     assert "wrote links.csv" in done.stderr
     last = done.stdout.splitlines()[-1]
     assert re.fullmatch(r"topokit design --links links.csv --step-time \S+s --model-size 104kB --noise-scale .+", last)
+    assert last.endswith("--train-options '--model mlp'")
 
 
 @pytest.mark.slow  # it times real messages, which other programs disturb

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from dataclasses import replace
-from statistics import median
+from statistics import mean, median, stdev
 
 import numpy as np
 import torch
@@ -55,7 +55,32 @@ def measure_step(config: TrainConfig, world: World, noise_seconds: float = 0.0) 
     each = world.gather(median(times))
     speeds = tuple(max(each) / seconds for seconds in each)
     ratio = world.gather(ratio)[each.index(min(each))]
-    return StepCost(max(each), nodes.stacks.bytes_per_node, ratio and CALIBRATION * ratio, speeds)
+    return StepCost(
+        step_seconds=max(each),
+        model_bytes=nodes.stacks.bytes_per_node,
+        noise_scale=ratio and CALIBRATION * ratio,
+        speeds=speeds,
+        frozen_bytes=_frozen_bytes(nodes),
+        jitter=world.gather(stdev(times) / mean(times))[each.index(max(each))],
+        pass_seconds=max(world.gather(_pass_seconds(nodes))),
+    )
+
+
+def _frozen_bytes(nodes: Nodes) -> int:
+    """Return the size of the parameters that are not trained."""
+    trained = {slot.name for slot in nodes.stacks.slots}
+    return sum(value.nbytes for name, value in nodes.stacks.template.named_parameters() if name not in trained)
+
+
+def _pass_seconds(nodes: Nodes) -> float:
+    """Time one pass over the trained parameters, the unit in which the planner counts compression and isotropy."""
+    times = []
+    for _ in range(STEPS):
+        begin = seconds_when_done()
+        for x in nodes.parameters:
+            x.detach().mul_(1.0)
+        times.append(seconds_when_done() - begin)
+    return median(times)
 
 
 def noise_ratio(nodes: Nodes, steps: int, seconds: float) -> float | None:

@@ -65,6 +65,9 @@ class StepCost(NamedTuple):
     model_bytes: int
     noise_scale: float | None = None  # the gradient noise scale, in batches of one rank
     speeds: tuple[float, ...] = ()  # of each rank, relative to the slowest
+    frozen_bytes: int = 0  # of the parameters that are not trained, which `model_bytes` leaves out
+    jitter: float = 0.0  # the standard deviation of a step's time over its mean, on the slowest rank
+    pass_seconds: float | None = None  # to multiply the trained parameters by a number, on the slowest rank
 
 
 @dataclass(frozen=True)
@@ -146,6 +149,9 @@ def measure(world: World, settings: MeasureSettings, report: Callable[[str], Non
     limit = max(10.0, 2 * settings.time_limit)
     alone = _measure_alone(probes, steps, seconds, limit, say)
     bare = Network(tuple(Host(name, tuple(ranks)) for name, ranks in hosts.items()), _links(hosts, alone, every_pair))
+    if bare.limited_by_window(*zip(*alone, strict=True)).any():
+        # One connection has carried more than the default window allows, so these hosts have a larger one.
+        bare = replace(bare, window=math.inf)
     sites = find_sites(bare, LARGEST)
     if len(sites) > 1:
         bare = replace(bare, sites=tuple(Site(f"site{k}", nodes) for k, nodes in enumerate(sites)))

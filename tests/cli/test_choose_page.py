@@ -1,0 +1,23 @@
+"""The table of docs/choose.md recommends what the planner recommends."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+PAGE = (Path(__file__).parents[2] / "docs" / "choose.md").read_text()
+SECTION = PAGE.partition("## What the planner recommends")[2].partition("\n## ")[0]
+ROWS = [line.strip("| ").split(" | ") for line in SECTION.splitlines() if line.startswith("| ")][2:]
+
+
+def test_the_table_is_found():
+    assert len(ROWS) >= 8
+
+
+@pytest.mark.parametrize("row", ROWS, ids=lambda row: row[0][:40])
+def test_the_planner_prints_the_recommendation_for_the_example(run, row):
+    *_, code, example = row
+    said = run("design", "--step-time", "1s", *example.strip("`").split()).stdout
+    expected = re.findall("`(.+?)`", code)
+    assert expected
+    assert [part for part in expected if part not in said] == []

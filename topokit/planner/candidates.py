@@ -1,0 +1,273 @@
+"""The plans that one set of machines can run: each method, on each schedule that its links allow."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from fractions import Fraction
+from functools import cached_property, lru_cache
+from typing import Any, NamedTuple
+
+import networkx as nx
+
+from topokit.convergence.disagreement import disagreement
+from topokit.convergence.messages import most_messages
+from topokit.designer import design, design_graph
+from topokit.errors import LinkError
+from topokit.graphs.edge_colouring import decompose
+from topokit.kinds import Pairwise
+from topokit.kinds.kind import pair_averages
+from topokit.kinds.trees import MOST_NODES as MOST_EVEN_TREES
+from topokit.matrix import FloatArray
+from topokit.network import Network
+from topokit.network.cost import pair_seconds
+from topokit.network.names import of_nodes
+from topokit.planner.exchanges import SIGNS, Exchanges
+from topokit.planner.machines import Machines
+from topokit.planner.methods import ALL_REDUCE, METHODS, STATE, UNPACKED, Exchange, Method
+from topokit.planner.one_plan import Plan, single_node
+from topokit.planner.steps import Task
+from topokit.planner.timing import all_reduce_step, step_seconds, waiting_factor
+from topokit.registry import TOPOLOGIES
+from topokit.schedule import Schedule
+
+FEWEST_FOR_TOKENS = 16  # nodes, of which a quarter is active
+MOST_COMPLETE = 64  # nodes for which all pairs are listed, as the design of trees does
+MOST_PAIRS = 2000  # nodes for asynchronous gossip, and for a search for missing links
+
+_designed = lru_cache(maxsize=32)(design)  # the same for every network
+
+
+class Limits(NamedTuple):
+    """What the user allows of schedules."""
+
+    max_degree: int | None
+    undirected: bool
+    seed: int
+
+    def allow(self, schedule: Schedule) -> bool:
+        """Return whether a schedule respects the limits."""
+        few = self.max_degree is None or most_messages(schedule.rule) <= self.max_degree
+        return few and (not self.undirected or bool(schedule.claims.symmetric))
+
+
+class Workload(NamedTuple):
+    """The model, and how fast the nodes compute; `topokit.plan` describes the attributes."""
+
+    size: float
+    frozen: float
+    seconds: FloatArray  # of a step, for each node of the whole network
+    jitter: float
+    pass_seconds: float
+
+
+@dataclass(frozen=True)
+class Cluster:
+    """Some machines of a network. Each `team` consecutive machines hold one replica, by DDP or, if sharded, by FSDP."""
+
+    whole: Network
+    work: Workload
+    task: Task
+    limits: Limits
+    machines: Machines
+    team: int = 1
+    sharded: bool = False
+
+    @cached_property
+    def network(self) -> Network:
+        """The network of these machines."""
+        return self.whole if self.machines == tuple(range(self.whole.nodes)) else of_nodes(self.whole, self.machines)
+
+    @cached_property
+    def exchanges(self) -> Exchanges:
+        """The seconds of messages between the replicas."""
+        return Exchanges(self.network, self.work.size, self.team)
+
+    @property
+    def replicas(self) -> int:
+        """The number of replicas."""
+        return len(self.machines) // self.team
+
+    @cached_property
+    def incomplete(self) -> bool:
+        """Whether some pairs have no link."""
+        nodes = self.network.nodes
+        if nodes > MOST_PAIRS or any(link.source is link.target is None for link in self.network.links):
+            return False
+        return bool(self.network.linked.sum() < nodes * (nodes - 1))
+
+    @cached_property
+    def inside(self) -> float:
+        """The seconds of an all-reduce inside every replica."""
+        return self.exchanges.inside(self.work.size)
+
+    @cached_property
+    def compute(self) -> float:
+        """The seconds of a step of the slowest replica, with the messages inside it."""
+        slowest = float(self.work.seconds[list(self.machines)].max())
+        slowest *= waiting_factor(ALL_REDUCE, self.work.jitter, self.team, self.team - 1)
+        messages = self.inside
+        if self.sharded:
+            # FSDP gathers all parameters twice, which equals one all-reduce, and scatters the gradients once.
+            messages = self.exchanges.inside(self.work.size + self.work.frozen) + self.inside / 2
+        return all_reduce_step(slowest, messages, self.work.size)
+
+    def alone(self) -> Plan:
+        """Return the plan of the fastest machine alone."""
+        node = int(self.work.seconds.argmin())
+        memory = STATE[self.task.optimizer] * self.work.size + self.work.frozen
+        seconds = float(self.work.seconds[node])
+        return Plan(ALL_REDUCE, single_node(), seconds, 0.0, memory, self.task, (0.0, 0.0), (node,))
+
+    def plans(self, schedules: Iterable[Schedule]) -> Iterator[Plan]:
+        """Yield the plans of all methods whose links exist."""
+        if self.replicas == 1:
+            yield self._plan(ALL_REDUCE, single_node(), 0.0, (0.0, 0.0))
+            return
+        with suppress(LinkError):
+            yield from self._by_all_reduce()
+        with suppress(LinkError):
+            yield from self._along_trees()
+        for schedule in schedules:
+            with suppress(LinkError):
+                yield from self._by_gossip(schedule)
+        if self.replicas == self.whole.nodes and not self.incomplete:
+            with suppress(LinkError):
+                yield from self._with_tokens()
+                yield from self._in_pairs()
+
+    def _methods(self, *exchanges: Exchange) -> Iterator[Method]:
+        for method in METHODS:
+            between_sites = method.exchange not in ("hidden", "signs") and method is not ALL_REDUCE
+            if method.exchange in exchanges and (self.team == 1 or between_sites):
+                yield method
+
+    def _plan(
+        self, method: Method, schedule: Schedule, messages: float, apart: tuple[float, float], peers: int = 1
+    ) -> Plan:
+        """Return a plan, from the seconds of the messages in one exchange and the disagreement of the replicas."""
+        work = self.work
+        compute = self.compute * waiting_factor(method, work.jitter, self.replicas, peers)
+        if method.exchange == "pairs":  # fast nodes take more steps, so speeds add up
+            compute = float(1 / (1 / work.seconds[list(self.machines)]).mean())
+        processing = method.processing_seconds(work.size, work.pass_seconds, self.team)
+        memory = method.models(self.task.optimizer, peers) * work.size + work.frozen
+        if self.sharded:
+            memory /= self.team
+        elif self.team > 1:
+            processing += self.inside / 2  # the machines of a replica gather their shares
+            memory += work.size  # the buckets of DDP
+        return Plan(
+            method=method,
+            schedule=schedule,
+            step_seconds=step_seconds(method, compute, messages, processing, work.size),
+            exchange_seconds=messages + processing,
+            memory=memory,
+            task=self.task,
+            disagreement=apart,
+            machines=self.machines,
+            team=self.team,
+            sharded=self.sharded,
+        )
+
+    def _exact_plan(self, method: Method, schedule: Schedule, messages: float) -> Plan:
+        # A mean that arrives T steps late leaves nodes as far apart, on average, as 2 T more local steps.
+        apart = disagreement(None, self.replicas).at_gradients(method.local_steps + 2 * method.overlap)
+        return self._plan(method, schedule, messages, apart)
+
+    @property
+    def _any_schedule(self) -> Schedule:
+        """A schedule for methods that read only its number of nodes."""
+        return _designed("complete" if self.replicas <= MOST_COMPLETE else "ring", self.replicas)
+
+    def _by_all_reduce(self) -> Iterator[Plan]:
+        seconds = self.exchanges.ring()
+        for method in self._methods("exact"):
+            yield self._exact_plan(method, self._any_schedule, seconds)
+
+    def _along_trees(self) -> Iterator[Plan]:
+        if self.replicas <= MOST_COMPLETE:
+            schedules = [self.exchanges.design_trees()]
+            if self.exchanges.all_linked:
+                schedules.append(_designed("tree-packing", self.replicas))
+            for trees in filter(self.limits.allow, schedules):
+                for method in self._methods("trees"):
+                    yield self._exact_plan(method, trees, self.exchanges.along_trees(trees, method))
+                gathering = self.exchanges.gather(trees)
+                for method in self._methods("sparse"):
+                    yield self._exact_plan(method, trees, gathering)
+        elif self.replicas <= MOST_EVEN_TREES and not self.incomplete and self.limits.max_degree is None:
+            # With a compressor and any other schedule, the mixer uses the even trees.
+            seconds = self.exchanges.all_to_all()
+            for method in self._methods("trees"):
+                if not method.overlap:
+                    yield self._exact_plan(method, self._any_schedule, seconds)
+
+    def _by_gossip(self, schedule: Schedule) -> Iterator[Plan]:
+        seconds = self.exchanges.round(schedule)
+        apart = disagreement(schedule.rule, self.replicas)
+        peers = most_messages(schedule.rule) if schedule.period else int(schedule.rule.sent(0).max())
+        for method in self._methods("round", "hidden"):
+            late = method.exchange == "hidden"
+            yield self._plan(method, schedule, seconds, apart.at_gradients(method.local_steps, late=late), peers)
+        if schedule.period == 1 and schedule.claims.symmetric:
+            for method in self._methods("signs"):
+                compressed = self.exchanges.round(schedule, SIGNS)
+                yield self._plan(method, schedule, compressed, apart.at_gradients(UNPACKED), peers)
+
+    def _with_tokens(self) -> Iterator[Plan]:
+        """Yield the plan in which a quarter of the nodes is active at a time."""
+        if self.replicas < FEWEST_FOR_TOKENS or self.limits.undirected:
+            return
+        quarter = _designed("teleportation", self.replicas, active=(self.replicas // 4,), seed=self.limits.seed)
+        if self.limits.allow(quarter):
+            peers = int(quarter.rule.sent(0).max())
+            for method in self._methods("tokens"):
+                yield self._plan(method, quarter, self.exchanges.round(quarter), (0.0, 0.0), peers)
+
+    def _in_pairs(self) -> Iterator[Plan]:
+        """Yield the plan of asynchronous gossip."""
+        if self.replicas > MOST_PAIRS:
+            return
+        pairs = _designed("pairwise", self.replicas, seed=self.limits.seed)
+        assert isinstance(pairs.rule, Pairwise)
+        # Random matchings with as many averagings leave the same disagreement, and load the uplinks equally.
+        matchings = _designed("random-matching", self.replicas, seed=self.limits.seed)
+        transfer, delay = pair_seconds(self.network, pairs.rule.edges, self.work.size)
+        seconds = float((transfer + delay).mean())
+        if self.network.sites:
+            seconds = max(seconds, self.exchanges.round(matchings))
+        apart = disagreement(matchings.rule, self.replicas).at_gradients(late=True)
+        for method in self._methods("pairs"):
+            yield self._plan(method, pairs, seconds, apart)
+
+    def schedules(self, families: Sequence[str]) -> Iterator[Schedule]:
+        """Yield the gossip schedules that exist for the replicas and respect the limits."""
+        yield from filter(self.limits.allow, self._named_schedules(families))
+        if self.replicas == self.whole.nodes and self.incomplete:
+            yield from filter(self.limits.allow, self._schedules_on_links())
+
+    def _named_schedules(self, families: Sequence[str]) -> Iterator[Schedule]:
+        nodes = self.replicas
+        hosts = self.network.hosts
+        named: list[tuple[str, dict[str, Any]]] = [(name, {}) for name in families]
+        if self.team == 1 and 1 < len(hosts) < nodes and len({len(host.nodes) for host in hosts}) == 1:
+            named.append(("two-level", {"hosts": len(hosts)}))
+        if nodes == 2:  # one pair has one way to mix
+            named = named[:1]
+        for name, parameters in named:
+            entry, preset = TOPOLOGIES.resolve(name)
+            is_ring = (name, nodes) == ("torus", 4)
+            if not is_ring and entry.obstacle(nodes, **preset, **parameters) is None:
+                seeded: dict[str, Any] = {"seed": self.limits.seed} if "seed" in entry.parameters else {}
+                yield _designed(name, nodes, **parameters, **seeded)
+
+    def _schedules_on_links(self) -> Iterator[Schedule]:
+        graph = nx.from_numpy_array(self.network.linked)
+        if not nx.is_connected(graph):
+            return
+        yield design_graph(graph, name="links")
+        if self.replicas <= MOST_COMPLETE:
+            rounds = [pair_averages(self.replicas, pairs, Fraction(1, 2)) for pairs in decompose(graph)]
+            yield Schedule.cyclic(rounds, provenance={"topology": "one-peer-links"})

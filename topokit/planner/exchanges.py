@@ -1,0 +1,147 @@
+"""The seconds that the messages of one exchange take between the replicas of a model."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from functools import cached_property, lru_cache
+from math import ceil
+
+import numpy as np
+
+from topokit.convergence.messages import rounds_looked_at
+from topokit.designer import design
+from topokit.kinds.trees import even_trees
+from topokit.matrix import IntArray
+from topokit.matrix.traffic import messages_of_matrix
+from topokit.network import Network, message_seconds, round_seconds
+from topokit.network.capacities import Capacities
+from topokit.network.cost import RoundCost
+from topokit.network.names import of_nodes
+from topokit.network.tree_cost import cost_of_trees, handling_seconds
+from topokit.planner.methods import Method
+from topokit.schedule import Schedule
+from topokit.trees.gather import gather_seconds, sparse_message_bytes
+
+# Sizes of compressed messages, as fractions of a model in float32.
+INT4 = 36 / 256  # 64 numbers in 4 bits each, and their scale
+SIGNS = 0.02  # a tenth of the numbers, as positions and signs
+SAMPLED_PEERS = 63  # that stand for all peers of a node in a large all-to-all
+
+_designed = lru_cache(maxsize=32)(design)  # DDP and FSDP inside sites share their trees
+
+
+@dataclass(frozen=True)
+class Exchanges:
+    """Replicas of a model of `size` bytes on a network. Each `team` consecutive nodes hold one replica."""
+
+    network: Network
+    size: float
+    team: int = 1
+
+    @property
+    def mesh(self) -> IntArray:
+        """The nodes, shape (replicas, team)."""
+        return np.arange(self.network.nodes).reshape(-1, self.team)
+
+    @property
+    def replicas(self) -> int:
+        """The number of replicas."""
+        return self.network.nodes // self.team
+
+    def inside(self, size: float) -> float:
+        """Return the seconds of a ring all-reduce of `size` bytes inside every replica."""
+        return self._rings(1, size)
+
+    def ring(self) -> float:
+        """Return the seconds of a ring all-reduce between the replicas."""
+        return self._rings(0, self.size / self.team)
+
+    def _rings(self, axis: int, size: float) -> float:
+        length = int(self.mesh.shape[axis])
+        if length == 1:
+            return 0.0
+        following = np.roll(self.mesh, -1, axis)
+        hop = message_seconds(self.network, self.mesh.ravel(), following.ravel(), size / length)
+        return 2 * (length - 1) * _with_handshake(hop)
+
+    def round(self, schedule: Schedule, fraction: float = 1.0) -> float:
+        """Return the seconds of a round of gossip, whose messages have this fraction of the model's size."""
+        share = fraction * self.size / self.team
+        if self.team == 1:
+            return _with_handshake(round_seconds(schedule, self.network, share))
+        seconds = []
+        for number in rounds_looked_at(schedule.rule):
+            source, target, _ = messages_of_matrix(schedule.round(number))
+            cost = message_seconds(self.network, self.mesh[source].ravel(), self.mesh[target].ravel(), share)
+            seconds.append(_with_handshake(cost))
+        return sum(seconds) / len(seconds)
+
+    @cached_property
+    def column(self) -> Network:
+        """The network of the first machine of each replica, with its share of what the whole team uses at once."""
+        if self.team == 1:
+            return self.network
+        first = of_nodes(self.network, self.mesh[:, 0].tolist())
+        sharing = {host.name: min(self.team, len(host.nodes)) for host in self.network.hosts}
+        hosts = []
+        for host in first.hosts:
+            users = sharing[host.name]
+            hosts.append(replace(host, send=host.send / users, receive=host.receive / users, both=host.both / users))
+        sites = [
+            replace(site, send=site.send / self.team, receive=site.receive / self.team, both=site.both / self.team)
+            for site in first.sites
+        ]
+        return replace(first, hosts=tuple(hosts), sites=tuple(sites), fabric=first.fabric / self.team)
+
+    @cached_property
+    def capacities(self) -> Capacities:
+        """The limits of `column`."""
+        return Capacities(self.column)
+
+    @property
+    def all_linked(self) -> bool:
+        """Whether every replica has a link to every other."""
+        return bool(self.capacities.linked.sum() == self.replicas * (self.replicas - 1))
+
+    def design_trees(self) -> Schedule:
+        """Design the trees for messages in 4 bits."""
+        size = float(ceil(INT4 * self.size / self.team))
+        return _designed("tree-packing", self.replicas, network=self.column, message_bytes=size)
+
+    def along_trees(self, schedule: Schedule, method: Method) -> float:
+        """Return the seconds in which all fragments are averaged along trees, in 4 bits."""
+        trees = schedule.trees
+        assert trees is not None
+        cost = cost_of_trees(trees, self.capacities, INT4 * self.size / self.team / method.fragments)
+        stages = 2 * max(tree.depth for tree in trees)
+        if not method.overlap:
+            # Receives are posted ahead, so only the first stage waits for gloo's handshake.
+            return method.fragments * (cost.seconds + cost.latency / stages)
+        transfer = cost.seconds - cost.latency
+        if trees != even_trees(self.replicas):
+            # Stages advance only between local steps, so the pipeline has a few large pieces, and fills slowly.
+            pieces = max(1, method.overlap + 1 - stages)
+            transfer *= 1 + (stages - 1) / pieces
+        return method.fragments * (transfer + 2 * cost.latency)
+
+    def gather(self, schedule: Schedule) -> float:
+        """Return the seconds in which every replica receives the sparse messages of all others, along trees."""
+        size = sparse_message_bytes(ceil(self.size / 4 / self.team))
+        handshake = float(self.capacities.latency[self.capacities.linked].max())
+        return gather_seconds(schedule.trees, self.column, size) + handshake
+
+    def all_to_all(self) -> float:
+        """Estimate the seconds of a mean in 4 bits along the even trees, without listing all pairs of replicas."""
+        count = self.replicas
+        offsets = np.unique(np.linspace(1, count - 1, SAMPLED_PEERS).astype(np.int64))
+        source, offset = np.meshgrid(np.arange(count), offsets)
+        target = (source + offset) % count
+        size = INT4 * self.size / self.team * (count - 1) / count / len(offsets)
+        cost = message_seconds(self.network, self.mesh[source].ravel(), self.mesh[target].ravel(), size)
+        handling = 2 * (count - 1) * handling_seconds(self.network)
+        return 2 * max(cost.transfer, handling) + 3 * cost.latency
+
+
+def _with_handshake(cost: RoundCost) -> float:
+    """Add one latency: gloo sends a message only after the receiver has announced that it is ready."""
+    return cost.seconds + cost.latency

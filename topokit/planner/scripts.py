@@ -1,0 +1,94 @@
+"""The Python lines that run a plan in the user's own training script."""
+
+from __future__ import annotations
+
+import json
+
+from topokit.planner.methods import AUTO, Method
+
+OUTER_NAMES = {AUTO: "auto", "local-sgd": "average"}  # where `outer=` differs from `topokit train --algorithm`
+WITHOUT_MIXER = ("allreduce", "teleportation", "async-gossip")
+MESH_IMPORT = "from torch.distributed.device_mesh import init_device_mesh"
+DDP_IMPORT = "from torch.nn.parallel import DistributedDataParallel"
+FSDP_IMPORT = "from torch.distributed.fsdp import fully_shard"
+
+
+def mixer_arguments(method: Method, schedule: str, team: int) -> str | None:
+    """Return the arguments of `GossipMixer` after the model, as Python; None if the method uses no mixer."""
+    if method.algorithm in WITHOUT_MIXER:
+        return None
+    arguments = [_string(schedule)]
+    if team > 1:
+        arguments.append('mesh=mesh["gossip"]')
+    if method.local_steps > 1:
+        arguments.append(f"every={method.local_steps}")
+    if method.algorithm == "choco-sgd":
+        arguments.append('compressor="top-k:0.1+sign"')
+    elif method.algorithm != "dsgd":
+        arguments.append(f"outer={_outer(method)}")
+    if "outer_compressor" in method.options:
+        arguments.append(f"compressor={_string(method.options['outer_compressor'])}")
+    return ", ".join(arguments)
+
+
+def _string(text: str) -> str:
+    return json.dumps(text, ensure_ascii=False)
+
+
+def _outer(method: Method) -> str:
+    name = _string(OUTER_NAMES.get(method.algorithm, method.algorithm))
+    settings = []
+    if "outer_step" in method.options:
+        lr, momentum = method.options["outer_step"].split(",")
+        settings += [f"lr={lr}", f"momentum={momentum}"]
+    if method.fragments > 1:
+        settings.append(f"fragments={method.fragments}")
+    if method.overlap:
+        settings.append(f"overlap={method.overlap}")
+    return f"OuterStep({name}, {', '.join(settings)})" if settings else name
+
+
+def mesh_line(replicas: int, team: int, device: str) -> str:
+    """Return the line that arranges the ranks by site; `device` is the expression of a `torch.device`."""
+    return f'mesh = init_device_mesh({device}.type, {(replicas, team)}, mesh_dim_names=("gossip", "site"))'
+
+
+def site_lines(replicas: int, team: int, sharded: bool) -> list[str]:
+    """Return the lines that make each site one replica."""
+    if sharded:
+        wrapping = 'fully_shard(model, mesh=mesh["site"])'
+    else:
+        wrapping = 'forward = DistributedDataParallel(model, process_group=mesh["site"].get_group())'
+    return [mesh_line(replicas, team, "device"), wrapping]
+
+
+def all_reduce_lines() -> list[str]:
+    """Return the lines for plain DDP."""
+    return [
+        DDP_IMPORT,
+        "from topokit_trainer.gossip import init_process_group",
+        "init_process_group()",
+        "model = DistributedDataParallel(model)",
+    ]
+
+
+def mixer_lines(method: Method, arguments: str) -> list[str]:
+    """Return the lines that create the mixer, and the calls that belong in the training loop."""
+    names = "GossipMixer, OuterStep" if "outer_step" in method.options or method.fragments > 1 else "GossipMixer"
+    lines = [f"from topokit_trainer.gossip import {names}", f"mixer = GossipMixer(model, {arguments})"]
+    if method.exchange == "hidden":
+        lines.append("mixer.start()  # in the loop, before the forward pass")
+        lines.append("mixer.finish()  # in the loop, between the backward pass and optimizer.step()")
+    else:
+        lines.append("mixer.mix()  # in the loop, after optimizer.step()")
+    return lines
+
+
+def callback_lines(method: Method, arguments: str, replicas: int, team: int) -> list[str]:
+    """Return the lines for the Trainer of Hugging Face transformers."""
+    lines = ["from topokit_trainer.gossip.hugging_face import GossipCallback"]
+    if "outer_step" in method.options or method.fragments > 1:
+        lines.insert(0, "from topokit_trainer.gossip import OuterStep")
+    if team > 1:
+        lines = [MESH_IMPORT, *lines, mesh_line(replicas, team, "trainer.args.device")]
+    return [*lines, f"trainer.add_callback(GossipCallback(trainer, {arguments}))"]

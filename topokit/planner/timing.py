@@ -1,0 +1,60 @@
+"""The time of a training step: computing, waiting for the slowest node, and exchanges."""
+
+from __future__ import annotations
+
+from math import log, sqrt
+from statistics import NormalDist
+
+from topokit.planner.methods import Method
+
+BUCKET = 25 * 2**20  # bytes that DistributedDataParallel reduces at once; the last bucket follows the backward pass
+
+FORMULAS = (
+    "step time, with the compute time c, the time x of an exchange, and H local steps between two exchanges:",
+    "  allreduce           c + x, of which the backward pass (2c/3) hides all but the last 25 MiB",
+    "  dsgd --order awc    max(c, x): the exchange runs during the next gradient",
+    "  async-gossip        max(c, x), where c is the harmonic mean over the nodes",
+    "  with overlap        c + (x - hidden)/H: each fragment hides its messages behind --outer-overlap steps",
+    "  all others          c + x/H",
+    "  x includes the outer step, compression and isotropy",
+    "  with the jitter j, c grows by the factor 1 + j m/sqrt(H), where m is the expected maximum of n standard normal",
+    "  values for an exact mean of n nodes, at most sqrt(2 ln(p + 1)) for gossip with p peers, and 0 for async-gossip",
+)
+
+
+def all_reduce_step(compute: float, exchange: float, size: float) -> float:
+    """Return the seconds of a step of DistributedDataParallel, for a model of `size` bytes."""
+    last_bucket = exchange * min(1.0, BUCKET / size)
+    return compute + max(last_bucket, exchange - 2 * compute / 3)
+
+
+def step_seconds(method: Method, compute: float, messages: float, processing: float, size: float) -> float:
+    """Return the mean seconds of a step, from the seconds of the messages and of the processing in one exchange."""
+    if method.algorithm == "allreduce":
+        return all_reduce_step(compute, messages, size)
+    if method.exchange in ("hidden", "pairs"):
+        return max(compute, messages)
+    hidden = method.fragments * method.overlap * compute
+    return compute + (max(0.0, messages - hidden) + processing) / method.local_steps
+
+
+def expected_maximum(nodes: int) -> float:
+    """Return the expected maximum of independent standard normal values, by Blom's approximation.
+
+    Examples
+    --------
+    >>> expected_maximum(1), round(expected_maximum(16), 2)
+    (0.0, 1.77)
+    """
+    return NormalDist().inv_cdf((nodes - 0.375) / (nodes + 0.25))
+
+
+def waiting_factor(method: Method, jitter: float, nodes: int, peers: int) -> float:
+    """Return the factor by which random step times lengthen a step, because nodes wait for each other."""
+    if method.exchange == "pairs":
+        return 1.0
+    deviations = expected_maximum(nodes)
+    if not method.is_exact:
+        # After t rounds, a node has waited for the slowest of at most (peers + 1)^t chains of steps.
+        deviations = min(deviations, sqrt(2 * log(peers + 1)))
+    return 1 + jitter * deviations / sqrt(method.local_steps)
