@@ -1,47 +1,14 @@
-"""``topokit sites`` and ``replay``: the commands around an elastic run."""
+"""``topokit replay``: repeats an elastic run from its log."""
 
 from __future__ import annotations
 
-import sys
-import time
 from pathlib import Path
 
 from topokit.errors import InputError, count
-from topokit_cli.options import argument, option
+from topokit_cli.options import argument
 from topokit_cli.output import out
 
 LOG = argument("The folder of ElasticMixer(log=...), or a file in it.", "LOG")
-
-
-def sites(log: Path = LOG, watch: bool = option(False, "--watch", "Refresh every two seconds, until the end.")) -> None:
-    """Show the sites of an elastic run, and its last events.
-
-    \b
-    Examples:
-      topokit sites run --watch
-    """
-    from topokit_trainer.elastic.quorum import FINISHED, Quorum, read_log
-
-    while True:
-        entries, rows = read_log(log), {}
-        for entry in entries:
-            quorum = Quorum(entry.reports)
-            for site, report in quorum.members.items():
-                rows[site] = [len(report.addresses), entry.round, report.steps if site in quorum.current else None]
-        states = {site: FINISHED if what == FINISHED else "gone" for e in entries for site, what in e.events}
-        states |= dict.fromkeys(quorum.current, "training") | dict.fromkeys(
-            [*quorum.donors, *quorum.followers], "joining"
-        )
-        if watch and sys.stdout.isatty():
-            out.data("\x1b[H\x1b[2J")  # clears the screen
-        out.text(f"round {entry.round}, step {entry.step}, {time.time() - entry.time:.0f} s ago")
-        columns = ["site", "state", "ranks", "last round", "local steps"]
-        out.table(columns, [[site, states.get(site), *row] for site, row in sorted(rows.items())])
-        out.text("\n".join([line for e in entries for line in e.sentences()][-10:]))
-        if not watch or not quorum.members:
-            return
-        sys.stdout.flush()
-        time.sleep(2)
 
 
 def replay(
@@ -60,6 +27,6 @@ def replay(
 
     entries = read_log(log)
     if script[0] != "-m" and not Path(script[0]).is_file():
-        raise InputError(f"there is no script {script[0]}; give the Python file, without python or torchrun before it")
+        raise InputError(f"there is no script {script[0]}; pass the Python file itself, without python or torchrun")
     run(entries, script)
     out.text(f"replayed {count(entries[-1].round, 'round')}: the parameters of all sites match the log")

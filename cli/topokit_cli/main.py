@@ -16,7 +16,7 @@ from topokit_cli.command import Command
 from topokit_cli.compare import compare
 from topokit_cli.compare_runs import compare_runs
 from topokit_cli.design import design
-from topokit_cli.elastic import replay, sites
+from topokit_cli.elastic import replay
 from topokit_cli.export import export
 from topokit_cli.failures import BAD_INPUT, INTERRUPTED, USAGE, explain
 from topokit_cli.lighthouse import lighthouse
@@ -25,6 +25,7 @@ from topokit_cli.measure import measure
 from topokit_cli.options import option, with_fields
 from topokit_cli.output import out
 from topokit_cli.plot import plot
+from topokit_cli.sites import sites
 from topokit_cli.train import TrainCommand, train
 
 COMMANDS: dict[str, Callable[..., None]] = {  # in the order of a user's journey, which is the order of the help

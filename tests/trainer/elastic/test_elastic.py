@@ -214,7 +214,7 @@ def test_a_kill_a_return_a_bug_new_lighthouses_and_the_replay(tmp_path, capsys):
     assert main(["sites", str(log), "--watch"]) == 0
     lines = [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()]
     assert {"a finished 1 6 4", "b gone 1 3 4"} < set(lines)
-    assert lines[-5:-2] == [
+    assert lines[: lines.index("")][-5:-2] == [
         "round 2: c left: no answer",
         "round 2: c joined with the state of a",
         "round 4: b left: KeyError: 'label'",

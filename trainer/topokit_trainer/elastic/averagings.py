@@ -15,6 +15,7 @@ from topokit_trainer.averaging.gather import SparseGather
 from topokit_trainer.averaging.interface import Averaging
 from topokit_trainer.averaging.trees import TreeMean, bytes_per_number
 from topokit_trainer.elastic.joining import trees_as_lists, trees_of_lists
+from topokit_trainer.elastic.links import relayed_pairs
 from topokit_trainer.elastic.members import QuorumGossip, QuorumMembers
 from topokit_trainer.elastic.schedules import QuorumSchedules
 from topokit_trainer.outer import OuterStep
@@ -35,9 +36,9 @@ class QuorumAveragings:
         along_trees = topology.partition(":")[0] == TREE_PACKING
         self._exact = along_trees or step.kind.averaging != "round" or step.packs_weights(compressor)
         size = _message_bytes(step, compressor, numbers)
-        self._schedules = QuorumSchedules("complete" if step.all_reduces else topology, network, max(size, 1))
+        self.schedules = QuorumSchedules("complete" if step.all_reduces else topology, network, max(size, 1))
         if not self._exact:
-            self._schedules.prepare_gossip()
+            self.schedules.prepare_gossip()
 
     def of(self, members: QuorumMembers, round_number: int) -> Averaging:
         """Return the averaging of a round, counted from 1."""
@@ -45,7 +46,7 @@ class QuorumAveragings:
         # In topokit 0.1, diloco was gossip on the complete graph, and its logs replay as such.
         if not self._exact or members.quorum.leader.protocol == 1:
             turn = (round_number - 1) // self._step.fragments
-            return QuorumGossip(members, self._schedules.all_weights(turn, steps), half=self.compressor == "bf16")
+            return QuorumGossip(members, self.schedules.all_weights(turn, steps), half=self.compressor == "bf16")
         trees = self._trees(members)
         members.channel = sha256(repr(trees).encode()).hexdigest()[:16]
         if self._step.is_sparse:
@@ -58,12 +59,15 @@ class QuorumAveragings:
 
     def _trees(self, members: QuorumMembers) -> tuple[Tree, ...]:
         """Let the first site design trees for all, because a solver may find other optima on other hardware."""
-        if self._schedules.knows_links(members.sites):
+        if (rerouted := self.schedules.rerouted(members.quorum)) is not None:
+            return rerouted
+        relayed = relayed_pairs(members.quorum.current.values())
+        if self.schedules.knows_links(members.sites):
             if members.site == members.sites[0]:
-                members.ranks.publish("trees", trees_as_lists(self._schedules.trees(members.sites)))
+                members.ranks.publish("trees", trees_as_lists(self.schedules.trees(members.sites, relayed)))
             elif (trees := members.fetch("trees", members.sites[0])) is not None:
                 return trees_of_lists(trees)
-        return self._schedules.trees(members.sites)
+        return self.schedules.trees(members.sites, relayed)
 
 
 def _message_bytes(step: OuterStep, compressor: str | None, numbers: int) -> int:

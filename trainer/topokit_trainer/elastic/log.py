@@ -1,4 +1,4 @@
-"""The file in which a site keeps the history of its run."""
+"""The file in which a site keeps the history of its run, and a reader that follows it."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from pathlib import Path
 
 from topokit.errors import InputError
 from topokit.files import write_text
+from topokit_trainer.elastic.quorum import Entry, log_files, parse_entries
 
 
 class LogFile:
@@ -32,3 +33,73 @@ class LogFile:
             with self._path.open("a", encoding="utf-8") as file:
                 file.writelines(history[self._written :])
         self._written = len(history)
+
+
+class LogFollower:
+    """Reads the lines that are added to a log, or to the longest log in a folder. The log need not exist yet.
+
+    lines: how many have been returned since the start of the log
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.lines = 0
+        self._path = path
+        self._cursors: dict[Path, _Cursor] = {}
+        self._longest: _Cursor | None = None
+
+    @property
+    def writers(self) -> list[str]:
+        """The sites whose logs are followed."""
+        return [file.stem for file in self._cursors]
+
+    def read(self) -> tuple[list[Entry], bool]:
+        """Return the new entries, and whether they begin at the start of the log, as they do after it was replaced."""
+        if self._longest is not None and self._longest.is_replaced():
+            self.lines = 0
+            self._cursors = {}
+            self._longest = None
+        from_start = not self.lines
+        self._cursors = {file: self._cursors.get(file) or _Cursor(file) for file in log_files(self._path)}
+        new: list[bytes] = []
+        for cursor in self._cursors.values():
+            lines = cursor.read()
+            if cursor.lines > self.lines:  # the logs of all sites have the same quorums
+                new += lines[self.lines - cursor.lines :]
+                self.lines = cursor.lines
+                self._longest = cursor
+        return parse_entries(new, self._path), from_start
+
+
+class _Cursor:
+    """A position in a file, after its last complete line."""
+
+    def __init__(self, file: Path) -> None:
+        self.lines = 0
+        self._file = file
+        self._offset = 0
+        self._last_line = b""
+
+    def is_replaced(self) -> bool:
+        """Return whether the last line that was read is no longer in its place."""
+        return self._bytes(self._offset - len(self._last_line), len(self._last_line)) != self._last_line
+
+    def read(self) -> list[bytes]:
+        """Return the complete lines after the position, or all lines of a file that was replaced."""
+        if self.is_replaced():
+            self.lines = 0
+            self._offset = 0
+            self._last_line = b""
+        lines = self._bytes(self._offset).split(b"\n")[:-1]
+        if lines:
+            self.lines += len(lines)
+            self._offset += sum(len(line) + 1 for line in lines)
+            self._last_line = lines[-1] + b"\n"
+        return lines
+
+    def _bytes(self, offset: int, size: int = -1) -> bytes:
+        try:
+            with self._file.open("rb") as file:
+                file.seek(offset)
+                return file.read(size)
+        except FileNotFoundError:
+            return b""

@@ -24,9 +24,10 @@ from topokit_trainer.elastic.joining import Joining
 from topokit_trainer.elastic.lighthouse import HEARTBEAT
 from topokit_trainer.elastic.log import LogFile
 from topokit_trainer.elastic.members import QuorumGossip, QuorumMembers
-from topokit_trainer.elastic.quorum import FINISHED, Entry, Quorum, SiteReport
+from topokit_trainer.elastic.quorum import FINISHED, Entry, Quorum, Routes, SiteReport
 from topokit_trainer.elastic.repair import repair, segment_fingerprints
 from topokit_trainer.elastic.replay import Replay
+from topokit_trainer.elastic.rerouting import Rerouter
 from topokit_trainer.elastic.site import SiteRanks
 from topokit_trainer.elastic.site_means import PublishedModel, average_unfrozen
 from topokit_trainer.elastic.state import RunState
@@ -79,6 +80,7 @@ class Participant:
         self._ranks: SiteRanks = members.ranks
         self._state = state
         self._averagings = averagings
+        self._rerouter = Rerouter(identity.site, averagings.schedules)
         self._ask = ask
         self._replay = replay
         self._log = log
@@ -177,8 +179,15 @@ class Participant:
             "closing": closing,
             "resumes": resumes,
             "leaves": leaves,
+            "routes": None if leaves else self._routes(),
         }
         return self.identity.model_copy(update=changing | self.activity.take())
+
+    def _routes(self) -> Routes | None:
+        """Return the trees that this site proposes. Only rank 0's report is sent, and a replay reads the log's."""
+        if self._ranks.rank or self._replay or not self._state.outer.averaging.exact:
+            return None
+        return self._rerouter.propose(self._state.history)
 
     def _mend(self) -> None:
         """Return to the last outer step if a parameter is NaN or Inf, so that it does not spread."""

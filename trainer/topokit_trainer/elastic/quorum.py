@@ -6,12 +6,12 @@ A quorum has one report of each site. All sites get the same reports, and draw t
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from hashlib import sha256
 from pathlib import Path
 from typing import NamedTuple
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationError
+from pydantic import BaseModel, ConfigDict, Field, FiniteFloat, ValidationError
 
 from topokit.errors import InputError
 from topokit.files import read_bytes
@@ -32,7 +32,21 @@ class Transfer(NamedTuple):
     """The bytes that arrived from a peer, and the seconds for which they were under way."""
 
     size: int
-    seconds: float
+    seconds: FiniteFloat
+
+    @property
+    def rate(self) -> float | None:
+        """Bytes per second; None if the transfer was too short to time."""
+        return self.size / self.seconds if self.size > 0 and self.seconds > 0 else None
+
+
+class Routes(BaseModel):
+    """Trees that one site has designed for the measured rates of the links."""
+
+    sites: list[str]  # sorted; node k of each tree is the k-th site
+    trees: list[tuple[str, list[int]]] = []  # the share and the parents of each tree; empty for the default trees
+    retry: int = 0  # the number of the quorum that uses the default trees once, to measure their links again
+    news: str = ""  # the event to log, in the first report after a change
 
 
 class SiteReport(BaseModel):
@@ -67,11 +81,12 @@ class SiteReport(BaseModel):
     closing: bool = False  # whether it ends its local steps to save the model, or to leave
     resumes: bool = False  # whether it has just loaded its own checkpoint, and can continue its local steps
     leaves: str = ""  # FINISHED, or an error
+    routes: Routes | None = None  # proposed for this quorum, by the first member of the previous one
     # Measured since its previous report. There are only durations, because the clocks of sites differ.
     loss: float | None = None  # the mean of what the script has passed to `ElasticMixer.report`
-    step_seconds: float = 0.0  # spent on local steps
-    quorum_seconds: float = 0.0  # spent waiting for the other sites at the previous quorum
-    exchange_seconds: float = 0.0  # spent on the outer step after that quorum
+    step_seconds: FiniteFloat = 0.0  # spent on local steps
+    quorum_seconds: FiniteFloat = 0.0  # spent waiting for the other sites at the previous quorum
+    exchange_seconds: FiniteFloat = 0.0  # spent on the outer step after that quorum
     received: dict[str, Transfer] = {}  # by peer
 
 
@@ -85,6 +100,7 @@ class Quorum:
     followers: for each site that is still downloading a state, its donor
     refused: why a replica is none of these
     closing: whether a site waits for the result of the round, so that no site overlaps it with local steps
+    routes: the trees that a current site proposes for exactly the current sites, if any
     resuming: the current sites that would continue the local steps of their checkpoints. A quorum with any has no
         round, and no line in the log.
     """
@@ -101,6 +117,7 @@ class Quorum:
         self.unfrozen = sorted({index for r in self.current.values() for index in r.unfrozen})
         self.closing = any(r.closing for r in self.current.values())
         self.resuming = {site for site, r in self.current.items() if r.resumes}
+        self.routes = _routes(self.current)
         self.donors: dict[str, str] = {}
         self.followers: dict[str, str] = {}
         self._assign_donors()
@@ -118,7 +135,7 @@ class Quorum:
     def _objection(self, report: SiteReport) -> str | None:
         leader = self.leader
         if report.protocol != leader.protocol:
-            return "it has another version of topokit; install the same one on all sites"
+            return "it has a different version of topokit; install the same version on all sites"
         for key, value in leader.settings.items():
             if report.settings.get(key, value) != value:
                 return f"its {key} is {report.settings[key]}, and must be {value}"
@@ -128,7 +145,7 @@ class Quorum:
                 "sites of that run, or use another lighthouse; start sites without a checkpoint with join_only=True"
             )
         if report.site in self.accepted:
-            return "another site has this name; give each its own, by TOPOKIT_SITE"
+            return "another site has this name; set a different TOPOKIT_SITE on each site"
         if not self.accepted and report.head != leader.head:
             return "the run has finished"
         return None
@@ -161,6 +178,8 @@ class Quorum:
         for site, report in self.members.items():
             for what, peers in report.fetched.items():
                 events += [(site, f"got no {what} from {peer}") for peer, arrived in peers.items() if not arrived]
+        if self.routes is not None and self.routes.news:
+            events.append((self.routes.sites[0], self.routes.news))
         return events
 
     def _absence(self, site: str) -> str:
@@ -168,6 +187,11 @@ class Quorum:
             return "needed longer than a round for its download, and joins later"
         reason = next((r.leaves for r in self.reports if r.site == site and r.leaves), "no answer")
         return reason if reason == FINISHED else f"left: {reason}"
+
+
+def _routes(current: Mapping[str, SiteReport]) -> Routes | None:
+    proposals = [report.routes for report in current.values() if report.routes is not None]
+    return next((routes for routes in proposals if routes.sites == sorted(current)), None)
 
 
 def _leader(reports: Sequence[SiteReport]) -> SiteReport:
@@ -196,18 +220,37 @@ class Entry(BaseModel):
 
     def sentences(self) -> list[str]:
         """Return a line for each event, without control characters."""
-        lines = (f"round {self.round}: {site} {what}" for site, what in self.events)
-        return ["".join(c if c.isprintable() else " " for c in line) for line in lines]
+        return [printable(f"round {self.round}: {site} {what}") for site, what in self.events]
+
+
+def printable(text: str) -> str:
+    """Replace control characters by spaces, so that text from a log cannot control a terminal."""
+    return "".join(character if character.isprintable() else " " for character in text)
+
+
+def log_files(path: Path) -> list[Path]:
+    """Return the logs in a folder, or the path itself if it is not a folder."""
+    return sorted(path.glob("*.jsonl")) if path.is_dir() else [path]
 
 
 def read_log(path: Path) -> list[Entry]:
-    """Read a site's log, or the longest one in a folder; a last line that is not complete is left out."""
-    files = sorted(path.glob("*.jsonl")) if path.is_dir() else [path]
-    lines = max((read_bytes(file).split(b"\n")[:-1] for file in files), key=len, default=[])
+    """Read a site's log, or the longest log in a folder. An incomplete last line is ignored."""
+    lines = max((read_bytes(file).split(b"\n")[:-1] for file in log_files(path)), key=len, default=[])
+    if not lines:
+        raise _no_log(path)
+    return parse_entries(lines, path)
+
+
+def parse_entries(lines: Iterable[bytes], path: Path) -> list[Entry]:
+    """Parse lines of the log at `path`; raise InputError if any is not an entry."""
     try:
         entries = [Entry.model_validate_json(line) for line in lines]
     except ValidationError:
-        entries = []
-    if not entries or not all(entry.reports for entry in entries):
-        raise InputError(f"{path} holds no log of an elastic run; give the folder of ElasticMixer(log=...)")
+        raise _no_log(path) from None
+    if not all(entry.reports for entry in entries):
+        raise _no_log(path)
     return entries
+
+
+def _no_log(path: Path) -> InputError:
+    return InputError(f"{path} holds no log of an elastic run; pass the folder of ElasticMixer(log=...)")

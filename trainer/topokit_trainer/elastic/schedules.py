@@ -2,21 +2,31 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
+from fractions import Fraction
 from functools import cache
+
+import networkx as nx
+from scipy.sparse.csgraph import connected_components
 
 from topokit.designer import design
 from topokit.errors import GraphError, InputError, LinkError
 from topokit.learned import place
+from topokit.matrix import BoolArray
 from topokit.names import as_schedule
 from topokit.network import Network, without_hosts
+from topokit.network.names import node_names, of_nodes
 from topokit.registry import TOPOLOGIES
 from topokit.schedule import Schedule
 from topokit.trees import Tree, even_trees, pack_trees
+from topokit_trainer.elastic.links import Pair, relayed_pairs, usable_links, with_links
+from topokit_trainer.elastic.quorum import Quorum, Routes
 from topokit_trainer.rounds import schedule_for
 
 PREPARED = 16  # sites up to which schedules are designed in advance
+ASSUMED_LATENCY = 0.02  # seconds, without a links file; it keeps designed trees shallow, as long links need
 
 
 @cache
@@ -36,12 +46,14 @@ class QuorumSchedules:
     def __init__(self, topology: str, network: Network | None, message_bytes: int) -> None:
         TOPOLOGIES.read(topology)
         if network is not None and len(network.hosts) != network.nodes:
-            raise InputError("links has a host with several nodes; give each site one host with one node")
+            raise InputError(
+                "the links file has a host with several nodes; each site must be one host with one node"
+            )
         self._topology = topology
         self._network = network
-        self._bytes = message_bytes
+        self.message_bytes = message_bytes
         self._order = cache(self._placed)
-        self.trees = cache(self._packed)
+        self._default_trees = cache(self._designed)
 
     def prepare_gossip(self) -> None:
         """Design the schedules that are likely to be needed, so that a bad topology is refused before the run."""
@@ -67,7 +79,7 @@ class QuorumSchedules:
         return found
 
     def knows_links(self, sites: Collection[str]) -> bool:
-        """Say whether the links of these sites are known, and leave a choice."""
+        """Return whether the links file has all these sites, and there are enough sites to leave a choice."""
         hosts = {host.name for host in self._network.hosts} if self._network else set()
         return len(sites) >= 3 and hosts.issuperset(sites)
 
@@ -81,22 +93,78 @@ class QuorumSchedules:
             return sites
         network = self._network_of(sites)
         try:
-            found = place(schedule_of(self._topology, len(sites)), network, self._bytes, restarts=2)
+            found = place(schedule_of(self._topology, len(sites)), network, self.message_bytes, restarts=2)
         except LinkError:
             return sites
         return tuple(network.hosts[network.host_of[node]].name for node in found.permutation)
 
-    def _packed(self, sites: tuple[str, ...]) -> tuple[Tree, ...]:
-        """Return trees in which node k is the k-th of the sites; stars, unless their links are known."""
+    # Trees. In all of them, node k is the k-th of the sorted sites.
+
+    def trees(self, sites: tuple[str, ...], relayed: frozenset[Pair] = frozenset()) -> tuple[Tree, ...]:
+        """Return the default trees: those designed for the links file, or else the shallowest with equal shares."""
+        return self._default_trees(sites, relayed)
+
+    def rerouted(self, quorum: Quorum) -> tuple[Tree, ...] | None:
+        """Return the trees that a quorum's reports prescribe, or None if it uses the default trees."""
+        routes = quorum.routes
+        if routes is None or routes.retry == quorum.leader.quorums:
+            return None
+        if not self.can_follow(routes, tuple(sorted(quorum.current)), relayed_pairs(quorum.current.values())):
+            return None
+        return routes_as_trees(routes)
+
+    def can_follow(self, routes: Routes, sites: tuple[str, ...], relayed: frozenset[Pair]) -> bool:
+        """Return whether routes have trees for these sites, with only links that are still usable."""
+        if not routes.trees or tuple(routes.sites) != sites:
+            return False
+        usable = self.network(sites, relayed).linked
+        return all(usable[node, parent] for _, tree in routes.trees for node, parent in enumerate(tree) if parent >= 0)
+
+    def network(self, sites: tuple[str, ...], relayed: frozenset[Pair]) -> Network:
+        """Return the usable links of these sites, with the rates of the links file, or else with unlimited rates."""
+        described = self._described(sites, relayed)
+        if described is not None:
+            names = node_names(described)
+            return of_nodes(described, [names.index(site) for site in sites])
+        unlimited = Network.uniform(len(sites), math.inf, ASSUMED_LATENCY)
+        return with_links(unlimited, usable_links(sites, relayed))
+
+    def _described(self, sites: tuple[str, ...], relayed: frozenset[Pair]) -> Network | None:
+        """Return the usable links of the links file, in its order of hosts; None unless they connect these sites."""
         if not self.knows_links(sites):
-            return even_trees(len(sites))
+            return None
         network = self._network_of(sites)
-        try:
-            packing = pack_trees(network, self._bytes)
-        except InputError:  # the known links do not connect these sites
-            return even_trees(len(sites))
-        place_of = [sites.index(network.hosts[host].name) for host in network.host_of]
-        return tuple(_renumbered(tree, place_of) for tree in packing.trees)
+        if connected_components(network.linked, directed=False)[0] > 1:
+            return None
+        if not relayed:
+            return network
+        return with_links(network, usable_links(node_names(network), relayed, network.linked))
+
+    def _designed(self, sites: tuple[str, ...], relayed: frozenset[Pair]) -> tuple[Tree, ...]:
+        network = self._described(sites, relayed)
+        if network is None:
+            return _shallowest(usable_links(sites, relayed))
+        place_of = [sites.index(name) for name in node_names(network)]
+        return tuple(_renumbered(tree, place_of) for tree in pack_trees(network, self.message_bytes).trees)
+
+
+def routes_as_trees(routes: Routes) -> tuple[Tree, ...]:
+    """Return the trees that a report carries."""
+    return tuple(Tree(Fraction(share), tuple(parents)) for share, parents in routes.trees)
+
+
+def _shallowest(usable: BoolArray) -> tuple[Tree, ...]:
+    """Return the breadth-first trees of least depth, with equal shares. No rounding is involved, so all sites agree."""
+    nodes = len(usable)
+    if usable.sum() == nodes * (nodes - 1):
+        return even_trees(nodes)
+    graph = nx.from_numpy_array(usable)
+    roots = sorted(nx.center(graph))
+    trees = []
+    for root in roots:
+        parents = dict(nx.bfs_predecessors(graph, root, sort_neighbors=sorted))
+        trees.append(Tree(Fraction(1, len(roots)), tuple(parents.get(node, -1) for node in range(nodes))))
+    return tuple(trees)
 
 
 def _renumbered(tree: Tree, place_of: Sequence[int]) -> Tree:

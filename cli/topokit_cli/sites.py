@@ -1,0 +1,154 @@
+"""``topokit sites``: who takes part in an elastic run, how fast each site is, and what holds the run up."""
+
+from __future__ import annotations
+
+import json
+import math
+import sys
+import time
+from collections.abc import Iterator
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from topokit.errors import count
+from topokit_cli.elastic import LOG
+from topokit_cli.options import option
+from topokit_cli.output import out
+
+if TYPE_CHECKING:
+    from topokit_trainer.elastic.overview import Overview, SiteRow
+
+REFRESH = 2.0  # seconds
+CLEAR_SCREEN = "\x1b[H\x1b[2J"
+
+
+def sites(
+    log: Path = LOG,
+    watch: bool = option(False, "--watch", "Follow the log until the run ends; wait for it if it does not exist."),
+    save_links: Path | None = option(None, "--save-links", "Write the measured rates as a links file.", "FILE"),
+    as_json: bool = option(False, "--json", "Print JSON; with --watch, one line per update."),
+) -> None:
+    """Show the sites of an elastic run, their speed, and what holds the run up.
+
+    \b
+    Examples:
+      topokit sites run --watch
+      topokit sites run --save-links links.csv
+
+    The seconds in steps and the seconds waited are sums over the whole run. With --watch, the links file is written
+    when the run ends.
+    """
+    from topokit_trainer.elastic.overview import Overview
+    from topokit_trainer.elastic.quorum import read_log
+
+    show = _print_json if as_json else _print_tables
+    overview = Overview()
+    if watch:
+        redraws = sys.stdout.isatty() and not as_json
+        for overview in _updates(log, also_unchanged=redraws):
+            if redraws:
+                out.data(CLEAR_SCREEN)
+            show(overview)
+            sys.stdout.flush()
+    else:
+        for entry in read_log(log):
+            overview.add(entry)
+        show(overview)
+    if save_links is not None:
+        _save_links(overview, save_links)
+
+
+def _updates(log: Path, *, also_unchanged: bool) -> Iterator[Overview]:
+    """Yield the overview whenever the log has grown, until the run ends."""
+    from topokit_trainer.elastic.log import LogFollower
+    from topokit_trainer.elastic.overview import Overview
+
+    follower = LogFollower(log)
+    overview = Overview()
+    is_first_look = True
+    while True:
+        entries, from_start = follower.read()
+        if from_start:
+            overview = Overview()
+        for entry in entries:
+            overview.add(entry)
+        if follower.lines:
+            if entries or also_unchanged:
+                yield overview
+            if overview.has_ended(follower.writers):
+                return
+        elif is_first_look:
+            out.note(f"waiting for a log in {log}; press Ctrl-C to stop")
+        is_first_look = False
+        time.sleep(REFRESH)
+
+
+def _print_tables(overview: Overview) -> None:
+    last = overview.last
+    rows = [row for _, row in sorted(overview.rows.items())]
+    out.text(f"round {last.round}, step {last.step}, {max(0.0, time.time() - last.time):.0f} s ago")
+    out.table(
+        ["site", "state", "ranks", "last round", "local steps"],
+        [[row.site, row.state, row.ranks, row.last_round, row.local_steps] for row in rows],
+    )
+    out.text("\n".join(overview.events))
+    out.text()
+    out.table(["site", "loss", "steps/s", "in steps [s]", "waited [s]", "last transfer", "rate"], map(_speeds, rows))
+    out.text(overview.holdup().sentence)
+
+
+def _speeds(row: SiteRow) -> list[object]:
+    from topokit_trainer.elastic.overview import format_bit_rate, format_bytes
+
+    transfer = None
+    rate = None
+    if row.transfer is not None:
+        transfer = f"{format_bytes(row.transfer.size)} from {row.transfer_from}"
+        rate = None if row.transfer.rate is None else format_bit_rate(row.transfer.rate)
+    seconds = [_rounded(row.step_seconds), _rounded(row.waited_seconds)]
+    return [row.site, row.loss, row.steps_per_second, *seconds, transfer, rate]
+
+
+def _rounded(seconds: float | None) -> float | None:
+    """Round seconds so that a table shows long times without an exponent."""
+    if seconds is None:
+        return None
+    return round(seconds, 1 if seconds < 1000 else None)
+
+
+def _print_json(overview: Overview) -> None:
+    out.json(
+        {
+            "round": overview.last.round,
+            "step": overview.last.step,
+            "sites": [_as_json(row) for _, row in sorted(overview.rows.items())],
+            "events": list(overview.events),
+            "holdup": overview.holdup()._asdict(),
+        }
+    )
+
+
+def _as_json(row: SiteRow) -> dict[str, Any]:
+    values = asdict(row)
+    del values["transfer"]
+    if row.loss is not None and not math.isfinite(row.loss):
+        values["loss"] = json.dumps(row.loss)  # the string "NaN" or "Infinity", as in the log
+    values["transfer_bytes"] = None if row.transfer is None else row.transfer.size
+    values["transfer_bytes_per_second"] = None if row.transfer is None else row.transfer.rate
+    return values
+
+
+def _save_links(overview: Overview, path: Path) -> None:
+    from topokit_trainer.elastic.links import measured_network, relayed_pairs
+
+    names = sorted(overview.reports)
+    network, unmeasured = measured_network(names, overview.rates, relayed_pairs(overview.reports.values()))
+    network.save(path)
+    out.note(f"wrote {path}: {count(len(network.links), 'link')} between {count(len(names), 'site')}")
+    if unmeasured:
+        sender, receiver = unmeasured[0]
+        out.note(
+            f"not measured: {count(len(unmeasured), 'link')}, such as from {sender} to {receiver}; the file has the "
+            "rate of the opposite direction there, or else the lowest measured rate"
+        )

@@ -1,0 +1,133 @@
+"""What the reports of sites say about the links between them: which links exist, and how fast they are."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from statistics import median_low
+from typing import TypeAlias
+
+import numpy as np
+from scipy.sparse.csgraph import connected_components
+
+from topokit.errors import InputError
+from topokit.matrix import BoolArray
+from topokit.network import Host, Link, Network
+from topokit_trainer.elastic.quorum import SiteReport, Transfer
+
+Pair: TypeAlias = tuple[str, str]  # a sender and a receiver
+
+REMEMBERED = 9  # transfers per link
+# A transfer measures bandwidth, and not just latency, if it is large, or if it is too slow for any latency to explain.
+LARGE = 1 << 18  # bytes
+SLOW = Transfer(size=1 << 14, seconds=2.0)
+
+
+def relayed_pairs(reports: Iterable[SiteReport]) -> frozenset[Pair]:
+    """Return the pairs of sites that cannot connect directly, in both orders."""
+    pairs = {(report.site, peer) for report in reports for peer in report.relayed}
+    return frozenset(pairs | {(peer, site) for site, peer in pairs})
+
+
+def usable_links(sites: Sequence[str], relayed: frozenset[Pair], existing: BoolArray | None = None) -> BoolArray:
+    """Return which pairs a tree may use: the direct links, and relayed ones between sites that no direct path joins.
+
+    existing: the pairs that have a link of either kind; by default all
+    """
+    if existing is None:
+        existing = ~np.eye(len(sites), dtype=bool)
+    direct = existing & np.array([[(one, other) not in relayed for other in sites] for one in sites])
+    _, part = connected_components(direct, directed=False)
+    usable: BoolArray = direct | (existing & (part[:, None] != part))
+    return usable
+
+
+def with_links(network: Network, usable: BoolArray, rate: Callable[[int, int], float | None] | None = None) -> Network:
+    """Return a network with only the usable links. Where `rate` returns a number, it replaces the bandwidth."""
+    bandwidth, latency = replace(network, sites=()).link_matrices  # shared uplinks remain limits of their own
+    links = []
+    for source, target in np.argwhere(usable).tolist():
+        measured = None if rate is None else rate(source, target)
+        links.append(Link(source, target, measured or float(bandwidth[source, target]), float(latency[source, target])))
+    return replace(network, links=tuple(links))
+
+
+def measures_bandwidth(transfer: Transfer) -> bool:
+    """Return whether the rate of a transfer says more about a link than its latency."""
+    return transfer.size >= LARGE or (transfer.size >= SLOW.size and transfer.seconds >= SLOW.seconds)
+
+
+class LinkRates:
+    """The recent rates of each link, in bytes per second. Transfers that ran together each measure their share."""
+
+    def __init__(self) -> None:
+        self._measured: dict[Pair, deque[Transfer]] = {}
+        self._small: dict[Pair, deque[Transfer]] = {}
+
+    @property
+    def measured(self) -> list[Pair]:
+        """The links whose bandwidth has been measured."""
+        return list(self._measured)
+
+    def add(self, reports: Iterable[SiteReport]) -> None:
+        """Add the transfers of one quorum's reports."""
+        for report in reports:
+            for peer, transfer in report.received.items():
+                if transfer.rate is not None:
+                    pair = (peer, report.site)
+                    kind = self._measured if self._counts(pair, transfer) else self._small
+                    kind.setdefault(pair, deque(maxlen=REMEMBERED)).append(transfer)
+
+    def _counts(self, pair: Pair, transfer: Transfer) -> bool:
+        if measures_bandwidth(transfer):
+            return True
+        # A transfer that counted only because it was slow is refuted by a quick one of about its size.
+        last = self._measured[pair][-1] if pair in self._measured else None
+        return last is not None and last.size < LARGE and transfer.size >= max(0.9 * last.size, SLOW.size)
+
+    def at_most(self, pair: Pair, transfers: int) -> float:
+        """Return the highest rate among the last few measured transfers, or infinity if there were too few."""
+        rates = _rates(self._measured.get(pair, ()))
+        return max(rates[-transfers:]) if len(rates) >= transfers else math.inf
+
+    def likely(self, pair: Pair) -> float | None:
+        """Return the rate to plan with. It follows a drop after two transfers, and a rise after five."""
+        if pair not in self._measured:
+            return None
+        rates = _rates(self._measured[pair])
+        return min(max(rates[-2:]), median_low(rates))
+
+    def guessed(self, pair: Pair) -> float:
+        """Return a rate for a link that is not measured: that of its small transfers, or of a typical link."""
+        if pair in self._small:
+            return median_low(_rates(self._small[pair]))
+        return median_low(rate for known in self._measured if (rate := self.likely(known)))
+
+
+def _rates(transfers: Iterable[Transfer]) -> list[float]:
+    return [transfer.rate for transfer in transfers if transfer.rate is not None]
+
+
+def measured_network(sites: Sequence[str], rates: LinkRates, relayed: frozenset[Pair]) -> tuple[Network, list[Pair]]:
+    """Return the network of a links file for these sites, and the links in it that were not measured.
+
+    Such a link gets the rate of the opposite direction, or else the lowest measured rate.
+    """
+    known = {pair: rate for pair in rates.measured if set(pair) <= set(sites) and (rate := rates.likely(pair))}
+    if not known:
+        raise InputError(
+            f"the log has no transfer that measured a link; that needs {LARGE // 1024} KiB between two sites in one "
+            "round, because smaller transfers measure only latency"
+        )
+    links = []
+    unmeasured = []
+    for source, target in np.argwhere(usable_links(sites, relayed)).tolist():
+        pair = (sites[source], sites[target])
+        rate = known.get(pair) or known.get((pair[1], pair[0])) or min(known.values())
+        links.append(Link(*pair, float(f"{8 * rate:.3g}") / 8))  # three digits, in bit/s
+        if pair not in known:
+            unmeasured.append(pair)
+    hosts = tuple(Host(site, (node,)) for node, site in enumerate(sites))
+    return Network(hosts, tuple(links)), unmeasured
