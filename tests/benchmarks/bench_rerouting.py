@@ -25,12 +25,12 @@ from topokit_cli.main import main as topokit
 from topokit_trainer.elastic import ElasticMixer
 from topokit_trainer.elastic.quorum import read_log
 
-NUMBERS = 1 << 18  # 1 MB of float32
+NUMBERS = 1 << 16  # 256 KiB of float32; links are slow, so that the load of the processor hardly matters
 FALLS_AFTER = 3  # rounds
 WITHIN = 5  # rounds after the fall
 TARGET = 1.3
 # The number of sites, the bits per second of each site's network card, and those of each link.
-SCENARIOS = {"cards": (3, 10e6, 10e6), "links": (4, 100e6, 5e6)}
+SCENARIOS = {"cards": (3, 2e6, 2e6), "links": (4, 100e6, 0.8e6)}
 
 
 def train(host, rounds, slow_down, options):
@@ -54,8 +54,8 @@ def serve(host, address):
 
 
 def rates_of(sites, link, slow):
-    """Return the bits per second of each link; with `slow`, that between the sites 0 and 1 has a tenth."""
-    return {pair: link / 10 if slow and sum(pair) == 1 else link for pair in permutations(range(sites), 2)}
+    """Return the bits per second of each link; with `slow`, that between the sites 1 and 2 has a tenth."""
+    return {pair: link / 10 if slow and set(pair) == {1, 2} else link for pair in permutations(range(sites), 2)}
 
 
 def links_file(sites, card, link):
@@ -80,7 +80,7 @@ def run(folder, scenario, rounds, informed):
         running = []
         for k in range(sites):
             options = {"site": f"s{k}", "lighthouse": address, "min_sites": sites, "log": folder, "links": links}
-            slow_down = throttle(1 - k, link / 10) if k < 2 and not informed else None
+            slow_down = throttle(3 - k, link / 10) if k in (1, 2) and not informed else None
             running.append(start(train, hosts.names[k], rounds, slow_down, options))
         deadline = time.monotonic() + 150
         for process in running:
@@ -93,7 +93,7 @@ def run(folder, scenario, rounds, informed):
 def compare(folder, scenario):
     """Print both runs, and return whether the target is met."""
     informed = median(run(folder / "informed", scenario, 4, informed=True)[1:])
-    seconds = run(folder / "adapting", scenario, FALLS_AFTER + WITHIN + 2, informed=False)
+    seconds = run(folder / "adapting", scenario, FALLS_AFTER + WITHIN + 1, informed=False)
     topokit(["sites", str(folder / "adapting"), "--save-links", str(folder / "links.csv")])
     print((folder / "links.csv").read_text())
     after = seconds[FALLS_AFTER:]

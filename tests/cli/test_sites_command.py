@@ -98,7 +98,7 @@ def test_measured_rates_become_a_links_file(tmp_path, capsys):
         ("lima", "oslo"): 5e5,
         ("oslo", "lima"): 5e5,
     }
-    assert main(["design", "tree-packing", "--links", str(path), "--message", "10MB"]) == 0
+    assert main(["design", "-t", "tree-packing", "--links", str(path), "--model-size", "10MB"]) == 0
 
 
 def test_small_transfers_make_no_links_file(tmp_path, capsys):

@@ -48,6 +48,7 @@ class Simulation:
     def __init__(self, sites, network=None, size=SIZE):
         self.sites = tuple(sites)
         self.relayed = {}
+        self.unforeseen = 0.0  # seconds that trees other than the even ones lose, besides those on their links
         self.history = []
         self.trees = []
         self.news = []
@@ -55,6 +56,7 @@ class Simulation:
         self._schedules = QuorumSchedules("tree-packing", network, size)
         self._rerouters = {site: Rerouter(site, self._schedules) for site in "abcde"}
         self._received = {}
+        self._seconds = 0.0
 
     def rounds(self, count, rate):
         """Return the seconds of the next exchanges."""
@@ -69,12 +71,17 @@ class Simulation:
         self.trees.append(trees)
         sizes = {pair: int(share * self._size) for pair, share in loads(trees, self.sites).items()}
         self._received = {pair: Transfer(size, size / rate(pair)) for pair, size in sizes.items()}
-        return max(transfer.seconds for transfer in self._received.values())
+        self._seconds = max(transfer.seconds for transfer in self._received.values())
+        if trees != even_trees(len(self.sites)):
+            self._seconds += self.unforeseen
+        return self._seconds
 
     def _report(self, site):
         return SiteReport(
             site=site,
             replica=site,
+            steps=1,
+            exchange_seconds=self._seconds,
             quorums=len(self.history),
             received={pair[0]: transfer for pair, transfer in self._received.items() if pair[1] == site},
             relayed=self.relayed.get(site, {}),
@@ -110,12 +117,21 @@ def test_a_link_that_recovers_is_used_again():
     assert set(run.trees[-5:]) == {even_trees(3)}
 
 
+@pytest.mark.slow
 def test_retries_of_a_link_that_stays_slow_cost_a_tenth():
     run = Simulation("abc")
     seconds = run.rounds(130, one_is_slow)[3:]
     assert run.trees[3:].count(even_trees(3)) == 2
     assert np.mean(seconds) <= 1.11 * np.median(seconds)
     assert len(run.news) == 1
+
+
+def test_trees_that_turn_out_slower_are_dropped_and_not_tried_again_soon():
+    run = Simulation("abc")
+    run.unforeseen = 100.0
+    run.rounds(30, one_is_slow)
+    assert [number for number, trees in enumerate(run.trees) if trees != even_trees(3)] == [3, 4, 5]
+    assert run.news[1:] == ["restored the default trees, because the adapted ones were slower"]
 
 
 def test_noise_and_single_hiccups_change_nothing():

@@ -4,12 +4,14 @@ One site, the first by name, designs the trees and puts them into its report. Al
 replay, read the trees from that report, so none depends on its own solver or its own clock.
 
 The current trees are judged by the better of each link's last two transfers, and new trees by cautious rates. So the
-trees change only if a link was slow twice in a row, and the gain is clear. New trees may no longer use that link. To
-notice when it recovers, the sites return to the default trees for one round from time to time.
+trees change only if a link was slow twice in a row, and the predicted gain is clear. If they turn out slower all the
+same, they are dropped. New trees may no longer use the slow link. To notice when it recovers, the sites return to the
+default trees for one round from time to time.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Sequence
 
 from topokit.network import Network
@@ -36,65 +38,102 @@ class Rerouter:
         self._schedules = schedules
         self._rates = LinkRates()
         self._lines_read = 0
-        self._futile_at = -SEARCH_PAUSE  # the quorum of the last search that found nothing better
-        self._futile_seconds = 0.0  # of the trees at that time
+        self._quorums: deque[Quorum] = deque(maxlen=CONFIRMATIONS + 1)  # the latest
+        self._paused_until = 0  # the number of a quorum
+        self._paused_seconds = 0.0  # the predicted exchange time when the pause began
 
     def propose(self, history: Sequence[str]) -> Routes | None:
         """Return the routes for this site's next report; None means the default trees, or that another site decides."""
         if not history:
             return None
-        last = Quorum(Entry.model_validate_json(history[-1]).reports)
-        sites = tuple(sorted(last.members))
-        if len(sites) < 3 or sites[0] != self._site:
+        last = _quorum_of(history[-1])
+        if len(last.members) < 3 or min(last.members) != self._site:
             return None
         for line in history[max(self._lines_read, len(history) - CATCH_UP) :]:
-            self._rates.add(Entry.model_validate_json(line).reports)
+            self._quorums.append(_quorum_of(line))
+            self._rates.add(self._quorums[-1].reports)
         self._lines_read = len(history)
-        return self._decide(last, sites, len(history))
-
-    def _decide(self, last: Quorum, sites: tuple[str, ...], number: int) -> Routes | None:
-        relayed = relayed_pairs(last.members.values())
-        routes = last.routes
-        if routes is not None and self._schedules.can_follow(routes, sites, relayed):
-            routes = routes.model_copy(update={"news": ""})
-        else:
-            routes = None
+        routes = self._routes_in_force(last)
         if not self._rates.measured:
             return routes
-        options = _Options(self._schedules, self._rates, sites, last, number)
+        options = _Options(self._schedules, self._rates, last, len(history), self._exchange_seconds(1))
         if routes is None:
-            return self._improve(options, options.default, number)
-        if number < routes.retry:
-            return self._improve(options, routes_as_trees(routes), number) or routes
-        if number < routes.retry + REPORT_LAG:
+            return self._improve(options, options.default)
+        return self._review(options, routes)
+
+    def _routes_in_force(self, last: Quorum) -> Routes | None:
+        sites = tuple(sorted(last.members))
+        relayed = relayed_pairs(last.members.values())
+        if last.routes is None or not self._schedules.can_follow(last.routes, sites, relayed):
+            return None
+        return last.routes.model_copy(update={"news": ""})
+
+    def _exchange_seconds(self, exchanges: int) -> float | None:
+        """Return the shortest of the last few exchanges; None unless they were all between the present members."""
+        quorums = list(self._quorums)[-exchanges - 1 :]
+        if len(quorums) <= exchanges:
+            return None
+        if not all(quorum.steps and quorum.current.keys() == quorums[-1].members.keys() for quorum in quorums):
+            return None
+        return min(max(report.exchange_seconds for report in quorum.current.values()) for quorum in quorums[1:])
+
+    def _review(self, options: _Options, routes: Routes) -> Routes:
+        """Keep, replace or drop the trees that are in force."""
+        if options.number == routes.since + CONFIRMATIONS - 1 + REPORT_LAG and self._have_failed(routes):
+            self._pause(options.number + RETRY_AFTER[1], options.seconds(options.default, CONFIRMATIONS))
+            return Routes(sites=routes.sites, news="restored the default trees, because the adapted ones were slower")
+        if options.number < routes.retry:
+            return self._improve(options, routes_as_trees(routes)) or routes
+        if options.number < routes.retry + REPORT_LAG:
             return routes
         # The retry has measured the default trees once. That suffices, because the link was slow before.
         renewed = options.faster_than(options.seconds(options.default, transfers=1))
         if renewed is None:
-            return Routes(sites=list(sites), news="restored the default trees, which are fast enough again")
+            return Routes(sites=routes.sites, news="restored the default trees, which are fast enough again")
         return renewed.model_copy(update={"news": ""})
 
-    def _improve(self, options: _Options, trees: Sequence[Tree], number: int) -> Routes | None:
+    def _have_failed(self, routes: Routes) -> bool:
+        """Return whether new trees are slower than the old ones were, as unknown latencies or slow CPUs can cause."""
+        seconds = self._exchange_seconds(CONFIRMATIONS)
+        if seconds is None or routes.seconds_before is None:
+            return False
+        return _is_clearly_faster(routes.seconds_before, than=seconds)
+
+    def _improve(self, options: _Options, trees: Sequence[Tree]) -> Routes | None:
         seconds = options.seconds(trees, CONFIRMATIONS)
-        is_unchanged = abs(seconds - self._futile_seconds) < 0.1 * seconds
-        if is_unchanged and number < self._futile_at + SEARCH_PAUSE:  # all sites wait while the solver runs
+        is_unchanged = self._paused_seconds / LEAST_SPEEDUP < seconds < self._paused_seconds * LEAST_SPEEDUP
+        if is_unchanged and options.number < self._paused_until:
             return None
         routes = options.faster_than(seconds)
         if routes is None:
-            self._futile_at = number
-            self._futile_seconds = seconds
+            self._pause(options.number + SEARCH_PAUSE, seconds)  # all sites wait while the solver runs
         return routes
+
+    def _pause(self, until: int, seconds: float) -> None:
+        """Search no new trees before a quorum, as long as the predicted exchange time stays near `seconds`."""
+        self._paused_until = until
+        self._paused_seconds = seconds
+
+
+def _quorum_of(line: str) -> Quorum:
+    return Quorum(Entry.model_validate_json(line).reports)
+
+
+def _is_clearly_faster(seconds: float, *, than: float) -> bool:
+    return than >= max(LEAST_SPEEDUP * seconds, seconds + LEAST_GAIN)
 
 
 class _Options:
     """Predicts and designs trees for the members of a quorum, at the measured rates.
 
     number: of the next quorum
+    last_exchange: its measured seconds, if they are known
     """
 
     def __init__(
-        self, schedules: QuorumSchedules, rates: LinkRates, sites: tuple[str, ...], last: Quorum, number: int
+        self, schedules: QuorumSchedules, rates: LinkRates, last: Quorum, number: int, last_exchange: float | None
     ) -> None:
+        sites = tuple(sorted(last.members))
         relayed = relayed_pairs(last.members.values())
         self.default = schedules.trees(sites, relayed)
         self._network = schedules.network(sites, relayed)
@@ -102,7 +141,8 @@ class _Options:
         self._size = schedules.message_bytes
         self._rates = rates
         self._sites = sites
-        self._number = number
+        self._last_exchange = last_exchange
+        self.number = number
 
     def seconds(self, trees: Sequence[Tree], transfers: int) -> float:
         """Predict the exchange time of trees if each link is as fast as the best of its last few transfers."""
@@ -118,14 +158,16 @@ class _Options:
             return None
         network = self._cautious_network()
         packing = pack_trees(network, self._size)
-        if seconds < max(LEAST_SPEEDUP * packing.seconds, packing.seconds + LEAST_GAIN):
+        if not _is_clearly_faster(packing.seconds, than=seconds):
             return None
         retry_loss = tree_seconds(self.default, network, self._size) / packing.seconds - 1  # in exchanges
         soonest, latest = RETRY_AFTER
         return Routes(
             sites=list(self._sites),
             trees=[(str(tree.share), list(tree.parents)) for tree in packing.trees],
-            retry=self._number + min(max(round(retry_loss / RETRY_COST), soonest), latest),
+            since=self.number,
+            seconds_before=self._last_exchange,
+            retry=self.number + min(max(round(retry_loss / RETRY_COST), soonest), latest),
             news=f"adapted the trees to the measured rates: an exchange should take {packing.seconds:.1f} s "
             f"instead of {seconds:.1f} s",
         )

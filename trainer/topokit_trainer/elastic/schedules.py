@@ -46,9 +46,7 @@ class QuorumSchedules:
     def __init__(self, topology: str, network: Network | None, message_bytes: int) -> None:
         TOPOLOGIES.read(topology)
         if network is not None and len(network.hosts) != network.nodes:
-            raise InputError(
-                "the links file has a host with several nodes; each site must be one host with one node"
-            )
+            raise InputError("the links file has a host with several nodes; each site must be one host with one node")
         self._topology = topology
         self._network = network
         self.message_bytes = message_bytes
