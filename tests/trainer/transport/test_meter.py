@@ -3,6 +3,7 @@
 import io
 import sys
 
+from topokit_trainer.connections.flow_clock import FlowClock
 from topokit_trainer.transport.meter import Meter
 
 
@@ -19,39 +20,41 @@ class Terminal(io.StringIO):
 
 
 def download(seconds):
-    clock = Clock()
-    with Meter("oslo", clock).item() as progress:
+    with Meter("oslo").item() as progress:
         progress.expect(seconds * 10**6)
         for _ in range(seconds):
-            clock.now += 1
-            progress.advance(10**6)
+            progress.advance(10**6, 1.0)
 
 
-def test_the_time_between_messages_is_not_counted():
-    clock = Clock()
-    meter = Meter("oslo", clock)
-    for _ in range(3):
-        clock.now += 50
-        with meter.message() as progress:
-            clock.now += 0.25
-            progress.advance(1000)
-    assert meter.take() == (3000, 0.75)
-    assert meter.take() == (0, 0.0)
+def test_neither_the_senders_pauses_nor_a_late_reader_count():
+    time = Clock()
+    clock = FlowClock(time)
+    for number in (1, 2, 3):
+        time.now += 50
+        for _ in range(2):
+            clock.frame_begins(500)
+            time.now += 0.25
+            clock.frame_ends(500)
+            time.now += 0.125  # until the next header arrives
+        clock.sender_pauses(1000 * number)
+    time.now += 50
+    assert (clock.take(), clock.take()) == (2.25, 0.0)
 
 
-def test_parallel_transfers_share_their_seconds_and_are_reported_while_under_way():
-    clock = Clock()
-    meter = Meter(None, clock)
-    with meter.item() as state:
-        clock.now += 1
-        with meter.message() as message:
-            clock.now += 2
-            message.advance(10)
-        state.advance(20)
-        assert meter.take() == (30, 3.0)
-        clock.now += 4
-        state.advance(40)
-    assert meter.take() == (40, 4.0)
+def test_frames_on_several_connections_share_their_seconds_and_may_be_overtaken_by_a_pause():
+    time = Clock()
+    clock = FlowClock(time)
+    clock.frame_begins(10)
+    time.now += 1
+    clock.frame_begins(20)
+    clock.frame_ends(20)
+    clock.sender_pauses(30)
+    time.now += 2
+    assert clock.take() == 3
+    time.now += 4
+    clock.frame_ends(10)
+    time.now += 50
+    assert clock.take() == 4
 
 
 def test_a_file_gets_two_lines_a_minute(capsys):

@@ -7,6 +7,7 @@ from secrets import token_hex
 from threading import Condition, Thread
 
 from topokit_trainer.connections.connection import PATIENCE, Connection, after
+from topokit_trainer.connections.flow_clock import FlowClock
 from topokit_trainer.connections.messages import Request
 from topokit_trainer.connections.pool import Pool
 from topokit_trainer.connections.uploads import END, FRAME, LARGEST_FRAME, SMALLEST_FRAME
@@ -19,9 +20,11 @@ class Download:
     """A stream from a peer. One thread reads it with `fill`, and each connection has a thread of its own.
 
     timeout: seconds of silence after which the stream counts as broken
+    clock: the seconds for which bytes were under way
     """
 
     def __init__(self, pool: Pool, path: str, timeout: float) -> None:
+        self.clock = FlowClock()
         self._pool = pool
         self._request = Request(transfer=token_hex(8), path=path)
         self._timeout = timeout
@@ -136,6 +139,8 @@ class Download:
     def _receive_frames(self, connection: Connection) -> None:
         while True:
             offset, size = FRAME.unpack(connection.read(FRAME.size))
+            if size in (0, END):
+                self.clock.sender_pauses(offset)
             if size == END:
                 self._length = offset
                 return
@@ -143,11 +148,13 @@ class Download:
                 self._note_pause(offset)
                 continue
             self._reserve(offset, size)
+            self.clock.frame_begins(size)
             frame = memoryview(bytearray(size))
             rest = frame
             while rest:
                 rest = rest[connection.read_into(rest) :]
                 self._heard = time.monotonic()
+            self.clock.frame_ends(size)
             self._deliver(offset, frame)
 
     def _note_pause(self, offset: int) -> None:
@@ -162,6 +169,7 @@ class Download:
             raise ConnectionError(f"a frame cannot have {size} bytes")
         with self._changed:
             while offset + size > self._position + AHEAD and not self._closed:
+                self.clock.stop()
                 self._changed.wait()
                 self._last_frame = None
             if self._closed:

@@ -78,8 +78,7 @@ def _next_message(download: Download, size: int, meter: Meter) -> Tensor | None:
     if marker != FOLLOWS:
         raise OSError("the stream is malformed")
     message = torch.empty(size, dtype=torch.uint8)
-    with meter.message() as progress:  # only now: until the marker came, the sender was computing
-        _fill(download, progress, message.numpy().data)
+    _fill(download, meter.exchange, message.numpy().data)
     return message
 
 
@@ -93,4 +92,4 @@ def _fill(download: Download, progress: Progress, buffer: memoryview) -> None:
     for start in range(0, len(buffer), READ_SIZE):
         part = buffer[start : start + READ_SIZE]
         download.fill(part)
-        progress.advance(len(part))
+        progress.advance(len(part), download.clock.take())

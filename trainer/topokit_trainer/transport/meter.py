@@ -1,15 +1,13 @@
-"""Measures what arrives from a peer, and shows the progress of long transfers on stderr.
+"""Adds up what arrives from a peer, and shows the progress of long transfers on stderr.
 
-The clock runs only while bytes are under way: from the first byte of an item or a message to its last byte. The time
-in which the sender is still computing, or waiting for a third site, says nothing about the link.
+All seconds here are those in which bytes were under way, as `connections.flow_clock` measures them.
 """
 
 from __future__ import annotations
 
 import sys
-import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from threading import Lock
 from typing import Any
 
@@ -21,20 +19,19 @@ LINE_EVERY = 30.0  # seconds between two lines of progress where stderr is not a
 
 
 class Progress:
-    """The progress of one transfer. Several threads may call `advance`.
+    """The progress of one transfer.
 
     label: what is transferred; with None, nothing is shown
-    clock: returns the seconds for which the link has been busy
+    count: is told all bytes and seconds
     """
 
-    def __init__(self, label: str | None, clock: Callable[[], float], count: Callable[[int], None]) -> None:
+    def __init__(self, label: str | None, count: Callable[[int, float], None]) -> None:
         self._label = label
-        self._clock = clock
         self._count = count
         self._lock = Lock()
-        self._began = clock()
         self._total: int | None = None
         self._done = 0
+        self._seconds = 0.0
         self._next_line = LINE_EVERY
         self._bar: tqdm[Any] | None = None
 
@@ -42,25 +39,28 @@ class Progress:
         """Declare that `size` more bytes will complete the transfer."""
         with self._lock:
             self._total = self._done + size
+            if self._bar is not None:
+                self._bar.total = self._total
 
-    def advance(self, size: int) -> None:
-        """Count bytes that have arrived."""
-        self._count(size)
+    def advance(self, size: int, seconds: float) -> None:
+        """Count bytes that have arrived, and the seconds that they took."""
+        self._count(size, seconds)
         with self._lock:
             self._done += size
+            self._seconds += seconds
             if self._bar is not None:
                 self._bar.update(size)
-            elif self._label is not None:
-                self._show(self._label, self._clock() - self._began)
+            elif self._label is not None and self._seconds >= BAR_AFTER:
+                self._show(self._label)
 
-    def _show(self, label: str, seconds: float) -> None:
-        if seconds < BAR_AFTER or sys.stderr is None:
-            return
+    def _show(self, label: str) -> None:
         if sys.stderr.isatty():
             self._bar = tqdm(desc=label, total=self._total, initial=self._done, unit="B", unit_scale=True, leave=False)
-        elif seconds >= self._next_line:
-            self._next_line = seconds + LINE_EVERY
-            line = tqdm.format_meter(self._done, self._total, seconds, ncols=0, prefix=label, unit="B", unit_scale=True)
+        elif self._seconds >= self._next_line:
+            self._next_line = self._seconds + LINE_EVERY
+            line = tqdm.format_meter(
+                self._done, self._total, self._seconds, ncols=0, prefix=label, unit="B", unit_scale=True
+            )
             print(line, file=sys.stderr, flush=True)
 
     def close(self) -> None:
@@ -73,80 +73,51 @@ class Progress:
 
 
 class Meter:
-    """Counts the bytes that arrive from one peer, and the seconds they need. Parallel transfers share their seconds.
+    """Counts the bytes that arrive from one peer, and the seconds that they take.
 
     peer: its name in progress bars; with None, no progress is shown
+    exchange: the progress that all messages of an exchange share
 
     Examples
     --------
-    >>> meter = Meter(clock=iter([7.0, 7.5]).__next__)
-    >>> with meter.message() as progress:
-    ...     progress.advance(1000)
+    >>> meter = Meter("oslo")
+    >>> meter.exchange.advance(1000, 0.25)
+    >>> with meter.item() as progress:
+    ...     progress.advance(500, 0.25)
     >>> meter.take()
-    (1000, 0.5)
+    (1500, 0.5)
     """
 
-    def __init__(self, peer: str | None = None, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, peer: str | None = None) -> None:
         self._peer = peer
-        self._clock = clock
         self._lock = Lock()
-        self._running = 0  # transfers under way
-        self._since = 0.0  # when the first of them began
         self._bytes = 0
         self._seconds = 0.0
-        self._taken = (0, 0.0)
-        self._exchange = self._progress("exchange with")
+        self.exchange = self._progress("exchange with")
 
     @contextmanager
     def item(self) -> Iterator[Progress]:
-        """Time the download of an item, such as a state. Enter when its first byte has arrived."""
-        progress = self._progress("download from")
-        try:
-            with self._timed():
-                yield progress
-        finally:
-            progress.close()
-
-    @contextmanager
-    def message(self) -> Iterator[Progress]:
-        """Time one message of an exchange. Enter when its first byte has arrived."""
-        with self._timed():
-            yield self._exchange
+        """Yield the progress of one download, such as that of a state."""
+        with closing(self._progress("download from")) as progress:
+            yield progress
 
     def end_exchange(self) -> None:
-        """Remove the progress bar that the messages of an exchange share."""
-        self._exchange.close()
-        self._exchange = self._progress("exchange with")
+        """Remove the progress bar of the exchange."""
+        self.exchange.close()
+        self.exchange = self._progress("exchange with")
 
     def take(self) -> tuple[int, float]:
         """Return the bytes and seconds since the last call, including those of transfers that are under way."""
-        size, seconds = self._taken
-        self._taken = (self._bytes, self._busy_seconds())
-        return self._taken[0] - size, self._taken[1] - seconds
+        with self._lock:
+            taken = (self._bytes, self._seconds)
+            self._bytes = 0
+            self._seconds = 0.0
+        return taken
 
     def _progress(self, what: str) -> Progress:
-        return Progress(None if self._peer is None else f"{what} {self._peer}", self._busy_seconds, self._count)
+        return Progress(None if self._peer is None else f"{what} {self._peer}", self._count)
 
-    def _count(self, size: int) -> None:
+    def _count(self, size: int, seconds: float) -> None:
         with self._lock:
             self._bytes += size
-
-    def _busy_seconds(self) -> float:
-        with self._lock:
-            if self._running:
-                return self._seconds + self._clock() - self._since
-            return self._seconds
-
-    @contextmanager
-    def _timed(self) -> Iterator[None]:
-        with self._lock:
-            if not self._running:
-                self._since = self._clock()
-            self._running += 1
-        try:
-            yield
-        finally:
-            with self._lock:
-                self._running -= 1
-                if not self._running:
-                    self._seconds += self._clock() - self._since
+            self._seconds += seconds
