@@ -103,7 +103,7 @@ def test_a_sequence_keeps_to_the_peers_and_the_allowed_pairs(run, tmp_path):
 @pytest.mark.slow
 def test_on_a_network_the_fewest_seconds_decide(run):
     schedule, outcome = learn(run, "-n", 8, *HOSTS, "--time-limit", 2)
-    assert "one graph" in outcome.stderr
+    assert "static graph" in outcome.stderr
     assert "a sequence of rounds 0.16 s" in outcome.stderr
     assert schedule.claims.exact_averaging  # inside the hosts, between them, at most two vectors through a card
     assert schedule.provenance["search"]["seconds"] <= 0.161
