@@ -1,4 +1,4 @@
-"""Names the trainer knows, with a line about each; importing this loads no PyTorch."""
+"""Short descriptions of the trainer's algorithms, compressors, data sets and models; this does not import PyTorch."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class AlgorithmFacts:
     kept: int = 0  # models that a node keeps besides its parameters, its gradient and the state of its optimizer
     kept_for: Literal["node", "neighbour"] = "node"  # whether that many are kept once, or for each neighbour
     memory: str  # the same in words, and what options change
-    sent: int | None = None  # models in each message of a round; None without rounds, or where messages are packed
+    sent: int | None = None  # models in each message of a round; None without rounds, or where messages are compressed
     traffic: str  # what a node sends, in words, and what options change
     source: str
 
@@ -28,30 +28,30 @@ EXCHANGE_OPTIONS = ("fragments", "outer_overlap", "outer_compressor")  # of thos
 ALGORITHMS: dict[str, AlgorithmFacts] = {
     "ad-psgd": AlgorithmFacts(
         home="ad_psgd:AdPsgd",
-        summary="with each gradient, which it applies late, a node averages with a neighbour drawn at random",
-        needs="a pairwise schedule: topology pairwise (its rates say which neighbour, not how often)",
+        summary="while a node computes a gradient, it averages with a random neighbour; gradients are stale",
+        needs="a pairwise schedule: topology pairwise (its rates choose the neighbour, not the frequency)",
         options=("clock",),
         memory="none; a real clock adds one model, and two during an averaging",
-        traffic="two models for each gradient: one averaging of its own, and one as another's partner, in the mean",
+        traffic="two models per gradient on average: one averaging that the node starts, and one as a partner",
         source="Lian et al. 2018",
     ),
     "async-diloco": AlgorithmFacts(
         home="async_diloco:AsyncDiloco",
-        summary="gossip-diloco without rounds: nodes go at their own pace, pairs average when both are free",
+        summary="gossip-diloco without rounds: nodes run at their own speed, and pairs average when both are idle",
         needs="a pairwise schedule: topology pairwise",
         options=(*OUTER_OPTIONS, "acid", "clock"),
         kept=1,
         memory="one model more: outer momentum; --acid adds one; a real clock adds two, and two during an averaging",
-        traffic="one model to the partner of each averaging; the schedule's rates say how many for each outer step",
+        traffic="one model to the partner of each averaging; the schedule's rates set the averagings per outer step",
         source="Douillard et al. 2023 (DiLoCo), with the clocks of async-gossip",
     ),
     "async-gossip": AlgorithmFacts(
         home="async_gossip:AsyncGossip",
-        summary="no rounds: nodes step at their own pace, pairs average when both are free; A2CiD2 with --acid",
+        summary="no rounds: nodes run at their own speed, pairs average when both are idle; A2CiD2 with --acid",
         needs="a pairwise schedule: topology pairwise",
         options=("acid", "clock"),
         memory="none; --acid adds one model; a real clock adds one, and two during an averaging",
-        traffic="one model to the partner of each averaging; the schedule's rates say how many for each gradient",
+        traffic="one model to the partner of each averaging; the schedule's rates set the averagings per gradient",
         source="Boyd et al. 2006; Nabli et al. 2023 (A2CiD2)",
     ),
     "ceca": AlgorithmFacts(
@@ -71,12 +71,12 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         options=("compressor", "compress_by", "consensus_step"),
         kept=1,
         memory="one model more, and one for a neighbour on another rank: replicas; several where rounds change",
-        traffic="one packed model a message, as --compressor makes it",
+        traffic="one compressed model a message; its size depends on --compressor",
         source="Koloskova et al. 2019, 2020",
     ),
     "dsgd": AlgorithmFacts(
         home="dsgd:Dsgd",
-        summary="decentralized SGD: nodes take their own steps and average with their neighbours",
+        summary="decentralized SGD: each node runs its own optimizer, and nodes average with their neighbours",
         needs="doubly stochastic rounds: cyclic, sampled or matchings",
         options=("local_steps", "order", "momentum_mixing", "outer_every", "outer_momentum", "outer_lr", "on_failure"),
         memory="none; one model with quasi-global momentum or during a round of awc, two with outer steps",
@@ -87,7 +87,7 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
     ),
     "exact-diffusion": AlgorithmFacts(
         home="exact_diffusion:ExactDiffusion",
-        summary="D2: corrects the bias of non-i.i.d. data by the step before, at the traffic of dsgd",
+        summary="D2: uses the previous step to correct the bias of non-i.i.d. data, with the traffic of dsgd",
         needs="one symmetric doubly stochastic matrix, the same in every round; (I + W)/2 is used where its least "
         "eigenvalue is not above -1/3",
         kept=1,
@@ -102,9 +102,9 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         needs="doubly stochastic rounds: cyclic, sampled or matchings",
         options=(*OUTER_OPTIONS, *EXCHANGE_OPTIONS),
         kept=2,
-        memory="two models more: slow weights and the message before; three fragments with --outer-overlap",
+        memory="two models more: slow weights and the previous message; three fragments with --outer-overlap",
         sent=1,
-        traffic="one model a message every --local-steps; packed with --outer-compressor",
+        traffic="one model a message every --local-steps; less with --outer-compressor",
         source="GASLoC, arXiv:2606.11081",
     ),
     "gossip-diloco": AlgorithmFacts(
@@ -115,7 +115,7 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         kept=2,
         memory="two models more: slow weights and outer momentum; two fragments with --outer-overlap",
         sent=1,
-        traffic="one model a message every --local-steps; packed with --outer-compressor",
+        traffic="one model a message every --local-steps; less with --outer-compressor",
         source="Douillard et al. 2023 (DiLoCo), with gossip in the place of its all-reduce",
     ),
     "gossip-isoloco": AlgorithmFacts(
@@ -147,18 +147,18 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         kept=2,
         memory="two models more: slow weights and outer momentum; two fragments with --outer-overlap",
         sent=1,
-        traffic="one model a message every --local-steps; packed with --outer-compressor",
+        traffic="one model a message every --local-steps; less with --outer-compressor",
         source="IsoLoCo, arXiv:2607.03011, applied before gossip instead of after an all-reduce",
     ),
     "noloco": AlgorithmFacts(
         home="outer_steps:OuterGossip",
-        summary="many local steps, then momentum towards what neighbours' local steps have made on average",
+        summary="many local steps, then a momentum step towards the average of the neighbours' weights",
         needs="doubly stochastic rounds: cyclic, sampled or matchings; random pairs in its paper",
         options=(*OUTER_OPTIONS, *EXCHANGE_OPTIONS),
         kept=2,
         memory="two models more: slow weights and outer momentum; two fragments with --outer-overlap",
         sent=1,
-        traffic="one model a message every --local-steps; packed with --outer-compressor",
+        traffic="one model a message every --local-steps; less with --outer-compressor",
         source="Kolehmainen et al. 2025",
     ),
     "power-gossip": AlgorithmFacts(
@@ -175,14 +175,14 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         summary="on a tree: gradients are summed up to the root, models handed down from it",
         needs="push-pull rounds on two copies: topology tree-push-pull",
         kept=2,
-        memory="two models more: the tracker and the gradient before",
+        memory="two models more: the tracker and the previous gradient",
         sent=1,
         traffic="one model a message: parameters one way, trackers the other",
         source="Pu et al. 2021 (push-pull); You, Pu 2024 (B-ary trees)",
     ),
     "push-sum": AlgorithmFacts(
         home="push_sum:PushSum",
-        summary="SGP: dsgd on directed graphs, whose nodes need not know who hears them",
+        summary="SGP: dsgd on directed graphs, which need only column-stochastic weights",
         needs="column-stochastic (or doubly stochastic) rounds: cyclic or sampled",
         options=("local_steps", "outer_every", "outer_momentum", "outer_lr"),
         kept=1,
@@ -194,8 +194,8 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
     ),
     "relay-sgd": AlgorithmFacts(
         home="relay:Relay",
-        summary="on a tree, sums of models are relayed: every node gets the exact mean, of the past where it is far",
-        needs="one symmetric matrix whose graph is a tree (path, star, any spanning tree); weights play no part",
+        summary="on a tree, sums of models are relayed: every node gets the exact mean, with distant models delayed",
+        needs="one symmetric matrix whose graph is a tree (path, star, any spanning tree); its weights are ignored",
         options=("local_steps",),
         kept=1,
         kept_for="neighbour",
@@ -207,49 +207,49 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
     "sparse-isoloco": AlgorithmFacts(
         home="outer_steps:OuterGossip",
         summary="sparseloco, where each node first makes the singular values of its outer gradient equal",
-        needs="any schedule: it gives the number of nodes, or the trees",
+        needs="any schedule: only its number of nodes is used, and its trees if it has any",
         options=(*OUTER_OPTIONS, *EXCHANGE_OPTIONS),
         kept=2,
         memory="two models more: slow weights and error buffer; two fragments with --outer-overlap",
-        traffic="n - 1 sparse messages in and out every --local-steps, each 0.009 models by default",
+        traffic="n - 1 sparse messages sent and received every --local-steps, each 0.009 models by default",
         source="SparseLoCo, arXiv:2508.15706, with the isotropy of IsoLoCo, arXiv:2607.03011",
     ),
     "sparseloco": AlgorithmFacts(
         home="outer_steps:OuterGossip",
-        summary="many local steps, then nodes gather 3 % of each other's outer gradients, in 2 bits each",
-        needs="any schedule: it gives the number of nodes, or the trees",
+        summary="many local steps, then each node sends 3 % of its outer gradient to all others, in 2 bits",
+        needs="any schedule: only its number of nodes is used, and its trees if it has any",
         options=(*OUTER_OPTIONS, *EXCHANGE_OPTIONS),
         kept=2,
         memory="two models more: slow weights and error buffer; two fragments with --outer-overlap",
-        traffic="n - 1 sparse messages in and out every --local-steps, each 0.009 models by default",
+        traffic="n - 1 sparse messages sent and received every --local-steps, each 0.009 models by default",
         source="SparseLoCo, arXiv:2508.15706",
     ),
     "sparq-sgd": AlgorithmFacts(
         home="compressed:CompressedGossip",
-        summary="choco-sgd with local steps, and nodes that keep silent while they have changed little",
+        summary="choco-sgd with local steps, and nodes send nothing while their weights have changed little",
         needs="symmetric doubly stochastic rounds: cyclic, sampled from a list or matchings",
         options=("local_steps", "compressor", "compress_by", "consensus_step", "trigger"),
         kept=1,
         memory="one model more, and one for a neighbour on another rank: replicas; several where rounds change",
-        traffic="one packed model a message after every --local-steps; one byte where the --trigger does not fire",
+        traffic="one compressed model a message after every --local-steps; one byte where the --trigger does not fire",
         source="Singh et al. 2019",
     ),
     "squarm-sgd": AlgorithmFacts(
         home="compressed:CompressedGossip",
-        summary="sparq-sgd with Nesterov momentum of each node",
+        summary="sparq-sgd with local Nesterov momentum",
         needs="symmetric doubly stochastic rounds: cyclic, sampled from a list or matchings",
         options=("local_steps", "compressor", "compress_by", "consensus_step", "trigger"),
         kept=1,
         memory="one model more, and one for a neighbour on another rank: replicas; several where rounds change",
-        traffic="one packed model a message after every --local-steps; one byte where the --trigger does not fire",
+        traffic="one compressed model a message after every --local-steps; one byte where the --trigger does not fire",
         source="Singh et al. 2021",
     ),
     "teleportation": AlgorithmFacts(
         home="teleportation:Teleportation",
-        summary="k models travel among n nodes and mix by a small topology: rate and traffic are free of n",
+        summary="k models travel among n nodes and mix by a small topology: rate and traffic do not depend on n",
         needs="a teleport schedule: topology teleportation",
         options=("local_steps", "handover", "search_active"),
-        memory="none; ranks have room for those that can be on them at once, not for all nodes",
+        memory="none; a rank stores only the models that can be active on it at once",
         sent=1,
         traffic="one model a message, straight to the next holders; momentum (or Adam's averages) besides, unless "
         "--handover reset",
@@ -259,7 +259,7 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
     "allreduce": AlgorithmFacts(
         home="allreduce:AllReduce",
         summary="the baseline: gradients averaged exactly at every step, by DistributedDataParallel between ranks",
-        needs="any schedule: it gives the number of nodes alone",
+        needs="any schedule: only its number of nodes is used",
         memory="none",
         traffic="2 (n - 1)/n models a step (as a ring all-reduce)",
         source="Li et al. 2020 (DDP)",
@@ -267,47 +267,47 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
     "diloco": AlgorithmFacts(
         home="outer_steps:OuterGossip",
         summary="a baseline: many local steps, then an outer step with momentum on the exact mean of all nodes",
-        needs="any schedule: it gives the number of nodes, or the trees",
+        needs="any schedule: only its number of nodes is used, and its trees if it has any",
         options=(*OUTER_OPTIONS, *EXCHANGE_OPTIONS),
         kept=2,
         memory="two models more, a third for error feedback; two fragments with --outer-overlap",
-        traffic="2 (n - 1)/n models every --local-steps (as a ring all-reduce); packed with --outer-compressor",
+        traffic="2 (n - 1)/n models every --local-steps (as a ring all-reduce); less with --outer-compressor",
         source="Douillard et al. 2023; Douillard et al. 2025 (fragments: Streaming DiLoCo)",
     ),
     "isoloco": AlgorithmFacts(
         home="outer_steps:OuterGossip",
         summary="a baseline: diloco, with the singular values of the mean outer gradient made equal",
-        needs="any schedule: it gives the number of nodes, or the trees",
+        needs="any schedule: only its number of nodes is used, and its trees if it has any",
         options=(*OUTER_OPTIONS, *EXCHANGE_OPTIONS),
         kept=2,
         memory="two models more, a third for error feedback; two fragments with --outer-overlap",
-        traffic="2 (n - 1)/n models every --local-steps (as a ring all-reduce); packed with --outer-compressor",
+        traffic="2 (n - 1)/n models every --local-steps (as a ring all-reduce); less with --outer-compressor",
         source="IsoLoCo, arXiv:2607.03011",
     ),
     "outer-auto": AlgorithmFacts(
         home="outer_steps:OuterGossip",
         summary='needs no tuning: isoloco with rate 1 and momentum 1 - 1/sqrt(n); outer="auto" in Python',
-        needs="any schedule: it gives the number of nodes, or the trees",
+        needs="any schedule: only its number of nodes is used, and its trees if it has any",
         options=(*OUTER_OPTIONS, *EXCHANGE_OPTIONS),
         kept=2,
         memory="two models more, a third for error feedback; two fragments with --outer-overlap",
-        traffic="2 (n - 1)/n models every --local-steps (as a ring all-reduce); packed with --outer-compressor",
+        traffic="2 (n - 1)/n models every --local-steps (as a ring all-reduce); less with --outer-compressor",
         source="topokit, after IsoLoCo (arXiv:2607.03011)",
     ),
     "average": AlgorithmFacts(
         home="outer_steps:OuterGossip",
         summary="plain averaging: diloco with rate 1 and no momentum; unlike local-sgd, it can compress and overlap",
-        needs="any schedule: it gives the number of nodes, or the trees",
+        needs="any schedule: only its number of nodes is used, and its trees if it has any",
         options=(*OUTER_OPTIONS, *EXCHANGE_OPTIONS),
         kept=2,
         memory="two models more, a third for error feedback; two fragments with --outer-overlap",
-        traffic="2 (n - 1)/n models every --local-steps (as a ring all-reduce); packed with --outer-compressor",
+        traffic="2 (n - 1)/n models every --local-steps (as a ring all-reduce); less with --outer-compressor",
         source="McMahan et al. 2017 (FedAvg)",
     ),
     "local-sgd": AlgorithmFacts(
         home="local_sgd:LocalSgd",
-        summary="a baseline: every node on its own for --local-steps, then the exact mean of all",
-        needs="any schedule: it gives the number of nodes, or the trees",
+        summary="a baseline: nodes train independently for --local-steps, then average exactly",
+        needs="any schedule: only its number of nodes is used, and its trees if it has any",
         options=("local_steps",),
         memory="none",
         traffic="2 (n - 1)/n models every --local-steps (as a ring all-reduce)",
@@ -328,9 +328,7 @@ class CompressorFacts:
 
 
 COMPRESSORS: dict[str, CompressorFacts] = {
-    "identity": CompressorFacts(
-        summary="everything as it is", written="identity", contraction="1", bits="32 d (float32)"
-    ),
+    "identity": CompressorFacts(summary="no compression", written="identity", contraction="1", bits="32 d (float32)"),
     "bf16": CompressorFacts(summary="rounded to bfloat16", written="bf16", contraction="1 - 2^-16", bits="16 d"),
     "fp16": CompressorFacts(
         summary="rounded to half precision, scaled by a power of two so that nothing overflows",
@@ -361,19 +359,19 @@ COMPRESSORS: dict[str, CompressorFacts] = {
     "top-k": CompressorFacts(
         summary="the fraction of largest absolute value; +sign is SignTopK, +qsgd:S is QSGD-TopK",
         written="top-k:FRACTION, top-k:FRACTION+WRITING",
-        contraction="k/d, times that of the writing; min(k/d, 1/k) with +sign",
-        bits="at most k (2 + log2(d/k)) for places, and the values",
+        contraction="k/d, times that of the value compressor; min(k/d, 1/k) with +sign",
+        bits="at most k (2 + log2(d/k)) for the positions, plus the values",
         source="Alistarh et al. 2018; Basu et al. 2019 (SignTopK, QSGD-TopK)",
     ),
     "rand-k": CompressorFacts(
-        summary="a fraction drawn at random; receivers draw the same places, which are not sent",
+        summary="a fraction drawn at random; receivers draw the same positions, which are not sent",
         written="rand-k:FRACTION, rand-k:FRACTION+WRITING",
-        contraction="k/d in expectation, times that of the writing",
+        contraction="k/d in expectation, times that of the value compressor",
         bits="the k values",
         source="Stich et al. 2018",
     ),
     "low-rank": CompressorFacts(
-        summary="one power iteration from a random start: r columns and rows of each matrix; vectors whole",
+        summary="one power iteration from a random start: r columns and rows of each matrix; vectors in full",
         written="low-rank:R, low-rank:R+bf16, low-rank:R+fp16",
         contraction="r / min(a, b) in expectation, of a x b matrices",
         bits="32 r (a + b)",

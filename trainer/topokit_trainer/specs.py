@@ -118,7 +118,8 @@ def parse_sparsity(text: str | None, option: str = "compressor") -> Sparsity:
             f"sparseloco and sparse-isoloco have their own compressor, and cannot use {text!r}; omit it, or pass "
             f"sparse:DENSITY, sparse:DENSITY,BITS or sparse:DENSITY,BITS,DECAY (default: {Sparsity()})"
         )
-    density, bits, decay = (*stage.numbers, *astuple(Sparsity())[len(stage.numbers) :])
+    omitted = astuple(Sparsity())[len(stage.numbers) :]
+    density, bits, decay = stage.numbers + omitted
     return Sparsity(density, int(bits), decay)
 
 

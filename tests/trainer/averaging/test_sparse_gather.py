@@ -62,6 +62,26 @@ def test_a_node_at_rest_is_no_sender_and_a_model_at_rest_stays(dtype):
         assert not outer.errors[0].any()
 
 
+def test_a_large_embedding_is_streamed_in_ranges_of_rows_and_unused_rows_stay(monkeypatch):
+    monkeypatch.setattr("topokit_trainer.parameters.layout.BLOCK", 5000)
+    model = nn.Embedding(211, 70, dtype=torch.float64)
+    nn.init.zeros_(model.weight)
+    rows = ParameterRows(model.parameters())
+    schedule = design("complete", 3)
+    step = OuterStep("sparse-isoloco")
+    x = rows.stacks[0].repeat(3, 1)
+    averaging = step.averaging(schedule, RoundEngine(schedule, Exchange(World())), None, None)
+    outer = OuterSteps(step, 1, [x], averaging, Layout.of_rows(rows, model))
+    weights = x[:, : 211 * 70].unflatten(1, (211, 70))
+    gradients = np.random.default_rng(0).standard_normal((3, 211, 70))
+    gradients[:, 3:150] = 0
+    weights -= torch.from_numpy(gradients)
+    outer.after(1, [x])
+    expected = np.concatenate([sparse_round(part, 0)[0] for part in np.split(gradients, [70, 140], axis=1)])
+    np.testing.assert_allclose(weights[2], -expected, atol=1e-12)
+    assert not weights[:, 3:150].any()
+
+
 def test_an_outer_gradient_that_overflows_does_not_poison_the_error_buffer():
     x, outer = steps_of_rows(2, 64)
     x[0, 0] = 3e38

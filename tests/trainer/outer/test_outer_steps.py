@@ -69,10 +69,10 @@ def test_packed_messages_are_smaller_and_keep_the_mean(compressor, name):
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"fragments": 3}, "3 fragments cannot take turns within 4 local steps"),
-        ({"outer_overlap": 4}, "an exchange can go on for 0 to 3 local steps, .* got 4"),
+        ({"fragments": 3}, "the number of fragments must divide the 4 local steps, got 3"),
+        ({"outer_overlap": 4}, "the overlap must be 0 to 3 local steps, .* got 4"),
         ({"outer_step": "0.7"}, "--outer-step must be auto, or a learning rate above 0 and a momentum .*; got '0.7'"),
-        ({"outer_compressor": "sign", "fragments": 2}, "a replica of the whole model, which rules out fragments"),
+        ({"outer_compressor": "sign", "fragments": 2}, "gasloc does not support fragments, overlap or mixed"),
         ({"outer_compressor": "sgn"}, "--outer-compressor"),
     ],
 )
@@ -113,7 +113,7 @@ def test_the_mixer_takes_outer_steps_in_one_s_own_loop_and_goes_on(monkeypatch):
     ("options", "message"),
     [
         ({"outer": "adam"}, "the outer step must be one of gossip-diloco, .*; got 'adam'"),
-        ({"outer": OuterStep(fragments=2), "compressor": "sign"}, "this compressor works on a replica of the"),
+        ({"outer": OuterStep(fragments=2), "compressor": "sign"}, "mixed momentum with this compressor"),
     ],
 )
 def test_a_mixer_says_what_does_not_go_together(options, message):

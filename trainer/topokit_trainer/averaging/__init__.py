@@ -1,6 +1,6 @@
-"""What is sent to whom.
+"""The ways in which nodes exchange and average their values.
 
-`engine` takes single rounds of a schedule, and `compressed` those of CHOCO-SGD, on `replicas` and `channels`.
-Outer steps stream blocks through a `pipeline`, with one of the kinds of `interface`: `gossip`, `period`, `all_reduce`,
+`engine` runs single rounds of a schedule. `compressed` runs the rounds of CHOCO-SGD, using `replicas` and `channels`.
+Outer steps stream blocks through a `pipeline`, with one of the kinds of `Averaging`: `gossip`, `period`, `all_reduce`,
 `trees` or `gather`.
 """

@@ -66,7 +66,7 @@ class ChannelRound:
 class ChannelPlans:
     """What one rank does with channels, round by round.
 
-    kept: plans of rounds drawn at random to keep: these do not come back, unless a run is tried again and again
+    kept: how many plans of random rounds to cache; random rounds repeat only when the same run is repeated
     rows: channels of the nodes of this rank: row c * len(local) + k is channel c of the k-th
     everything: the messages of a round in which all channels are open
     arriving: node and channel of each row that ever arrives, in order
@@ -92,7 +92,7 @@ class ChannelPlans:
         return self.local[row % self._share], row // self._share
 
     def __call__(self, round_number: int) -> ChannelRound:
-        """Return what there is to do in a round."""
+        """Return this rank's plan for a round."""
         period = self._schedule.period
         return self._kept(round_number if period is None else round_number % period)
 
@@ -152,13 +152,13 @@ def require_channels(schedule: Schedule, algorithm: str) -> None:
     """Refuse schedules whose rounds are not symmetric, or may connect any two nodes."""
     if schedule.rule.connections() is None:
         raise InputError(
-            f"{algorithm}: every node keeps track of those that may send to it, in {schedule.name} all others; "
-            "take a schedule of given graphs (cyclic, sampled from a list, or matchings)"
+            f"{algorithm} keeps state for every possible neighbour, and in {schedule.name} any two nodes can be "
+            "neighbours; use a schedule of fixed graphs (cyclic, sampled from a list, or matchings)"
         )
     if not all(map(is_symmetric, _edge_groups(schedule))):
         raise InputError(
-            f"{algorithm} needs symmetric mixing matrices, and those of {schedule.name} are not; "
-            "take an undirected schedule, such as ring or base-2"
+            f"{algorithm} needs symmetric mixing matrices, and {schedule.name} has asymmetric ones; "
+            "use an undirected schedule, such as ring or base-2"
         )
 
 

@@ -1,4 +1,4 @@
-"""Rounds whose messages are compressed, by CHOCO-SGD's replicas, in one's own training loop; and their step size.
+"""Compressed gossip (CHOCO-SGD) for a user's training loop, and the choice of its consensus step size.
 
 x_i is the model of rank i, hat x_i its replica, C the compressor, gamma the consensus step size:
 
@@ -37,15 +37,15 @@ from topokit_trainer.ranks.world import World
 from topokit_trainer.transport.exchange import Exchange
 
 STEPS = tuple(float(f"{step:.3g}") for step in np.logspace(-3, 0, 19))
-COARSE = 3  # every third of them is tried first, then those around the best
-ROUNDS = (60, 400)  # of a trial, at least and at most
-PATIENCE = 4  # a trial takes so many times 1 / omega rounds, within these
-NOISE = 0.7  # ratios of measured contractions above this are taken for chance
+COARSE = 3  # every third step size is tried first, and then the neighbours of the best one
+ROUNDS = (60, 400)  # the minimum and maximum length of a trial
+PATIENCE = 4  # a trial runs PATIENCE / omega rounds, clamped to ROUNDS
+NOISE = 0.7  # ratios of measured contractions above this count as noise
 SAMPLE = 32  # most vectors of the model's size on which the contraction is measured
 TENSORS = 3  # of the model that take part in a trial
 NUMBERS = 1 << 16  # in a trial, of all nodes
 TOLERANCE = 1e-5  # relative to the distance at the start: as close as rounding lets vectors come
-DIVERGED = 10.0  # times the distance at the start: such a trial is given up
+DIVERGED = 10.0  # times the distance at the start: a trial stops above this
 
 
 class CompressedRounds:
@@ -77,7 +77,7 @@ class CompressedRounds:
         self.gamma = float(world.first(consensus_step))
 
     def mix(self, stacks: Sequence[Tensor], round_number: int) -> Tensor:
-        """Take a round; return whether the model was finite. If it was not, it goes back to its replica."""
+        """Run one round, and return whether the model was finite. A model with NaN or Inf is reset to its replica."""
         fine = finite_rows(stacks)
         for stack, own in zip(stacks, self._replicas.own, strict=True):
             stack.copy_(rows_or(stack, fine, own[:1]))
@@ -115,7 +115,11 @@ def theoretical_step(matrix: MixingMatrix, omega: float) -> float:
     """Return the step size of the convergence proof of SQuARM-SGD (Singh et al. 2021), for a contraction omega."""
     least = float(np.linalg.eigvalsh(matrix.to_dense())[0])
     if (gap := 1 - slem(matrix)) < 1e-12:
-        why = "has the eigenvalue -1; take tuned or a number" if least < 1e-12 - 1 else "leaves nodes unconnected"
+        why = (
+            "has the eigenvalue -1; use --consensus-step tuned, or a number"
+            if least < 1e-12 - 1
+            else "does not connect all nodes"
+        )
         raise InputError(f"--consensus-step theory needs a spectral gap, and this mixing matrix {why}")
     beta = 1 - least  # ||I - W||_2
     return 2 * gap * omega / (64 * gap + gap**2 + 16 * beta**2 + 8 * gap * beta**2 - 16 * gap * omega)
@@ -142,7 +146,7 @@ def tuned_step(schedule: Schedule, codec: Codec, make: CompressorFactory, seed: 
 
 
 class _Trial:
-    """Gossip of the same random vectors with one step size after the other; `scale` shrinks the best one."""
+    """Tries step sizes on the same random vectors; the best step size is then multiplied by `scale`."""
 
     def __init__(self, schedule: Schedule, codec: Codec, make: CompressorFactory, seed: int) -> None:
         self.plans = ChannelPlans(schedule, World(), kept=ROUNDS[1])
@@ -171,7 +175,7 @@ class _Trial:
             x.add_(replicas.exchange([x], t - 1)[0], alpha=gamma)
             if t % (self.rounds // 6) == 0:
                 left = _distance(x) / before
-                # Of vectors that agree there is only rounding left, which goes up and down.
+                # Once the vectors agree, only rounding noise is left, which may grow or shrink.
                 if not (left < last or left < TOLERANCE or t <= self.rounds // 2) or not left < DIVERGED:
                     return inf
                 last = left

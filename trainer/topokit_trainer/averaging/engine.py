@@ -1,6 +1,6 @@
 """The round engine: it plans a round of gossip, sends what the round needs, mixes, and counts the bytes.
 
-`GossipMixer`, the algorithms of ``topokit train``, outer steps and compressed rounds all take their rounds with it.
+`GossipMixer`, the algorithms of ``topokit train``, outer steps and compressed rounds all run their rounds with it.
 """
 
 from __future__ import annotations
@@ -46,16 +46,16 @@ class RoundUnderWay:
         return self.plans[number].change(self.start[number], self.wait()[number])
 
     def add_to(self, targets: Sequence[Tensor], mix: Mix = RoundPlan.mix_) -> None:
-        """Add what changes to the tensors, or to what has become of them since the start."""
+        """Add the round's change to the tensors, which may have been updated since the round began."""
         for plan, target, rows, start in zip(self.plans, targets, self.wait(), self.start, strict=True):
             mix(plan, target, rows, start)
 
 
 @dataclass
 class Counts:
-    """What this rank's nodes have sent where that depends on the data, over all links and messages.
+    """The traffic of this rank's nodes, for algorithms whose traffic depends on the data.
 
-    bytes: bytes sent, a message as often as there are nodes that it goes to
+    bytes: bytes sent, with each message counted once per receiver
     packed: the same with each message counted once
     messages, silent: messages with a payload, and those of a trigger that did not fire
     """
@@ -67,10 +67,10 @@ class Counts:
 
 
 class RoundEngine:
-    """Takes the rounds of a schedule on the rows of this rank.
+    """Runs the rounds of a schedule on the rows of this rank.
 
     living: how many nodes take part
-    bytes_per_node: what an average node has sent, also within a rank, where it follows from the schedule
+    bytes_per_node: the mean bytes sent per node, also within a rank, if the schedule determines them
     """
 
     def __init__(self, schedule: Schedule, exchange: Exchange) -> None:
@@ -78,7 +78,7 @@ class RoundEngine:
         self.take_over(schedule, exchange, schedule.copies)
 
     def take_over(self, rounds: Schedule | Survivors, exchange: Exchange, copies: int = 1) -> None:
-        """Go on with these rounds, between the ranks of this exchange."""
+        """Continue with a new schedule and a new set of ranks."""
         self.rounds, self.living = rounds, rounds.nodes
         self.exchange, self.world = exchange, exchange.world
         self.plans = RoundPlans(rounds.round, rounds.period, exchange.world, copies)
@@ -86,7 +86,7 @@ class RoundEngine:
     def start(
         self, *parts: tuple[RoundPlan, Sequence[Tensor]], keep: bool = False, mark: bool = False
     ) -> RoundUnderWay:
-        """Send what rounds need of some tensors, each by its own plan, in one phase of messages.
+        """Start sending tensors, each according to its own plan, in one phase of messages.
 
         keep, mark: as for `Exchange.start`
         """
@@ -112,7 +112,7 @@ class RoundEngine:
             under_way.add_to([x for _, tensors in parts for x in tensors])
 
     def changes(self, plan: RoundPlan, tensors: Sequence[Tensor]) -> list[Tensor]:
-        """Return what a round changes of each tensor, sum_j w_ij (x_j - x_i), and leave the tensors as they are."""
+        """Return the round's change to each tensor, sum_j w_ij (x_j - x_i), without modifying the tensors."""
         with self.start((plan, tensors)) as under_way:
             return [under_way.of(number) for number in range(len(tensors))]
 

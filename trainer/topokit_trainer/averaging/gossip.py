@@ -1,4 +1,4 @@
-"""One round of a schedule: each node sends its weights to its neighbours, whole or as CHOCO-SGD compresses them."""
+"""One round of a schedule: each node sends its weights to its neighbours, uncompressed or as in CHOCO-SGD."""
 
 from __future__ import annotations
 

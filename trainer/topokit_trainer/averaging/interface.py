@@ -47,10 +47,10 @@ class Block:
     turn: how often its fragment has been exchanged before
     number: its position in the fragment
     shape: its columns and tensors
-    dtypes: of the values, one for each stack
-    pieces: in how many it is pipelined
+    dtypes: the dtype of the values in each stack
+    pieces: the number of pieces in which it is pipelined
     values: what is averaged, in place; it exists only while the block is under way
-    errors: what compression has dropped so far; empty without error feedback
+    errors: the accumulated compression error; empty without error feedback
     """
 
     turn: int
@@ -69,7 +69,7 @@ class Averaging(ABC):
     feedback: whether it needs `Block.errors`
     unit: whether a block may end anywhere, or only between tensors
     stages: how often `run` yields
-    shares: into how many it divides each piece
+    shares: the number of shares into which it divides each piece
     """
 
     exact: bool = False

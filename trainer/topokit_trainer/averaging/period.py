@@ -8,7 +8,8 @@ The sum of all x_i + e_i stays the same, so that what compression drops arrives 
 
 A node mixes its own value in compressed form too, and all nodes compress with the same random draws. Nodes that have
 averaged the same values therefore stay equal. Schedules that merge such groups end with the same numbers on all nodes,
-however coarse C is. They have to: an isotropic step amplifies a difference in the last bit, and no weights are mixed.
+however coarse C is. This is required: an isotropic step amplifies a difference in the last bit, and the weights
+are never mixed.
 """
 
 from __future__ import annotations
@@ -77,7 +78,7 @@ class PeriodMean(Averaging):
         self._plans = RoundPlans(matrices.__getitem__, self.stages, members.world)
 
     def run(self, transport: Transport, block: Block, piece: int) -> Iterator[None]:
-        """Take the rounds one after the other."""
+        """Run the rounds of the period in order."""
         values = block.values
         rows = len(values[0])
         codec = Codec(block.shape.layout.pieces(block.dtypes), self._make, seed=block.number)

@@ -1,4 +1,4 @@
-"""Replicas: what receivers know of a node, with the same bits at the node itself and at all of them.
+"""Replicas: the copy of a node's weights that its receivers know. The node and its receivers hold identical bits.
 
 A node sends the compressed difference between its values and its replica. Sender and receivers add the decoded message
 to the replica. What compression drops stays in the difference, and is sent later.
@@ -139,5 +139,5 @@ def _change(plan: ChannelRound, own: Tensor, remote: Tensor, nodes: int) -> Tens
 
 
 def _rows(chosen: np.ndarray, count: int, like: Tensor) -> Tensor | None:
-    """Name rows; None where they are all."""
+    """Return the indices of the chosen rows, or None if all rows are chosen."""
     return None if chosen.size == count else torch.from_numpy(chosen).to(like.device)

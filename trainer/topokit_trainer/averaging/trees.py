@@ -116,7 +116,7 @@ class TreeMean(Averaging):
         return stages
 
     def run(self, transport: Transport, block: Block, piece: int) -> Iterator[None]:
-        """Take a piece up and down all trees at once."""
+        """Send a piece up and down all trees at once."""
         for x, error in self._columns(block, piece):
             if self.weight != 1:
                 x.mul_(self.weight)

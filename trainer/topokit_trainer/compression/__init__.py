@@ -1,4 +1,4 @@
-"""Compressors: one idea a file; `make_compressor` finds them by name, `Codec` applies them to whole models."""
+"""Compressors. `make_compressor` looks one up by name, and `Codec` applies it to a whole model."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ __all__ = ["Codec", "Compressor", "CompressorFactory", "make_compressor"]
 
 
 def make_compressor(text: str, option: str = "--compressor") -> CompressorFactory:
-    """Return what makes the compressor of a tensor, by its specification."""
+    """Parse a specification such as ``int:4``; return a factory that builds the compressor for a shape and dtype."""
     return partial(_made, parse_dense_compressor(text, option))
 
 

@@ -1,7 +1,7 @@
-"""Rows of bits, of small integers and of ascending places as rows of bytes, and back.
+"""Pack rows of bits, small integers and ascending positions into bytes, and unpack them.
 
-How many bytes there are follows from how many numbers there are, never from what they are. The same bytes are made
-everywhere: by NumPy on the CPU (its packing is vectorised), by PyTorch's operations on other devices.
+The number of bytes depends only on the number of values. All devices produce the same bytes: the CPU uses NumPy, whose
+packing is vectorised, and other devices use PyTorch.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ def bytes_of(x: Tensor) -> Tensor:
 
 
 def numbers_of(packed: Tensor, dtype: torch.dtype) -> Tensor:
-    """Return the numbers that `bytes_of` made bytes of, as a copy: bytes may lie anywhere, numbers must be aligned."""
+    """Invert `bytes_of`. The result is a copy, because the bytes may not be aligned for the dtype."""
     return packed.clone(memory_format=torch.contiguous_format).view(dtype)
 
 
@@ -60,20 +60,20 @@ def unpack_bits(packed: Tensor, count: int) -> Tensor:
 
 
 def pack_integers(values: Tensor, width: int) -> Tensor:
-    """Pack integers of some bits each: the lowest bits of all, then the second ones, and so on, as rows of each."""
+    """Pack integers of `width` bits as bit planes, lowest bit first, shape (rows, width, ceil(m / 8))."""
     rows, count = values.shape
     packed: Tensor = pack_bits(_planes(values, width).view(rows * width, count))
     return packed.view(rows, width, packed.shape[1])
 
 
 def unpack_integers(packed: Tensor, count: int) -> Tensor:
-    """Return what `pack_integers` packed."""
+    """Invert `pack_integers`."""
     rows, width, _ = packed.shape
     return _from_planes(unpack_bits(packed.flatten(0, 1), count).view(rows, width * count), width)
 
 
 def _planes(values: Tensor, width: int) -> Tensor:
-    """Return the lowest bits of all, then the second ones, and so on, shape (rows, width * m)."""
+    """Return the bit planes, lowest bit first, shape (rows, width * m)."""
     rows, count = values.shape
     small = values.to(_integers(width))
     planes = torch.empty((rows, width, count), dtype=torch.uint8, device=values.device)
@@ -95,15 +95,15 @@ def _integers(width: int) -> torch.dtype:
 
 
 def places_bits(k: int, d: int) -> int:
-    """Return the bits that k of d places take."""
+    """Return the number of bits that encode k of d positions."""
     return position_coding(k, d)[0]
 
 
 def pack_places(places: Tensor, d: int) -> Tensor:
-    """Pack ascending places, shape (rows, k), by Elias-Fano coding; where it is shorter, as a bit for each of all d.
+    """Pack ascending positions, shape (rows, k), by Elias-Fano coding, or as a mask of d bits if that is shorter.
 
-    The low bits of each place are written as they are. The high ones do not decrease, and become bits: a one for each
-    place, and before it a zero for each step up from the place before.
+    The low bits of each position are stored verbatim. The high bits never decrease, and are stored in unary: one zero
+    for each increment since the previous position, followed by a one.
 
     P. Elias, Efficient storage and retrieval by content and address of static files, Journal of the ACM 21, 1974.
     """
@@ -119,7 +119,7 @@ def pack_places(places: Tensor, d: int) -> Tensor:
 
 
 def unpack_places(packed: Tensor, k: int, d: int) -> Tensor:
-    """Return the places that `pack_places` packed, shape (rows, k)."""
+    """Invert `pack_places`; the result has shape (rows, k)."""
     size, low = position_coding(k, d)
     bits = unpack_bits(packed, size)
     if low is None:

@@ -1,4 +1,4 @@
-"""Whole models in packed form: each tensor of a node by itself, or all of a stack at once."""
+"""Compress whole models: each tensor separately, or each stack as one vector."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Key = tuple[int, ...]
 
 
 class Piece(NamedTuple):
-    """Columns of a stack that are compressed together: those of a tensor of some shape, flattened."""
+    """Columns of a stack that are compressed together: one flattened tensor of the given shape."""
 
     stack: int
     columns: slice
@@ -25,7 +25,7 @@ class Piece(NamedTuple):
 
 
 class Segment(NamedTuple):
-    """A piece with its compressor, and where its packed form lies in a message."""
+    """A piece with its compressor, and the position of its compressed bytes in a message."""
 
     stack: int
     columns: slice
@@ -34,10 +34,10 @@ class Segment(NamedTuple):
 
 
 class Codec:
-    """Turns a node's row of every stack into one row of bytes, piece by piece; those without numbers are left out.
+    """Turns a node's row of every stack into one row of bytes, piece by piece. Empty pieces are skipped.
 
-    size: bytes of a packed row
-    contraction: omega that holds for all segments: the least
+    size: the bytes of a compressed row
+    contraction: the smallest omega of all segments
     """
 
     def __init__(self, pieces: Sequence[Piece], make: CompressorFactory, seed: int) -> None:
@@ -62,7 +62,7 @@ class Codec:
 
     @torch.no_grad()
     def encode(self, values: Sequence[Tensor], keys: Sequence[Key]) -> Tensor:
-        """Compress rows of all stacks; draws follow from keys, which are others for the rows of every call."""
+        """Compress rows of all stacks. Each row's key seeds its random draws, so pass new keys in every call."""
         if not keys or not self.segments:
             return values[0].new_empty((len(keys), self.size), dtype=torch.uint8)
         drawn = zip(self.segments, self._draws(keys), strict=True)
@@ -70,14 +70,14 @@ class Codec:
         return torch.cat(parts, dim=1) if len(parts) > 1 else parts[0].contiguous()
 
     def decode(self, packed: Tensor, keys: Sequence[Key], like: Sequence[Tensor]) -> list[Tensor]:
-        """Return what packed rows stand for, in stacks as wide as others."""
+        """Decompress rows into new stacks with the widths and dtypes of `like`."""
         stacks = [x.new_zeros((len(packed), x.shape[1])) for x in like]
         self.add_(stacks, None, packed, keys)
         return stacks
 
     @torch.no_grad()
     def add_(self, targets: Sequence[Tensor], rows: Tensor | None, packed: Tensor, keys: Sequence[Key]) -> None:
-        """Add what packed rows stand for to rows of all stacks (None: all, in their order)."""
+        """Decompress rows, and add them to the given `rows` of all stacks; None selects all rows in order."""
         if not keys:
             return
         for segment, draws in zip(self.segments, self._draws(keys), strict=True):
@@ -98,6 +98,6 @@ def whole_rows(stacks: Sequence[Tensor]) -> list[Piece]:
 
 
 def drawn_seeds(seed: int, segments: int, *key: int) -> list[int]:
-    """Return what the segments of one row are drawn with; one generator for all, as making it takes the time."""
+    """Return a seed for each segment of one row. All come from one generator, because creating one is slow."""
     seeds: list[int] = keyed_generator(seed, "compression", *key).integers(2**63 - 1, size=segments).tolist()
     return seeds

@@ -1,9 +1,8 @@
-"""What a compressor is: rows of numbers to rows of bytes, and back.
+"""The interface of a compressor, which encodes rows of numbers as rows of bytes.
 
-The bytes are what travels, and all holders of a value, the sender included, decode the same bytes in the same way, so
-that copies agree bit for bit. Decoding therefore uses operations on single elements only, each rounded once, whose
-results do not depend on how rows lie in memory or are spread over threads. (A fused multiply-add, a matrix product or a
-sum would.)
+The sender and all receivers decode the same bytes, and must get bit-identical values. Decoding therefore uses only
+elementwise operations that round once. The result of a fused multiply-add, a matrix product or a sum could depend on
+the memory layout or on the number of threads.
 """
 
 from __future__ import annotations
@@ -16,10 +15,10 @@ from torch import Tensor
 
 
 class Compressor(ABC):
-    """Compresses each row of a matrix by itself; a row is a tensor of some shape, flattened to `columns` numbers.
+    """Compresses each row of a matrix separately; a row is a tensor of the given shape, flattened to `columns` numbers.
 
-    size: bytes of a packed row: always the same, so that no message has to say how long it is
-    contraction: omega of E ||x - C(x)||^2 <= (1 - omega) ||x||^2 for every x, but for rounding in its type
+    size: the bytes of a compressed row. It is constant, so messages need no length field
+    contraction: omega of E ||x - C(x)||^2 <= (1 - omega) ||x||^2 for every x, up to rounding in the dtype
     random: whether `draws`, a seed for each row, are used; nothing else is random
     """
 
@@ -37,7 +36,7 @@ class Compressor(ABC):
 
     @abstractmethod
     def decode(self, packed: Tensor, draws: Sequence[int]) -> Tensor:
-        """Return the rows that packed ones stand for, C(x), shape (rows, columns)."""
+        """Decompress rows, and return C(x) with shape (rows, columns)."""
 
     def add_(self, target: Tensor, rows: Tensor | None, packed: Tensor, draws: Sequence[int]) -> None:
         """Add C(x) to distinct rows of a matrix (None: all, in their order), which need not be contiguous."""
@@ -49,7 +48,7 @@ class Compressor(ABC):
 
 
 def on_cpu(x: Tensor) -> bool:
-    """Whether NumPy can work on it."""
+    """Return whether a tensor is on the CPU, where NumPy can read it."""
     return x.device.type == "cpu"
 
 

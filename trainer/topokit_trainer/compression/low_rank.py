@@ -1,7 +1,7 @@
-"""Low rank: a tensor as a matrix, and of that the best in a random subspace, found by one power iteration.
+"""Low-rank compression: project a matrix onto a subspace that one power iteration finds from a random start.
 
 A tensor of shape (a, ...) is a matrix X of a rows and b columns. P is an orthonormal basis of the range of X Omega,
-where Omega has r Gaussian columns, and C(X) = P P^T X = P Q^T: what travels are P and Q, r (a + b) numbers instead of
+where Omega has r Gaussian columns, and C(X) = P P^T X = P Q^T: only P and Q are sent: r (a + b) numbers instead of
 a b.
 
 Contraction. Let s_1 >= s_2 ... be the singular values of X, at most m = min(a, b), and p_k the share of the k-th left
@@ -30,7 +30,7 @@ def as_matrix(shape: Sequence[int]) -> tuple[int, int]:
 
 
 def orthonormal(block: Tensor) -> Tensor:
-    """Return orthonormal columns that span those of each matrix; a single column of zeros stays so."""
+    """Return orthonormal columns that span those of each matrix; a single zero column stays zero."""
     block = block.double()
     if block.shape[-1] > 1:
         # By reflections: orthonormal also where columns depend on one another.
@@ -41,7 +41,7 @@ def orthonormal(block: Tensor) -> Tensor:
 
 
 class LowRank(Compressor):
-    """C(X) = P Q^T with r columns each; vectors, and matrices whose factors would be no smaller, travel whole.
+    """C(X) = P Q^T with r columns each; vectors, and matrices whose factors would be no smaller, are sent in full.
 
     T. Vogels, S. P. Karimireddy, M. Jaggi, PowerSGD: Practical low-rank gradient compression for distributed
     optimization, NeurIPS 2019.
@@ -63,7 +63,7 @@ class LowRank(Compressor):
         self.contraction = _contraction(rank / min(self.matrix), rank, left, right)
 
     def encode(self, x: Tensor, draws: Sequence[int]) -> Tensor:
-        """Return P and then Q of each row, as the factory writes them."""
+        """Return P and then Q of each row, each encoded by the value compressor."""
         if self._factors is None:
             return self._whole.encode(x, draws)
         left, right = self._factors
@@ -74,7 +74,7 @@ class LowRank(Compressor):
             start = torch.randn((b, self.rank), generator=torch.Generator().manual_seed(draw), dtype=torch.float64)
             basis = orthonormal(values @ start.to(values))
             sent = left.encode(basis.T.reshape(1, -1).to(self.dtype), [draw])
-            # The basis as all will have it, and what fits X best with that: rounding it costs little.
+            # Fit Q to the basis as the receivers will decode it, so that rounding the basis costs little.
             basis = left.decode(sent, [draw]).view(self.rank, a).double()
             best = _solve(basis @ basis.T, (basis.to(kind) @ values).double())
             packed[row, : left.size] = sent[0]
@@ -95,7 +95,7 @@ class LowRank(Compressor):
 
 
 def _solve(square: Tensor, right: Tensor) -> Tensor:
-    """Solve for a small matrix near the unit matrix, or zero; once a run has diverged, it may hold no numbers."""
+    """Solve for a small matrix near the unit matrix, or zero; after a divergence, the matrix may hold NaN."""
     if len(square) == 1:
         return right / torch.where(square == 0, 1.0, square)
     solved: Tensor = torch.linalg.solve_ex(square, right).result
@@ -103,7 +103,7 @@ def _solve(square: Tensor, right: Tensor) -> Tensor:
 
 
 def _contraction(share: float, rank: int, left: Compressor, right: Compressor) -> float:
-    """Take off what rounding of the factors can cost.
+    """Return the contraction, reduced by the largest error that rounding the factors can add.
 
     P' differs from P by at most e = sqrt(r) times the relative error; what X has outside of the range of P' is then at
     most sqrt(1 - c) + e sqrt(c), where c is the share inside of P. The error of Q is in the range of P', orthogonal to

@@ -1,4 +1,4 @@
-"""Every number for itself: as it is, or in sixteen bits."""
+"""Elementwise compressors: the identity, and casts to 16 bits."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from topokit_trainer.compression.compressor import Compressor
 
 
 class Cast(Compressor):
-    """Numbers in their own type, C(x) = x, or rounded to bfloat16.
+    """Keeps values in their dtype, C(x) = x, or rounds them to bfloat16.
 
-    From 2^-126 to 3.3e38 the relative error of bfloat16 is below 2^-8, its unit roundoff. 1 - omega is the square.
+    From 2^-126 to 3.3e38 the relative error of bfloat16 is below 2^-8, its unit roundoff. 1 - omega is its square.
     """
 
     def __init__(self, shape: Sequence[int], dtype: torch.dtype, kind: torch.dtype) -> None:
@@ -27,7 +27,7 @@ class Cast(Compressor):
         return bytes_of(x.to(self.kind))
 
     def decode(self, packed: Tensor, draws: Sequence[int]) -> Tensor:
-        """Return the numbers of the bytes."""
+        """Reinterpret the bytes as values."""
         return numbers_of(packed, self.kind).to(self.dtype)
 
 

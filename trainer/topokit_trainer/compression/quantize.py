@@ -1,4 +1,4 @@
-"""Numbers rounded to a few levels of a norm: at random (QSGD), to the nearest, or to their signs."""
+"""Quantizers: stochastic rounding (QSGD), rounding to the nearest level, and signs."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ from topokit_trainer.compression.bits import (
 from topokit_trainer.compression.compressor import Compressor, on_cpu
 from topokit_trainer.mixing.operators import cpu_kernels
 
-MANY = 1 << 14  # squares that a sum in float32 can take
-LONG = 1 << 11  # numbers in a row from which on compiled kernels are worth loading
+MANY = 1 << 14  # the most squares that are summed in float32
+LONG = 1 << 11  # compiled kernels are worth loading for rows longer than this
 
 Floats: TypeAlias = NDArray[np.float32]
 
 
 def uniform_numbers(draw: int, count: int, device: torch.device | str = "cpu") -> Tensor:
-    """Return random numbers from 0 to 1 that follow from a seed, multiples of 2^-24: the same on all CPUs."""
+    """Return random numbers from 0 to 1 from a seed, multiples of 2^-24: the same on all CPUs."""
     if torch.device(device).type != "cpu":
         return torch.rand(count, generator=torch.Generator(device).manual_seed(draw), device=device)
     # Several times as fast as PyTorch's generator.
@@ -109,7 +109,7 @@ class Quantize(Compressor):
         return norms
 
     def decode(self, packed: Tensor, draws: Sequence[int]) -> Tensor:
-        """Multiply the levels by what one is."""
+        """Multiply each level by the step size of its bucket."""
         units, planes = self._parts(packed)
         levels = unpack_integers(planes[:, : self._bits], self.columns).to(self._wide)
         levels *= unpack_signs(planes[:, self._bits], self.columns)
@@ -133,7 +133,7 @@ class Quantize(Compressor):
         return long and self.dtype == torch.float32 and x.stride(1) == 1 and self._bits <= 7
 
     def _parts(self, packed: Tensor) -> tuple[Tensor, Tensor]:
-        """Return what a level is in each bucket, and the bits of levels and signs."""
+        """Return the step size of each bucket, and the bits of levels and signs."""
         units = numbers_of(packed[:, : self._head], self._wide).unsqueeze(2) * (1 / (self.levels * self.tau))
         return units, packed[:, self._head :].unflatten(1, (1 + self._bits, self._plane))
 
@@ -144,7 +144,7 @@ class Quantize(Compressor):
 
 
 class Integers(Quantize):
-    """Signed integers of some bits: each number is rounded to the nearest multiple of max |x| / s of its bucket.
+    """Signed integers of `bits` bits: each number is rounded to the nearest multiple of max |x| / s of its bucket.
 
     The largest number is exact. Each other one is off by no more than half a level, and by no more than itself; hence
     omega = 1 / (1 + (b - 1) / (4 s^2)), s = 2^(bits - 1) - 1.

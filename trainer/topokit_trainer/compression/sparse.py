@@ -1,4 +1,4 @@
-"""A few of the numbers, and nothing of the others."""
+"""Sparsifiers, which send a fraction of the entries: top-k and rand-k."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from topokit_trainer.compression.quantize import Sign
 from topokit_trainer.local.seeding import keyed_generator
 
 INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
-SAMPLE = 1 << 16  # numbers whose order tells about that of all
+SAMPLE = 1 << 16  # entries that are sampled to estimate the threshold
 
 
 class Sparse(Compressor):
-    """k of d numbers (a fraction, rounded up), written by another compressor, which is given the same draws.
+    """Sends k of d entries (a fraction, rounded up). A second compressor encodes their values, with the same seeds.
 
-    With omega of the other, E ||x - C(x)||^2 = ||x||^2 - ||T||^2 + E ||T - C(T)||^2 <= ||x||^2 - omega ||T||^2, where T
+    With its omega, E ||x - C(x)||^2 = ||x||^2 - ||T||^2 + E ||T - C(T)||^2 <= ||x||^2 - omega ||T||^2, where T
     is what is kept. ||T||^2 is at least (k / d) ||x||^2 for the largest, and that on average for k drawn ones.
     """
 
@@ -36,14 +36,14 @@ class Sparse(Compressor):
         self.contraction = self.kept / self.columns * self.values.contraction
 
     def decode(self, packed: Tensor, draws: Sequence[int]) -> Tensor:
-        """Put the numbers into their places, among zeros."""
+        """Scatter the values into rows of zeros."""
         places, values = self._decode(packed, draws)
         return values.new_zeros((len(packed), self.columns)).scatter_(1, places, values)
 
     def add_(self, target: Tensor, rows: Tensor | None, packed: Tensor, draws: Sequence[int]) -> None:
-        """Add to the places alone: what is not sent costs nothing."""
+        """Add the values at their positions, without touching the other entries."""
         places, values = self._decode(packed, draws)
-        if on_cpu(target) and self.kept > (1 << 10):  # rows of so many numbers are added one by one
+        if on_cpu(target) and self.kept > (1 << 10):  # long rows are added one by one
             for number, row in enumerate(range(len(packed)) if rows is None else rows.tolist()):
                 target[row].index_add_(0, places[number], values[number])
             return
@@ -57,7 +57,7 @@ class Sparse(Compressor):
 
 
 class TopK(Sparse):
-    """The k numbers of largest absolute value; of equal ones, the first.
+    """The k entries of largest absolute value; ties go to the first entries.
 
     With their signs (SignTopK) omega is min(1 / k, k / d), which is more than (k / d) (1 / k). Let the least of T be 1
     (if it is 0, nothing is lost beside T, and omega is that of signs), and s = ||T||_1 - k. Then ||x||^2 is at most
@@ -74,7 +74,7 @@ class TopK(Sparse):
         self.size = self._head + self.values.size
 
     def encode(self, x: Tensor, draws: Sequence[int]) -> Tensor:
-        """Return the places, and then the numbers."""
+        """Return the positions, followed by the values."""
         places = largest_places(x, self.kept)
         return torch.cat([pack_places(places, self.columns), self.values.encode(x.gather(1, places), draws)], dim=1)
 
@@ -84,7 +84,7 @@ class TopK(Sparse):
 
 
 class RandK(Sparse):
-    """k numbers drawn at random, none more likely than another; holders draw the places themselves."""
+    """k entries drawn uniformly at random. Receivers draw the same positions, so only the values are sent."""
 
     random = True
 
@@ -94,7 +94,7 @@ class RandK(Sparse):
         self._known: dict[int, NDArray[np.int64]] = {}
 
     def encode(self, x: Tensor, draws: Sequence[int]) -> Tensor:
-        """Return the numbers at the places drawn."""
+        """Return the values at the drawn positions."""
         self._known = {draw: drawn_places(draw, self.kept, self.columns) for draw in set(draws)}
         return self.values.encode(x.gather(1, self._places([self._known[draw] for draw in draws], x.device)), draws)
 
@@ -109,7 +109,7 @@ class RandK(Sparse):
 
 
 def drawn_places(draw: int, k: int, d: int) -> NDArray[np.int64]:
-    """Draw k of d places, ascending, by a seed.
+    """Draw k of d positions from a seed, and return them in ascending order.
 
     Places are drawn until k different ones are found, as many at a time as are missing. All sets of k are equally
     likely, as no place differs from another. Where k is more than half, the places left out are drawn.
@@ -124,10 +124,10 @@ def drawn_places(draw: int, k: int, d: int) -> NDArray[np.int64]:
 
 
 def largest_places(x: Tensor, k: int) -> Tensor:
-    """Return the places of the k numbers of largest absolute value in each row, ascending; of equal ones, the first.
+    """Return the ascending positions of the k largest absolute values in each row; ties go to the first entries.
 
-    Without its sign, a floating-point number is in the same order as the integer of the same bits, and what is no
-    number is above all of them.
+    Without its sign, a floating-point number is in the same order as the integer of the same bits, and NaN is
+    above all of them.
     """
     bits = x.view(INTEGERS[x.dtype.itemsize])
     if on_cpu(x):

@@ -34,12 +34,13 @@ class Region(NamedTuple):
     def tiles_of(self, matrices: Tensor) -> Tensor:
         """Return a view of a batch of matrices with shape (batch, tile row, tile column, height, width)."""
         part = matrices[:, self.rows, self.columns]
-        return part.unflatten(2, (-1, self.width)).unflatten(1, (-1, self.height)).transpose(2, 3)
+        grid: Tensor = part.unflatten(2, (-1, self.width)).unflatten(1, (-1, self.height))
+        return grid.transpose(2, 3)
 
     @property
     def tiles(self) -> int:
         """The number of tiles."""
-        entries = (self.rows.stop - self.rows.start) * (self.columns.stop - self.columns.start)
+        entries: int = (self.rows.stop - self.rows.start) * (self.columns.stop - self.columns.start)
         return entries // (self.height * self.width)
 
 

@@ -1,6 +1,6 @@
-"""Outer steps: nodes take many local steps, and then one step of an outer optimizer, whose result is averaged.
+"""Outer steps: nodes run many local steps, then average their progress and apply it with an outer optimizer.
 
-`methods` has the equations, `step` the settings, and `steps` streams the model through them block by block.
+`methods` has the equations, `step` the settings, and `steps` streams the model through an outer step block by block.
 """
 
 from topokit_trainer.outer.step import OuterStep

@@ -1,7 +1,8 @@
 """The outer optimizers: one small class for each kind, and the table of methods by name.
 
-phi_i are the slow weights of node i, theta_i what its local steps have made of them, g_i = phi_i - theta_i; eta and mu
-are the learning rate and the momentum of the outer steps, W the round's matrix. Every node sends one vector s_i:
+phi_i are the slow weights of node i, theta_i its weights after the local steps, and g_i = phi_i - theta_i its outer
+gradient. eta and mu are the outer learning rate and momentum, and W is the mixing matrix of the round. Every node sends
+one vector s_i:
 
 =============  =======================================================  ============================================
 method         what is sent                                             slow weights after it, with z = W s
@@ -105,10 +106,10 @@ class Descent(Nesterov):
 
 
 class NoLoCo(OuterOptimizer):
-    """Momentum towards the average of what local steps have made of the weights."""
+    """Momentum towards the average of the weights after the local steps."""
 
     def message(self, slow: Tensor, fast: Tensor, kept: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the weights as they are."""
+        """Return the weights unchanged."""
         return fast, kept
 
     def result(self, slow: Tensor, sent: Tensor, mixed: Tensor, kept: Tensor) -> tuple[Tensor, Tensor]:
@@ -137,7 +138,7 @@ class GASLoC(OuterOptimizer):
 
 @dataclass(frozen=True)
 class Method:
-    """What a name of `OuterStep` stands for.
+    """The definition of one method of `OuterStep`.
 
     lr, momentum: the defaults; a momentum of None depends on the number of nodes, as in `momentum_for`
     averaging: one round of the schedule, a whole period of it, an all-reduce, or a gather of sparse messages

@@ -19,7 +19,7 @@ ADJUSTABLE = frozenset({"every", "outer lr", "outer momentum", "overlap"})
 def settings_of(
     every: int, outer: OuterStep | None, compressor: str | None, rows: ParameterRows | None = None
 ) -> dict[str, Any]:
-    """Return settings as plain values, which ``torch.load`` accepts; pass `rows` if the state has tensors like them.
+    """Return settings as plain values, which ``torch.load`` accepts; pass `rows` to record the model's layout too.
 
     Examples
     --------
@@ -73,5 +73,5 @@ def check_settings(saved: Mapping[str, Any] | None, own: Mapping[str, Any]) -> N
     differences = ", ".join(f"{name} was {saved[name]!r} and is {own[name]!r}" for name in changed)
     problem = f"the state was saved with other settings: {differences}"
     if not ADJUSTABLE.issuperset(changed):
-        raise InputError(f"{problem}; use those of the saved run, or load only the model and start a new mixer")
-    warnings.warn(f"{problem}; the run resumes with the new ones", RuntimeWarning, stacklevel=3)
+        raise InputError(f"{problem}; use the settings of the saved run, or load only the model and start a new mixer")
+    warnings.warn(f"{problem}; the run resumes with the new settings", RuntimeWarning, stacklevel=3)

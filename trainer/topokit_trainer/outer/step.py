@@ -37,14 +37,14 @@ class OuterStep:
         rate of 1 (gossip-diloco), 1.3 (isotropic) or 1.7 (isoloco, gossip-isoloco). The sparse methods have a learning
         rate of 1, and cannot have momentum.
     fragments : int
-        Parts of the model that are exchanged in turn.
+        The number of parts into which the model is split. One part is exchanged at a time, in rotation.
     overlap : int
-        Local steps during which an exchange goes on. Use it with fragments: without, large models are reported to
-        diverge (arXiv:2606.22768).
+        The number of local steps that run while an exchange is in progress. Combine it with `fragments`: without
+        fragments, large models are reported to diverge (arXiv:2606.22768).
     offload : bool
-        Whether slow weights and momentum, two models, are kept on the CPU.
+        Whether to keep the slow weights and the outer momentum on the CPU. Each has the size of the model.
     mix_momentum : bool
-        For gossip-diloco: mix the outer momentum as well, in the same messages, which are twice as long.
+        For gossip-diloco only: also average the outer momentum. This doubles the size of each message.
 
     Examples
     --------
@@ -69,7 +69,7 @@ class OuterStep:
         if self.momentum is None:
             object.__setattr__(self, "momentum", self.kind.momentum)
         if self.mix_momentum and self.method != "gossip-diloco":
-            raise InputError(f"the momentum of {self.method} is not mixed: leave it out, or use gossip-diloco")
+            raise InputError(f"{self.method} does not support mixed momentum; turn it off, or use gossip-diloco")
         momentum = self.momentum or 0.0
         if momentum and self.is_sparse:
             raise InputError(
@@ -78,13 +78,13 @@ class OuterStep:
             )
         if not (self.rate > 0 and 0 <= momentum < 1):
             raise InputError(
-                "an outer step needs a learning rate above 0 and a momentum from 0 to below 1; got "
+                "an outer step needs a learning rate above 0, and a momentum of at least 0 and below 1; got "
                 f"{self.rate:g} and {momentum:g}"
             )
 
     @property
     def kind(self) -> Method:
-        """What the name of the method stands for."""
+        """The method's optimizer, default settings and kind of averaging."""
         return METHODS[self.method]
 
     def optimizer(self, nodes: int) -> OuterOptimizer:
@@ -124,19 +124,17 @@ class OuterStep:
 
     @property
     def is_isotropic(self) -> bool:
-        """Whether it works on whole matrices."""
+        """Whether the method equalizes the singular values of each matrix of the outer gradient."""
         return self.kind.isotropy != "none"
 
     def check(self, every: int, compressor: str | None = None, schedule: Schedule | None = None) -> None:
-        """Refuse fragments and overlaps that do not fit the number of local steps, or the compressor."""
+        """Raise InputError unless the fragments, the overlap and the compressor work with `every` local steps."""
         if self.fragments < 1 or every % self.fragments:
-            raise InputError(
-                f"{self.fragments} fragments cannot take turns within {every} local steps: use a divisor of {every}"
-            )
+            raise InputError(f"the number of fragments must divide the {every} local steps, got {self.fragments}")
         if not 0 <= self.overlap < every // self.fragments:
             raise InputError(
-                f"an exchange can go on for 0 to {every // self.fragments - 1} local steps, until the next one begins; "
-                f"got {self.overlap}"
+                f"the overlap must be 0 to {every // self.fragments - 1} local steps, so that each exchange ends "
+                f"before the next one begins; got {self.overlap}"
             )
         self.check_compressor(compressor)
         if self.packs_weights(compressor, schedule):
@@ -150,22 +148,22 @@ class OuterStep:
             parse_dense_compressor(compressor, "compressor")
 
     def require_whole(self) -> None:
-        """Refuse fragments, overlaps and mixed momentum, which compressed weights do not support."""
+        """Raise InputError for fragments, overlap or mixed momentum, which compressed gossip does not support."""
         if self.fragments > 1 or self.overlap or self.mix_momentum:
             raise InputError(
-                f"with {self.method}, this compressor works on a replica of the whole model, which rules out "
-                "fragments, overlap and mixed momentum; use bf16, a schedule of trees, or diloco"
+                f"{self.method} does not support fragments, overlap or mixed momentum with this compressor; use the "
+                "compressor bf16, a schedule of trees, or the outer step diloco"
             )
 
     def packs_weights(self, compressor: str | None, schedule: Schedule | None = None) -> bool:
-        """Say whether a compressor works as in CHOCO-SGD, on differences to the weights that neighbours know."""
+        """Return whether nodes compress the difference from the weights that their neighbours know (CHOCO-SGD)."""
         along_trees = schedule is not None and schedule.trees is not None
         return compressor not in (None, "bf16") and self.kind.averaging == "round" and not along_trees
 
     def averaging(
         self, schedule: Schedule, engine: RoundEngine, compressor: str | None, packed: CompressedRound | None
     ) -> Averaging:
-        """Return the averaging between the fixed ranks of an engine; `packed` is needed if it `packs_weights`."""
+        """Return the averaging for the fixed ranks of an engine; pass `packed` if `packs_weights` is true."""
         return self.means(schedule, engine, compressor) or self.rounds_on(engine, compressor, packed)
 
     def means(self, schedule: Schedule, engine: RoundEngine, compressor: str | None) -> Averaging | None:
@@ -182,7 +180,7 @@ class OuterStep:
         return AllReduce(engine, exact=True) if self.averages_gradients else None
 
     def rounds_on(self, engine: RoundEngine, compressor: str | None, packed: CompressedRound | None) -> Averaging:
-        """Return the averaging of weights: an all-reduce, a round of the schedule, or a `packed` round."""
+        """Return the averaging of weights: an all-reduce, a round of the schedule, or compressed gossip."""
         if self.all_reduces:
             return AllReduce(engine, exact=False)
         if packed is not None:
@@ -190,11 +188,11 @@ class OuterStep:
         return GossipRound(engine, engine.plans, half=compressor == "bf16")
 
     def message(self, slow: Tensor, fast: Tensor, kept: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the weights that a node sends, and what it keeps from now on."""
+        """Return the weights that a node sends, and the new state of its outer optimizer."""
         return self.kind.optimizer(self.rate, self.inertia).message(slow, fast, kept)
 
     def result(self, slow: Tensor, sent: Tensor, mixed: Tensor, kept: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the slow weights after the round, and what is kept from now on."""
+        """Return the slow weights after the round, and the new state of the outer optimizer."""
         return self.kind.optimizer(self.rate, self.inertia).result(slow, sent, mixed, kept)
 
     def nesterov(self, slow: Tensor, gradient: Tensor, momentum: Tensor) -> tuple[Tensor, Tensor]:

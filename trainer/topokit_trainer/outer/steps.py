@@ -1,10 +1,10 @@
-"""The outer steps of some nodes, for every front: the mixers, their callbacks, and ``topokit train``.
+"""The outer steps of some nodes, for all entry points: the mixers, their callbacks, and ``topokit train``.
 
 The model is streamed: a block of a few megabytes goes through subtraction, compression, the network and the update
 while the next ones follow. Only an exchange that overlaps local steps holds a whole fragment.
 
-Fragments of the model take turns: each is exchanged once in `every` local steps, and messages are that much smaller.
-What local steps make of a fragment during an overlap is kept when its exchange ends.
+Fragments of the model are exchanged in rotation, each once in `every` local steps, so a message holds one fragment.
+When an overlapped exchange ends, the progress of the local steps during the overlap is added to its result.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class OuterSteps:
     averaging: of the next exchange. An elastic run replaces it with another of the same kind for each quorum.
     pace: local steps from one exchange to the next
     slow, kept: the slow weights and the outer optimizer's state, in float32 or wider
-    errors: what compression has dropped; empty without error feedback
+    errors: the accumulated compression error; empty without error feedback
     rounds: exchanges that are complete
     """
 
@@ -147,14 +147,14 @@ class OuterSteps:
         return fine
 
     def after(self, steps: int, stacks: Sequence[Tensor]) -> None:
-        """Do what is due after this many local steps, counted from 1; the parameters change in place."""
+        """Begin, advance or end an exchange after local step `steps`, counted from 1; `stacks` change in place."""
         if self._under_way is not None:
             self.advance(steps - self._under_way.steps, stacks)
         if steps % self.pace == 0:
             self._begin(steps, stacks, self.step.overlap)
 
     def begin(self, stacks: Sequence[Tensor]) -> None:
-        """Begin the next exchange now, in the place of `after`; it goes on until `finish` is called."""
+        """Begin the next exchange now, in the place of `after`; it runs until `finish` is called."""
         self._begin((self.rounds + 1) * self.pace, stacks, overlap=1)
 
     @torch.no_grad()
@@ -316,7 +316,7 @@ class OuterSteps:
         """Resume from a saved state; an exchange under way is waited for, and dropped."""
         errors = state.get("errors", [])
         if len(errors) != len(self.errors):
-            raise InputError("the state was saved with another compressor; use the one that the run was started with")
+            raise InputError("the state was saved with another compressor; use the compressor of the saved run")
         self._drop_exchange()
         self.wait_for_device()
         self.rounds = state["rounds"]
