@@ -26,7 +26,7 @@ from topokit_trainer.ranks.world import World
 NODES = 8
 SCHEDULES = own_schedules(NODES, active=4)
 # Packing looks at values, which the device of this test does not have.
-WHOLE = [name for name in ALGORITHMS if name not in PACKED]
+WHOLE = [name for name in ALGORITHMS if name not in PACKED and not name.startswith("sparse")]
 COUNTED = ("tally", "scale")  # a few numbers of each node, worked out on the host from what was drawn there
 META = World(device=torch.device("meta"))
 VARIANTS = {

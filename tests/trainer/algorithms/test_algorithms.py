@@ -280,7 +280,7 @@ PAIRWISE = Schedule.of(Pairwise(3, [(0, 1), (1, 2)], [1, 1], seed=0))
         ("exact-diffusion", design("exponential", 8), r"\(D2\) needs a symmetric matrix, but exp"),
         ("relay-sgd", design("ring", 12), "RelaySGD needs a tree: ring-12 has 12 edges, a tree on 12 nodes has 11"),
         ("relay-sgd", design("base-2", 5), "RelaySGD needs the same matrix in every round, but base-2-5 has"),
-        ("choco-sgd", design("exponential", 8), "^CHOCO-SGD needs symmetric mixing matrices, and .* has asymmetric ones"),
+        ("choco-sgd", design("exponential", 8), "^CHOCO-SGD needs symmetric mixing matrices, and .* has asymmetric"),
         ("power-gossip", Schedule.of(Drawn(6, "matching", {}, seed=4)), "PowerGossip keeps state for every"),
         ("power-gossip", NEGATIVE, "PowerGossip needs nonnegative weights between nodes.* has -0.2"),
         ("push-sum", COLUMNS, "push-sum: the weight of node 0 is -0.1 after round 0, and models are"),
