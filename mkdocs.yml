@@ -8,6 +8,7 @@ nav:
   - Tutorials:
       - Design a topology: tutorials/design.md
       - Compare algorithms for a paper: tutorials/compare.md
+      - Train on a cluster: tutorials/cluster.md
   - Design and analyse:
       - Topologies: topologies.md
       - Analysis and plots: analysis.md
@@ -19,7 +20,7 @@ nav:
       - Algorithms: algorithms.md
       - Methods and equations: methods.md
       - Five papers: papers.md
-  - Train on a cluster:
+  - Use a cluster:
       - Choose a method: choose.md
       - Measure and plan: network.md
       - Your own training loop: gossip.md

@@ -35,7 +35,8 @@ ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 ON_RANKS = {"gossip.md": 4}
-ELSEWHERE = ["callbacks.md"]  # test_gossip_callbacks runs its Python, where the libraries are loaded
+# Other tests run the Python of these pages: test_gossip_callbacks, where the libraries are loaded, and test_tutorials.
+ELSEWHERE = ["callbacks.md", "cluster.md"]
 OPTIONS = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE
 
 

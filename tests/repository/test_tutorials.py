@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 def follow(page, folder):
-    """Save the files that a page shows, run its shell blocks except the installation, and return their output."""
+    """Save the files that a page shows, run its commands except the installation, and return their output."""
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     environment = os.environ | {"PATH": path, "COLUMNS": "200", "OMP_NUM_THREADS": "1"}
     output = ""
@@ -24,10 +24,15 @@ def follow(page, folder):
         named = re.match(r"# (\w+\.(?:py|toml))\n", block)
         if named:
             (folder / named[1]).write_text(block)
+        if language == "console":
+            commands = "\n".join(re.findall(r"^\$ (.*)", block, re.MULTILINE))
         elif language == "sh" and not block.startswith("make demo"):
-            done = subprocess.run(["bash", "-ec", block], cwd=folder, env=environment, capture_output=True, text=True)
-            assert done.returncode == 0, block + done.stderr
-            output += done.stdout
+            commands = block
+        else:
+            continue
+        done = subprocess.run(["bash", "-ec", commands], cwd=folder, env=environment, capture_output=True, text=True)
+        assert done.returncode == 0, commands + done.stderr
+        output += done.stdout
     return output
 
 
@@ -40,3 +45,14 @@ def test_the_comparison_ends_as_the_page_says(tmp_path):
     assert "ring-dsgd & " in (tmp_path / "table.tex").read_text(encoding="utf-8")
     for figure in ("curves.pdf", "bytes.pdf"):
         assert (tmp_path / figure).read_bytes().startswith(b"%PDF")
+
+
+@pytest.mark.dist
+def test_the_cluster_is_measured_and_its_plan_learns(tmp_path):
+    page = (ROOT / "docs" / "tutorials" / "cluster.md").read_text(encoding="utf-8")
+    output = follow(page, tmp_path)
+    assert "topokit design --links links.csv --step-time" in output
+    (shown,) = re.findall(r"^accuracy ([\d.]+)$", page, re.MULTILINE)
+    (found,) = re.findall(r"^accuracy ([\d.]+)$", output, re.MULTILINE)
+    assert float(found) == pytest.approx(float(shown), abs=0.03)
+    assert (tmp_path / "model.pt").exists()
