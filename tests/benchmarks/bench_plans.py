@@ -8,6 +8,7 @@ steps. Asynchronous gossip has no common steps to time, and is left out::
 
     python tests/benchmarks/bench_plans.py --mnist FOLDER --text FOLDER    # the folders serve steps not counted yet
     python tests/benchmarks/bench_plans.py --seed 1 --mnist ...            # 30 other networks of the same shapes
+    python tests/benchmarks/bench_plans.py --seed 2 --quick --mnist ...    # 12 of these, from all four groups
 """
 
 import argparse
@@ -49,6 +50,7 @@ WIDTH = 102
 SIZE = 4 * LAYERS * WIDTH**2  # bytes of the stand-in: 500 kB
 TIMED = 24  # steps, at least
 RIVALS = 2
+QUICK = (1, 2, 3, 8, 9, 10, 11, 14, 17, 19, 25, 29)  # numbers of networks
 COUNTED = 3  # plans from the top of the ranking
 RIVAL_KINDS = ("allreduce", "outer-auto", "sparse-isoloco")
 FASTEST = 300  # Mbit/s that two cores can fill on eight hosts
@@ -230,6 +232,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--text", default="", help="folder that holds Shakespeare's plays")
     parser.add_argument("--seed", type=int, help="vary the networks at random")
     parser.add_argument("--only", type=int, nargs="+", metavar="K", help="numbers of networks, from 1")
+    parser.add_argument("--quick", dest="only", action="store_const", const=QUICK, help="run 12 of the 30 networks")
     parser.add_argument("--count", action="store_true", help="count the steps that are missing, and time nothing")
     options = parser.parse_args(arguments)
     if not options.count and not namespaces_allowed():

@@ -43,7 +43,7 @@ def test_plans_with_their_reason_and_commands(run, tmp_path):
     assert (tmp_path / "plan.json").exists()
     found = json.loads(run("design", "-n", 4, "--step-time", "100ms", "--json").stdout)
     assert found["best"] in outcome.stdout
-    assert found["why"] in outcome.stdout
+    assert found["why"] == f"{outcome.stdout.splitlines()[-1].removesuffix('.')}, with {found['best']}"
 
 
 def test_nodes_have_the_names_of_the_hosts_that_are_left(run, tmp_path):

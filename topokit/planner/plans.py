@@ -221,9 +221,12 @@ class Plans:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the plans and the verdict as JSON values."""
+        why = self.sentence()
+        if self.best is not self.alone:  # the table, which names the plan for a reader, is not part of the JSON
+            why = f"{why.removesuffix('.')}, with {self.best.label}"
         return {
             "best": self.best.label,
-            "why": self.sentence(),
+            "why": why,
             "caveats": self.caveats(),
             "compute_seconds": self.compute_seconds,
             "plans": [{**p.to_dict(), "speedup": self.speedup(p), "gain": self.gain(p)} for p in self.plans],

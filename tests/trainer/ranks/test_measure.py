@@ -17,10 +17,12 @@ from workers import lose_a_rank, measure_here
 from topokit.errors import InputError
 from topokit.network import Network
 from topokit_cli.main import main
+from topokit_cli.measure import _show_step, _train_options
 from topokit_trainer import TrainConfig, Trainer
-from topokit_trainer.launch.step_cost import noise_ratio
+from topokit_trainer.launch.step_cost import measure_step, noise_ratio
 from topokit_trainer.ranks.measure import MeasureSettings, _hosts, pair_steps
 from topokit_trainer.ranks.probes import rate
+from topokit_trainer.ranks.world import World
 
 
 @given(st.lists(st.integers(1, 3), min_size=1, max_size=7), st.booleans())
@@ -133,6 +135,23 @@ def test_a_training_step_in_one_process(capsys, monkeypatch, tmp_path):
     assert not list(tmp_path.iterdir())
     assert main(["measure", "--batch-size", "16"]) == 2
     assert "'--batch-size': it describes a training step: pass --model" in capsys.readouterr().err
+
+
+def with_frozen_base():
+    return torch.nn.Sequential(
+        torch.nn.Flatten(), torch.nn.Linear(64, 100).requires_grad_(False), torch.nn.Linear(100, 10)
+    )
+
+
+def test_a_frozen_base_is_measured_apart_and_the_planner_accepts_the_results(capsys, monkeypatch):
+    monkeypatch.setattr("topokit_trainer.launch.step_cost.SECONDS", 0.0)
+    settings = {"model": f"{__name__}:with_frozen_base", "batch_size": 16, "lr": 0.01}
+    cost = measure_step(TrainConfig(algorithm="dsgd", device="cpu", **settings), World())
+    assert (cost.model_bytes, cost.frozen_bytes) == (4 * 1010, 4 * 6500)
+    words = [*_show_step(cost), "--train-options", _train_options(settings | {"steps": 5})]
+    assert "--model-size 4.04kB --frozen-size 26kB" in " ".join(words)
+    assert main(["design", "--nodes", "2", *words]) == 0
+    assert f"--model {__name__}:with_frozen_base --batch-size 16 --lr 0.01\n" in capsys.readouterr().out
 
 
 @pytest.mark.dist
