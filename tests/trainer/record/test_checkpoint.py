@@ -51,6 +51,7 @@ def one_cycle(optimizer):
 
 MOMENTUM = {"momentum": 0.9, "weight_decay": 0.01}
 CASES = {
+    "sparse": ({"algorithm": "sparse-isoloco", "local_steps": 2, "outer_compressor": "sparse:0.2"}, {}),
     "vmap in bfloat16": (MOMENTUM | {"gradients": "vmap", "clip": 0.5, "dtype": "bfloat16"}, {}),
     "awc, adamw and cosine": (
         {"order": "awc", "local_steps": 3, "optimizer": "adamw", "lr": 0.01, "lr_schedule": "cosine"},
