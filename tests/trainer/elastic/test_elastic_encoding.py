@@ -3,9 +3,11 @@
 import io
 import json
 import random
+import re
 import zlib
 from collections import Counter, OrderedDict
 from contextlib import closing
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -116,6 +118,44 @@ def test_a_header_cannot_expand_without_limit(fetched, monkeypatch):
     assert fetched(data) is None
 
 
+LIKE = {"model": [torch.ones(2, 3), torch.ones(4)], "state": [None]}
+UNEXPECTED = {
+    "item['model'][0] is not a tensor of shape (2, 3)": {"model": [torch.ones(1, 3), None], "state": [0]},
+    "item['model'][1] is not a tensor of shape (4,)": {"model": [None, "text"], "state": [0]},
+    "item['model'] is not a list of length 2": {"model": [torch.ones(2, 3)], "state": [0]},
+    "item has no 'state'": {"model": None},
+    "item has no 'model'": [],
+}
+
+
+def read_without_memory(data, like):
+    with mock.patch.object(torch, "empty", wraps=torch.empty) as empty:
+        try:
+            read(data, like)
+        finally:
+            assert all(call.kwargs["device"] == "meta" for call in empty.call_args_list)
+
+
+@pytest.mark.parametrize("reason", UNEXPECTED)
+def test_names_and_shapes_are_checked_before_memory_is_taken(reason):
+    with pytest.raises(encoding.UnexpectedItemError, match=re.escape(reason)):
+        read_without_memory(as_bytes(UNEXPECTED[reason]), LIKE)
+
+
+def test_sizes_are_checked_before_memory_is_taken(fetched, capsys):
+    half = encoding.host_memory() // 2
+    data = framed(json.dumps([[["int8", [half]]] * 3, None]))
+    with pytest.raises(encoding.UnexpectedItemError):
+        read_without_memory(data, None)
+    assert fetched(data) is None
+    assert f"refused a download from a: it has {3 * half} bytes" in capsys.readouterr().err
+
+
+def test_an_item_with_the_expected_shapes_is_read():
+    value = {"model": [torch.ones(3, 2).T, None], "state": [{"anything": np.ones(5)}], "more": 1}
+    assert encoding.decode(read(as_bytes(value), LIKE), {})["model"][0].shape == (2, 3)
+
+
 def mutated(tree, generator):
     """Replace one part of a JSON value by something else."""
     if isinstance(tree, list) and tree and generator.random() < 0.85:
@@ -125,14 +165,14 @@ def mutated(tree, generator):
     return generator.choice([None, -1, 0, 7, 2**63, 0.5, "", [], {}, [[]], [0, 0], [tree], *kinds])
 
 
-def read(data):
+def read(data, like=None):
     file = io.BytesIO(data)
 
     def fill(buffer):
         if file.readinto(buffer) < len(buffer):
             raise OSError
 
-    return encoding.read(fill)
+    return encoding.read(fill, like=like)
 
 
 @pytest.mark.parametrize("trials", [500, pytest.param(20_000, marks=pytest.mark.slow)])

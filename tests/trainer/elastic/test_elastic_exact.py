@@ -271,8 +271,8 @@ def slow_download(monkeypatch, began, ends):
     downloads = []
     fetch = joining.fetch
 
-    def held(source, *options):
-        found = fetch(source, *options)
+    def held(source, *options, **named):
+        found = fetch(source, *options, **named)
         if source.path.endswith("/state"):
             downloads.append(threading.current_thread())
             arrived.set()

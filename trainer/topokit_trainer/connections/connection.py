@@ -9,7 +9,7 @@ import ssl
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import closing, suppress
 from threading import Lock, Thread
 from typing import Any, TypeVar
 
@@ -170,6 +170,18 @@ def dial(address: Address, tls: Tls | None, greeting: Greeting | None, timeout: 
         connection.close()
         raise
     return connection
+
+
+def speaks_tls(address: Address, timeout: float) -> bool:
+    """Say whether the listener at an address presents a certificate."""
+    try:
+        with closing(dial(address, None, None, timeout)) as connection:
+            distrustful = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            distrustful.check_hostname = False
+            connection.secure(distrustful, after(timeout))
+    except OSError as error:
+        return isinstance(error, ssl.SSLCertVerificationError)
+    return True
 
 
 def splice(one: Connection, other: Connection) -> None:

@@ -49,8 +49,9 @@ def offer_state(members: QuorumMembers, state: RunState) -> None:
         if any(quorum.download_of(site) is not None for site in joiners):
             members.ranks.publish("update", _update(state))
     except TypeError as error:  # this site can go on all the same
+        reason = f"the state of {members.site} cannot be sent: {error}"
         for what in ("state", "update"):
-            members.ranks.publish(what, {"error": f"the state of {members.site} cannot be sent: {error}"})
+            members.ranks.publish(what, {"error": reason, "model": None, "outer": None, "state": None})
 
 
 def has_followers(members: QuorumMembers) -> bool:
@@ -97,6 +98,15 @@ def _snapshot(state: RunState) -> dict[str, Any]:
     if step.fragments == 1 and not step.overlap:  # the parameters are the slow weights
         saved["model"][: len(state.rows.stacks)] = [None] * len(state.rows.stacks)
     return saved
+
+
+def _shapes_of_snapshot(state: RunState, unfrozen: list[int]) -> dict[str, Any]:
+    """Return what a joiner knows of the shapes in a snapshot, given the layers that the run has unfrozen."""
+    shapes: dict[str, Any] = {"model": None, "outer": None, "state": [None] * len(state.objects)}
+    if not unfrozen and not state.unfrozen:  # otherwise the rows get their widths only when the snapshot is loaded
+        shapes["model"] = [*state.stacks(), *state.buffers()]
+        shapes["outer"] = {"slow": list(state.outer.slow)}
+    return shapes
 
 
 def _update(state: RunState) -> dict[str, Any]:
@@ -153,6 +163,7 @@ class Joining:
         self._head = members.quorum.digest  # of the last quorum that this site has seen
         self._results: list[dict[str, Any]] = []
         self._own_frozen = state.frozen_fingerprints()
+        self._shapes = _shapes_of_snapshot(state, self._unfrozen)
         self._frozen: dict[int, Tensor] = {}
         donor = members.quorum.current[self.donor]
         digest = members.quorum.digest
@@ -161,14 +172,15 @@ class Joining:
     def _fetch(self, donor: SiteReport, digest: str) -> Encoded | None:
         """Download the snapshot, and then the frozen tensors that differ."""
         source = self._ranks.source
-        fingerprints = fetch(source(donor, f"/{digest}/frozen"))
-        snapshot = fingerprints and fetch(source(donor, f"/{digest}/state"), self._meter)
+        fingerprints = fetch(source(donor, f"/{digest}/frozen"), like=[None] * len(self._own_frozen))
+        snapshot = fingerprints and fetch(source(donor, f"/{digest}/state"), self._meter, self._shapes)
         if fingerprints is None or snapshot is None:
             return None
         pairs = zip(encoding.decode(fingerprints, {}), self._own_frozen, strict=True)
         indices = [index for index, (theirs, own) in enumerate(pairs) if theirs and theirs != own]
         if indices:
-            frozen = fetch(source(donor, "/frozen/" + ",".join(map(str, indices))), self._meter)
+            path = "/frozen/" + ",".join(map(str, indices))
+            frozen = fetch(source(donor, path), self._meter, self._state.frozen_tensors(indices))
             if frozen is None:
                 return None
             self._frozen = dict(zip(indices, encoding.decode(frozen, {}), strict=True))

@@ -15,14 +15,16 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from topokit.errors import TopokitError
+from topokit.errors import InputError, TopokitError
 from topokit_trainer.connections.addresses import joined_address, split_address
+from topokit_trainer.connections.connection import speaks_tls
 from topokit_trainer.connections.registration import Registration
 from topokit_trainer.connections.tunnel import Tunnel
 from topokit_trainer.elastic.quorum import SiteReport
 
 HEARTBEAT = 0.1  # seconds between two
 GRACE = 1.0  # seconds for all sites to find a new lighthouse, which would give the first one a quorum of its own
+PROBE_SECONDS = 2.0  # for finding out whether a silent lighthouse wants an invitation
 PATIENCE = 600.0  # seconds of waiting for a lighthouse that is gone
 
 
@@ -116,15 +118,26 @@ class Lighthouse:
             with suppress(Empty):
                 return self._readable(answers.get(timeout=HEARTBEAT).participants)
             silence = time.monotonic() - max(self._heard, began)
-            if silence > self._timeout and report.leaves:
+            if silence <= self._timeout:
+                continue
+            if report.leaves:
                 return [report]
-            if self._registration is not None and not report.leaves:
-                self._registration.wait(0)  # raises an error if the lighthouse is back with another invitation
+            self._require_fitting_invitation(thoroughly=not told)
             if silence > PATIENCE:
                 raise no_lighthouse_at(self._address, invited=self._registration is not None)
-            if silence > self._timeout and not told:
+            if not told:
                 print(f"{report.site} waits for the lighthouse at {self._address}", file=sys.stderr)
                 told = True
+
+    def _require_fitting_invitation(self, thoroughly: bool) -> None:
+        """Raise an error if waiting cannot help; `thoroughly` allows a connection of its own for finding that out."""
+        if self._registration is not None:
+            self._registration.wait(0)
+        elif thoroughly and speaks_tls(self._dialed, PROBE_SECONDS):
+            raise InputError(
+                f"the lighthouse at {self._address} admits only invited sites; set TOPOKIT_INVITE to the invitation "
+                "that it printed when it started"
+            )
 
     def _readable(self, participants: Iterable[Any]) -> list[SiteReport]:
         """Return the reports of a quorum; all sites leave out the same unreadable ones."""

@@ -54,11 +54,11 @@ class QuorumMembers:
             self.meters[peer] = Meter(None if self.ranks.rank else peer)
         return self.meters[peer]
 
-    def fetch(self, what: str, peer: str) -> Any:
-        """Return what a site has published, or None if it does not arrive."""
+    def fetch(self, what: str, peer: str, like: Any = None) -> Any:
+        """Return what a site has published, or None if it does not arrive with the shapes of `like`."""
         value = None
         if not (self._replay and self._replay.has_lost(what, peer)):
-            request = self.ranks.request(what, self.quorum.accepted[peer], self.meter(peer))
+            request = self.ranks.request(what, self.quorum.accepted[peer], self.meter(peer), like)
             value = self.ranks.received(request.result())
         self.note(what, peer, value is not None)
         return value

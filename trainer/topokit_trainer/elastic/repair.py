@@ -65,7 +65,8 @@ def repair(members: QuorumMembers, outer: OuterSteps, stacks: Sequence[Tensor]) 
     numbers = _needed(reports[members.site], reference)
     if not numbers:
         return
-    segments = members.fetch(_name(numbers), reference.site)
+    own = [(_segment(outer.slow, k), _segment(outer.kept, k)) for k in numbers]
+    segments = members.fetch(_name(numbers), reference.site, like=own)
     for number, (slow, kept) in zip(numbers, segments or (), strict=False):
         for fast, old, new in zip(_segment(stacks, number), _segment(outer.slow, number), slow, strict=True):
             progress = fast.to(new.dtype) - old.to(fast.device, fast.dtype)  # the local steps of this round stay

@@ -108,10 +108,12 @@ class SiteRanks:
         encoded = encoding.encode(value)
         return encoding.decode(encoded._replace(tensors=[x.clone() for x in encoded.tensors]), self._layouts)
 
-    def request(self, what: str, peer: SiteReport, meter: Meter | None = None) -> Future[Encoded | None]:
+    def request(
+        self, what: str, peer: SiteReport, meter: Meter | None = None, like: Any = None
+    ) -> Future[Encoded | None]:
         """Begin to fetch what a site has published for the present quorum; pass the result to `received`."""
         path = f"/{self.outbox.digest}/{what}"
-        return in_background(lambda: fetch(self.source(peer, path), meter) if self.talks else None)
+        return in_background(lambda: fetch(self.source(peer, path), meter, like) if self.talks else None)
 
     def received(self, encoded: Encoded | None) -> Any:
         """Return the value on all ranks, or None unless it has reached all that talk."""

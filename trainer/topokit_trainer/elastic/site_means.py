@@ -58,7 +58,7 @@ class PublishedModel:
             return None
         tensors: list[Tensor] = []
         for what, part in self._parts.items():
-            theirs = part if fingerprints[what] == self._fingerprints[what] else self._members.fetch(what, site)
+            theirs = part if fingerprints[what] == self._fingerprints[what] else self._members.fetch(what, site, part)
             if theirs is None:
                 return None
             tensors += theirs
@@ -73,7 +73,7 @@ def average_unfrozen(members: QuorumMembers, state: RunState) -> None:
         return
     own = [state.values_of(index) for index in new]
     members.ranks.publish("layers", own)
-    everyone = (own if site == members.site else members.fetch("layers", site) for site in members.sites)
+    everyone = (own if site == members.site else members.fetch("layers", site, own) for site in members.sites)
     for tensor, mean in zip(own, _mean(members.ranks, own, everyone, checked=len(own)), strict=True):
         tensor.copy_(mean)
     state.unfreeze(members.quorum.unfrozen)

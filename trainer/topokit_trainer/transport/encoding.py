@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import zlib
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -19,6 +20,10 @@ LONGEST_HEADER = 1 << 30  # bytes, also when decompressed; most of them are the 
 MALFORMED = (ValueError, TypeError, LookupError, AttributeError, RuntimeError, OverflowError, MemoryError, zlib.error)
 MAPPINGS: dict[str, Any] = {"Counter": Counter, "OrderedDict": OrderedDict, "dict": dict}  # subclasses first
 COLLECTIONS: dict[str, Any] = {"size": torch.Size, "tuple": tuple, "list": list, "set": set}
+
+
+class UnexpectedItemError(ValueError):
+    """An item is well-formed, and not what the receiver has asked for."""
 
 
 class Encoded(NamedTuple):
@@ -123,7 +128,8 @@ def _built(description: Any, tensors: Sequence[Tensor], shards: Mapping[str, Any
         index, order = content
         return tensors[index].permute([order.index(dimension) for dimension in range(len(order))])
     if kind == "array":
-        return _built(content, tensors, shards).numpy()
+        array = _built(content, tensors, shards)
+        return array if array.is_meta else array.numpy()
     if kind == "shard":
         layout, local = content
         local = _built(local, tensors, shards)
@@ -156,17 +162,20 @@ def copied(encoded: Encoded) -> Encoded:
     return Encoded(encoded.header, tensors)
 
 
-def allocated(header: bytes) -> Encoded:
+def allocated(header: bytes, device: str = "cpu") -> Encoded:
     """Return empty tensors of the forms that a header lists."""
     forms, _ = _parsed(header)
-    return Encoded(header, [torch.empty(shape, dtype=_dtype(dtype)) for dtype, shape in forms])
+    return Encoded(header, [torch.empty(shape, dtype=_dtype(dtype), device=device) for dtype, shape in forms])
 
 
-def read(fill: Callable[[memoryview], None], expect: Callable[[int], None] = lambda _: None) -> Encoded:
-    """Read what `Encoded.pieces` has yielded; raise ValueError for anything else.
+def read(
+    fill: Callable[[memoryview], None], expect: Callable[[int], None] = lambda _: None, like: Any = None
+) -> Encoded:
+    """Read what `Encoded.pieces` has yielded; raise ValueError for anything else, before tensors take memory.
 
     fill: fills a buffer with the next bytes, or raises an error
     expect: is told the size of all tensors before they are read
+    like: a value with the names, lengths and shapes that the item must have; None in either matches anything
     """
     prefix = bytearray(8)
     fill(memoryview(prefix))
@@ -176,8 +185,9 @@ def read(fill: Callable[[memoryview], None], expect: Callable[[int], None] = lam
     header = np.empty(length, np.uint8)  # it takes memory only as bytes arrive
     fill(header.data)
     try:
-        encoded = allocated(header.tobytes())
-        decode(encoded, None)
+        encoded = _checked_and_allocated(header.tobytes(), like)
+    except UnexpectedItemError:
+        raise
     except MALFORMED as error:
         raise ValueError(f"the header is malformed: {error}") from error
     expect(sum(tensor.nbytes for tensor in encoded.tensors))
@@ -185,3 +195,39 @@ def read(fill: Callable[[memoryview], None], expect: Callable[[int], None] = lam
         if tensor.numel():
             fill(as_bytes(tensor).numpy().data)
     return encoded
+
+
+def _checked_and_allocated(header: bytes, like: Any) -> Encoded:
+    outline = allocated(header, "meta")  # tensors without memory
+    size = sum(tensor.nbytes for tensor in outline.tensors)
+    if size > host_memory():
+        raise UnexpectedItemError(f"it has {size} bytes, more than the memory of this machine")
+    if like is not None:
+        _require_like(decode(outline, None), like, "item")
+    encoded = allocated(header)
+    decode(encoded, None)
+    return encoded
+
+
+def host_memory() -> int:
+    """Return the bytes of this machine's memory."""
+    return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+
+
+def _require_like(value: Any, like: Any, place: str) -> None:
+    if value is None or like is None:
+        return
+    if isinstance(like, Tensor):
+        shape = (like.to_local() if hasattr(like, "placements") else like).shape  # type: ignore[attr-defined]
+        if not isinstance(value, Tensor) or value.shape != shape:
+            raise UnexpectedItemError(f"{place} is not a tensor of shape {tuple(shape)}")
+    elif isinstance(like, dict):
+        for name, part in like.items():
+            if not isinstance(value, dict) or name not in value:
+                raise UnexpectedItemError(f"{place} has no {name!r}")
+            _require_like(value[name], part, f"{place}[{name!r}]")
+    elif not isinstance(value, list | tuple) or len(value) != len(like):
+        raise UnexpectedItemError(f"{place} is not a list of length {len(like)}")
+    else:
+        for index, (item, part) in enumerate(zip(value, like, strict=True)):
+            _require_like(item, part, f"{place}[{index}]")

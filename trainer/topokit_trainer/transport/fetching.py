@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import sys
 from concurrent.futures import Future
 from contextlib import closing, suppress
 from functools import partial
 from queue import SimpleQueue
 from threading import Thread
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -16,7 +17,7 @@ from topokit_trainer.connections.downloads import Download
 from topokit_trainer.connections.endpoint import Endpoint
 from topokit_trainer.connections.routes import Peer
 from topokit_trainer.transport import encoding
-from topokit_trainer.transport.encoding import Encoded
+from topokit_trainer.transport.encoding import Encoded, UnexpectedItemError
 from topokit_trainer.transport.meter import READ_SIZE, Meter, Progress
 from topokit_trainer.transport.outbox import FOLLOWS, GAP
 
@@ -33,13 +34,19 @@ class Source(NamedTuple):
         return self.endpoint.download(self.peer, self.path)
 
 
-def fetch(source: Source, meter: Meter | None = None) -> Encoded | None:
-    """Return an item of a rank, or None if it does not arrive."""
-    with suppress(OSError, ValueError), closing(source.open()) as download:
-        if _marker(download) == FOLLOWS:
+def fetch(source: Source, meter: Meter | None = None, like: Any = None) -> Encoded | None:
+    """Return an item of a rank, or None if it does not arrive; `like` is that of `encoding.read`."""
+    try:
+        with closing(source.open()) as download:
+            if _marker(download) != FOLLOWS:
+                return None
             with (meter or Meter()).item() as progress:
-                return encoding.read(partial(_fill, download, progress), progress.expect)
-    return None
+                return encoding.read(partial(_fill, download, progress), progress.expect, like)
+    except UnexpectedItemError as error:
+        print(f"refused a download from {source.peer.site}: {error}", file=sys.stderr)
+        return None
+    except (OSError, ValueError):
+        return None
 
 
 class Inflow:
@@ -62,7 +69,8 @@ class Inflow:
 
     def _read(self, source: Source) -> None:
         expected = self._expected.get()
-        with suppress(OSError), closing(source.open()) as download:
+        # RuntimeError: no memory for a message, or no thread for a connection. Whoever waits must hear of it.
+        with suppress(OSError, RuntimeError), closing(source.open()) as download:
             while expected is not None:
                 expected[1].set_result(_next_message(download, expected[0], self._meter))
                 expected = self._expected.get()
