@@ -1,0 +1,158 @@
+"""Runs with an invitation: the real lighthouse behind its gateway, and sites that nobody can reach."""
+
+import pickle
+import ssl
+import time
+from dataclasses import replace
+from importlib.util import find_spec
+from multiprocessing.pool import ThreadPool
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+from elastic_sites import FEW, FOREVER, by_equations, train
+from elastic_threads import without_optimizer_hook
+from invited import WAIT, Loopback, answer_to, framed
+from numpy.testing import assert_allclose
+
+from topokit.errors import InputError
+from topokit_cli import lighthouse as command
+from topokit_cli.main import main
+from topokit_trainer.connections import routes
+from topokit_trainer.connections.addresses import joined_address
+from topokit_trainer.connections.connection import dial
+from topokit_trainer.connections.invitation import Invitation
+from topokit_trainer.connections.messages import Greeting, Request
+from topokit_trainer.connections.tls import tls_of
+from topokit_trainer.elastic import access, schedules
+from topokit_trainer.elastic.access import Access
+from topokit_trainer.elastic.lighthouse import coordination, host_and_port
+from topokit_trainer.elastic.quorum import read_log
+from topokit_trainer.transport.outbox import Outbox
+
+pytestmark = pytest.mark.skipif(not find_spec("torchft"), reason="needs the extra elastic")
+
+
+@pytest.fixture
+def run(monkeypatch):
+    monkeypatch.setattr(schedules, "PREPARED", FEW)
+    server = coordination().LighthouseServer("127.0.0.1:0", 2, **FOREVER)
+    inner = ("127.0.0.1", host_and_port(server.address())[1])
+    with Loopback(inner) as run:
+        run.callback(server.shutdown)
+        run.plain_lighthouse = inner
+        yield run
+
+
+def test_a_relayed_run_follows_its_equations_among_strangers_and_shows_nothing(run, tmp_path, monkeypatch, capfd):
+    monkeypatch.setattr(routes, "GRACE", 0)
+    proxy = run.proxy(run.invitation.address)
+    invite = replace(run.invitation, address=proxy.address).text()
+    ports = {site: run.closed_address() for site in "ab"}
+    other_run = tls_of(Invitation(proxy.address)).client
+    other_run.verify_mode = ssl.CERT_NONE
+    messages = []
+    checkpoints = []
+    send = Outbox.send
+
+    def recorded(outbox, peer, message):
+        messages.append(message.numpy().tobytes())
+        send(outbox, peer, message)
+
+    def visit(mixer):
+        if mixer.step == 5:
+            greeting = Greeting(purpose="fetch", name=f"{mixer._participant.identity.replica}/0")
+            request = framed(greeting, Request(transfer="1", path=f"/{mixer._ranks.outbox.digest}/model"))
+            for address in (ports[mixer.site], run.invitation.address):
+                assert len(answer_to(address, request)) <= 7  # an alert of TLS
+                assert answer_to(address, request, other_run) == b""
+            checkpoints.append(pickle.dumps(mixer.state_dict()))
+
+    def site(name):
+        unreachable = {"port": ports[name][1], "public_address": joined_address(run.closed_address())}
+        return train(name, hook=visit, invite=invite, log=tmp_path, **unreachable)
+
+    monkeypatch.setattr(Outbox, "send", recorded)
+    pool = ThreadPool(2)
+    with without_optimizer_hook():
+        results = pool.map_async(site, "ab")
+        pool.close()
+        found = dict(zip("ab", results.get(100), strict=True))
+    expected = by_equations({name: result["batches"] for name, result in found.items()}, [({"a": 4, "b": 4}, {})] * 3)
+    for name, result in found.items():
+        assert_allclose(result["weights"], expected[name], atol=1e-12)
+    assert [report.relayed for report in read_log(tmp_path)[-1].reports] == [{"b": ""}, {"a": ""}]
+    weights = [weight.tobytes() for weight in np.frombuffer(b"".join(messages)) if weight]
+    assert len(weights) >= 6 * 12
+    assert not any(map(proxy.has_seen, [*weights, b"fingerprint"]))
+    kept = b"".join([*checkpoints, *(log.read_bytes() for log in tmp_path.iterdir()), capfd.readouterr().err.encode()])
+    for secret in (invite[8:40].encode(), run.invitation.secret, run.invitation.secret.hex().encode()):
+        assert secret not in kept
+
+
+def test_a_site_and_a_lighthouse_that_do_not_fit_say_so_at_once(run):
+    with pytest.raises(InputError, match="has another invitation than this site"):
+        train("a", invite=Invitation(run.invitation.address).text())
+    with pytest.raises(InputError, match="does not use TLS; start it with --invite"):
+        train("a", invite=Invitation(run.plain_lighthouse).text())
+    with pytest.raises(InputError, match="admits only invited sites; set TOPOKIT_INVITE"):
+        train("a", lighthouse=joined_address(run.invitation.address), timeout=0.5)
+
+
+def test_arguments_come_before_the_environment(monkeypatch, tmp_path):
+    invitation = Invitation(("::1", 1))
+    invitation.save(tmp_path / "invitation")
+    monkeypatch.setenv("TOPOKIT_INVITE", str(tmp_path / "invitation"))
+    monkeypatch.setenv("TOPOKIT_PUBLIC_ADDRESS", "localhost:7")
+    assert Access.of(None, None, None, None) == Access("[::1]:1", invitation, 7, ("localhost", 7))
+    monkeypatch.setenv("TOPOKIT_PORT", "5")
+    assert Access.of(None, None, None, None).port == 5
+    moved = replace(invitation, address=("localhost", 2))
+    assert Access.of("localhost:2", None, 6, "::1") == Access("localhost:2", moved, 6, ("::1", 0))
+    for port in ("x", -1, 65536, 0.5):
+        with pytest.raises(InputError, match="the port of this site"):
+            Access.of(None, None, port, None)
+
+
+def test_a_fixed_port_that_is_taken_is_named(run):
+    with pytest.raises(InputError, match=r"cannot listen at 127.0.0.1:\d+: Address already in use; choose another"):
+        train("a", invite=run.invitation.text(), port=run.invitation.address[1])
+
+
+def test_only_a_plain_site_beyond_loopback_warns(run, monkeypatch):
+    def open_and_close(invitation):
+        Access("127.0.0.1:1", invitation).open("a", 0, True, iter, WAIT).close()
+
+    open_and_close(None)
+    monkeypatch.setattr(access, "is_local", lambda _: False)
+    open_and_close(run.invitation)
+    with pytest.warns(RuntimeWarning, match="neither encrypted nor authenticated") as caught:
+        open_and_close(None)
+    assert len(caught) == 1
+
+
+def test_the_command_keeps_its_invitation_until_it_is_renewed(run, tmp_path, monkeypatch, capsys):
+    address = run.closed_address()
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    file = tmp_path / "topokit" / f"invitation-{address[1]}"
+    line = ["lighthouse", "--invite", joined_address(address)]
+    invitations = []
+
+    def visit_and_stop(_):
+        said = capsys.readouterr()
+        invitation = Invitation.parse(said.out)
+        assert invitation.text() not in said.err
+        connection = dial(invitation.address, tls_of(invitation), Greeting(purpose="register"), WAIT)
+        connection.await_acceptance(time.monotonic() + WAIT)
+        connection.close()
+        assert main([*line, "--new-invitation"]) == 1
+        assert "Address already in use" in capsys.readouterr().err
+        assert Invitation.read(file) == invitation
+        invitations.append(invitation)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(command, "time", SimpleNamespace(sleep=visit_and_stop))
+    for more in ([], [], ["--new-invitation"]):
+        assert main(line + more) == 130
+    assert invitations[0] == invitations[1] != invitations[2]
+    assert main(["lighthouse", "--new-invitation"]) == 2
