@@ -94,6 +94,7 @@ CASES: dict[str, dict[str, Any]] = {
     "isoloco": OUTER | {"outer_compressor": "int:4", "outer_overlap": 3},
     "isoloco, fragments": OUTER | {"fragments": 2},
     "outer-auto": {"local_steps": 4, "outer_compressor": "int:4", "outer_overlap": 3},
+    "outer-auto, fragments": {"local_steps": 4, "fragments": 2, "outer_overlap": 1},
     "average": {"local_steps": 4, "fragments": 2},
     "isotropic": OUTER,
     "isotropic, fragments": OUTER | {"fragments": 2, "outer_overlap": 1},

@@ -294,9 +294,9 @@ def all_reduce_(compressor: str, g: np.ndarray, e: np.ndarray) -> None:
 def outer_steps(run: ByHand) -> np.ndarray:
     """DiLoCo and its relatives: local steps, then an outer one; fragments take turns, exchanges go on meanwhile."""
     config, X, width = run.config, run.start.copy(), run.start.shape[1]
-    untuned = {"outer-auto": (1.0, 1 - len(X) ** -0.5), "average": (1.0, 0.0)}
+    untuned = {"outer-auto": (1.0, 0.0), "average": (1.0, 0.0)}
     constants = untuned.get(config.algorithm) or parse_outer_step(config.outer_step)
-    method = "isoloco" if config.algorithm == "outer-auto" else config.algorithm
+    method = "diloco" if config.algorithm == "outer-auto" else config.algorithm
     outer = Outer(method, *constants, X, config.momentum_mixing == "mixed")
     packed = method in ("diloco", "isoloco", "average") and config.outer_compressor != "none"
     if "isoloco" in method or packed:
@@ -319,6 +319,8 @@ def outer_steps(run: ByHand) -> np.ndarray:
                 all_reduce_(config.outer_compressor, g[:, part], error[:, part])
             if "iso" in method:
                 g = isotropic_gradients(run, g, error, slots)
+            if config.algorithm == "outer-auto":
+                outer.momentum = (1 - len(X) ** -0.5) * turn / (turn + 2)
             under_way = step, part, X[:, part].copy()
             outer(outer.phi - g, run.schedule.round(turn).to_dense(), part)
         if under_way is not None and (not config.outer_overlap or step == run.steps):

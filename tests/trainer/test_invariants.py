@@ -12,10 +12,10 @@ from mixer_workers import run_all
 
 pytestmark = [pytest.mark.dist, pytest.mark.skipif(sys.platform != "linux", reason="reads the counters of sockets")]
 
-METHODS = (None, "gossip-diloco", "diloco", "noloco", "gasloc", "isotropic", "isoloco", "gossip-isoloco")
+METHODS = (None, "gossip-diloco", "diloco", "noloco", "gasloc", "isotropic", "isoloco", "gossip-isoloco", "auto")
 COMPRESSORS = (None, "bf16", "fp16", "int:4", "qsgd:16", "sign", "top-k:0.25", "rand-k:0.25", "low-rank:8")
 DTYPES = ("float32", "bfloat16", "float16", "float64")
-SENDING_GRADIENTS = ("diloco", "isoloco", "gossip-isoloco")
+SENDING_GRADIENTS = ("diloco", "isoloco", "gossip-isoloco", "auto")
 
 DIAGONAL = (
     Case("gossip()", None, None, "float16"),
@@ -25,6 +25,7 @@ DIAGONAL = (
     Case("GossipMixer", "noloco", "top-k:0.25", "float16"),
     Case("gossip()", "gasloc", "bf16", "float64"),
     Case("GossipMixer", "gossip-isoloco", "rand-k:0.25", "float32", streamed=True),
+    Case("GossipMixer", "auto", "int:4", "float32", streamed=True),
 )
 
 
@@ -32,7 +33,7 @@ def all_cases():
     """Yield every method with every compressor and dtype that it accepts; fronts and streaming take turns."""
     fronts = list(FRONTS)
     for number, (outer, compressor) in enumerate(product(METHODS, COMPRESSORS)):
-        if outer in ("diloco", "isoloco") and compressor == "low-rank:8":
+        if outer in ("diloco", "isoloco", "auto") and compressor == "low-rank:8":
             continue
         can_stream = outer in SENDING_GRADIENTS or (outer is not None and compressor in (None, "bf16"))
         for turn, dtype in enumerate(DTYPES, start=number):

@@ -286,13 +286,13 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
     ),
     "outer-auto": AlgorithmFacts(
         home="outer_steps:OuterGossip",
-        summary='needs no tuning: isoloco with rate 1 and momentum 1 - 1/sqrt(n); outer="auto" in Python',
+        summary='needs no tuning: diloco with a momentum that follows nodes and rounds; outer="auto" in Python',
         needs="any schedule: only its number of nodes is used, and its trees if it has any",
         options=(*OUTER_OPTIONS, *EXCHANGE_OPTIONS),
         kept=2,
         memory="two models more, a third for error feedback; two fragments with --outer-overlap",
         traffic="2 (n - 1)/n models every --local-steps (as a ring all-reduce); less with --outer-compressor",
-        source="topokit, after IsoLoCo (arXiv:2607.03011)",
+        source="topokit, after Douillard et al. 2023 (DiLoCo)",
     ),
     "average": AlgorithmFacts(
         home="outer_steps:OuterGossip",

@@ -200,7 +200,7 @@ def test_half_precision_trains(name):
 
 
 @pytest.mark.slow  # gradients of a softmax lack a rank, where isotropic steps amplify rounding
-@pytest.mark.parametrize("name", [n for n in EQUATIONS if n not in (*PACKED, "outer-auto") and "iso" not in n])
+@pytest.mark.parametrize("name", [name for name in EQUATIONS if name not in PACKED and "iso" not in name])
 def test_1000_steps_in_float32_stay_with_those_in_float64(name):
     found, long = [], {"steps": 1000, "eval_every": 1000, "lr_schedule": "constant"}
     for dtype in ("float64", "float32"):

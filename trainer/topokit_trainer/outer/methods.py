@@ -21,9 +21,7 @@ With W = J, gossip-diloco is diloco, whose mean step is that of ``torch.optim.SG
 g_i. Doubly stochastic rounds keep the mean of the nodes where it would be then. With eta = 1 and mu = 0 it is D-SGD,
 and diloco is plain averaging, which has the name average.
 
-auto is isoloco with eta = 1 and mu = 1 - 1/sqrt(n) for n nodes. Averaging n independent errors shortens the outer
-gradient by sqrt(n), and this momentum lengthens the step by the same factor, so that the inner learning rate keeps
-its meaning.
+auto is diloco with eta = 1, and a momentum that depends on the number of nodes and on the round (`momentum_for`).
 
 sparseloco sends a few entries of g_i, with error feedback (`averaging.gather`), and steps by eta times their mean,
 without momentum. sparse-isoloco does the same with iso(g_i).
@@ -140,7 +138,7 @@ class GASLoC(OuterOptimizer):
 class Method:
     """The definition of one method of `OuterStep`.
 
-    lr, momentum: the defaults; a momentum of None depends on the number of nodes, as in `momentum_for`
+    lr, momentum: the defaults; a momentum of None stands for `momentum_for`
     averaging: one round of the schedule, a whole period of it, an all-reduce, or a gather of sparse messages
     isotropy: whether each node makes its own outer gradient isotropic, or the mean of all
     """
@@ -152,15 +150,19 @@ class Method:
     isotropy: Literal["none", "own", "mean"] = "none"
 
 
-def momentum_for(nodes: int) -> float:
+def momentum_for(nodes: int, earlier_rounds: int) -> float:
     """Return the outer momentum of ``auto``.
+
+    Averaging independent errors shortens the outer gradient by sqrt(nodes). A momentum of 1 - 1/sqrt(nodes) lengthens
+    the step by the same factor, so that the inner learning rate keeps its meaning. The momentum starts at zero, as in
+    Nesterov's method: in the first rounds all nodes move far and in the same direction, and momentum would overshoot.
 
     Examples
     --------
-    >>> momentum_for(1), momentum_for(4)
-    (0.0, 0.5)
+    >>> [momentum_for(4, rounds) for rounds in (0, 2, 8)]
+    [0.0, 0.25, 0.4]
     """
-    return 1 - 1 / sqrt(nodes)
+    return (1 - 1 / sqrt(nodes)) * earlier_rounds / (earlier_rounds + 2)
 
 
 METHODS = {  # the defaults of diloco, noloco and gasloc are as published, the others as tuned
@@ -172,7 +174,7 @@ METHODS = {  # the defaults of diloco, noloco and gasloc are as published, the o
     "isoloco": Method(Nesterov, 1.7, 0.7, "all-reduce", "mean"),
     "gossip-isoloco": Method(Nesterov, 1.7, 0.7, "period", "mean"),
     "average": Method(Nesterov, 1.0, 0.0, "all-reduce"),
-    "auto": Method(Nesterov, 1.0, None, "all-reduce", "mean"),
+    "auto": Method(Nesterov, 1.0, None, "all-reduce"),
     "sparseloco": Method(Descent, 1.0, 0.0, "gather"),
     "sparse-isoloco": Method(Descent, 1.0, 0.0, "gather", "own"),
 }

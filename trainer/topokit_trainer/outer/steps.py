@@ -73,7 +73,7 @@ class OuterSteps:
         self.layout = layout
         self.pace = every // step.fragments
         self.rounds = 0
-        self._count_nodes(averaging.members.living)
+        self._choose_optimizer(averaging.members.living, turn=0)
         self._devices = [stack.device for stack in stacks]
         self._under_way: UnderWay | None = None
         by_tensor = step.is_isotropic or averaging.unit == "tensors"
@@ -84,10 +84,14 @@ class OuterSteps:
         self.errors = [torch.empty_like(stack, dtype=sum_type(stack.dtype)) for stack in stacks if averaging.feedback]
         self.follow(stacks)
 
-    def _count_nodes(self, nodes: int) -> None:
-        """Set the number of nodes of the present exchange, on which the outer momentum may depend."""
+    def _choose_optimizer(self, nodes: int, turn: int) -> None:
+        """Set the rule of the present exchange, which may depend on its nodes and on its fragment's earlier turns."""
         self._nodes = nodes
-        self._optimizer = self.step.optimizer(nodes)
+        self._optimizer = self.step.optimizer(nodes, turn)
+
+    def _turn_and_fragment(self, steps: int) -> tuple[int, int]:
+        """Return how often the fragment that is due after these local steps has been exchanged, and its index."""
+        return divmod(steps // self.pace - 1, self.step.fragments)
 
     def _state_like(self, stack: Tensor) -> Tensor:
         """Allocate at least float32, because outer steps are small against the values. Offloaded memory is pinned."""
@@ -202,9 +206,9 @@ class OuterSteps:
 
     @torch.no_grad()
     def _begin(self, steps: int, stacks: Sequence[Tensor], overlap: int) -> None:
-        turn, index = divmod(steps // self.pace - 1, self.step.fragments)
+        turn, index = self._turn_and_fragment(steps)
         fragment = self._fragments[index]
-        self._count_nodes(self.averaging.members.living)
+        self._choose_optimizer(self.averaging.members.living, turn)
         self.wait_for_device()
         state = [x for tensors in (stacks, self.slow, self.kept, self.errors) for x in fragment.of(tensors)]
         transport = self.averaging.members.transport(state)
@@ -327,7 +331,8 @@ class OuterSteps:
             self._load_exchange(exchange if isinstance(exchange, dict) else self._migrated(*exchange))
 
     def _load_exchange(self, saved: dict[str, Any]) -> None:
-        self._count_nodes(saved.get("nodes", self._nodes))
+        turn, _ = self._turn_and_fragment(saved["steps"])
+        self._choose_optimizer(saved.get("nodes", self._nodes), max(turn, 0))  # `every` may have grown since
         messages = []
         for shape in self._blocks[saved["fragment"]]:
             message = Message()
