@@ -46,9 +46,11 @@ def sites(
     overview = Overview()
     if watch:
         redraws = sys.stdout.isatty() and not as_json
-        for overview in _updates(log, also_unchanged=redraws):
+        for number, overview in enumerate(_updates(log, also_unchanged=redraws)):
             if redraws:
                 out.data(CLEAR_SCREEN)
+            elif number and not as_json:
+                out.text("\n")
             show(overview)
             sys.stdout.flush()
     else:

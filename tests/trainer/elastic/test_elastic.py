@@ -230,14 +230,14 @@ def test_a_replay_takes_the_recorded_steps_and_notices_another_script(tmp_path, 
     monkeypatch.setenv(REPLAY, str(tmp_path / "same"))
     assert train("a")["losses"] == first["losses"]
     monkeypatch.setenv(REPLAY, str(tmp_path / "other"))
-    with pytest.raises(CheckError, match="other parameters than in line 2"):
+    with pytest.raises(CheckError, match="parameters that differ from line 2"):
         train("a", batch_size=3)
     alone = "a trains alone: neither TOPOKIT_INVITE nor TORCHFT_LIGHTHOUSE is set"
     assert capfd.readouterr().err.splitlines() == [alone] * 2
     (tmp_path / "train.py").write_text("import sys\nsys.argv[1]")
     assert main(["replay", str(tmp_path / "other"), str(tmp_path / "train.py")]) == 1
     (said,) = capfd.readouterr().err.splitlines()
-    assert "(IndexError: list index out of range); give it the arguments of the run" in said
+    assert "(IndexError: list index out of range); pass the run's arguments" in said
 
 
 @pytest.mark.parametrize(

@@ -415,5 +415,5 @@ def test_a_site_leaves_after_ten_rounds_in_a_row_with_nan(tmp_path):
 
 
 def test_a_run_does_not_begin_with_nan():
-    with pytest.raises(TopokitError, match="no finite ones to return to"):
+    with pytest.raises(TopokitError, match="no earlier finite parameters to restore"):
         run_sites("b", model=with_statistics, before=poisoning([0]))

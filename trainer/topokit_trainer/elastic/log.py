@@ -23,7 +23,7 @@ class LogFile:
             raise InputError(f"a new run would replace {self._path}; use another log folder, or load a checkpoint")
 
     def write(self, history: Sequence[str], *, anew: bool = False) -> None:
-        """Append the new lines; `anew` replaces the file, for a history that came from another site."""
+        """Append the new lines; `anew` replaces the file instead, for a history that came from another site."""
         if self._path is None:
             return
         if anew or not self._written:

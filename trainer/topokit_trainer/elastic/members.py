@@ -86,7 +86,7 @@ class QuorumMembers:
         return lambda: self._arrivals(transfer, peers, futures)
 
     def _send(self, sends: Sequence[Send]) -> None:
-        # Copies, because the caller goes on before they are written. Several peers share one.
+        # Copies, because the caller continues before they are written. Several peers share one copy.
         tensors = {id(x): x for _, x in sends if x is not None}
         copies = {key: as_bytes(x).to("cpu", copy=True) for key, x in tensors.items()}
         for node, x in sends:
@@ -109,7 +109,7 @@ class QuorumMembers:
     def _arrivals(
         self, transfer: int, peers: Sequence[str], futures: Sequence[Future[Tensor | None]]
     ) -> list[Tensor | None]:
-        """Wait for messages. One that any rank of this site has lost is lost for all of them."""
+        """Wait for messages. If any rank of this site loses a message, all its ranks treat the message as lost."""
         broken = {peer for peer, future in zip(peers, futures, strict=True) if future.exception() is not None}
         for peer in sorted(set().union(*self.ranks.gather(broken))):
             self.lost_at.setdefault(peer, transfer)
@@ -133,7 +133,7 @@ class QuorumMembers:
 
 
 class QuorumGossip(Averaging):
-    """A round of gossip in which the weight of a lost message stays with its receiver.
+    """A round of gossip. If a message is lost, the receiver uses its own values in place of the sender's.
 
     weights: for each site, the weights that it gives its peers
     half: whether to send bfloat16

@@ -95,7 +95,7 @@ class Participant:
     # Quorums
 
     def round(self, *, closing: bool = False) -> None:
-        """Go to quorums until this site has the run's state, and steps to take.
+        """Attend quorums until this site has the run's state and can begin its local steps.
 
         closing: whether all sites complete the exchange at once, without an overlap
         """
@@ -127,7 +127,7 @@ class Participant:
             closing = False
 
     def _awaited(self, quorum: Quorum) -> str:
-        """Say what a new run is waiting for, if anything."""
+        """Return what a new run is waiting for, or an empty string."""
         if quorum.leader.quorums or self._replay:
             return ""
         if quorum.leader.join_only:
@@ -190,7 +190,7 @@ class Participant:
         return self._rerouter.propose(self._state.history)
 
     def _mend(self) -> None:
-        """Return to the last outer step if a parameter is NaN or Inf, so that it does not spread."""
+        """Return to the last outer step if a parameter is NaN or Inf, so that the value does not reach other sites."""
         state = self._state
         self.repaired = not self._are_finite(state.stacks())
         self._repairs_in_a_row = self._repairs_in_a_row + 1 if self.repaired else 0
@@ -201,7 +201,7 @@ class Participant:
             raise TopokitError(f"{problem}, for the {MOST_REPAIRS}th round in a row; lower the learning rate")
         state.outer.wait_for_device()
         if not self._live or not self._are_finite(state.outer.slow):
-            raise TopokitError(f"{problem}, and there are no finite ones to return to")
+            raise TopokitError(f"{problem}, and there are no earlier finite parameters to restore")
         state.put([*state.outer.slow, *self.model.buffers])  # running statistics have seen the same NaN
         state.reset_optimizers()
         message = f"{problem}; the site returns to its last outer step, and its optimizer is reset"
@@ -225,7 +225,7 @@ class Participant:
         }
 
     def load(self, checkpoint: dict[str, Any]) -> None:
-        """Load the checkpoint of this site, or of another one whose place it takes."""
+        """Load a checkpoint. If another site saved it, this site takes over that site's share of the data."""
         state = self._state
         state.load(checkpoint)
         self.stale = True
@@ -272,7 +272,7 @@ class Participant:
         self._ranks.begin(name, quorum.accepted.values())
 
     def _take_part(self, quorum: Quorum) -> bool:
-        """Do the round of a quorum; return False unless this site has the run's state afterwards."""
+        """Do the round of a quorum, and return whether this site has the run's state afterwards."""
         if not quorum.leader.quorums:
             self._log.require_new()
         self._random_states = None
@@ -330,7 +330,7 @@ class Participant:
                 self._after_advance()
 
     def finish_exchange(self) -> None:
-        """Complete such an exchange."""
+        """Complete the exchange that is under way, if there is one."""
         if self._state.outer.under_way:
             self._state.outer.finish(self._state.stacks())
             self._after_advance()

@@ -64,7 +64,7 @@ class SiteReport(BaseModel):
     relayed: dict[str, str] = {}
     grouped: bool = False  # whether they have a process group
     threads: int = 1
-    settings: dict[str, str] = {}  # what all sites must have alike
+    settings: dict[str, str] = {}  # must be equal on all sites
     run: str = ""  # the identity of the run whose state it has: the digest of the first quorum
     live: bool = False  # whether it has trained since it started, and does not just bring a checkpoint
     join_only: bool = False
@@ -95,10 +95,10 @@ class SiteReport(BaseModel):
 class Quorum:
     """The roles of the sites in a round.
 
-    leader: a report with the longest history of the run that goes on; among such, of the majority
+    leader: a report with the longest history of the run that continues; the majority breaks ties
     current: the sites that share this history, and average
-    donors: for each site that joins now, the current one whose state it takes
-    members: both kinds, which take the next local steps
+    donors: for each site that joins now, the current site whose state it downloads
+    members: current sites and joiners, which take the next local steps
     followers: for each site that is still downloading a state, its donor
     refused: why a replica is none of these
     closing: whether a site waits for the result of the round, so that no site overlaps it with local steps
@@ -144,7 +144,8 @@ class Quorum:
         if report.run not in ("", leader.run):
             return (
                 f"it has the state of the run {report.run}, and {leader.site} trains the run {leader.run}; stop the "
-                "sites of that run, or use another lighthouse; start sites without a checkpoint with join_only=True"
+                f"sites of the run {leader.run}, or use another lighthouse. Start the sites that have no checkpoint "
+                "with join_only=True"
             )
         if report.site in self.accepted:
             return "another site has this name; set a different TOPOKIT_SITE on each site"

@@ -1,4 +1,4 @@
-"""Replay: the script runs once for each site on one machine, and the log takes the place of the lighthouse.
+"""Replay: the script runs once for each site on one machine, and the log replaces the lighthouse.
 
 A site's next report says how many steps it took, and which messages it missed. Steps whose result was lost are skipped.
 """
@@ -29,7 +29,9 @@ class Replay:
     """The recorded quorums of one site."""
 
     def __init__(self, folder: Path, site: str) -> None:
-        self._folder, self._site, self._next = folder, site, 0
+        self._folder = folder
+        self._site = site
+        self._next = 0  # the index of the next quorum
         self._quorums = [Quorum(entry.reports) for entry in read_log(folder)]
         self._sites = sorted({site for quorum in self._quorums for site in quorum.members})
         self._last = max(k for k, quorum in enumerate(self._quorums) if site in quorum.members)
@@ -48,16 +50,16 @@ class Replay:
         return next((r for r in quorum.reports if (r.site, r.leaves, r.head) == ends), None)
 
     def is_due(self, steps: int) -> bool:
-        """Say whether the site goes to its next round after so many local steps."""
+        """Return whether the site's next round is due after this number of local steps."""
         ahead = self.ahead
         return ahead is None or (ahead.steps == steps and not ahead.leaves and not ahead.closing)
 
     def closes(self, steps: int) -> bool:
-        """Say whether the script has asked for a round after these local steps, to save the model or to leave."""
+        """Return whether the script asked for a round after these local steps, to save the model or to leave."""
         return self.ahead is not None and self.ahead.closing and self.ahead.steps == steps
 
     def has_lost(self, what: str, peer: str) -> bool:
-        """Say whether something that the site fetches before its next quorum did not arrive."""
+        """Return whether an item that the site fetches before its next quorum was lost in the recorded run."""
         return self.ahead is not None and not self.ahead.fetched.get(what, {}).get(peer, True)
 
     def lost_at(self) -> dict[str, int]:
@@ -72,8 +74,8 @@ class Replay:
         known = self.ahead
         if known and not (known.leaves and known.steps) and known.fingerprint != report.fingerprint:
             why = (
-                f"{self._site} has other parameters than in line {self._next + 1} of the log; a replay needs the same "
-                "script, seed, data and kind of processor"
+                f"{self._site} has parameters that differ from line {self._next + 1} of the log; a replay needs the "
+                "same script, seed, data and kind of processor"
             )
             (self._folder / "differs").write_text(why)
             raise CheckError(why)
@@ -85,7 +87,8 @@ class Replay:
                 if report.leaves:
                     return [report]
                 raise SystemExit(0)
-            quorum, self._next = self._quorums[self._next], self._next + 1
+            quorum = self._quorums[self._next]
+            self._next += 1
             if self._site in quorum.accepted:
                 return [SiteReport(**dict(r, addresses=addresses.get(r.site, []))) for r in quorum.reports]
 
@@ -95,7 +98,8 @@ def replay(entries: Sequence[Entry], script: Sequence[str]) -> None:
     sites = {site: report for entry in entries for site, report in Quorum(entry.reports).members.items()}
     with TemporaryDirectory() as folder, ExitStack() as stack:
         Path(folder, "log.jsonl").write_text("".join(f"{e.model_dump_json()}\n" for e in entries), encoding="utf-8")
-        running, errors = {}, Path(folder, "stderr")
+        running = {}
+        errors = Path(folder, "stderr")
         stderr = stack.enter_context(errors.open("ab"))
         # Shown only if a site has reached its mixer, which opens the store; before that, one line says why not.
         started = Path(folder, "store").exists
@@ -128,4 +132,4 @@ def replay(entries: Sequence[Entry], script: Sequence[str]) -> None:
 def _before_start(stderr: str) -> str:
     """Explain a script that ended before it made its mixer, with the first error that it reported."""
     error = re.search(r"\b(\w+Error|error): .*", stderr)
-    return f" before it trained{f' ({error[0]})' if error else ''}; give it the arguments of the run, after --"
+    return f" before it trained{f' ({error[0]})' if error else ''}; pass the run's arguments after --"

@@ -168,8 +168,7 @@ class _Options:
             since=self.number,
             seconds_before=self._last_exchange,
             retry=self.number + min(max(round(retry_loss / RETRY_COST), soonest), latest),
-            news=f"adapted the trees to the measured rates: an exchange should take {packing.seconds:.1f} s "
-            f"instead of {seconds:.1f} s",
+            news=f"adapted the trees to the measured rates, for a predicted speedup of {seconds / packing.seconds:.1f}",
         )
 
     def _cautious_network(self) -> Network:

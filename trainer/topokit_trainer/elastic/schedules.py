@@ -31,7 +31,7 @@ ASSUMED_LATENCY = 0.02  # seconds, without a links file; it keeps designed trees
 
 @cache
 def schedule_of(topology: str, sites: int) -> Schedule:
-    """Return a topology; Euclid's sequence where it does not exist, or lacks the exactness that it has at 16 sites."""
+    """Return a topology, or Euclid's sequence if the topology does not exist or stops being exact at this size."""
     with suppress(GraphError):
         schedule = as_schedule(topology, sites)
         schedule_for(schedule, sites)
@@ -86,7 +86,7 @@ class QuorumSchedules:
         return without_hosts(self._network, {host.name for host in self._network.hosts} - set(sites))
 
     def _placed(self, sites: tuple[str, ...]) -> tuple[str, ...]:
-        """Return the site of each node; by name, unless the links of all are known."""
+        """Return the site of each node. Sites are in the order of their names, unless the links file has them all."""
         if not self.knows_links(sites):
             return sites
         network = self._network_of(sites)
