@@ -151,6 +151,6 @@ def _save_links(overview: Overview, path: Path) -> None:
     if unmeasured:
         sender, receiver = unmeasured[0]
         out.note(
-            f"not measured: {count(len(unmeasured), 'link')}, such as from {sender} to {receiver}; the file has the "
-            "rate of the opposite direction there, or else the lowest measured rate"
+            f"no large transfer has measured {count(len(unmeasured), 'link')}, such as from {sender} to {receiver}; "
+            "their rates are estimated from small transfers, the opposite direction, or the other links"
         )

@@ -9,9 +9,9 @@ import argparse
 import sys
 import tempfile
 import time
+import warnings
 from itertools import permutations
 from pathlib import Path
-from statistics import median
 
 import torch
 
@@ -37,6 +37,7 @@ def train(host, rounds, slow_down, options):
     """Be one site. `slow_down` has the commands that throttle its link, which it runs after `FALLS_AFTER` rounds."""
     _enter(host)
     torch.set_num_threads(1)
+    warnings.filterwarnings("ignore", "this elastic run is neither encrypted")  # only these namespaces reach it
     model = torch.nn.Linear(NUMBERS, 1, bias=False)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     with ElasticMixer(model, "tree-packing", state=[], every=1, outer="average", timeout=60, **options) as mixer:
@@ -92,12 +93,14 @@ def run(folder, scenario, rounds, informed):
 
 def compare(folder, scenario):
     """Print both runs, and return whether the target is met."""
-    informed = median(run(folder / "informed", scenario, 4, informed=True)[1:])
+    knowing = run(folder / "informed", scenario, 4, informed=True)
+    informed = min(knowing)
     seconds = run(folder / "adapting", scenario, FALLS_AFTER + WITHIN + 1, informed=False)
     topokit(["sites", str(folder / "adapting"), "--save-links", str(folder / "links.csv")])
     print((folder / "links.csv").read_text())
     after = seconds[FALLS_AFTER:]
     ratio = max(after[WITHIN - 1 :]) / informed
+    print(f"{scenario}: seconds of trees that knew it", *(f"{value:.2f}" for value in knowing))
     print(f"{scenario}: seconds before the fall", *(f"{value:.2f}" for value in seconds[:FALLS_AFTER]))
     print(f"{scenario}: seconds after the fall ", *(f"{value:.2f}" for value in after))
     print(f"{scenario}: from round {WITHIN} on, at most {ratio:.2f} times the {informed:.2f} s of trees that knew it")

@@ -22,7 +22,8 @@ Pair: TypeAlias = tuple[str, str]  # a sender and a receiver
 REMEMBERED = 9  # transfers per link
 # A transfer measures bandwidth, and not just latency, if it is large, or if it is too slow for any latency to explain.
 LARGE = 1 << 18  # bytes
-SLOW = Transfer(size=1 << 14, seconds=2.0)
+SMALLEST = 1 << 14  # bytes; less arrives all at once, and has no rate to speak of
+SLOW = 2.0  # seconds
 
 
 def relayed_pairs(reports: Iterable[SiteReport]) -> frozenset[Pair]:
@@ -56,7 +57,7 @@ def with_links(network: Network, usable: BoolArray, rate: Callable[[int, int], f
 
 def measures_bandwidth(transfer: Transfer) -> bool:
     """Return whether the rate of a transfer says more about a link than its latency."""
-    return transfer.size >= LARGE or (transfer.size >= SLOW.size and transfer.seconds >= SLOW.seconds)
+    return transfer.size >= LARGE or (transfer.size >= SMALLEST and transfer.seconds >= SLOW)
 
 
 class LinkRates:
@@ -75,7 +76,7 @@ class LinkRates:
         """Add the transfers of one quorum's reports."""
         for report in reports:
             for peer, transfer in report.received.items():
-                if transfer.rate is not None:
+                if transfer.size >= SMALLEST and transfer.rate is not None:
                     pair = (peer, report.site)
                     kind = self._measured if self._counts(pair, transfer) else self._small
                     kind.setdefault(pair, deque(maxlen=REMEMBERED)).append(transfer)
@@ -85,7 +86,7 @@ class LinkRates:
             return True
         # A transfer that counted only because it was slow is refuted by a quick one of about its size.
         last = self._measured[pair][-1] if pair in self._measured else None
-        return last is not None and last.size < LARGE and transfer.size >= max(0.9 * last.size, SLOW.size)
+        return last is not None and last.size < LARGE and transfer.size >= 0.9 * last.size
 
     def at_most(self, pair: Pair, transfers: int) -> float:
         """Return the highest rate among the last few measured transfers, or infinity if there were too few."""
@@ -100,9 +101,15 @@ class LinkRates:
         return min(max(rates[-2:]), median_low(rates))
 
     def guessed(self, pair: Pair) -> float:
-        """Return a rate for a link that is not measured: that of its small transfers, or of a typical link."""
+        """Return a rate for a link that is not measured.
+
+        It is the rate of the link's small transfers, or else of the opposite direction, or else of a typical link.
+        """
         if pair in self._small:
             return median_low(_rates(self._small[pair]))
+        opposite = self.likely((pair[1], pair[0]))
+        if opposite is not None:
+            return opposite
         return median_low(rate for known in self._measured if (rate := self.likely(known)))
 
 
@@ -111,10 +118,7 @@ def _rates(transfers: Iterable[Transfer]) -> list[float]:
 
 
 def measured_network(sites: Sequence[str], rates: LinkRates, relayed: frozenset[Pair]) -> tuple[Network, list[Pair]]:
-    """Return the network of a links file for these sites, and the links in it that were not measured.
-
-    Such a link gets the rate of the opposite direction, or else the lowest measured rate.
-    """
+    """Return the network of a links file for these sites, and the links in it whose rates are guessed."""
     known = {pair: rate for pair in rates.measured if set(pair) <= set(sites) and (rate := rates.likely(pair))}
     if not known:
         raise InputError(
@@ -125,7 +129,7 @@ def measured_network(sites: Sequence[str], rates: LinkRates, relayed: frozenset[
     unmeasured = []
     for source, target in np.argwhere(usable_links(sites, relayed)).tolist():
         pair = (sites[source], sites[target])
-        rate = known.get(pair) or known.get((pair[1], pair[0])) or min(known.values())
+        rate = known.get(pair) or rates.guessed(pair)
         links.append(Link(*pair, float(f"{8 * rate:.3g}") / 8))  # three digits, in bit/s
         if pair not in known:
             unmeasured.append(pair)
