@@ -1,8 +1,9 @@
-"""Fine-tune a pretrained language model with LoRA on the .txt and .md files of a folder, by gossip.
+"""Fine-tune a pretrained language model with LoRA on the .txt and .md files of a folder.
 
     pip install transformers accelerate peft
-    python finetune.py my-texts
-    torchrun --standalone --nproc-per-node 2 finetune.py my-texts
+    python finetune.py texts                                           # alone
+    torchrun --standalone --nproc-per-node 2 finetune.py texts         # on fixed ranks
+    TOPOKIT_INVITE=invitation.txt python finetune.py texts --sites 3   # as one of several sites
 
 Run the same command again to resume.
 To load the result: peft.AutoPeftModelForCausalLM.from_pretrained("run/adapter")
@@ -15,15 +16,15 @@ import torch
 from peft import LoraConfig, get_peft_model
 from transformers import AutoModelForCausalLM, AutoTokenizer, Trainer, TrainingArguments, set_seed
 from transformers.trainer_utils import get_last_checkpoint
-from topokit_trainer.gossip import OuterStep
 from topokit_trainer.gossip.hugging_face import GossipCallback
 
 parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
 parser.add_argument("texts", type=Path, help="a folder, with the same files on every machine")
 parser.add_argument("--model", default="distilbert/distilgpt2", help="a name on huggingface.co, or a folder")
 parser.add_argument("--out", type=Path, default=Path("run"), help="the folder for checkpoints and the adapter")
+parser.add_argument("--sites", type=int, default=1, help="sites to wait for before a new run begins")
 parser.add_argument("--steps", type=int, default=300)
-parser.add_argument("--every", type=int, default=10, help="steps between two rounds of gossip")
+parser.add_argument("--every", type=int, default=10, help="steps between two rounds of averaging")
 parser.add_argument("--save-every", type=int, default=100, help="steps between two evaluations and checkpoints")
 parser.add_argument("--length", type=int, default=256, help="tokens per sequence")
 parser.add_argument("--batch-size", type=int, default=4, help="sequences per rank and step")
@@ -61,9 +62,10 @@ arguments = TrainingArguments(
     report_to="none",
 )
 trainer = Trainer(model, arguments, train_dataset=examples[:-held_out], eval_dataset=examples[-held_out:])
-# Plain averaging. The outer momentum of the default is tuned for training from scratch.
-outer = OuterStep(lr=1.0, momentum=0.0)
-trainer.add_callback(GossipCallback(trainer, "one-peer-exponential", every=options.every, outer=outer))
+callback = GossipCallback(
+    trainer, "tree-packing", every=options.every, outer="auto", compressor="int:4", min_sites=options.sites
+)
+trainer.add_callback(callback)
 
 options.out.mkdir(parents=True, exist_ok=True)
 trainer.train(resume_from_checkpoint=get_last_checkpoint(options.out))

@@ -17,19 +17,23 @@ EXAMPLE = Path(__file__).parents[2] / "docs" / "examples" / "finetune.py"
 SENTENCE = "all nodes send one message to one peer . "
 
 
-def make_inputs(folder: Path) -> None:
+def save_model(folder: Path, words: list[str], positions: int = 8, width: int = 64, layers: int = 1) -> None:
+    """Save a random GPT-2, with a tokenizer that has one token for each word."""
     from tokenizers import Tokenizer, models, pre_tokenizers
     from transformers import GPT2Config, GPT2LMHeadModel, PreTrainedTokenizerFast
 
+    tokenizer = Tokenizer(models.WordLevel({word: number for number, word in enumerate(words)}, unk_token=words[0]))
+    tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
+    PreTrainedTokenizerFast(tokenizer_object=tokenizer).save_pretrained(folder)
+    torch.manual_seed(0)
+    sizes = {"vocab_size": len(words), "n_positions": positions, "n_embd": width, "n_layer": layers, "n_head": 2}
+    GPT2LMHeadModel(GPT2Config(**sizes, bos_token_id=0, eos_token_id=0)).save_pretrained(folder)
+
+
+def make_inputs(folder: Path) -> None:
     (folder / "texts").mkdir(parents=True)
     (folder / "texts" / "one.txt").write_text(SENTENCE * 40)
-    words = {word: number for number, word in enumerate(sorted(set(SENTENCE.split())))}
-    tokenizer = Tokenizer(models.WordLevel(words, unk_token="."))
-    tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
-    PreTrainedTokenizerFast(tokenizer_object=tokenizer).save_pretrained(folder / "model")
-    torch.manual_seed(0)
-    sizes = {"vocab_size": len(words), "n_positions": 8, "n_embd": 64, "n_layer": 1, "n_head": 2}
-    GPT2LMHeadModel(GPT2Config(**sizes, bos_token_id=0, eos_token_id=0)).save_pretrained(folder / "model")
+    save_model(folder / "model", sorted(set(SENTENCE.split())))
 
 
 def adapter_of(model: Any) -> np.ndarray:

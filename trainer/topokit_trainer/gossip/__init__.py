@@ -3,6 +3,7 @@
 =============================================  =========================================================================
 `mixer`, `hooks`                               `GossipMixer`, called by hand or by the optimizer
 `hugging_face`, `lightning`                    the callbacks, on `callback_mixer` and `checkpoint_transfer`
+`hugging_face_site`, `lightning_site`          the callbacks in an elastic run, on `elastic_callback`
 `member`, `memory`                             one rank's rounds; its outer steps and compression
 `ranks`, `sites`, `initial_sync`, `broadcast`  the process group, DDP inside a site, and the common start
 `coordinator`, `equal_steps`                   ranks that end early or take fewer steps; ranks that never differ

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -263,6 +264,29 @@ def from_all_ranks(value: Any) -> list[Any]:
     values = [None] * dist.get_world_size()
     dist.all_gather_object(values, value)
     return values
+
+
+def replace_attribute(patches: ExitStack, owner: Any, name: str, value: Any) -> None:
+    """Replace an attribute or a method of a library's object until `patches` is closed."""
+    if name in vars(owner):
+        patches.callback(setattr, owner, name, vars(owner)[name])
+    else:
+        patches.callback(delattr, owner, name)
+    setattr(owner, name, value)
+
+
+def read_state(path: Path) -> dict[str, Any] | None:
+    """Read the file that a callback has added to a checkpoint; return None if there is none."""
+    if not path.exists():
+        return None
+    try:
+        state: dict[str, Any] = torch.load(path, map_location="cpu", weights_only=True)
+    except Exception as error:  # torch raises many kinds for a damaged file
+        raise InputError(
+            f"{path} cannot be read ({error}); use another checkpoint, or delete this file to resume from the "
+            "checkpoint's model"
+        ) from error
+    return state
 
 
 def _is_alone() -> bool:

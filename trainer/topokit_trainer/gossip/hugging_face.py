@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import cached_property
+from functools import cached_property, wraps
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -16,50 +16,61 @@ from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState,
 from topokit.errors import InputError
 from topokit.files import replacing
 from topokit.schedule import Schedule
-from topokit_trainer.gossip.callback_mixer import CallbackMixer, RankState, from_all_ranks, ranks_beside
+from topokit_trainer.gossip.callback_mixer import CallbackMixer, from_all_ranks, ranks_beside, read_state
+from topokit_trainer.gossip.elastic_callback import ElasticCallbackMixer, fixed_rank_options, joins_run
+from topokit_trainer.gossip.hugging_face_site import TrainerSite
 from topokit_trainer.torch_private import set_ddp_group
 
 
 class GossipCallback(TrainerCallback):
-    """Has `Trainer` train by gossip, not by all-reduce: ``trainer.add_callback(GossipCallback(trainer, "ring"))``.
+    """Makes `Trainer` average by gossip, not by all-reduce: ``trainer.add_callback(GossipCallback(trainer, "ring"))``.
 
-    Each rank steps with the gradient of its own batches, and then averages its parameters with those of its peers.
-    The averaged model is evaluated, saved, and on every rank after training. Each rank adds a file with its own state
-    to every checkpoint, so that a run resumes exactly. docs/callbacks.md has the logged metrics.
+    Each rank computes steps on its own batches, and then averages its parameters with those of its peers. The Trainer
+    evaluates and saves the averaged model, which every rank has after training. Each rank adds a file with its own
+    state to every checkpoint, so that a run resumes exactly. docs/callbacks.md lists the logged metrics.
 
-    During training, DistributedDataParallel synchronizes nothing, and losses are means over the tokens of their own
-    rank (``average_tokens_across_devices``): to count the tokens of all ranks, they would have to wait for each other.
+    During training, DistributedDataParallel synchronizes nothing. Losses are means over the tokens of their own rank
+    (``average_tokens_across_devices`` is off), because counting all tokens would make the ranks wait for each other.
+
+    If ``TOPOKIT_INVITE``, ``invite`` or ``lighthouse`` is set, the script is one site of an elastic run instead. Its
+    ranks then use DistributedDataParallel as usual, and the run decides its step and its share of the data.
 
     Parameters
     ----------
     trainer : Trainer
-        Add the callback to it after all others, so that it sees whether they ask for a checkpoint.
+        Add this callback after all others, so that it sees whether they request a checkpoint.
     schedule : str, Path or Schedule
-        As for `GossipMixer`.
+        As for `GossipMixer`. An elastic run needs a name.
     **options
-        Those of `GossipMixer`, such as ``every=4``. With a mesh, gradients are averaged along its other axes.
+        Options of `GossipMixer`, such as ``every=4``. With a mesh, gradients are averaged along its other axes. In an
+        elastic run, options of `ElasticMixer`, and ``own_data=True`` if each site has a different dataset.
 
     Attributes
     ----------
-    mixer : GossipMixer
-        From the beginning of training on.
+    mixer : GossipMixer or ElasticMixer
+        Available once training has begun.
     """
-
-    mixer: CallbackMixer
 
     def __init__(self, trainer: Trainer, schedule: str | Path | Schedule, **options: Any) -> None:
         self.trainer = trainer
         self.schedule = schedule
         self.options = options
+        self._site: TrainerSite | None = None  # in an elastic run
         self._resumed_from: Path | None = None
         self._user_arguments: dict[str, Any] = {}  # the values of those that are changed during training
         # Callbacks are not told when the model is wrapped, nor which folder a checkpoint has.
         self._call_after("_wrap_model", self._configure_ddp)
-        self._call_after("_save_optimizer_and_scheduler", self._save_rank_state)
+        self._call_after("_save_optimizer_and_scheduler", self._save_state)
         self._call_after("_load_optimizer_and_scheduler", self._note_checkpoint)
+        self._wrap_train()
+
+    @property
+    def mixer(self) -> CallbackMixer | ElasticCallbackMixer:
+        """The mixer of the present or the last run."""
+        return self._mixer if self._site is None else self._site.mixer
 
     def on_train_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
-        """Take over from DistributedDataParallel, and restore this rank's state in a resumed run."""
+        """Join the elastic run, or replace the all-reduce of DistributedDataParallel."""
         wrapped = self.trainer.model_wrapped
         self._wrappers = [module for module in wrapped.modules() if isinstance(module, DistributedDataParallel)]
         if args.world_size > 1 and not self._wrappers:
@@ -67,27 +78,41 @@ class GossipCallback(TrainerCallback):
                 f"the model is trained as {type(wrapped).__name__}; gossip needs all of it on every rank, as "
                 "DistributedDataParallel has it: leave out fsdp, deepspeed and tensor parallelism"
             )
+        checkpoint = self._resumed_from
+        self._resumed_from = None
+        if self._site is not None:
+            self._site.join(checkpoint)
+        elif joins_run(self.options):
+            raise InputError("to join an elastic run, pass this trainer to GossipCallback, and use trainer.train()")
+        else:
+            self._begin_with_fixed_ranks(args, state, checkpoint)
+
+    def _begin_with_fixed_ranks(self, args: TrainingArguments, state: TrainerState, checkpoint: Path | None) -> None:
         assert self.trainer.model is not None
-        self.mixer = CallbackMixer(
-            self.trainer.model, self.schedule, optimizers=lambda: [self.trainer.optimizer], **self.options
+        options = fixed_rank_options(self.options)
+        self._mixer = CallbackMixer(
+            self.trainer.model, self.schedule, optimizers=lambda: [self.trainer.optimizer], **options
         )
         self._average_among(None if self.options.get("mesh") is None else self._beside)
         self._set_argument("average_tokens_across_devices", False)
         if args.save_strategy != "no" and not args.save_on_each_node and _has_unshared_disks(args):
             self._set_argument("save_on_each_node", True)  # Trainer resumes only where every node finds the model
-        if self._resumed_from is not None:
-            folder, self._resumed_from = self._resumed_from, None
-            self.mixer.resume(state.global_step, _read_rank_state(self._rank_file(folder)), self._stateful())
+        if checkpoint is not None:
+            self._mixer.resume(state.global_step, read_state(self._rank_file(checkpoint)), self._stateful())
         if args.eval_on_start:
-            self.mixer.show_average()
+            self._mixer.show_average()
 
     def on_step_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         """Continue with the rank's own model."""
-        self.mixer.show_own()
+        if self._site is None:
+            self._mixer.show_own()
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         """Average with the peers, also where gradient scaling has skipped the optimizer's step."""
-        self.mixer.mix()
+        if self._site is None:
+            self._mixer.mix()
+        else:
+            self._site.end_step(control)
         if control.should_log:
             self.trainer.log(self.mixer.metrics())
             control.should_log = True  # of the loss, after this
@@ -95,18 +120,23 @@ class GossipCallback(TrainerCallback):
 
     def on_epoch_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         """Have the averaged model evaluated and saved."""
+        if self._site is not None:
+            self._site.leave_if_asked(control)
         self._show_average_if_asked(control)
 
     def on_train_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         """Leave the averaged model, or the best one where that has been loaded."""
-        self.mixer.end_training()
+        if self._site is not None:
+            self._site.end_training()
+            return
+        self._mixer.end_training()
         self._average_among(dist.group.WORLD)
         while self._user_arguments:
             setattr(args, *self._user_arguments.popitem())
 
     def _show_average_if_asked(self, control: TrainerControl) -> None:
-        if control.should_evaluate or control.should_save:
-            self.mixer.show_average()
+        if self._site is None and (control.should_evaluate or control.should_save):
+            self._mixer.show_average()
 
     def _set_argument(self, name: str, value: Any) -> None:
         self._user_arguments.setdefault(name, getattr(self.trainer.args, name))
@@ -114,6 +144,21 @@ class GossipCallback(TrainerCallback):
 
     def _is_added(self) -> bool:
         return self in self.trainer.callback_handler.callbacks
+
+    def _wrap_train(self) -> None:
+        """Decide at each call of ``train`` whether it is part of an elastic run."""
+        train = self.trainer.train
+
+        @wraps(train)
+        def train_as_site(*arguments: Any, **keywords: Any) -> Any:
+            self._site = None
+            if not (self._is_added() and joins_run(self.options)):
+                return train(*arguments, **keywords)
+            self._site = TrainerSite(self.trainer, self.schedule, self.options)
+            with self._site.training():
+                return train(*arguments, **keywords)
+
+        self.trainer.train = train_as_site
 
     def _call_after(self, name: str, hook: Callable[[Any], None]) -> None:
         """Have a method of the trainer pass its first argument to a hook, while the trainer has this callback."""
@@ -139,7 +184,7 @@ class GossipCallback(TrainerCallback):
             accelerator.ddp_handler = _DDPHandler(accelerator.ddp_handler, self._ddp_options)
 
     def _ddp_options(self) -> dict[str, Any]:
-        if not self._is_added():
+        if not self._is_added() or self._site is not None:
             return {}
         options: dict[str, Any] = {"process_group": self._beside}
         if self.options.get("mesh") is None:
@@ -171,13 +216,19 @@ class GossipCallback(TrainerCallback):
     def _note_checkpoint(self, folder: str | None) -> None:
         self._resumed_from = None if folder is None else Path(folder)
 
+    def _save_state(self, folder: str) -> None:
+        if self._site is None:
+            self._save_rank_state(folder)
+        else:
+            self._site.save(Path(folder))
+
     def _save_rank_state(self, folder: str) -> None:
         # A checkpoint that `control` has not announced, as after a signal, may be of this rank alone.
-        if self.trainer.args.world_size == 1 or not (self.trainer.control.should_save and self.mixer.shows_average):
+        if self.trainer.args.world_size == 1 or not (self.trainer.control.should_save and self._mixer.shows_average):
             return
         Path(folder).mkdir(parents=True, exist_ok=True)
         with replacing(self._rank_file(folder)) as file:
-            torch.save(self.mixer.rank_state(self._stateful()), file)
+            torch.save(self._mixer.rank_state(self._stateful()), file)
         dist.barrier()  # before Trainer completes this checkpoint, and deletes older ones
 
 
@@ -193,19 +244,6 @@ class _DDPHandler:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(object.__getattribute__(self, "_handler"), name)
-
-
-def _read_rank_state(path: Path) -> RankState | None:
-    if not path.exists():
-        return None
-    try:
-        state: RankState = torch.load(path, map_location="cpu", weights_only=True)
-    except Exception as error:  # torch raises many kinds for a damaged file
-        raise InputError(
-            f"{path} cannot be read ({error}); use another checkpoint, or delete this file to resume from the averaged "
-            "model"
-        ) from error
-    return state
 
 
 def _has_unshared_disks(args: TrainingArguments) -> bool:

@@ -19,49 +19,65 @@ from torch.nn.parallel import DistributedDataParallel
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit_trainer.gossip.callback_mixer import CallbackMixer, RankState, from_all_ranks, ranks_beside
+from topokit_trainer.gossip.callback_mixer import (
+    CallbackMixer,
+    RankState,
+    from_all_ranks,
+    ranks_beside,
+    replace_attribute,
+)
 from topokit_trainer.gossip.checkpoint_transfer import KEY, all_stopped_at, gather_states, load_or_fetch
+from topokit_trainer.gossip.elastic_callback import ElasticCallbackMixer, fixed_rank_options, joins_run
+from topokit_trainer.gossip.lightning_site import SITE_KEY, LightningSite
 from topokit_trainer.ranks.routed_group import reachability_of
 
 
 class GossipCallback(Callback):
-    """Has `Trainer` train by gossip, not by all-reduce: ``Trainer(callbacks=GossipCallback("ring"), strategy="ddp")``.
+    """Makes `Trainer` average by gossip, not by all-reduce: ``Trainer(callbacks=GossipCallback("ring"), ...)``.
 
-    Each rank steps with the gradient of its own batches, and then averages its parameters with those of its peers.
-    The averaged model is validated, saved, and on every rank after training. Checkpoints also hold each rank's own
-    state, so that a run resumes exactly. docs/callbacks.md has the metrics, which are logged every
+    Each rank computes steps on its own batches, and then averages its parameters with those of its peers. The Trainer
+    validates and saves the averaged model, which every rank has after training. Checkpoints also contain each rank's
+    own state, so that a run resumes exactly. docs/callbacks.md lists the metrics, which are logged every
     ``log_every_n_steps`` steps.
 
-    During training, the strategy has the bare module instead of DistributedDataParallel.
+    Use ``strategy="ddp"``. During training, the strategy holds the bare module instead of DistributedDataParallel.
+
+    If ``TOPOKIT_INVITE``, ``invite`` or ``lighthouse`` is set, the script is one site of an elastic run instead. Its
+    ranks then use DistributedDataParallel as usual, and the run decides its step and its share of the data.
 
     Parameters
     ----------
     schedule : str, Path or Schedule
-        As for `GossipMixer`.
+        As for `GossipMixer`. An elastic run needs a name.
     **options
-        Those of `GossipMixer`, such as ``every=4``: a step is a batch after which an optimizer has stepped. With a
-        mesh, DistributedDataParallel averages gradients along its other axes.
+        Options of `GossipMixer`, such as ``every=4``; a step is a batch after which an optimizer has stepped. With a
+        mesh, DistributedDataParallel averages gradients along its other axes. In an elastic run, options of
+        `ElasticMixer`, and ``own_data=True`` if each site has a different dataset.
 
     Attributes
     ----------
-    mixer : GossipMixer
-        From the beginning of training on.
+    mixer : GossipMixer or ElasticMixer
+        Available once training has begun.
     steps : int
-        Steps that are done.
+        The number of completed steps.
     """
-
-    mixer: CallbackMixer
 
     def __init__(self, schedule: str | Path | Schedule, **options: Any) -> None:
         self.schedule = schedule
         self.options = options
         self.steps = 0
         self._patches = ExitStack()  # of the strategy
+        self._site: LightningSite | None = None  # in an elastic run
         self._reset()
         if reachability_of(None) is not None:
             # After `prepare_data`, Lightning waits in a new gloo group of all pairs, which would hang at a firewall.
             # That is before any hook of a callback, and no argument changes it.
             vars(data_connector)["_InfiniteBarrier"] = _barrier_afterwards
+
+    @property
+    def mixer(self) -> CallbackMixer | ElasticCallbackMixer:
+        """The mixer of the present or the last run."""
+        return self._mixer if self._site is None else self._site.mixer
 
     def _reset(self) -> None:
         self._patches.close()
@@ -75,11 +91,16 @@ class GossipCallback(Callback):
         """Keep DistributedDataParallel from broadcasting the model, and let ranks fetch a checkpoint from rank 0."""
         self._reset()
         strategy = trainer.strategy
-        if stage != "fit" or not isinstance(strategy, DDPStrategy):
+        if stage != "fit":
+            return
+        self._site = LightningSite(trainer, self.schedule, self.options) if joins_run(self.options) else None
+        if self._site is not None or not isinstance(strategy, DDPStrategy):
             return
         beside = ranks_beside(self.options.get("mesh"))
-        self._patch(strategy, "_ddp_kwargs", strategy._ddp_kwargs | {"process_group": beside})
-        self._patch(strategy, "load_checkpoint", partial(self._load_checkpoint, strategy.load_checkpoint))
+        replace_attribute(self._patches, strategy, "_ddp_kwargs", strategy._ddp_kwargs | {"process_group": beside})
+        replace_attribute(
+            self._patches, strategy, "load_checkpoint", partial(self._load_checkpoint, strategy.load_checkpoint)
+        )
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Take over from DistributedDataParallel."""
@@ -89,67 +110,85 @@ class GossipCallback(Callback):
                 f"the strategy is {type(strategy).__name__}; gossip needs the whole model on every rank, as "
                 "DistributedDataParallel has it: use strategy='ddp'"
             )
+        if self._site is not None:
+            return
         self._patches.close()
         if self.options.get("mesh") is None:
             strategy.model = pl_module
-        self.mixer = CallbackMixer(pl_module, self.schedule, optimizers=lambda: trainer.optimizers, **self.options)
-        self.mixer.count_checkpoint_bytes(self._checkpoint_bytes)
+        options = fixed_rank_options(self.options)
+        self._mixer = CallbackMixer(pl_module, self.schedule, optimizers=lambda: trainer.optimizers, **options)
+        self._mixer.count_checkpoint_bytes(self._checkpoint_bytes)
         self._run = from_all_ranks(uuid4().hex)[0]
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Restore this rank's state in a resumed run, now that Lightning has loaded the optimizers of rank 0."""
+        """Join the elastic run, or restore this rank's state, now that Lightning has loaded its optimizers."""
+        if self._site is not None:
+            self._site.join()
+            self.steps = trainer.global_step
+            return
         self._optimizer_steps = trainer.global_step
         if self._resuming:
-            self.mixer.resume(self.steps, self._rank_state, _stateful(trainer))
+            self._mixer.resume(self.steps, self._rank_state, _stateful(trainer))
             self._rank_state = None
         else:
-            self.mixer.skip_to(self.steps)  # those of an earlier fit
+            self._mixer.skip_to(self.steps)  # those of an earlier fit
         self._started = True
         # Strategies that spread a model put it together here. Callbacks are not asked when weights alone are saved.
         strategy = trainer.strategy
         average = partial(self._average_state_dict, trainer, strategy.lightning_module_state_dict)
-        self._patch(strategy, "lightning_module_state_dict", average)
+        replace_attribute(self._patches, strategy, "lightning_module_state_dict", average)
 
-    def on_train_batch_end(self, trainer: Trainer, pl_module: LightningModule, *_: Any) -> None:
+    def on_train_batch_end(self, trainer: Trainer, pl_module: LightningModule, outputs: Any, *_: Any) -> None:
         """Average with the peers, also where gradient scaling has skipped the optimizer's step."""
+        if self._site is not None:
+            self._site.add_loss(outputs)
         with self._communicating():
             self._mix_if_stepped(trainer)
 
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Have the averaged model validated."""
-        if trainer.state.fn == "fit":
+        if trainer.state.fn == "fit" and self._site is None:
             with self._communicating():
-                self.mixer.show_average()
+                self._mixer.show_average()
 
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Continue with the rank's own model."""
-        if trainer.state.fn == "fit":
-            self.mixer.show_own()
+        if trainer.state.fn == "fit" and self._site is None:
+            self._mixer.show_own()
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Leave the averaged model."""
         with self._communicating():
-            self.mixer.end_training()
+            if self._site is None:
+                self._mixer.end_training()
+            else:
+                self._site.close()
         self._patches.close()
 
+    def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
+        """Leave the elastic run, and tell the other sites the reason."""
+        if self._site is not None:
+            self._site.close(exception)
+
+    def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
+        """Restore the Trainer, also if it had no step left to train."""
+        if self._site is not None and stage == "fit":
+            self._site.close()
+
     def _mix_if_stepped(self, trainer: Trainer) -> None:
-        if trainer.global_step == self._optimizer_steps:
-            return
-        self._optimizer_steps = trainer.global_step
-        self.steps += 1
-        self.mixer.mix()
+        before = self.steps
+        if self._site is not None:
+            self._site.end_step()
+            self.steps = trainer.global_step
+        elif trainer.global_step != self._optimizer_steps:
+            self._optimizer_steps = trainer.global_step
+            self.steps += 1
+            self._mixer.mix()
         every = trainer.log_every_n_steps  # type: ignore[attr-defined]
-        if trainer.loggers and every and self.steps % every == 0:
+        if trainer.loggers and every and self.steps // every > before // every:
             metrics = self.mixer.metrics()
             for logger in trainer.loggers:
                 logger.log_metrics(metrics, self.steps - 1)  # as the trainer counts
-
-    def _patch(self, strategy: Any, name: str, value: Any) -> None:
-        if name in vars(strategy):
-            self._patches.callback(setattr, strategy, name, vars(strategy)[name])
-        else:
-            self._patches.callback(delattr, strategy, name)
-        setattr(strategy, name, value)
 
     @contextmanager
     def _communicating(self) -> Iterator[None]:
@@ -170,15 +209,30 @@ class GossipCallback(Callback):
 
     def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
         """Add the states of all ranks to the checkpoint, which rank 0 writes."""
+        if self._site is not None:
+            self._save_site(self._site, trainer, checkpoint)
+            return
         if not self._started or trainer.world_size == 1 or not self._all_ranks_save(trainer):
             return
         with self._communicating():
-            checkpoint[KEY], sent = gather_states(self.mixer.rank_state(_stateful(trainer)))
-        self.mixer.count_checkpoint_bytes(sent)
+            checkpoint[KEY], sent = gather_states(self._mixer.rank_state(_stateful(trainer)))
+        self._mixer.count_checkpoint_bytes(sent)
+
+    def _save_site(self, site: LightningSite, trainer: Trainer, checkpoint: dict[str, Any]) -> None:
+        if not site.has_joined or not self._can_communicate:  # an exception has interrupted a round
+            return
+        if not trainer.interrupted:
+            with self._communicating():
+                self._mix_if_stepped(trainer)  # a callback before this one may save at the end of a batch
+        checkpoint[SITE_KEY] = site.mixer.state_dict(frozen=False)
 
     def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
         """Keep this rank's state until training starts."""
-        if trainer.state.fn == "fit":
+        if trainer.state.fn != "fit":
+            return
+        if self._site is not None:
+            self._site.saved = checkpoint.get(SITE_KEY)
+        else:
             self._resuming = True
             self._rank_state = checkpoint.get(KEY, {}).get(trainer.global_rank)
 
@@ -194,10 +248,10 @@ class GossipCallback(Callback):
         on_device = trainer.lightning_module.device == trainer.strategy.root_device
         if not (self._can_communicate and on_device):
             return False
-        return all_stopped_at(self._run, f"{self.steps} {trainer.global_step} {self.mixer.shows_average}")
+        return all_stopped_at(self._run, f"{self.steps} {trainer.global_step} {self._mixer.shows_average}")
 
     def _average_state_dict(self, trainer: Trainer, state_dict: Any) -> dict[str, Any]:
-        if self.mixer.shows_average:
+        if self._mixer.shows_average:
             return _with_copies(state_dict())
         if not self._all_ranks_save(trainer):
             warnings.warn(
@@ -209,9 +263,9 @@ class GossipCallback(Callback):
             return _with_copies(state_dict())
         with self._communicating():
             self._mix_if_stepped(trainer)  # a callback before this one may save at the end of a batch
-            self.mixer.show_average()
+            self._mixer.show_average()
         state = _with_copies(state_dict())
-        self.mixer.show_own()
+        self._mixer.show_own()
         return state
 
 

@@ -1,0 +1,271 @@
+"""Two elastic sites under the Trainers of transformers and Lightning: site a is one process, and b has two ranks.
+
+A stand-in for the lighthouse admits b at the quorums that a test names, so no timing decides who takes part.
+"""
+
+import os
+import shutil
+import warnings
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from unittest import mock
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.utils.data import DataLoader, IterableDataset
+
+from topokit.errors import InputError
+from topokit_trainer.elastic import schedules
+from topokit_trainer.elastic.quorum import Quorum, SiteReport
+
+SAMPLES = 400
+BATCH = 2
+EVERY = 3
+SAVE_EVERY = 4
+LR = 0.1
+DECAY = 0.5  # per epoch, in Lightning
+
+
+class Killed(BaseException):
+    """Ends a site without a word to the others."""
+
+
+class Lighthouse:
+    """Site a attends every quorum. Site b begins at each of `entries`, and stays until it leaves or is killed."""
+
+    def __init__(self, store, site, entries):
+        self._store = store
+        self._site = site
+        self._entries = list(entries)
+        self._number = self._entries.pop(0) if site == "b" else 0
+        self._is_expected = False
+
+    def quorum(self, report):
+        self._store.set(f"{self._number} {self._site}", report.model_dump_json())
+        reports = [report]
+        if self._site == "b":
+            reports.append(self._read("a"))
+        elif self._entries and self._number >= self._entries[0]:
+            other = self._read("b")
+            reports += [other] if other else []
+            if other is None or other.leaves or other.replica in Quorum(reports).refused:
+                self._entries.pop(0)
+        self._number += 1
+        self._is_expected = not report.leaves and report.replica not in Quorum(reports).refused
+        return reports
+
+    def _read(self, site):
+        text = self._store.get(f"{self._number} {site}")
+        return SiteReport.model_validate_json(text) if text else None
+
+    def close(self):
+        if self._site == "b":
+            if self._is_expected:
+                self._store.set(f"{self._number} b", "")
+            self._number = self._entries.pop(0) if self._entries else None
+
+
+class Model(nn.Module):
+    """Records the step, the learning rate and the samples of each batch. `look` returns the first two."""
+
+    def __init__(self, job):
+        super().__init__()
+        self.base = nn.Parameter(torch.arange(20000.0), requires_grad=False)
+        self.weight = nn.Parameter(torch.zeros(4))
+        self.job = job
+        self.batches = []
+
+    def forward(self, number):
+        step, rate = self.look()
+        if self.training:
+            if step == self.job.killed_at:
+                raise Killed
+            if step == self.job.fails_at:
+                raise KeyError("label")
+            self.batches.append((step, rate, number.tolist()))
+        targets = torch.sin(number[:, None] * torch.arange(1.0, 5.0))
+        return {"loss": (self.weight - targets).square().mean() + 1}
+
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        return ({"number": number} for number in range(SAMPLES))
+
+
+@dataclass
+class Job:
+    """One start of a site's script. `samples` is the length of the dataset, or None for a stream."""
+
+    steps: int = -1
+    epochs: int = 1
+    samples: int | None = SAMPLES
+    accumulation: int = 1
+    workers: int = 0
+    killed_at: int = -1
+    fails_at: int = -1
+    stops_at: int = -1
+    resume: int = 0
+    options: dict = field(default_factory=dict)
+
+    def data(self):
+        return Stream() if self.samples is None else [{"number": number} for number in range(self.samples)]
+
+
+def with_transformers(job, model, folder, options, seen):
+    from transformers import Trainer, TrainerCallback, TrainingArguments
+
+    from topokit_trainer.gossip.hugging_face import GossipCallback
+
+    class Watcher(TrainerCallback):
+        def on_log(self, args, state, control, logs, **_):
+            if "loss" in logs:
+                seen["losses"].append(logs["loss"])
+
+        def on_evaluate(self, args, state, control, **_):
+            control.should_training_stop |= state.global_step == job.stops_at
+
+        def on_epoch_end(self, args, state, control, **_):
+            seen["epochs"].append((state.global_step, int(state.epoch)))
+
+    arguments = TrainingArguments(
+        str(folder),
+        use_cpu=True,
+        disable_tqdm=True,
+        report_to=[],
+        max_steps=job.steps,
+        num_train_epochs=job.epochs,
+        learning_rate=LR,
+        per_device_train_batch_size=BATCH,
+        gradient_accumulation_steps=job.accumulation,
+        dataloader_num_workers=job.workers,
+        dataloader_persistent_workers=job.workers > 0,
+        dataloader_pin_memory=False,
+        eval_strategy="steps",
+        eval_steps=SAVE_EVERY,
+        save_steps=SAVE_EVERY,
+        logging_steps=2,
+    )
+    trainer = Trainer(model, arguments, train_dataset=job.data(), eval_dataset=[{"number": 0}], callbacks=[Watcher()])
+    seen["callback"] = GossipCallback(trainer, **options)
+    trainer.add_callback(seen["callback"])
+    model.look = lambda: (trainer.state.global_step, trainer.optimizer.param_groups[0]["lr"])
+    trainer.train(str(folder / f"checkpoint-{job.resume}") if job.resume else None)
+    return trainer.state.global_step
+
+
+def with_lightning(job, model, folder, options, seen):
+    from lightning.pytorch import LightningModule, Trainer
+    from lightning.pytorch.callbacks import ModelCheckpoint
+    from lightning.pytorch.plugins.environments import TorchElasticEnvironment
+
+    from topokit_trainer.gossip.lightning import GossipCallback
+
+    class Module(LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.model = model
+
+        def configure_optimizers(self):
+            optimizer = torch.optim.AdamW([model.weight], lr=LR)
+            return [optimizer], [torch.optim.lr_scheduler.ExponentialLR(optimizer, DECAY)]
+
+        def training_step(self, batch):
+            return self.model(**batch)["loss"]
+
+        def validation_step(self, batch):
+            self.model(**batch)
+
+        def on_train_batch_end(self, *_):
+            self.trainer.should_stop |= self.global_step == job.stops_at
+
+        def on_train_epoch_end(self):
+            seen["epochs"].append((self.global_step, self.current_epoch + 1))
+
+    several = {"devices": 2, "strategy": "ddp", "plugins": TorchElasticEnvironment()} if dist.is_initialized() else {}
+    seen["callback"] = GossipCallback(**options)
+    saver = ModelCheckpoint(
+        folder, "checkpoint-{step}", auto_insert_metric_name=False, every_n_train_steps=SAVE_EVERY, save_top_k=-1
+    )
+    trainer = Trainer(
+        accelerator="cpu",
+        default_root_dir=folder,
+        max_steps=job.steps,
+        max_epochs=job.epochs if job.steps < 0 else None,
+        accumulate_grad_batches=job.accumulation,
+        callbacks=[seen["callback"], saver],
+        logger=False,
+        enable_progress_bar=False,
+        enable_model_summary=False,
+        **several,
+    )
+    model.look = lambda: (trainer.global_step, trainer.optimizers[0].param_groups[0]["lr"])
+    workers = {"num_workers": job.workers, "persistent_workers": job.workers > 0}
+    loader = DataLoader(job.data(), BATCH, shuffle=job.samples is not None, **workers)
+    checkpoint = folder / f"checkpoint-{job.resume}.ckpt" if job.resume else None
+    trainer.fit(Module(), loader, DataLoader([{"number": 0}]), ckpt_path=checkpoint)
+    return trainer.global_step
+
+
+LIBRARIES = {"transformers": with_transformers, "lightning": with_lightning}
+
+
+def start(library, job, folder, site):
+    """Run a site's script, and return what it has seen."""
+    model = Model(job)
+    seen = {"losses": [], "epochs": [], "step": None, "error": ""}
+    options = {"schedule": "tree-packing", "every": EVERY, "outer": "auto", "compressor": "int:4", "timeout": 100}
+    options |= {"lighthouse": "127.0.0.1:9", "site": site, **job.options}
+    with warnings.catch_warnings(record=True) as warned, suppress(Killed, KeyError):
+        warnings.simplefilter("always")
+        try:
+            seen["step"] = LIBRARIES[library](job, model, folder, options, seen)
+        except InputError as error:
+            seen["error"] = str(error)
+    callback = seen.pop("callback")
+    return seen | {
+        "batches": model.batches,
+        "weights": model.weight.detach().numpy(),
+        "bytes sent": 0 if seen["step"] is None else callback.mixer.bytes_sent,
+        "warnings": [str(each.message) for each in warned if each.category is RuntimeWarning],
+    }
+
+
+def run_stories(library, folder: Path, stories):
+    """Run each story: the jobs of a, one after the other, and those of b by the quorum at which they begin."""
+    schedules.PREPARED = 2
+    site = become_site(folder)
+    store = dist.FileStore(str(folder / "quorums"), -1)
+    results = {}
+    for name, (of_a, of_b) in stories.items():
+        results[name] = []
+        lighthouse = Lighthouse(dist.PrefixStore(name, store), site, of_b) if site == "a" or of_b else None
+        with mock.patch("topokit_trainer.elastic.mixer.Lighthouse", return_value=lighthouse):
+            for job in of_a if site == "a" else of_b.values():
+                if site == "b":
+                    prepare_disk(folder / name / site, keep=job.resume > 0)
+                results[name].append(start(library, job, folder / name / site, site))
+    return results
+
+
+def prepare_disk(folder, keep):
+    dist.barrier()
+    if not keep and not dist.get_rank():
+        shutil.rmtree(folder, ignore_errors=True)
+    dist.barrier()
+
+
+def become_site(folder):
+    rank = int(os.environ["RANK"])
+    os.environ.pop("TORCHELASTIC_USE_AGENT_STORE")
+    # DataLoaders may start workers, which a daemon may not.
+    torch.multiprocessing.current_process()._config["daemon"] = False
+    torch.multiprocessing.set_start_method("fork", force=True)  # or each worker would import the libraries again
+    if rank == 0:
+        for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE"):
+            del os.environ[name]
+        return "a"
+    os.environ.update(RANK=str(rank - 1), LOCAL_RANK=str(rank - 1), WORLD_SIZE="2", LOCAL_WORLD_SIZE="2")
+    dist.init_process_group("gloo", init_method=f"file://{folder}/group", rank=rank - 1, world_size=2)
+    return "b"

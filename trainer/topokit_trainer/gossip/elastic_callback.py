@@ -1,0 +1,238 @@
+"""What both callbacks need in an elastic run: their options, the mixer, and the DataLoader of this site's share."""
+
+from __future__ import annotations
+
+import os
+import sys
+import warnings
+from collections.abc import Generator, Iterator, Mapping, Sequence
+from inspect import signature
+from math import ceil
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor, nn
+
+from topokit.errors import InputError
+from topokit.schedule import Schedule
+from topokit_trainer.elastic.batches import BatchQueue
+from topokit_trainer.elastic.loaders import OWN_DATA, source_of
+from topokit_trainer.elastic.mixer import ElasticMixer
+from topokit_trainer.elastic.replay import REPLAY
+from topokit_trainer.gossip.mixer import GossipMixer
+
+ELASTIC_OPTIONS = {*signature(ElasticMixer).parameters, "own_data"}
+FIXED_RANK_OPTIONS = set(signature(GossipMixer).parameters)
+LOG_FOLDER = "sites"  # in the library's output folder
+
+
+def joins_run(options: Mapping[str, Any]) -> bool:
+    """Return whether a callback with these options takes part in an elastic run."""
+    by_environment = os.environ.get("TOPOKIT_INVITE") or os.environ.get(REPLAY)
+    return bool(options.get("invite") or options.get("lighthouse") or by_environment)
+
+
+def fixed_rank_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options for `GossipMixer`. Refuse to train without other sites where the user expects some."""
+    if options.get("min_sites", 1) > 1 or options.get("join_only"):
+        raise InputError(
+            "this site is told to wait for other sites, but it has no invitation; set TOPOKIT_INVITE to the invitation "
+            "that `topokit lighthouse --invite HOST` prints"
+        )
+    if os.environ.get("TORCHFT_LIGHTHOUSE"):
+        warnings.warn(
+            "the callback ignores TORCHFT_LIGHTHOUSE, and joins no elastic run; to join one, pass lighthouse= or set "
+            "TOPOKIT_INVITE",
+            RuntimeWarning,
+            stacklevel=3,
+        )
+    elastic_only = ELASTIC_OPTIONS - FIXED_RANK_OPTIONS
+    return {name: value for name, value in options.items() if name not in elastic_only}
+
+
+class SharedLoader:
+    """Replaces a library's training DataLoader by this rank's share of its batches.
+
+    The library ends each epoch after ``len()`` batches. The next iterator continues where the last one has stopped.
+
+    endless_length: the length to report for a stream that has none
+    """
+
+    def __init__(self, loader: Any, ranks: int, endless_length: int) -> None:
+        self.source = source_of(loader)
+        self.dataset = loader.dataset
+        self.batch_size = loader.batch_size
+        self._batches: Generator[Any] | None = None
+        try:
+            self._length = ceil(len(self.dataset) / ((self.batch_size or 1) * ranks))
+        except TypeError:
+            self._length = endless_length
+        if self._length < 1:
+            raise InputError("the training stream has no length, so the run needs max_steps")
+
+    def __len__(self) -> int:
+        """Return the batches per epoch: as many as this site would need to read the dataset alone."""
+        return self._length
+
+    def __iter__(self) -> Iterator[Any]:
+        """Yield batches; libraries create the iterator before the site has joined."""
+        assert self._batches is not None
+        while True:  # `yield from` would close the batches together with this iterator
+            yield next(self._batches)
+
+    def open(self, queue: BatchQueue) -> None:
+        """Begin to follow a site's queue."""
+        self._batches = self.source.batches(queue)
+
+    def close(self) -> None:
+        """End the DataLoader's workers."""
+        if self._batches is not None:
+            self._batches.close()
+
+
+class ElasticCallbackMixer(ElasticMixer):
+    """An `ElasticMixer` that is driven by a library's hooks, and not by a ``with`` block.
+
+    options: those of the callback
+    last_step: the step with which the run ends; 0 if there is none
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        schedule: str | Path | Schedule,
+        options: Mapping[str, Any],
+        *,
+        state: Sequence[Any],
+        output: str | Path,
+        last_step: int,
+    ) -> None:
+        for name in sorted(FIXED_RANK_OPTIONS - ELASTIC_OPTIONS):
+            if options.get(name) is not None:
+                raise InputError(f"{name}= is for fixed ranks, and this script joins an elastic run; remove it")
+        if not isinstance(schedule, str):
+            raise InputError("an elastic run needs the name of a topology, such as 'tree-packing', not a schedule")
+        defaults = {"outer": "average", "log": Path(output, LOG_FOLDER)}
+        passed = {name: value for name, value in options.items() if value is not None and name != "own_data"}
+        super().__init__(model, schedule, state=state, **defaults | passed)
+        self.last_step = last_step
+        self._loader: SharedLoader | None = None
+        self._loss: Tensor | None = None  # of the batches of the present step
+        self._unlogged_wait = 0.0
+        self._logged_bytes = 0
+
+    @property
+    def is_member(self) -> bool:
+        """Whether this site has joined the run, and has not left it yet."""
+        return self._training
+
+    @property
+    def has_steps_left(self) -> bool:
+        """Whether the run has not reached its last step."""
+        return not self.last_step or self.step < self.last_step
+
+    def resume(self, step: int, saved: dict[str, Any] | None) -> None:
+        """Load the mixer's part of a checkpoint that the library has loaded, before `join`."""
+        if saved is not None:
+            self.load_state_dict(saved)
+        elif step:
+            self._state.position.earlier_steps = step
+            self.warn(
+                f"the checkpoint of step {step} has no state of an elastic run. If this site begins the run, it starts "
+                "at that step, with new outer momentum and from the beginning of the data"
+            )
+
+    def join(self, loader: SharedLoader | None, settings: Mapping[str, Any]) -> None:
+        """Join the run, or begin it.
+
+        loader: None if each site has its own data
+        settings: of the library, which all sites must have in common, but which may change when a run is resumed
+        """
+        common = {"number of steps": self.last_step, "own_data": loader is None, **settings}
+        identity = self._participant.identity
+        identity.settings = identity.settings | {name: str(value) for name, value in common.items()}
+        self._participant.last_step = self.last_step
+        resumed_at = self.step
+        try:
+            if loader is not None:
+                self._queue.restart(loader.source.data)  # now, so that other data is refused before the download
+            self.__enter__()
+        except InputError as error:
+            if "batch size" in str(error):
+                raise InputError(f"{error}. {OWN_DATA}") from None
+            raise
+        if self.step < resumed_at:
+            self.warn(f"the run is at step {self.step}, so this site's checkpoint of step {resumed_at} is not used")
+        self.use_loader(loader)
+
+    def use_loader(self, loader: SharedLoader | None) -> None:
+        """Have a loader follow this site's share of the data, instead of the loader before."""
+        if self._loader is not None:
+            self._loader.close()
+        self._loader = loader
+        if loader is not None:
+            loader.open(self._queue)
+
+    def add_loss(self, loss: Tensor) -> None:
+        """Add the loss of a batch, already divided by the number of accumulated batches, to that of its step."""
+        self._loss = loss.detach() if self._loss is None else self._loss + loss.detach()
+
+    def end_step(self) -> None:
+        """Count a step, and run a round if one is due. Afterwards `step` may have jumped to that of a faster site."""
+        if self._loss is not None:
+            self.report(loss=self._loss)
+            self._loss = None
+        self._unlogged_wait += self.mix().waited
+
+    def metrics(self) -> dict[str, float]:
+        """Return the metrics to log for the time since the last call."""
+        metrics = {
+            "gossip_waited": self._unlogged_wait,
+            "gossip_bytes_sent": self.bytes_sent - self._logged_bytes,
+            "gossip_sites": len(self.sites),
+        }
+        self._unlogged_wait = 0.0
+        self._logged_bytes = self.bytes_sent
+        return metrics
+
+    def leave(self) -> None:
+        """Share the last steps, make the model the mean of all sites' models, and leave the run."""
+        if not self.is_member:
+            return
+        self._share_last_steps()
+        state = self._state
+        with self.averaged():
+            mean = [x.clone() for x in (*state.stacks(), *state.buffers())]
+        state.put(mean)
+        self.use_loader(None)
+        self.__exit__(None, None, None)
+        others = [site for site in self.sites if site != self.site]
+        if self.has_steps_left:
+            self.tell(f"{self.site} stopped early, at step {self.step}; sites that continue get another model")
+        elif others:
+            self.tell(f"{self.site} finished at step {self.step}, together with {', '.join(others)}")
+        else:
+            self.tell(f"{self.site} finished at step {self.step}, without other sites")
+
+    def abandon(self, error: BaseException) -> None:
+        """Leave the run after an error, and tell the other sites the reason."""
+        if self.is_member:
+            self.__exit__(type(error), error, None)
+            self.use_loader(None)
+
+    def tell(self, message: str) -> None:
+        """Print a line on the first rank of the site."""
+        if not self._ranks.rank:
+            print(message, file=sys.stderr)
+
+    def warn(self, message: str) -> None:
+        """Warn on the first rank of the site."""
+        if not self._ranks.rank:
+            warnings.warn(message, RuntimeWarning, stacklevel=3)
+
+    def explain_epochs(self, steps_per_epoch: int) -> None:
+        """Say what an epoch means, for a run whose length is set in epochs."""
+        self.tell(
+            f"{self.site} trains for {self.last_step} steps, {steps_per_epoch} per epoch. N sites read the dataset N "
+            "times in such an epoch; set max_steps to choose the length of the run directly"
+        )
