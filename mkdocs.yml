@@ -32,6 +32,7 @@ nav:
       - Sparse outer steps: sparse.md
       - The exact mean along trees: trees.md
       - Sites that join and leave: elastic.md
+      - Sharing data between sites: elastic-data.md
       - Invitations, encryption and NAT: security.md
   - Reference:
       - Glossary: glossary.md
