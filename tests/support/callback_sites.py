@@ -25,7 +25,7 @@ BATCH = 2
 EVERY = 3
 SAVE_EVERY = 4
 LR = 0.1
-DECAY = 0.5  # per epoch, in Lightning
+DECAY = 0.5  # per epoch, in Lightning's runs whose length is in epochs
 
 
 class Killed(BaseException):
@@ -169,7 +169,8 @@ def with_lightning(job, model, folder, options, seen):
 
         def configure_optimizers(self):
             optimizer = torch.optim.AdamW([model.weight], lr=LR)
-            return [optimizer], [torch.optim.lr_scheduler.ExponentialLR(optimizer, DECAY)]
+            scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, DECAY if job.steps < 0 else 0.95)
+            return [optimizer], [{"scheduler": scheduler, "interval": "epoch" if job.steps < 0 else "step"}]
 
         def training_step(self, batch):
             return self.model(**batch)["loss"]

@@ -82,13 +82,12 @@ def assert_end_together(step, *jobs):
 
 
 @slow
-def test_a_site_returns_with_an_empty_disk_and_with_its_checkpoint(story, library):
+def test_a_site_returns_with_an_empty_disk_and_with_its_checkpoint(story):
     (a,), b, b_too = story("returns")
     assert [steps_of(job) for job in b] == [list(range(3, 7)), list(range(12, 17)), list(range(21, 24))]
     assert_end_together(STEPS, a, b[-1], b_too[-1])
     assert a["bytes sent"] < 4 * 20000  # less than the frozen base
-    if library == "transformers":
-        assert_same_rates(a, *b)
+    assert_same_rates(a, *b)
 
 
 @slow

@@ -113,7 +113,7 @@ def test_alone_nothing_changes(found):
 
 @pytest.mark.dist
 def test_a_model_that_is_not_whole_on_every_rank_is_refused(found):
-    assert all("DistributedDataParallel has it" in one["refusal"] for one in found)
+    assert all("as with DistributedDataParallel" in one["refusal"] for one in found)
 
 
 @pytest.mark.dist
@@ -235,7 +235,7 @@ def test_what_only_one_library_has(found, library):
         check_the_example([one["example"] for one in found])
         for one in found:
             np.testing.assert_array_equal(one["static graph"], one["cases"]["undisturbed"])
-            assert "delete this file to resume from the averaged model" in one["damaged"]
+            assert "delete this file to resume from the checkpoint's model" in one["damaged"]
 
 
 def check_checkpoints_at_odd_times(found):

@@ -214,7 +214,7 @@ MISTAKES = {
     "a new layer": "the model's parameters were replaced after the mixer was created",
     "mix the average": "inside averaged() the model is the mean of all ranks",
     "no finish": "the optimizer has stepped while a round was under way; call finish()",
-    "loaded too early": "the model that was loaded was replaced by that of rank 0 when the mixer was made",
+    "loaded too early": "the model that was loaded was replaced by that of rank 0 when the mixer was created",
     "average on one rank": "rank 1 has ended, and rank 0 waits for it: averaged(), average_state_dict() and",
 }
 

@@ -56,7 +56,7 @@ class ElasticMixer:
     topology : str
         A name; each number of sites gets its schedule. ``"tree-packing"`` takes the exact mean along trees.
     state : sequence
-        What a joiner needs besides the model: optimizer, scheduler, and whatever else has a ``state_dict``.
+        What a joining site needs besides the model: the optimizer, the scheduler, or any object with a ``state_dict``.
     every : int
         Local steps between two outer steps.
     outer : OuterStep or str
@@ -66,7 +66,7 @@ class ElasticMixer:
     master_weights : optional
         As for `GossipMixer`.
     seconds : float, optional
-        A site ends its local steps this long after the last quorum, also if it has taken fewer.
+        A site ends its local steps this long after the last quorum, even if it has run fewer than `every`.
     invite : str or Path, optional
         The invitation that ``topokit lighthouse --invite HOST`` prints, or a file that holds it. All connections are
         then encrypted and authenticated. Default: ``TOPOKIT_INVITE``.
@@ -89,7 +89,7 @@ class ElasticMixer:
     log : str or Path, optional
         The folder for ``SITE.jsonl``, which ``topokit sites`` and ``topokit replay`` read.
     timeout : float
-        Seconds of silence after which a message is given up.
+        Seconds without data after which a message counts as lost.
 
     Attributes
     ----------
@@ -187,12 +187,12 @@ class ElasticMixer:
 
     @property
     def step(self) -> int:
-        """Steps of the run: those of the fastest site in each round, and this site's since the last one."""
+        """The run's step: the fastest site's steps in each past round, plus this site's since the last round."""
         return self._state.position.step
 
     @property
     def rounds(self) -> int:
-        """Rounds of the run, also those before this site joined."""
+        """The number of rounds of the run, including those before this site joined."""
         return self._state.position.rounds
 
     @property
@@ -383,7 +383,7 @@ class ElasticMixer:
 
     @contextmanager
     def averaged(self) -> Iterator[None]:
-        """Inside, the model is the mean of this site's model and those of the others after the last round.
+        """Replace the model inside the block by its mean with the other sites' models from the last round.
 
         Other sites need not call it.
         """
@@ -419,7 +419,7 @@ class ElasticMixer:
             write_state_dict(path, state)
 
     def state_dict(self, *, frozen: bool = True) -> dict[str, Any]:
-        """Return a checkpoint with all that a joiner gets, model and ``state`` included; with FSDP, of this rank.
+        """Return a checkpoint that includes the model and ``state``. With FSDP, it has only this rank's shards.
 
         With ``frozen=False`` it has only fingerprints of the frozen parameters, and needs a model with the same ones.
         """
@@ -435,7 +435,7 @@ class ElasticMixer:
         return copy
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load a checkpoint of any site, before ``with``. Where the run is further on, the site joins it there."""
+        """Load the checkpoint of any site, before ``with``. If the run is further on, the site joins it there."""
         if self._training or "settings" not in state:
             raise InputError("load the state_dict() of an ElasticMixer with the same model and settings, before 'with'")
         saved = {"compressor": "none"} | state["settings"]  # topokit 0.1 had no compressors
@@ -455,7 +455,7 @@ def _check_arguments(
     model: Any, topology: Any, state: Sequence[Any], every: Any, seconds: float | None, timeout: float
 ) -> None:
     if not isinstance(model, nn.Module) or not isinstance(topology, str):
-        raise InputError("ElasticMixer takes a model and the name of a topology, such as 'one-peer-exponential'")
+        raise InputError("ElasticMixer needs a model and the name of a topology, such as 'one-peer-exponential'")
     if not isinstance(every, Integral) or int(every) < 1:
         raise InputError(f"every is {every!r}; it is a number of steps, at least 1")
     if not (timeout >= 0.5 and (seconds is None or seconds > 0)):

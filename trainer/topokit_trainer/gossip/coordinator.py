@@ -227,7 +227,7 @@ class Coordinator:
         steps = self.world.gather(self._own.steps)
         if len(set(steps)) > 1:
             raise InputError(
-                f"ranks go on from the states of different steps ({_by_steps(steps)}); on all of them, load model, "
+                f"ranks resume from the states of different steps ({_by_steps(steps)}); on all of them, load model, "
                 "optimizer and mixer as they were after the same step"
             )
 
@@ -273,7 +273,7 @@ def _check_arrivals(arrivals: Sequence[Arrival]) -> None:
     if len(set(steps)) > 1 and JOIN not in reasons:
         warnings.warn(
             f"ranks have taken different numbers of steps ({_by_steps(steps)}); those with fewer have taken part "
-            "in the last rounds without a batch; where loops are uneven, put them into `with mixer.join():`",
+            "in the last rounds without a batch; if loops are uneven, wrap them in `with mixer.join():`",
             RuntimeWarning,
             stacklevel=6,
         )
@@ -285,8 +285,8 @@ def _left_behind(what: str, rank: int, steps: int, rounds: int, other: int) -> s
         return _done_alone(what, rank, steps, other)
     return (
         f"rank {other} waits for a message in a round of gossip that rank {rank} has not taken: after {rounds} rounds "
-        "it has left its training loop, or asked for the averaged model; give all ranks equally many steps, or put "
-        f"the loop into `with mixer.join():`; {COLLECTIVE}"
+        "it has left its training loop, or asked for the averaged model; run the same number of steps on all ranks, "
+        f"or put the loop into `with mixer.join():`; {COLLECTIVE}"
     )
 
 

@@ -28,31 +28,31 @@ def gossip(
     scaler: GradScaler | None = None,
     **options: Any,
 ) -> Iterator[GossipMixer]:
-    """Gossip in every optimizer step that is taken inside.
+    """Gossip in every optimizer step inside a ``with`` block.
 
     Parameters
     ----------
     model : Module
     optimizer : Optimizer
-        Of several, the one that steps last.
+        If there are several optimizers, pass the one that steps last.
     schedule, **options
         As for `GossipMixer`.
     overlap : bool
         Whether messages travel while the gradient is computed, as with `GossipMixer.start` and `GossipMixer.finish`;
-        else as with `GossipMixer.mix`.
+        otherwise each step works like `GossipMixer.mix`.
     scaler : GradScaler, optional
-        The one that steps the optimizer. Without it, the class's ``step`` is wrapped while the block lasts.
+        The scaler that steps the optimizer. By default, ``GradScaler.step`` is wrapped for all scalers in the block.
 
     Yields
     ------
     GossipMixer
-        `GossipMixer.paused` suspends it.
+        Use `GossipMixer.paused` to suspend gossip.
 
     Notes
     -----
     A step that `torch.amp.GradScaler` skips on this rank, because its gradients are not finite, counts like any
-    other: the peers wait for it all the same. The one that `torch.distributed.checkpoint` takes to make the optimizer's
-    state does not count.
+    other, because the peers still wait for this rank. The dummy step with which `torch.distributed.checkpoint`
+    initializes the optimizer's state does not count.
 
     Examples
     --------
@@ -93,7 +93,7 @@ def _innermost(optimizer: Optimizer) -> Optimizer:
         optimizer = within
     if not calls_step_hooks(optimizer):
         raise InputError(
-            f"a {type(optimizer).__name__} calls no hooks when it steps: give gossip() the optimizer that it wraps, or "
+            f"a {type(optimizer).__name__} calls no hooks when it steps: pass the wrapped optimizer to gossip(), or "
             "call GossipMixer.mix() after each step"
         )
     return optimizer

@@ -75,8 +75,8 @@ class GossipCallback(TrainerCallback):
         self._wrappers = [module for module in wrapped.modules() if isinstance(module, DistributedDataParallel)]
         if args.world_size > 1 and not self._wrappers:
             raise InputError(
-                f"the model is trained as {type(wrapped).__name__}; gossip needs all of it on every rank, as "
-                "DistributedDataParallel has it: leave out fsdp, deepspeed and tensor parallelism"
+                f"the model is trained as {type(wrapped).__name__}; gossip needs the whole model on every rank, as "
+                "with DistributedDataParallel: remove fsdp, deepspeed and tensor parallelism"
             )
         checkpoint = self._resumed_from
         self._resumed_from = None

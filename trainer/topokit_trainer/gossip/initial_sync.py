@@ -32,8 +32,8 @@ class Overwritten(NamedTuple):
         belonged = state.get("weights", self.before) == self.before  # old states do not say
         if state["rounds"] and belonged and fingerprint_of(rows) == self.after:
             raise InputError(
-                "the model that was loaded was replaced by that of rank 0 when the mixer was made; make the mixer "
-                "first, and load the model, the optimizer and the mixer's state then"
+                "the model that was loaded was replaced by that of rank 0 when the mixer was created; create the mixer "
+                "first, and then load the model, the optimizer and the mixer's state"
             )
 
 
@@ -57,7 +57,7 @@ def verify_across_ranks(
         if own_hash != first_hash and version != first_version:
             raise InputError(
                 f"rank {rank} has topokit {version}, rank 0 has {first_version}, and their schedules {first_name} "
-                "differ; install the same version everywhere, or give all ranks one schedule file"
+                "differ; install the same version everywhere, or use one schedule file on all ranks"
             )
         if own_hash != first_hash:
             raise InputError(
@@ -71,7 +71,7 @@ def verify_across_ranks(
                     "same"
                 )
         if list(own_forms.values()) != list(first_forms.values()):
-            raise InputError(f"{_difference(own_forms, first_forms, rank)}; all ranks need a model of the same form")
+            raise InputError(f"{_difference(own_forms, first_forms, rank)}; all ranks need the same shapes and dtypes")
 
 
 def _difference(here: Forms, there: Forms, rank: int) -> str:
@@ -104,7 +104,7 @@ def warn_of_unequal_buffers(world: World, buffers: Sequence[Tensor]) -> None:
     everyone = world.gather(digests(plain_tensors(x for x in buffers if x.layout == torch.strided)))
     if world.rank == 0 and any(theirs != everyone[0] for theirs in everyone):
         warnings.warn(
-            "the ranks' models have different buffers, and keep them, as the mixer was given parameters alone; "
+            "the ranks' models have different buffers, and keep them, because the mixer got only parameters; "
             "GossipMixer(model, ...) gives all ranks the buffers of rank 0",
             RuntimeWarning,
             stacklevel=4,

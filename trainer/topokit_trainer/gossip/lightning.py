@@ -108,7 +108,7 @@ class GossipCallback(Callback):
         if trainer.world_size > 1 and not isinstance(strategy.model, DistributedDataParallel):
             raise InputError(
                 f"the strategy is {type(strategy).__name__}; gossip needs the whole model on every rank, as "
-                "DistributedDataParallel has it: use strategy='ddp'"
+                "with DistributedDataParallel: use strategy='ddp'"
             )
         if self._site is not None:
             return
@@ -255,7 +255,7 @@ class GossipCallback(Callback):
             return _with_copies(state_dict())
         if not self._all_ranks_save(trainer):
             warnings.warn(
-                "the ranks have not stopped together, so that the checkpoint has the model of rank 0 instead of the "
+                "the ranks have not stopped together, so the checkpoint has the model of rank 0 instead of the "
                 "average; it lacks what the other ranks have learned and not yet sent",
                 RuntimeWarning,
                 stacklevel=2,

@@ -141,9 +141,9 @@ class Member:
             return
         along_trees = self._schedule.trees is not None and self._options.outer == OuterStep("average")
         if self._options.outer is not None and not along_trees:
-            raise InputError("outer steps are made by mix() alone; OuterStep(overlap=...) hides their messages")
+            raise InputError("outer steps work with mix() alone; to overlap them, use OuterStep(overlap=...)")
         if self._options.compressor is not None and not along_trees:
-            raise InputError("compressed rounds are made by mix() alone; leave compressor out, or start() and finish()")
+            raise InputError("compression works with mix() alone; remove compressor=, or start() and finish()")
         if self._world.crowded:
             warnings.warn(CROWDED, RuntimeWarning, stacklevel=4)
         self._add_unfrozen()
@@ -231,7 +231,7 @@ class Member:
         if self.memory is not None:
             raise InputError(
                 "a layer was unfrozen after the mixer was made, and compressed rounds and outer steps keep a memory of "
-                "each parameter; make the mixer anew, with broadcast=False"
+                "each parameter; create a new mixer, with broadcast=False"
             )
         self._join(UNFREEZE)
         kept = {slot.parameter for slot in self.rows.slots}

@@ -37,16 +37,17 @@ __all__ = ["LOCAL_STEPS", "GossipMixer", "Round"]
 class GossipMixer:
     """Averages the parameters of this rank with those of its peers, one round of a schedule at a time.
 
-    Call `mix` after ``optimizer.step()``: x+ = W (x - eta u(x)). Or hide the messages behind the gradient: `start`
-    before the forward pass, `finish` after the backward pass and before ``optimizer.step()``: x+ = W x - eta u(x).
-    Under a launcher such as torchrun, the process group is made if there is none. Without one, nothing is done.
+    Call `mix` after ``optimizer.step()``: x+ = W (x - eta u(x)). To overlap communication with computation, call
+    `start` before the forward pass, and `finish` between the backward pass and ``optimizer.step()``:
+    x+ = W x - eta u(x). Under a launcher such as torchrun, the mixer creates the process group if there is none.
+    Without a launcher, the mixer does nothing.
 
     Parameters
     ----------
     model : Module or iterable of Parameter
-        What is trained. Every rank begins with the values of rank 0, frozen parameters and buffers included; only
-        tensors that differ are sent. Pass the model, as its parameters alone leave buffers out. What the model lists in
-        ``_ddp_params_and_buffers_to_ignore`` stays each rank's own.
+        The model to train. Every rank begins with the values of rank 0, frozen parameters and buffers included; only
+        tensors that differ are sent. If you pass only parameters, buffers are not synchronized. Tensors listed in
+        the model's ``_ddp_params_and_buffers_to_ignore`` are never synchronized.
     schedule : str, Path or Schedule
         A topology by name, such as ``"one-peer-exponential"``, for as many nodes as there are ranks; a schedule file;
         or a schedule.
@@ -73,18 +74,18 @@ class GossipMixer:
     Attributes
     ----------
     rank, size : int
-        Which rank this is among those that gossip, and how many there are.
+        The index of this rank among the ranks that gossip, and their number.
     schedule : Schedule or None
-        None in a world of one.
+        None if there is only one rank.
     rounds : int
-        Rounds that are done.
+        The number of completed rounds.
     bytes_sent : int
         All bytes that this rank has sent so far.
 
     Raises
     ------
     InputError
-        On all ranks, if the schedule does not fit the ranks, or they do not agree on what to do.
+        On all ranks, if the schedule does not fit the ranks, or the ranks have different settings.
 
     Examples
     --------
@@ -137,7 +138,7 @@ class GossipMixer:
 
     @property
     def rounds(self) -> int:
-        """The number of rounds that are done."""
+        """The number of completed rounds."""
         return self._progress.rounds
 
     @property
@@ -154,7 +155,7 @@ class GossipMixer:
         Parameters
         ----------
         measure : bool
-            Whether to measure the consensus distance, for which all ranks have to ask together: it takes an all-reduce.
+            Whether to measure the consensus distance. That needs an all-reduce, so all ranks must pass the same value.
 
         Raises
         ------
@@ -170,7 +171,7 @@ class GossipMixer:
     def start(self) -> None:
         """Send the parameters as they are now to the peers of the next round; call it before the forward pass.
 
-        With ``every`` above one, a round goes on for so many steps, and further calls do nothing.
+        With ``every`` above one, a round lasts ``every`` steps, and further calls in it do nothing.
 
         Raises
         ------
@@ -185,7 +186,7 @@ class GossipMixer:
 
     @torch.no_grad()
     def finish(self, *, measure: bool = False) -> Round:
-        """Add what the round under way changes; call it after the backward pass and before ``optimizer.step()``.
+        """Apply the result of the round in progress; call it after the backward pass and before ``optimizer.step()``.
 
         Parameters, result and errors are those of `mix`.
         """
@@ -194,7 +195,7 @@ class GossipMixer:
 
     @contextmanager
     def paused(self) -> Iterator[None]:
-        """Inside, `mix`, `start` and `finish` do nothing, and steps do not count."""
+        """Inside the block, `mix`, `start` and `finish` do nothing, and steps do not count."""
         before = self._paused
         self._paused = True
         try:
@@ -245,15 +246,15 @@ class GossipMixer:
 
     @contextmanager
     def averaged(self) -> Iterator[None]:
-        """Inside, the model is the mean of all ranks' models; afterwards it is this rank's own again.
+        """Replace the model by the mean of all ranks' models inside the block, and restore it afterwards.
 
-        All ranks enter together. One that has taken fewer steps makes up for up to ten rounds, with a warning (`join`).
-        Floating-point buffers (BatchNorm's statistics) are averaged, too; of others, those of rank 0 are taken.
+        All ranks must enter the block. A rank with fewer steps catches up on at most ten rounds, with a warning; see
+        `join`. Floating-point buffers (BatchNorm's statistics) are averaged too. Other buffers are copied from rank 0.
 
         Raises
         ------
         InputError
-            If a rank has taken still fewer steps, or has ended.
+            If a rank is more than ten rounds behind, or has exited.
 
         Examples
         --------
@@ -301,7 +302,7 @@ class GossipMixer:
 
     @contextmanager
     def join(self) -> Iterator[None]:
-        """Around a loop: a rank whose data ends earlier goes on taking part in rounds until all loops have ended.
+        """Wrap a training loop, so that a rank whose data ends early stays in the rounds until all loops have ended.
 
         All ranks enter together, as with the ``Join`` of DistributedDataParallel.
 

@@ -28,11 +28,11 @@ TIMEOUTS = {"cpu": 1800.0, "cuda": 600.0}  # seconds, as PyTorch has them for gl
 
 
 def init_process_group(backend: str = "auto", *, timeout: float | None = None) -> None:
-    """Make the default process group, also where firewalls or NAT keep some pairs of ranks from connecting.
+    """Create the default process group, even if firewalls or NAT prevent some pairs of ranks from connecting.
 
-    Call it before anything else makes the group: ``TrainingArguments``, Lightning's ``Trainer``, or a device mesh.
+    Call it before anything else creates the group: ``TrainingArguments``, Lightning's ``Trainer``, or a device mesh.
     With blocked pairs, ``all_reduce``, ``all_gather``, ``broadcast`` and ``barrier`` of ``torch.distributed`` follow
-    the links that exist. Without a launcher such as torchrun, nothing is done.
+    the links that exist. Without a launcher such as torchrun, it does nothing.
 
     Parameters
     ----------
@@ -82,7 +82,7 @@ def ranks_of(mesh: DeviceMesh | None, parameters: Sequence[nn.Parameter]) -> Wor
         make_group(device, timeout=TIMEOUTS[device.type])  # on GPUs NCCL, unless ranks share one
     if mesh is not None and mesh.ndim != 1:
         names = ", ".join(mesh.mesh_dim_names or ())
-        raise InputError(f"mesh has {mesh.ndim} axes ({names}); give the one along which ranks gossip: mesh[NAME]")
+        raise InputError(f"mesh has {mesh.ndim} axes ({names}); pass the one along which ranks gossip: mesh[NAME]")
     group = mesh.get_group() if mesh is not None else dist.group.WORLD
     assert group is not None
     if device != place and dist.get_world_size(group) > 1 and "cpu" not in backends_of(group):
@@ -116,7 +116,7 @@ def require_whole(world: World, parameters: Sequence[nn.Parameter]) -> None:
             if not placement.is_replicate() and len(ranks & set(dist.get_process_group_ranks(group))) > 1:
                 raise InputError(
                     "the model is sharded over the ranks that are to gossip; shard it along one axis of a DeviceMesh, "
-                    "and give the mixer another: mesh=mesh[NAME]"
+                    "and pass another axis to the mixer: mesh=mesh[NAME]"
                 )
 
 

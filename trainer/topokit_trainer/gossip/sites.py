@@ -27,7 +27,7 @@ from topokit_trainer.transport.exchange import Exchange, Messages, Parts
 from topokit_trainer.transport.interface import Arrivals, Receive, Send
 
 OUT_OF_SYNC = (
-    "ranks of one DistributedDataParallel hold different models, so that each sends all of its own to other sites; "
+    "ranks of one DistributedDataParallel hold different models, so each sends its whole model to the other sites; "
     "call the wrapper in the forward pass, not the bare model"
 )
 
