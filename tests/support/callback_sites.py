@@ -5,8 +5,9 @@ A stand-in for the lighthouse admits b at the quorums that a test names, so no t
 
 import os
 import shutil
+import time
 import warnings
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from unittest import mock
@@ -17,7 +18,7 @@ from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
 from topokit.errors import InputError
-from topokit_trainer.elastic import schedules
+from topokit_trainer.elastic import joining, schedules
 from topokit_trainer.elastic.quorum import Quorum, SiteReport
 
 SAMPLES = 400
@@ -39,32 +40,32 @@ class Lighthouse:
         self._store = store
         self._site = site
         self._entries = list(entries)
-        self._number = self._entries.pop(0) if site == "b" else 0
+        self.number = self._entries.pop(0) if site == "b" else 0
         self._is_expected = False
 
     def quorum(self, report):
-        self._store.set(f"{self._number} {self._site}", report.model_dump_json())
+        self._store.set(f"{self.number} {self._site}", report.model_dump_json())
         reports = [report]
         if self._site == "b":
             reports.append(self._read("a"))
-        elif self._entries and self._number >= self._entries[0]:
+        elif self._entries and self.number >= self._entries[0]:
             other = self._read("b")
             reports += [other] if other else []
             if other is None or other.leaves or other.replica in Quorum(reports).refused:
                 self._entries.pop(0)
-        self._number += 1
+        self.number += 1
         self._is_expected = not report.leaves and report.replica not in Quorum(reports).refused
         return reports
 
     def _read(self, site):
-        text = self._store.get(f"{self._number} {site}")
+        text = self._store.get(f"{self.number} {site}")
         return SiteReport.model_validate_json(text) if text else None
 
     def close(self):
         if self._site == "b":
             if self._is_expected:
-                self._store.set(f"{self._number} b", "")
-            self._number = self._entries.pop(0) if self._entries else None
+                self._store.set(f"{self.number} b", "")
+            self.number = self._entries.pop(0) if self._entries else None
 
 
 class Model(nn.Module):
@@ -107,6 +108,8 @@ class Job:
     fails_at: int = -1
     stops_at: int = -1
     resume: int = 0
+    download_until: int = 0  # the quorum before which the download of the run's state does not end
+    manual: bool = False  # Lightning's manual optimization
     options: dict = field(default_factory=dict)
 
     def data(self):
@@ -166,6 +169,7 @@ def with_lightning(job, model, folder, options, seen):
         def __init__(self):
             super().__init__()
             self.model = model
+            self.automatic_optimization = not job.manual
 
         def configure_optimizers(self):
             optimizer = torch.optim.AdamW([model.weight], lr=LR)
@@ -173,7 +177,13 @@ def with_lightning(job, model, folder, options, seen):
             return [optimizer], [{"scheduler": scheduler, "interval": "epoch" if job.steps < 0 else "step"}]
 
         def training_step(self, batch):
-            return self.model(**batch)["loss"]
+            loss = self.model(**batch)["loss"]
+            if job.manual:
+                self.optimizers().zero_grad()
+                self.manual_backward(loss)
+                self.optimizers().step()
+                self.lr_schedulers().step()
+            return loss
 
         def validation_step(self, batch):
             self.model(**batch)
@@ -246,8 +256,26 @@ def run_stories(library, folder: Path, stories):
             for job in of_a if site == "a" else of_b.values():
                 if site == "b":
                     prepare_disk(folder / name / site, keep=job.resume > 0)
-                results[name].append(start(library, job, folder / name / site, site))
+                with slow_download(lighthouse, job.download_until):
+                    results[name].append(start(library, job, folder / name / site, site))
     return results
+
+
+@contextmanager
+def slow_download(lighthouse, until):
+    if not until:
+        yield
+        return
+    fetch = joining.Joining._fetch
+
+    def slowly(*arguments):
+        snapshot = fetch(*arguments)
+        while lighthouse.number < until:
+            time.sleep(0.01)
+        return snapshot
+
+    with mock.patch.object(joining.Joining, "_fetch", slowly), mock.patch.multiple(joining, GRACE=0, SMALL=1):
+        yield
 
 
 def prepare_disk(folder, keep):

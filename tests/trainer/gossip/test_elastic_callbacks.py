@@ -27,6 +27,8 @@ STORIES = {
     "stream": ([Job(18, samples=None)], {1: Job(18, samples=None, killed_at=7), 4: Job(18, samples=None)}),
     "epochs": ([Job(accumulation=2, **IN_EPOCHS)], {2: Job(**IN_EPOCHS)}),
     "slow": ([Job(accumulation=2, **IN_EPOCHS)], {1: Job(options={"seconds": 1e-9}, **IN_EPOCHS)}),
+    "late": ([Job(STEPS)], {1: Job(STEPS, download_until=3)}),
+    "manual": ([Job(9, manual=True)], {1: Job(9, manual=True)}),
     "stops": ([Job(12)], {1: Job(12, stops_at=8)}),
     "last": ([Job(6)], {2: Job(6)}),
     "own": ([Job(samples=7, **OWN_DATA)], {1: Job(samples=50, **OWN_DATA)}),
@@ -127,6 +129,22 @@ def test_a_slow_site_jumps_to_the_step_of_the_run(story, library, folder):
         assert min(b["losses"]) > 1  # as every batch's is: steps that it has skipped do not count
         saved = {int(path.name.partition("-")[2]) for path in (folder / "slow" / "b").glob("checkpoint-*")}
         assert saved == {6, 9, 12, 18, 20}  # as soon as it has passed a multiple of 4
+
+
+@slow
+def test_a_site_catches_up_after_a_download_of_several_rounds(story):
+    (a,), (b,), _ = story("late")
+    assert steps_of(b)[0] >= 3 * EVERY
+    assert_same_rates(a, b)
+    assert_end_together(STEPS, a, b)
+
+
+@slow
+def test_manual_optimization_follows_the_run(story):
+    (a,), (b,), _ = story("manual")
+    assert steps_of(b) == list(range(3, 9))
+    assert_same_rates(a, b)
+    assert_end_together(9, a, b)
 
 
 @slow

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import os
-import re
-import socket
 import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
-from dataclasses import asdict
 from numbers import Integral
 from pathlib import Path
 from typing import Any, Self
@@ -23,26 +20,25 @@ from torch.utils.data import DataLoader
 from topokit.errors import InputError, count
 from topokit.network import Network
 from topokit_trainer.elastic.access import Access
+from topokit_trainer.elastic.arguments import check_arguments, common_settings, require_none_awaited, site_name
 from topokit_trainer.elastic.averagings import QuorumAveragings
 from topokit_trainer.elastic.batches import BatchQueue, IndexBatches
 from topokit_trainer.elastic.lighthouse import PATIENCE, Lighthouse
 from topokit_trainer.elastic.loaders import source_of
 from topokit_trainer.elastic.log import LogFile
 from topokit_trainer.elastic.members import QuorumMembers
-from topokit_trainer.elastic.participant import Participant, short_digest
-from topokit_trainer.elastic.quorum import NAME, PROTOCOL, Quorum, SiteReport
+from topokit_trainer.elastic.participant import Participant
+from topokit_trainer.elastic.quorum import PROTOCOL, Quorum, SiteReport
 from topokit_trainer.elastic.replay import REPLAY, Replay
 from topokit_trainer.elastic.site import SiteRanks
 from topokit_trainer.elastic.state import RunState
 from topokit_trainer.outer import OuterStep
-from topokit_trainer.outer.saved_settings import settings_of
 from topokit_trainer.parameters.loaded_weights import LoadedWeights
 from topokit_trainer.parameters.master_weights import MasterWeights, UndoneRounds, masters_of
 from topokit_trainer.parameters.model_tensors import ModelTensors
 from topokit_trainer.parameters.rows import mixing_device
 from topokit_trainer.parameters.state_dicts import full_state_dict, write_state_dict
 from topokit_trainer.rounds import LOCAL_STEPS, Round
-from topokit_trainer.transport import encoding
 
 
 class ElasticMixer:
@@ -137,7 +133,7 @@ class ElasticMixer:
         log: str | Path | None = None,
         timeout: float = 5.0,
     ) -> None:
-        _check_arguments(model, topology, state, every, seconds, timeout)
+        check_arguments(model, topology, state, every, seconds, timeout)
         outer = outer if isinstance(outer, OuterStep) else OuterStep(outer)
         network = Network.load(links) if isinstance(links, str | Path) else links
         replayed = os.environ.get(REPLAY)
@@ -145,7 +141,7 @@ class ElasticMixer:
         self.model = model
         self._seconds = seconds
         self._ranks = SiteRanks(tensors.parameters, PATIENCE if replayed else timeout)
-        self.site = self._ranks.first(_site_name(None if replayed else site))
+        self.site = self._ranks.first(site_name(None if replayed else site))
         self._replay = Replay(Path(replayed), self.site) if replayed else None
         self._access = Access() if replayed else Access.of(lighthouse, invite, port, public_address)
         self._address = self._access.lighthouse
@@ -155,11 +151,13 @@ class ElasticMixer:
             replica=self._ranks.first(f"{self.site}:{uuid4().hex[:8]}"),
             protocol=PROTOCOL,
             grouped=dist.is_initialized(),
-            settings=_settings(model, self._ranks.shards, topology, int(every), outer, compressor, state, network),
+            settings=common_settings(
+                model, self._ranks.shards, topology, int(every), outer, compressor, state, network
+            ),
             join_only=os.environ.get("TOPOKIT_JOIN_ONLY") == "1" if join_only is None else join_only,
         )
         if not self._address and not replayed:
-            _require_none_awaited(min_sites, identity.join_only)
+            require_none_awaited(min_sites, identity.join_only)
         numbers = sum(parameter.numel() for parameter in tensors.parameters if parameter.requires_grad)
         outer.check(int(every))
         averagings = QuorumAveragings(topology, outer, compressor, network, numbers // outer.fragments)
@@ -449,62 +447,3 @@ class ElasticMixer:
             return
         self._state.load_frozen(state["frozen"])
         self._participant.load(state)
-
-
-def _check_arguments(
-    model: Any, topology: Any, state: Sequence[Any], every: Any, seconds: float | None, timeout: float
-) -> None:
-    if not isinstance(model, nn.Module) or not isinstance(topology, str):
-        raise InputError("ElasticMixer needs a model and the name of a topology, such as 'one-peer-exponential'")
-    if not isinstance(every, Integral) or int(every) < 1:
-        raise InputError(f"every is {every!r}; it is a number of steps, at least 1")
-    if not (timeout >= 0.5 and (seconds is None or seconds > 0)):
-        raise InputError(f"timeout must be at least 0.5, and seconds above 0; got {timeout} and {seconds}")
-    if int(os.environ.get("WORLD_SIZE", "1")) > 1 and not dist.is_initialized():
-        raise InputError("the ranks of one launcher are one site: apply DDP or fully_shard before the mixer")
-    try:
-        encoding.encode([one.state_dict() for one in state])
-    except (AttributeError, TypeError) as error:
-        raise InputError(
-            "state is a list such as [optimizer, scheduler], whose state_dict() hold only tensors, numbers, strings "
-            f"and containers ({error})"
-        ) from error
-
-
-def _site_name(given: str | None) -> str:
-    name = given or os.environ.get("TOPOKIT_SITE") or socket.gethostname()
-    if not re.fullmatch(NAME, name):
-        raise InputError(f"the site is called {name!r}; use letters and digits, then also '.', '_' and '-'")
-    return name
-
-
-def _require_none_awaited(min_sites: int, join_only: bool) -> None:
-    if min_sites > 1 or join_only:
-        wish = "is told only to join" if join_only else f"is to wait for {min_sites} sites"
-        raise InputError(
-            f"this site {wish}, but it has no lighthouse; set TOPOKIT_INVITE, or TORCHFT_LIGHTHOUSE=HOST:PORT"
-        )
-
-
-def _settings(
-    model: nn.Module,
-    shards: int,
-    topology: str,
-    every: int,
-    outer: OuterStep,
-    compressor: str | None,
-    state: Sequence[Any],
-    network: Network | None,
-) -> dict[str, str]:
-    """Return what all sites of a run, and its checkpoints, must have alike."""
-    size = sum(parameter.numel() for parameter in model.parameters())
-    layout = short_digest([(x.shape, x.dtype, x.requires_grad) for x in (*model.parameters(), *model.buffers())])
-    return {
-        "model": f"{size} parameters in {count(shards, 'shard')} (layout {layout})",
-        "topology": topology,
-        "number of local steps": str(every),
-        "outer step": str({name: value for name, value in asdict(outer).items() if name != "offload"}),
-        "compressor": settings_of(every, outer, compressor)["compressor"] or "none",
-        "state": str([type(one).__name__ for one in state]),
-        "links file": short_digest(network) if network else "none",
-    }

@@ -1,0 +1,84 @@
+"""The checks of the arguments of `ElasticMixer`, and the settings that all sites must have in common."""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+from collections.abc import Sequence
+from dataclasses import asdict
+from numbers import Integral
+from typing import Any
+
+import torch.distributed as dist
+from torch import nn
+
+from topokit.errors import InputError, count
+from topokit.network import Network
+from topokit_trainer.elastic.participant import short_digest
+from topokit_trainer.elastic.quorum import NAME
+from topokit_trainer.outer import OuterStep
+from topokit_trainer.outer.saved_settings import settings_of
+from topokit_trainer.transport import encoding
+
+
+def check_arguments(
+    model: Any, topology: Any, state: Sequence[Any], every: Any, seconds: float | None, timeout: float
+) -> None:
+    """Raise InputError if an argument cannot be used."""
+    if not isinstance(model, nn.Module) or not isinstance(topology, str):
+        raise InputError("ElasticMixer needs a model and the name of a topology, such as 'one-peer-exponential'")
+    if not isinstance(every, Integral) or int(every) < 1:
+        raise InputError(f"every is {every!r}; it is a number of steps, at least 1")
+    if not (timeout >= 0.5 and (seconds is None or seconds > 0)):
+        raise InputError(f"timeout must be at least 0.5, and seconds above 0; got {timeout} and {seconds}")
+    if int(os.environ.get("WORLD_SIZE", "1")) > 1 and not dist.is_initialized():
+        raise InputError("the ranks of one launcher are one site: apply DDP or fully_shard before the mixer")
+    try:
+        encoding.encode([one.state_dict() for one in state])
+    except (AttributeError, TypeError) as error:
+        raise InputError(
+            "state is a list such as [optimizer, scheduler], whose state_dict() hold only tensors, numbers, strings "
+            f"and containers ({error})"
+        ) from error
+
+
+def site_name(given: str | None) -> str:
+    """Return the name of this site."""
+    name = given or os.environ.get("TOPOKIT_SITE") or socket.gethostname()
+    if not re.fullmatch(NAME, name):
+        raise InputError(f"the site is called {name!r}; use letters and digits, then also '.', '_' and '-'")
+    return name
+
+
+def require_none_awaited(min_sites: int, join_only: bool) -> None:
+    """Refuse to wait for other sites, for a site that has no lighthouse."""
+    if min_sites > 1 or join_only:
+        wish = "is told only to join" if join_only else f"is to wait for {min_sites} sites"
+        raise InputError(
+            f"this site {wish}, but it has no lighthouse; set TOPOKIT_INVITE, or TORCHFT_LIGHTHOUSE=HOST:PORT"
+        )
+
+
+def common_settings(
+    model: nn.Module,
+    shards: int,
+    topology: str,
+    every: int,
+    outer: OuterStep,
+    compressor: str | None,
+    state: Sequence[Any],
+    network: Network | None,
+) -> dict[str, str]:
+    """Return what all sites of a run, and its checkpoints, must have alike."""
+    size = sum(parameter.numel() for parameter in model.parameters())
+    layout = short_digest([(x.shape, x.dtype, x.requires_grad) for x in (*model.parameters(), *model.buffers())])
+    return {
+        "model": f"{size} parameters in {count(shards, 'shard')} (layout {layout})",
+        "topology": topology,
+        "number of local steps": str(every),
+        "outer step": str({name: value for name, value in asdict(outer).items() if name != "offload"}),
+        "compressor": settings_of(every, outer, compressor)["compressor"] or "none",
+        "state": str([type(one).__name__ for one in state]),
+        "links file": short_digest(network) if network else "none",
+    }
