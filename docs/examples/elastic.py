@@ -29,9 +29,11 @@ mixer = ElasticMixer(model, "one-peer-exponential", state=[optimizer, scheduler]
 with mixer:
     for batch in mixer.batches(1400, 32, steps=STEPS):
         optimizer.zero_grad()
-        F.cross_entropy(forward(x[batch]), y[batch]).backward()
+        loss = F.cross_entropy(forward(x[batch]), y[batch])
+        loss.backward()
         optimizer.step()
         scheduler.step()
+        mixer.report(loss=loss)
         mixer.mix()
     with mixer.averaged(), torch.no_grad():
         print(f"{mixer.site}: accuracy {(model.eval()(x[1400:]).argmax(1) == y[1400:]).float().mean():.3f}")

@@ -66,6 +66,11 @@ def test_a_file_gets_two_lines_a_minute(capsys):
     assert "1.00MB/s" in lines[0]
 
 
+def test_an_exchange_has_no_total(capsys):
+    Meter("oslo").exchange.advance(4 * 10**6, 40.0)
+    assert capsys.readouterr().err == "exchange with oslo: 4.00MB [00:40, 100kB/s]\n"
+
+
 def test_a_terminal_gets_a_bar_only_for_a_long_transfer(monkeypatch):
     monkeypatch.setattr(sys, "stderr", Terminal())
     download(1)

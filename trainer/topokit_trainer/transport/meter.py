@@ -59,7 +59,7 @@ class Progress:
         elif self._seconds >= self._next_line:
             self._next_line = self._seconds + LINE_EVERY
             line = tqdm.format_meter(
-                self._done, self._total, self._seconds, ncols=0, prefix=label, unit="B", unit_scale=True
+                self._done, self._total or 0, self._seconds, ncols=0, prefix=label, unit="B", unit_scale=True
             )
             print(line, file=sys.stderr, flush=True)
 
