@@ -9,6 +9,7 @@ nav:
       - Design a topology: tutorials/design.md
       - Compare algorithms for a paper: tutorials/compare.md
       - Train on a cluster: tutorials/cluster.md
+      - Fine-tune across sites: tutorials/sites.md
   - Design and analyse:
       - Topologies: topologies.md
       - Analysis and plots: analysis.md
