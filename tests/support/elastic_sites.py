@@ -6,6 +6,7 @@ import signal
 import socket
 from contextlib import contextmanager, suppress
 from itertools import product
+from unittest import mock
 
 import numpy as np
 import torch
@@ -15,6 +16,7 @@ from ranks import start_server
 from torch import nn
 
 from topokit import design
+from topokit_trainer.connections.routes import GATEWAY_RELAY, Dialer, Route
 from topokit_trainer.elastic import ElasticMixer, schedules
 from topokit_trainer.elastic.lighthouse import coordination
 
@@ -96,6 +98,20 @@ def in_two_sites(folder, addresses):
         train("ab"[site], wrap=wrap, hook=fall_behind, lighthouse=address, **options)
         for (options, wrap), address in zip(product(TWO_RANKS, wraps), addresses, strict=True)
     ]
+
+
+def relayed_shards(folder, invite):
+    """Four ranks as two sites with FSDP2, whose only route is through the lighthouse."""
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.fsdp import fully_shard
+
+    schedules.PREPARED = FEW
+    site, rank = divmod(int(os.environ["RANK"]), 2)
+    dist.init_process_group("gloo", init_method=f"file://{folder}/{site}", rank=rank, world_size=2)
+    mesh = init_device_mesh("cpu", (2,))
+    route = Route(GATEWAY_RELAY)
+    with mock.patch.object(Dialer, "find", lambda dialer, peer: (route, dialer.connect(peer, route))):
+        return train("ab"[site], wrap=lambda model: fully_shard(model, mesh=mesh), invite=invite, log=folder)
 
 
 def led_site(site, pipe, stops, options):

@@ -12,7 +12,7 @@ import pytest
 from invited import LOOPBACK, WAIT, Loopback, read
 
 from topokit.errors import InputError
-from topokit_trainer.connections import downloads, routes, width
+from topokit_trainer.connections import downloads, meetings, routes, width
 from topokit_trainer.connections.connection import in_background
 from topokit_trainer.connections.invitation import Invitation
 from topokit_trainer.connections.listener import Listener
@@ -143,6 +143,19 @@ def test_a_restarted_gateway_relays_again_unless_its_invitation_is_new(run, monk
     run.start_gateway(Invitation(run.invitation.address))
     with pytest.raises(InputError, match="has another invitation"):
         a.registration.wait(WAIT)
+
+
+def test_a_relayed_peer_that_is_gone_is_given_up_and_found_after_its_restart(run, monkeypatch):
+    monkeypatch.setattr(routes, "GRACE", 0)
+    (a, _), (gone, b) = run.add("a", reachable=False), run.add("b", reachable=False)
+    assert read(a, b, "data", len(DATA)) == DATA
+    gone.close()
+    with monkeypatch.context() as patch:
+        patch.setattr(meetings, "MEETING_SECONDS", 0.05)
+        with pytest.raises(ConnectionError):
+            read(a, b, "data", len(DATA))
+    _, b = run.add("b again", reachable=False)
+    assert read(a, b, "data", len(DATA)) == DATA
 
 
 def test_a_reader_that_is_behind_limits_the_memory(run, monkeypatch):

@@ -10,10 +10,11 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from elastic_sites import FEW, FOREVER, by_equations, train
+from elastic_sites import FEW, FOREVER, by_equations, relayed_shards, train
 from elastic_threads import without_optimizer_hook
 from invited import WAIT, Loopback, answer_to, framed
 from numpy.testing import assert_allclose
+from ranks import run_ranks
 
 from topokit.errors import InputError
 from topokit_cli import lighthouse as command
@@ -88,6 +89,20 @@ def test_a_relayed_run_follows_its_equations_among_strangers_and_shows_nothing(r
     kept = b"".join([*checkpoints, *(log.read_bytes() for log in tmp_path.iterdir()), capfd.readouterr().err.encode()])
     for secret in (invite[8:40].encode(), run.invitation.secret, run.invitation.secret.hex().encode()):
         assert secret not in kept
+
+
+@pytest.mark.slow
+@pytest.mark.dist
+@pytest.mark.timeout(400)
+def test_each_shard_is_relayed_to_its_counterpart(run, tmp_path):
+    ranks = run_ranks(relayed_shards, 4, tmp_path, run.invitation.text(), timeout=300)
+    batches = {}
+    for name, (first, second) in zip("ab", (ranks[:2], ranks[2:]), strict=True):
+        batches[name] = {step: batch + second["batches"][step] for step, batch in first["batches"].items()}
+    expected = by_equations(batches, [({"a": 4, "b": 4}, {})] * 3)
+    for name, result in zip("aabb", ranks, strict=True):
+        assert_allclose(result["weights"], expected[name], atol=1e-12)
+    assert [report.relayed for report in read_log(tmp_path)[-1].reports] == [{"b": ""}, {"a": ""}]
 
 
 def test_a_site_and_a_lighthouse_that_do_not_fit_say_so_at_once(run):

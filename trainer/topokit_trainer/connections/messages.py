@@ -35,8 +35,8 @@ class Call(BaseModel):
 
     callee: str = ""
     token: str = ""
-    host: str = Field("", pattern=f"^({HOST})?$")
-    port: int = Field(0, ge=0, le=LAST_PORT)
+    host: str = Field(default="", pattern=f"^({HOST})?$")
+    port: int = Field(default=0, ge=0, le=LAST_PORT)
 
 
 class Request(BaseModel):

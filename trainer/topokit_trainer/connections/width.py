@@ -12,7 +12,7 @@ from threading import Lock
 
 MOST_CONNECTIONS = 32
 FACTOR = 4  # by which a trial multiplies the connections
-LEAST_GAIN = 1.25  # of the rate, for a trial to succeed
+LEAST_GAIN = 1.15  # of the rate, for a trial to succeed
 REST_SECONDS = 120.0  # after a trial that has failed
 SETTLING_TRIPS = 3  # round trips that are not measured after a change, while TCP speeds up
 MEASURED_TRIPS = 4

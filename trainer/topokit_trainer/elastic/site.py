@@ -41,6 +41,7 @@ class SiteRanks:
         self.rank = dist.get_rank() if dist.is_initialized() else 0
         self.size = dist.get_world_size() if dist.is_initialized() else 1
         self.timeout = timeout
+        self._site = ""
         self._group = dist.new_group(backend="gloo", timeout=timedelta(days=1)) if self.size > 1 else None
         self._layouts = {encoding.layout_of(p): p for p in parameters if hasattr(p, "placements")}
         self.shards = self.size if self._layouts else 1
