@@ -112,7 +112,7 @@ class ElasticCallbackMixer(ElasticMixer):
                 raise InputError(f"{name}= is for fixed ranks, and this script joins an elastic run; remove it")
         if not isinstance(schedule, str):
             raise InputError("an elastic run needs the name of a topology, such as 'tree-packing', not a schedule")
-        defaults = {"outer": "average", "log": Path(output, LOG_FOLDER)}
+        defaults: dict[str, Any] = {"outer": "average", "log": Path(output, LOG_FOLDER)}
         passed = {name: value for name, value in options.items() if value is not None and name != "own_data"}
         super().__init__(model, schedule, state=state, **defaults | passed)
         self.last_step = last_step

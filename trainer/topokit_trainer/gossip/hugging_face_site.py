@@ -58,7 +58,7 @@ class TrainerSite:
     def _replace(self, method: str, replacement: Callable[..., Any]) -> None:
         replace_attribute(self._patches, self._trainer, method, replacement)
 
-    def _shared_loader(self, get_loader: Callable[[], Any]) -> SharedLoader:
+    def _shared_loader(self, get_loader: Callable[[], Any]) -> Any:
         args = self._trainer.args
         with ExitStack() as patches:  # Accelerate would split the batches between the ranks a second time
             replace_attribute(patches, self._trainer.accelerator, "prepare_data_loader", lambda loader, **_: loader)
