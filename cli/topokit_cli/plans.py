@@ -33,7 +33,7 @@ def show_plans(options: DesignOptions) -> None:
         assumed = f"--noise-scale {plans.best.task.noise_scale:g}, which `topokit measure --model` estimates"
         out.note(f"assumed: {assumed}; {plans.sensitivity()}")
     if options.pass_time is None and plans.best.method.has_outer_momentum:
-        out.note("assumed: compression and isotropy run on one CPU core; `topokit measure --model` finds --pass-time")
+        out.note("assumed: outer steps run on one CPU core; `topokit measure --model` finds --pass-time")
     for line in plans.too_large():
         out.note(line)
     to_stdout = options.out == "-"

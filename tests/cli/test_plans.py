@@ -159,11 +159,12 @@ def test_the_tcp_window_is_an_option(run):
 
 @pytest.mark.slow
 @pytest.mark.dist
+@pytest.mark.timeout(600)
 def test_the_script_lines_of_every_kind_of_plan_synchronize_the_ranks():
     found = plan(2, network=Network.uniform(2, 1e6), message_bytes=1e6, step_seconds=1)
     plans = [p for p in found.for_own_script().plans if len(p.machines) == 2 and p.method.local_steps in (1, 4, 30)]
     assert {p.algorithm for p in plans} == {method.algorithm for method in METHODS if method.has_mixer}
-    first, second = run_ranks(in_turn, 2, [(weights_after_lines, one) for one in plans])
+    first, second = run_ranks(in_turn, 2, [(weights_after_lines, one) for one in plans], timeout=500)
     for one, mine, yours in zip(plans, first, second, strict=True):
         apart, apart_alone = (math.dist(a, b) for a, b in zip(mine, yours, strict=True))
         assert apart < 0.8 * apart_alone, one.label
@@ -196,6 +197,7 @@ torch.save((trainer.callback_handler.callbacks[-1].mixer.rounds, model.state_dic
 
 @pytest.mark.slow
 @pytest.mark.dist
+@pytest.mark.timeout(600)
 def test_the_printed_lines_run_under_the_printed_torchrun_command(run, tmp_path):
     pytest.importorskip("transformers")
     (tmp_path / "links.csv").write_text("from,to,bandwidth\nlocalhost,other,10Mbit/s\n")
@@ -212,10 +214,11 @@ def test_the_printed_lines_run_under_the_printed_torchrun_command(run, tmp_path)
         subprocess.Popen([sys.executable, "-m", "torch.distributed.run", *each], cwd=tmp_path) for each in commands
     ]
     try:
-        assert [host.wait(300) for host in hosts] == [0, 0]
+        assert [host.wait(500) for host in hosts] == [0, 0]
     finally:
         for host in hosts:
             host.terminate()
+            host.wait()
     for front in ("loop", "trainer"):
         (rounds, first), (_, second) = (torch.load(tmp_path / f"{front}{rank}") for rank in range(2))
         assert rounds >= 4

@@ -56,7 +56,8 @@ def test_the_planner_has_the_constants_of_the_fit(results):
     assert sum(map(abs, own)) == pytest.approx(sum(map(abs, refitted)), rel=0.02)
 
 
-@pytest.mark.parametrize(("task", "number"), [pytest.param("digits", 60, marks=pytest.mark.slow), ("mnist", 30)])
+@pytest.mark.slow
+@pytest.mark.parametrize(("task", "number"), [("digits", 60), ("mnist", 30)])
 def test_choices_are_near_the_best_and_not_behind_an_all_reduce(results, task, number):
     made = choices(results, task)
     assert len(made) == number

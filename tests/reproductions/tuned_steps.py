@@ -21,6 +21,7 @@ from torch import nn
 from topokit.designer import design
 from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
+from topokit.planner.methods import WITHOUT_GOSSIP
 from topokit.schedule import Schedule
 from topokit_trainer import TrainConfig, Trainer
 from topokit_trainer.launch.step_cost import noise_ratio
@@ -31,7 +32,6 @@ from topokit_trainer.local.models import mlp
 
 RESULTS = Path(__file__).parent / "results" / "tuned-steps.jsonl"
 ALONE = Schedule.cyclic([MixingMatrix.from_matrix(np.ones((1, 1)))])
-EXACT_MEANS = ("local-sgd", "diloco", "average", "outer-auto", "sparse-isoloco")
 SEEDS, EVERY, TESTED = 4, 10, 400  # runs of a curve, steps between evaluations, and their samples
 
 
@@ -143,7 +143,7 @@ class Counts:
             return alone["steps"]
         if schedule.nodes == 2 and algorithm in ("dsgd", "gossip-diloco") and "local_steps" in options:
             algorithm = "local-sgd" if algorithm == "dsgd" else "diloco"  # a round of two nodes is their exact mean
-        along = [schedule.name] if schedule.nodes > 2 and algorithm not in EXACT_MEANS else []
+        along = [schedule.name] if schedule.nodes > 2 and algorithm not in WITHOUT_GOSSIP else []
         if schedule.trees is not None:  # their shape hardly changes the steps, so one count serves all networks
             schedule = design("tree-packing", schedule.nodes)
         run = " ".join([task, f"{schedule.nodes}x{team}", algorithm, *along, *(f"{k}={v}" for k, v in options.items())])

@@ -236,8 +236,10 @@ class Network:
         back = self._path(target, source)[1]
         round_trip = latency + np.where(np.isnan(back), latency, back)
         limited = (round_trip > 0) & (self.host_of[source] != self.host_of[target])
+        rate = np.full(round_trip.shape, math.inf)
         with np.errstate(over="ignore"):
-            return np.divide(self.window, round_trip, out=np.full(round_trip.shape, math.inf), where=limited)
+            np.divide(self.window, round_trip, out=rate, where=limited)
+        return rate
 
     def _path(self, source: IntArray, target: IntArray) -> tuple[FloatArray, FloatArray]:
         """Return the bandwidth and the latency of links with their uplinks, without the TCP window."""

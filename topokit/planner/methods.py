@@ -11,6 +11,7 @@ AUTO = "outer-auto"  # the name of outer="auto" in `topokit train`
 SPARSE = "sparse-isoloco"
 WITH_OUTER_MOMENTUM = (AUTO, SPARSE, "diloco", "gossip-diloco")
 ISOTROPIC = (SPARSE,)
+WITHOUT_GOSSIP = (AUTO, SPARSE, "allreduce", "local-sgd", "average", "diloco")
 
 UNPACKED = 4  # fitted: compressed gossip leaves nodes as far apart as uncompressed gossip with this many local steps
 TRAINED = 32  # the most local steps in the runs that the predictions of steps are based on

@@ -11,7 +11,7 @@ import numpy as np
 
 from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
-from topokit.planner.methods import ALL_REDUCE, Method
+from topokit.planner.methods import ALL_REDUCE, WITHOUT_GOSSIP, Method
 from topokit.planner.scripts import (
     DDP_IMPORT,
     FSDP_IMPORT,
@@ -196,7 +196,7 @@ class Plan:
         label = " ".join([self.algorithm, *self._words()])
         if self.team > 1:
             label = f"{'FSDP' if self.sharded else 'DDP'} inside {self.schedule.nodes} sites, {label}"
-        return label if self.method.is_exact else f"{label} on {self.schedule.name}"
+        return label if self.algorithm in WITHOUT_GOSSIP else f"{label} on {self.schedule.name}"
 
     def command(self, file: str | None = None) -> str | None:
         """Return the ``topokit train`` command of the plan; None for sites and FSDP, which need your own script.

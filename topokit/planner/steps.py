@@ -54,8 +54,8 @@ PUBLISHED = Effect(0.0135, 0.728)
 PESSIMISTIC = Effect(0.548, 0.459)
 LOSS_RANGE = "with 500 local steps, published runs lose 2.4 % to 9.4 % in loss"
 
-# `make reproduce NAME=outer`
-FEWEST_ROUNDS = 4  # the shortest fine-tuning that was run
+# Assumed limits; `make reproduce NAME=outer` has the runs to compare them with.
+FEWEST_ROUNDS = 4  # of any run with local steps
 FEWEST_SPARSE_ROUNDS = 40  # a sparse step sends 3 % of the entries, and falls behind in a run with fewer rounds
 MOST_OUTER_NODES = 32  # the momentum of `auto` grows with the nodes; beyond this number, its plans are extrapolated
 

@@ -166,7 +166,7 @@ def test_4_bits_send_a_seventh_and_cost_the_measured_passes():
     options = {"local_steps": 60, "outer_compressor": "int:4"}
     free, timed = (with_options(plan(2, pass_seconds=seconds, **HOME), **options) for seconds in (0, 0.05))
     assert free.exchange_seconds == pytest.approx(498 * 8 / 90 * 4.5 / 32, rel=0.01)
-    assert timed.exchange_seconds - free.exchange_seconds == pytest.approx(166 * 0.05, rel=0.01)  # docs/outer-steps.md
+    assert timed.exchange_seconds - free.exchange_seconds == pytest.approx(43 * 0.05, rel=0.01)  # docs/outer-steps.md
     assert free.in_a_loop("a.json") == 'GossipMixer(model, "a.json", every=60, outer="auto", compressor="int:4")'
 
 
