@@ -129,7 +129,7 @@ def test_bytes_are_what_the_catalogue_says(name):
     )
     assert messages > 0
     assert models == pytest.approx(facts.sent * messages)
-    assert facts.traffic.startswith(f"{WORDS[facts.sent]} a message")
+    assert facts.traffic.startswith(f"{WORDS[facts.sent]} per message")
 
 
 @pytest.mark.parametrize("name", ASYNCHRONOUS)
@@ -156,7 +156,7 @@ VARIANTS = {  # options, models kept for each row, models in a message, all-redu
     "quasi-global": ("dsgd", {"momentum_mixing": "quasi-global", **MOMENTUM}, 1, 1, 0, "one model with quasi-global"),
     "mixed": ("dsgd", {"momentum_mixing": "mixed", **MOMENTUM}, 0, 2, 0, "two with mixed momentum"),
     "outer": ("dsgd", {"outer_every": 2}, 2, 1, 1 + STEPS // 2, "two with outer steps"),
-    "outer push-sum": ("push-sum", {"outer_every": 3}, 3, 1, 1 + STEPS // 3, "two besides with outer steps"),
+    "outer push-sum": ("push-sum", {"outer_every": 3}, 3, 1, 1 + STEPS // 3, "two more with outer steps"),
     "push-sum as dsgd": ("push-sum", {"schedule": SCHEDULES["dsgd"]}, 0, 1, 0, "none on doubly stochastic rounds"),
     "cta": ("dsgd", {"order": "cta"}, 0, 1, 0, "none"),
     "awc, at rest": ("dsgd", {"order": "awc"}, 0, 1, 0, "none"),

@@ -61,7 +61,7 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         kept=1,
         memory="one model more: the second copy",
         sent=1,
-        traffic="one model a message",
+        traffic="one model per message",
         source="Ding et al. 2023",
     ),
     "choco-sgd": AlgorithmFacts(
@@ -71,7 +71,7 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         options=("compressor", "compress_by", "consensus_step"),
         kept=1,
         memory="public estimates: its own, and one per neighbour on another rank; more if the rounds differ",
-        traffic="one compressed model a message; its size depends on --compressor",
+        traffic="one compressed model per message; its size depends on --compressor",
         source="Koloskova et al. 2019, 2020",
     ),
     "dsgd": AlgorithmFacts(
@@ -81,19 +81,19 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         options=("local_steps", "order", "momentum_mixing", "outer_every", "outer_momentum", "outer_lr", "on_failure"),
         memory="none; one model with quasi-global momentum or during a round of awc, two with outer steps",
         sent=1,
-        traffic="one model a message; two with mixed momentum; each outer step is an all-reduce besides",
+        traffic="one model per message; two with mixed momentum; each outer step adds an all-reduce",
         source="Lian et al. 2017; Ying et al. 2021 (mixed momentum); Lin et al. 2021 (quasi-global); Wang et al. "
         "2020 (outer steps: SlowMo)",
     ),
     "exact-diffusion": AlgorithmFacts(
         home="exact_diffusion:ExactDiffusion",
         summary="D2: uses the previous step to correct the bias of non-i.i.d. data, with the traffic of dsgd",
-        needs="one symmetric doubly stochastic matrix, the same in every round; (I + W)/2 is used where its least "
+        needs="one symmetric doubly stochastic matrix, the same in every round; (I + W)/2 is used if its smallest "
         "eigenvalue is not above -1/3",
         kept=1,
         memory="one model more: the correction",
         sent=1,
-        traffic="one model a message",
+        traffic="one model per message",
         source="Tang et al. 2018 (D2); Yuan et al. 2019 (exact diffusion)",
     ),
     "gasloc": AlgorithmFacts(
@@ -104,7 +104,7 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         kept=2,
         memory="two models more: slow weights and the previous message; three fragments with --outer-overlap",
         sent=1,
-        traffic="one model a message every --local-steps; less with --outer-compressor",
+        traffic="one model per message every --local-steps; less with --outer-compressor",
         source="GASLoC, arXiv:2606.11081",
     ),
     "gossip-diloco": AlgorithmFacts(
@@ -115,7 +115,7 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         kept=2,
         memory="two models more: slow weights and outer momentum; two fragments with --outer-overlap",
         sent=1,
-        traffic="one model a message every --local-steps; less with --outer-compressor",
+        traffic="one model per message every --local-steps; less with --outer-compressor",
         source="Douillard et al. 2023 (DiLoCo), with gossip in the place of its all-reduce",
     ),
     "gossip-isoloco": AlgorithmFacts(
@@ -126,7 +126,7 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         kept=2,
         memory="two models more, a third for error feedback; two fragments with --outer-overlap",
         sent=1,
-        traffic="one model a message, a whole period every --local-steps; 0.14 with --outer-compressor int:4",
+        traffic="one model per message, a whole period every --local-steps; 0.14 with --outer-compressor int:4",
         source="IsoLoCo, arXiv:2607.03011, with exact gossip in the place of its all-reduce",
     ),
     "gradient-tracking": AlgorithmFacts(
@@ -136,7 +136,7 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         kept=2,
         memory="two models more: the tracker and its correction",
         sent=2,
-        traffic="two models a message: parameters and tracker",
+        traffic="two models per message: parameters and tracker",
         source="Di Lorenzo, Scutari 2016; Pu, Nedic 2021",
     ),
     "isotropic": AlgorithmFacts(
@@ -147,7 +147,7 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         kept=2,
         memory="two models more: slow weights and outer momentum; two fragments with --outer-overlap",
         sent=1,
-        traffic="one model a message every --local-steps; less with --outer-compressor",
+        traffic="one model per message every --local-steps; less with --outer-compressor",
         source="IsoLoCo, arXiv:2607.03011, applied before gossip instead of after an all-reduce",
     ),
     "noloco": AlgorithmFacts(
@@ -158,7 +158,7 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         kept=2,
         memory="two models more: slow weights and outer momentum; two fragments with --outer-overlap",
         sent=1,
-        traffic="one model a message every --local-steps; less with --outer-compressor",
+        traffic="one model per message every --local-steps; less with --outer-compressor",
         source="Kolehmainen et al. 2025",
     ),
     "power-gossip": AlgorithmFacts(
@@ -167,7 +167,7 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         needs="symmetric doubly stochastic rounds with no weight below 0: cyclic, sampled from a list or matchings",
         options=("local_steps", "low_rank", "power_iterations"),
         memory="none; for every neighbour --low-rank rows and columns of each parameter matrix",
-        traffic="vectors as long as a side of each matrix, --low-rank x --power-iterations of them, biases whole",
+        traffic="vectors as long as a side of each matrix, --low-rank x --power-iterations of them, biases in full",
         source="Vogels et al. 2020",
     ),
     "push-pull": AlgorithmFacts(
@@ -177,7 +177,7 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         kept=2,
         memory="two models more: the tracker and the previous gradient",
         sent=1,
-        traffic="one model a message: parameters one way, trackers the other",
+        traffic="one model per message: parameters one way, trackers the other",
         source="Pu et al. 2021 (push-pull); You, Pu 2024 (B-ary trees)",
     ),
     "push-sum": AlgorithmFacts(
@@ -186,10 +186,10 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         needs="column-stochastic (or doubly stochastic) rounds: cyclic or sampled",
         options=("local_steps", "outer_every", "outer_momentum", "outer_lr"),
         kept=1,
-        memory="one model more: the parameters before a step (none on doubly stochastic rounds); two besides with "
+        memory="one model more: the parameters before a step (none on doubly stochastic rounds); two more with "
         "outer steps",
         sent=1,
-        traffic="one model a message; each outer step is an all-reduce besides",
+        traffic="one model per message; each outer step adds an all-reduce",
         source="Assran et al. 2019",
     ),
     "relay-sgd": AlgorithmFacts(
@@ -201,7 +201,7 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         kept_for="neighbour",
         memory="one model more for each neighbour: its last message",
         sent=1,
-        traffic="one model a message, to each neighbour",
+        traffic="one model per message, to each neighbour",
         source="Vogels et al. 2021",
     ),
     "sparse-isoloco": AlgorithmFacts(
@@ -231,7 +231,7 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         options=("local_steps", "compressor", "compress_by", "consensus_step", "trigger"),
         kept=1,
         memory="public estimates: its own, and one per neighbour on another rank; more if the rounds differ",
-        traffic="one compressed model a message after every --local-steps; one byte where the --trigger does not fire",
+        traffic="one compressed model per message after every --local-steps; one byte if the --trigger does not fire",
         source="Singh et al. 2019",
     ),
     "squarm-sgd": AlgorithmFacts(
@@ -241,7 +241,7 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         options=("local_steps", "compressor", "compress_by", "consensus_step", "trigger"),
         kept=1,
         memory="public estimates: its own, and one per neighbour on another rank; more if the rounds differ",
-        traffic="one compressed model a message after every --local-steps; one byte where the --trigger does not fire",
+        traffic="one compressed model per message after every --local-steps; one byte if the --trigger does not fire",
         source="Singh et al. 2021",
     ),
     "teleportation": AlgorithmFacts(
@@ -251,7 +251,7 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         options=("local_steps", "handover", "search_active"),
         memory="none; a rank stores only the models that can be active on it at once",
         sent=1,
-        traffic="one model a message, straight to the next holders; momentum (or Adam's averages) besides, unless "
+        traffic="one model per message, straight to the next holders; plus the optimizer state, unless "
         "--handover reset",
         source="Takezawa, Stich 2025",
     ),
@@ -261,7 +261,7 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         summary="the baseline: gradients averaged exactly at every step, by DistributedDataParallel between ranks",
         needs="any schedule: only its number of nodes is used",
         memory="none",
-        traffic="2 (n - 1)/n models a step (as a ring all-reduce)",
+        traffic="2 (n - 1)/n models per step (as a ring all-reduce)",
         source="Li et al. 2020 (DDP)",
     ),
     "diloco": AlgorithmFacts(
@@ -321,9 +321,9 @@ class CompressorFacts:
     """What a user has to know to choose a compressor."""
 
     summary: str
-    written: str  # how it is asked for
+    written: str  # its syntax in options
     contraction: str  # omega in E ||x - C(x)||^2 <= (1 - omega) ||x||^2, of d numbers
-    bits: str  # that d numbers take on the wire
+    bits: str  # sent for d numbers
     source: str = ""
 
 
@@ -339,7 +339,7 @@ COMPRESSORS: dict[str, CompressorFacts] = {
     "sign": CompressorFacts(
         summary="signs, times the mean absolute value",
         written="sign",
-        contraction="at least 1/d; |x|_1^2 / (d |x|_2^2), 0.64 of normal numbers",
+        contraction="at least 1/d; |x|_1^2 / (d |x|_2^2), 0.64 for Gaussian values",
         bits="d + 32",
         source="Bernstein et al. 2018; Karimireddy et al. 2019",
     ),
@@ -358,14 +358,14 @@ COMPRESSORS: dict[str, CompressorFacts] = {
     ),
     "top-k": CompressorFacts(
         summary="the fraction of largest absolute value; +sign is SignTopK, +qsgd:S is QSGD-TopK",
-        written="top-k:FRACTION, top-k:FRACTION+WRITING",
+        written="top-k:FRACTION, top-k:FRACTION+ENCODING",
         contraction="k/d, times that of the value compressor; min(k/d, 1/k) with +sign",
         bits="at most k (2 + log2(d/k)) for the positions, plus the values",
         source="Alistarh et al. 2018; Basu et al. 2019 (SignTopK, QSGD-TopK)",
     ),
     "rand-k": CompressorFacts(
         summary="a fraction drawn at random; receivers draw the same positions, which are not sent",
-        written="rand-k:FRACTION, rand-k:FRACTION+WRITING",
+        written="rand-k:FRACTION, rand-k:FRACTION+ENCODING",
         contraction="k/d in expectation, times that of the value compressor",
         bits="the k values",
         source="Stich et al. 2018",
@@ -373,7 +373,7 @@ COMPRESSORS: dict[str, CompressorFacts] = {
     "low-rank": CompressorFacts(
         summary="one power iteration from a random start: r columns and rows of each matrix; vectors in full",
         written="low-rank:R, low-rank:R+bf16, low-rank:R+fp16",
-        contraction="r / min(a, b) in expectation, of a x b matrices",
+        contraction="r / min(a, b) in expectation, for a x b matrices",
         bits="32 r (a + b)",
         source="Vogels et al. 2019 (PowerSGD)",
     ),
@@ -388,7 +388,7 @@ COMPRESSORS: dict[str, CompressorFacts] = {
 
 DATASETS: dict[str, str] = {
     "digits": "scikit-learn's handwritten digits, 8 x 8, 1,797 images, embedded (1,437 for training)",
-    "mnist": "files in MNIST format from --data-path; test files where there are any, else a fifth is held out",
+    "mnist": "files in MNIST format from --data-path; without test files, a fifth is held out",
     "text": "the characters of all .txt and .md files below --data-path; the last tenth of each is for testing",
 }
 
