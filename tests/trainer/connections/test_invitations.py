@@ -8,7 +8,7 @@ import traceback
 import pytest
 
 from topokit.errors import InputError
-from topokit_trainer.connections.addresses import split_address
+from topokit_trainer.connections.addresses import interfaces_for, split_address
 from topokit_trainer.connections.invitation import Invitation, kept_invitation
 
 INVITATION = Invitation(("oslo.example.org", 29510), bytes(range(100, 120)))
@@ -55,10 +55,25 @@ def test_a_damaged_invitation_is_refused_and_not_repeated(tmp_path, monkeypatch)
             assert not any(TEXT[start : start + 8] in told for start in range(8, len(TEXT) - 8))
 
 
-def test_an_invitation_in_the_place_of_an_address_is_not_repeated():
+@pytest.mark.parametrize("default_port", [None, 0])
+@pytest.mark.parametrize("text", [TEXT, f"{TEXT}:29510", f"TOPOKIT_INVITE={TEXT.upper()}"])
+def test_an_invitation_in_the_place_of_an_address_is_not_repeated(text, default_port):
     with pytest.raises(InputError, match="belongs in TOPOKIT_INVITE") as caught:
-        split_address(TEXT, "the address of the lighthouse")
-    assert TEXT[8:] not in str(caught.value)
+        split_address(text, "--invite", default_port)
+    assert TEXT[8:] not in str(caught.value).lower()
+
+
+def test_a_host_may_be_named_after_topokit():
+    assert split_address("topokit-server", "--invite", 1) == ("topokit-server", 1)
+    with pytest.raises(InputError, match="is 'topokit-server'; expected HOST:PORT"):
+        split_address("topokit-server", "--bind")
+
+
+@pytest.mark.parametrize(("has_ipv6", "for_a_name"), [(True, "::"), (False, "0.0.0.0")])
+def test_a_name_is_reachable_by_both_versions_of_ip(monkeypatch, has_ipv6, for_a_name):
+    monkeypatch.setattr("socket.has_dualstack_ipv6", lambda: has_ipv6)
+    hosts = ["oslo.example.org", "192.0.2.1", "2001:db8::1", "::1"]
+    assert [interfaces_for(host) for host in hosts] == [for_a_name, "0.0.0.0", "::", "::1"]
 
 
 def test_the_secret_is_kept_for_its_owner_alone(tmp_path):

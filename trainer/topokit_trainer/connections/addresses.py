@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import socket
 from contextlib import suppress
 from ipaddress import IPv6Address, ip_address
 from typing import TypeAlias
@@ -14,6 +15,7 @@ Address: TypeAlias = tuple[str, int]
 
 HOST = r"[A-Za-z0-9_.:%-]{1,253}"
 LAST_PORT = 65535
+INVITATION = r"(?i)topokit-[a-z2-7]{24}"  # how one begins; it would pass for the name of a host
 
 
 def split_address(text: str, what: str, default_port: int | None = None) -> Address:
@@ -24,6 +26,9 @@ def split_address(text: str, what: str, default_port: int | None = None) -> Addr
     >>> split_address("[::1]:29510", "--bind"), split_address("oslo", "--invite", 29510)
     (('::1', 29510), ('oslo', 29510))
     """
+    expected = "HOST:PORT" if default_port is None else "HOST or HOST:PORT"
+    if re.search(INVITATION, text):
+        raise InputError(f"{what} is an invitation, which belongs in TOPOKIT_INVITE; expected {expected}")
     with suppress(ValueError):
         if default_port is not None:
             return str(IPv6Address(text)), default_port
@@ -32,9 +37,6 @@ def split_address(text: str, what: str, default_port: int | None = None) -> Addr
         port = default_port if parts.port is None else parts.port
         if re.fullmatch(HOST, parts.hostname or "") and port is not None:
             return str(parts.hostname), port
-    expected = "HOST:PORT" if default_port is None else "HOST or HOST:PORT"
-    if "topokit-" in text.lower():
-        raise InputError(f"{what} is an invitation, which belongs in TOPOKIT_INVITE; expected {expected}")
     raise InputError(f"{what} is {text!r}; expected {expected}")
 
 
@@ -56,4 +58,8 @@ def interfaces_for(host: str) -> str:
     """Return the address to listen at in order to be reached as `host`, which may be that of a router."""
     if is_local(host):
         return host
-    return "::" if ":" in host else "0.0.0.0"
+    try:
+        uses_ipv6 = ip_address(host).version == 6
+    except ValueError:  # a name may stand for addresses of both versions, and "::" accepts both
+        uses_ipv6 = socket.has_dualstack_ipv6()
+    return "::" if uses_ipv6 else "0.0.0.0"
