@@ -107,10 +107,10 @@ def on_loopback(megabytes):
 
 @contextmanager
 def one_connection():
-    most = width.MOST_CONNECTIONS
-    width.MOST_CONNECTIONS = 1
+    widths = width.WIDTHS
+    width.WIDTHS = (1,)
     yield
-    width.MOST_CONNECTIONS = most
+    width.WIDTHS = widths
 
 
 def receive_on_long_link(namespace, host, own_host, rate):

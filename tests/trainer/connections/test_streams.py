@@ -5,8 +5,9 @@ import threading
 import time
 from collections import Counter
 from concurrent.futures import Future, wait
-from contextlib import closing
+from contextlib import closing, suppress
 from itertools import chain, repeat
+from types import SimpleNamespace
 
 import pytest
 from invited import LOOPBACK, WAIT, Loopback, read
@@ -129,6 +130,23 @@ def test_connections_that_a_nat_has_forgotten_are_replaced(run, monkeypatch):
     assert proxy.connections == 2
 
 
+@pytest.mark.slow
+def test_a_relayed_peer_is_found_again_after_its_nat_has_forgotten_everything(run):
+    proxy = run.proxy(run.invitation.address)
+    a, _ = run.add("a", reachable=False, timeout=5)
+    _, b = run.add("b", reachable=False, through=proxy.address)
+
+    def arrives():
+        with suppress(OSError):
+            assert read(a, b, "data", len(DATA)) == DATA
+            return True
+        return False
+
+    wait_until(arrives)
+    proxy.forget()  # also the registration, by which the peer is called
+    wait_until(arrives)
+
+
 def test_a_restarted_gateway_relays_again_unless_its_invitation_is_new(run, monkeypatch):
     monkeypatch.setattr(routes, "GRACE", 0)
     (a, _), (callee, b) = run.add("a", reachable=False), run.add("b", reachable=False)
@@ -235,3 +253,18 @@ def test_as_many_connections_as_help(share, connections):
     for _ in range(3000):
         found.count(found.wanted, 32_000, 32_000 / (1e7 * min(1, share * found.wanted)))
     assert found.wanted == connections
+
+
+@pytest.mark.parametrize(("share", "connections"), [(1, 1), (0.1, 16), (0.01, 32)])
+def test_the_number_of_connections_does_not_drift_over_a_day(monkeypatch, share, connections):
+    """Each measurement of the rate is off by about 10 %."""
+    generator = random.Random(0)
+    clock = SimpleNamespace(monotonic=lambda: now)
+    monkeypatch.setattr(width, "time", clock)
+    found = width.Width()
+    found.note_round_trip(0.1)
+    used = Counter()
+    for now in range(0, 86_400, 5):  # noqa: B007
+        found.count(found.wanted, 1e7 * min(1, share * found.wanted) * generator.lognormvariate(0, 0.1), 1)
+        used[found.wanted] += 1
+    assert used[connections] > 0.6 * used.total()

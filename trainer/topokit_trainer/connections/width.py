@@ -1,7 +1,8 @@
 """How many connections to a peer help: more are tried while bytes flow, and kept if they raise the rate.
 
 A connection has at most one window of bytes under way in each round trip, so on a long link several are faster. On a
-link that one connection fills, more would only lengthen its queue.
+link that one connection fills, more would only lengthen its queue. Fewer are tried too, because over hours some trials
+succeed by chance.
 """
 
 from __future__ import annotations
@@ -10,10 +11,9 @@ import math
 import time
 from threading import Lock
 
-MOST_CONNECTIONS = 32
-FACTOR = 4  # by which a trial multiplies the connections
-LEAST_GAIN = 1.15  # of the rate, for a trial to succeed
-REST_SECONDS = 120.0  # after a trial that has failed
+WIDTHS = (1, 4, 16, 32)  # the numbers of connections that are tried
+LEAST_GAIN = 1.15  # of the rate, for the larger of two widths to be kept
+REST_SECONDS = 120.0  # between trials of more connections and trials of fewer
 SETTLING_TRIPS = 3  # round trips that are not measured after a change, while TCP speeds up
 MEASURED_TRIPS = 4
 LEAST_MEASURED_SECONDS = 0.25
@@ -27,6 +27,7 @@ class Width:
         self._lock = Lock()
         self._round_trip = math.inf
         self._before_trial: tuple[int, float] | None = None  # connections, and their rate
+        self._tries_more = True
         self._rests_until = -math.inf
         self._settled_seconds = 0.0
         self._seconds = 0.0
@@ -53,13 +54,28 @@ class Width:
                 self._bytes = 0
 
     def _decide(self, rate: float) -> None:
+        """Judge the trial that has been measured, if there is one, and begin the next."""
         if self._before_trial is not None:
             connections, earlier_rate = self._before_trial
             self._before_trial = None
-            if rate < LEAST_GAIN * earlier_rate:
+            succeeded = rate >= LEAST_GAIN * earlier_rate if self._tries_more else earlier_rate < LEAST_GAIN * rate
+            if not succeeded:
                 self.wanted = connections
-                self._rests_until = time.monotonic() + REST_SECONDS
+                self._rest_and_turn()
                 return
-        if self.wanted < MOST_CONNECTIONS:
+        neighbor = self._neighbor()
+        if neighbor == self.wanted:
+            self._rest_and_turn()
+        else:
             self._before_trial = (self.wanted, rate)
-            self.wanted = min(FACTOR * self.wanted, MOST_CONNECTIONS)
+            self.wanted = neighbor
+
+    def _neighbor(self) -> int:
+        """Return the next width in the direction of the trials; the present one if there is none."""
+        if self._tries_more:
+            return min((width for width in WIDTHS if width > self.wanted), default=self.wanted)
+        return max((width for width in WIDTHS if width < self.wanted), default=self.wanted)
+
+    def _rest_and_turn(self) -> None:
+        self._rests_until = time.monotonic() + REST_SECONDS
+        self._tries_more = not self._tries_more
