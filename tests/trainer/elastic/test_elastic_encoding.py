@@ -16,7 +16,7 @@ import torch
 from topokit_trainer.connections.endpoint import Endpoint
 from topokit_trainer.connections.routes import Peer
 from topokit_trainer.transport import encoding
-from topokit_trainer.transport.fetching import Source, fetch
+from topokit_trainer.transport.fetching import Inflow, Source, fetch
 from topokit_trainer.transport.outbox import Outbox
 
 VALUE = {
@@ -75,6 +75,14 @@ def test_values_arrive_as_they_were_sent(fetched):
     torch.testing.assert_close(tensors, TENSORS, rtol=0, atol=0)
     assert tensors[2].is_contiguous(memory_format=torch.channels_last)
     assert (half, three, array.tolist(), array.dtype) == (0.5, 3, [3, 2, 1, 0], np.uint32)
+
+
+def test_whoever_waits_for_a_message_hears_of_any_error(capsys):
+    source = mock.Mock(peer=Peer("b", "b", ("127.0.0.1", 1)))
+    source.open.side_effect = MemoryError
+    with closing(Inflow(source)) as inflow:
+        assert isinstance(inflow.expect(1).exception(60), OSError)
+    assert "cannot receive from b: MemoryError" in capsys.readouterr().err
 
 
 def test_a_view_is_sent_without_its_storage():

@@ -162,10 +162,14 @@ def copied(encoded: Encoded) -> Encoded:
     return Encoded(encoded.header, tensors)
 
 
-def allocated(header: bytes, device: str = "cpu") -> Encoded:
+def allocated(header: bytes) -> Encoded:
     """Return empty tensors of the forms that a header lists."""
     forms, _ = _parsed(header)
-    return Encoded(header, [torch.empty(shape, dtype=_dtype(dtype), device=device) for dtype, shape in forms])
+    return Encoded(header, _empty(forms, "cpu"))
+
+
+def _empty(forms: Any, device: str) -> list[Tensor]:
+    return [torch.empty(shape, dtype=_dtype(dtype), device=device) for dtype, shape in forms]
 
 
 def read(
@@ -198,15 +202,16 @@ def read(
 
 
 def _checked_and_allocated(header: bytes, like: Any) -> Encoded:
-    outline = allocated(header, "meta")  # tensors without memory
-    size = sum(tensor.nbytes for tensor in outline.tensors)
+    forms, structure = _parsed(header)
+    outline = _empty(forms, "meta")  # tensors without memory
+    size = sum(tensor.nbytes for tensor in outline)
     if size > host_memory():
         raise UnexpectedItemError(f"it has {size} bytes, more than the memory of this machine")
     if like is not None:
-        _require_like(decode(outline, None), like, "item")
-    encoded = allocated(header)
-    decode(encoded, None)
-    return encoded
+        _require_like(_built(structure, outline, None), like, "item")
+    tensors = _empty(forms, "cpu")
+    _built(structure, tensors, None)  # so that a malformed structure fails now, and not in `decode`
+    return Encoded(header, tensors)
 
 
 def host_memory() -> int:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from concurrent.futures import Future
-from contextlib import closing, suppress
+from contextlib import closing
 from functools import partial
 from queue import SimpleQueue
 from threading import Thread
@@ -69,11 +69,15 @@ class Inflow:
 
     def _read(self, source: Source) -> None:
         expected = self._expected.get()
-        # RuntimeError: no memory for a message, or no thread for a connection. Whoever waits must hear of it.
-        with suppress(OSError, RuntimeError), closing(source.open()) as download:
-            while expected is not None:
-                expected[1].set_result(_next_message(download, expected[0], self._meter))
-                expected = self._expected.get()
+        try:
+            with closing(source.open()) as download:
+                while expected is not None:
+                    expected[1].set_result(_next_message(download, expected[0], self._meter))
+                    expected = self._expected.get()
+        except OSError:
+            pass  # the log records lost messages
+        except Exception as error:  # such as a lack of memory or of threads; whoever waits must hear of it too
+            print(f"cannot receive from {source.peer.site}: {error!r}", file=sys.stderr)
         while expected is not None:
             expected[1].set_exception(OSError("the stream broke off"))
             expected = self._expected.get()
