@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -77,6 +77,15 @@ def _start_plain(stack: ExitStack, bind: str, heartbeat: float, join: float) -> 
     return f"TORCHFT_LIGHTHOUSE={name if host in ('0.0.0.0', '::') else bind.rpartition(':')[0]}:{port}"
 
 
+def _allow_many_sockets() -> None:
+    """Raise the limit on open files, often 1024: each relayed direction between two ranks may need 68 sockets."""
+    import resource  # not on Windows, where torchft is missing too
+
+    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with suppress(ValueError, OSError):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+
+
 def _start_invited(
     stack: ExitStack, invite: str, bind: str | None, file: Path | None, renew: bool, heartbeat: float, join: float
 ) -> str:
@@ -92,6 +101,7 @@ def _start_invited(
     file = file or default_file(address[1])
     invitation = kept_invitation(file, (host, public_port), renew=renew)
     _, inner_port = _start_torchft(stack, "127.0.0.1:0", heartbeat, join)
+    _allow_many_sockets()
     try:
         gateway = Gateway(address, tls_of(invitation), ("127.0.0.1", inner_port))
     except OSError as error:

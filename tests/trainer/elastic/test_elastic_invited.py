@@ -1,8 +1,10 @@
 """Runs with an invitation: the real lighthouse behind its gateway, and sites that nobody can reach."""
 
 import pickle
+import signal
 import ssl
 import time
+from contextlib import closing
 from dataclasses import replace
 from importlib.util import find_spec
 from multiprocessing.pool import ThreadPool
@@ -10,9 +12,9 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from elastic_sites import FEW, FOREVER, by_equations, relayed_shards, train
+from elastic_sites import CONTEXT, FEW, FOREVER, by_equations, led_site, processes, relayed_shards, train
 from elastic_threads import without_optimizer_hook
-from invited import WAIT, Loopback, answer_to, framed
+from invited import WAIT, Loopback, answer_to, framed, read
 from numpy.testing import assert_allclose
 from ranks import run_ranks
 
@@ -24,6 +26,7 @@ from topokit_trainer.connections.addresses import joined_address
 from topokit_trainer.connections.connection import dial
 from topokit_trainer.connections.invitation import Invitation
 from topokit_trainer.connections.messages import Greeting, Request
+from topokit_trainer.connections.routes import Peer
 from topokit_trainer.connections.tls import tls_of
 from topokit_trainer.elastic import access, schedules
 from topokit_trainer.elastic.access import Access
@@ -105,6 +108,55 @@ def test_each_shard_is_relayed_to_its_counterpart(run, tmp_path):
     assert [report.relayed for report in read_log(tmp_path)[-1].reports] == [{"b": ""}, {"a": ""}]
 
 
+@pytest.mark.slow
+@pytest.mark.dist
+@pytest.mark.timeout(400)
+def test_a_relayed_site_is_killed_in_an_exchange_and_returns_with_nothing(tmp_path):
+    pipes = {}
+
+    def begin(site, *stops):
+        pipes[site], end = CONTEXT.Pipe()
+        unreachable = {"port": run.closed_address()[1], "public_address": joined_address(run.closed_address())}
+        options = {"steps": 24, "outer": "auto", "invite": run.invitation.text(), "timeout": 50, **unreachable}
+        process = start(led_site, site, end, stops, options | {"log": tmp_path})
+        end.close()
+        return process
+
+    # The killed site has gone once its heartbeats have; nothing proceeds without three sites.
+    server = coordination().LighthouseServer("127.0.0.1:0", 3, join_timeout_ms=10**6, heartbeat_timeout_ms=10_000)
+    with Loopback(("127.0.0.1", host_and_port(server.address())[1])) as run, processes() as start:
+        run.callback(server.shutdown)
+        begin("a")
+        begin("b")
+        victim = begin("c", 6)
+        assert pipes["c"].recv() == 6
+        pipes["c"].send("die in the exchange")
+        victim.join(100)
+        assert victim.exitcode == -signal.SIGKILL
+        begin("c")
+        a, b, c = (pipes[site].recv() for site in "abc")
+    assert (a["weights"] == b["weights"]).all()
+    assert (a["weights"] == c["weights"]).all()
+    assert 8 <= min(c["batches"]) < max(c["batches"]) == 23
+    log = read_log(tmp_path)
+    events = [event for entry in log for event in entry.events]
+    assert any(what == "got no message from c" for _, what in events)
+    assert any(site == "c" and what.startswith("joined with the state of") for site, what in events)
+    assert {report.site: report.relayed for report in log[-1].reports}["c"] == {"a": "", "b": ""}
+
+
+def test_a_site_that_trains_alone_serves_nothing(run):
+    stranger, _ = run.add("stranger", invited=False)
+
+    def fetch_from(way):
+        with closing(way.open("a", 0, True, lambda _: iter([b"weights"]), WAIT)) as endpoint:
+            return read(stranger, Peer("a", "a", endpoint.address), "/frozen/0", 7)
+
+    assert fetch_from(Access(replays=True)) == b"weights"
+    with pytest.raises(ConnectionError):
+        fetch_from(Access())
+
+
 def test_a_site_and_a_lighthouse_that_do_not_fit_say_so_at_once(run):
     with pytest.raises(InputError, match="has another invitation than this site"):
         train("a", invite=Invitation(run.invitation.address).text())
@@ -152,6 +204,9 @@ def test_the_command_keeps_its_invitation_until_it_is_renewed(run, tmp_path, mon
     file = tmp_path / "topokit" / f"invitation-{address[1]}"
     line = ["lighthouse", "--invite", joined_address(address)]
     invitations = []
+    resource = pytest.importorskip("resource")
+    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most - 1, most))
 
     def visit_and_stop(_):
         said = capsys.readouterr()
@@ -163,6 +218,7 @@ def test_the_command_keeps_its_invitation_until_it_is_renewed(run, tmp_path, mon
         assert main([*line, "--new-invitation"]) == 1
         assert "Address already in use" in capsys.readouterr().err
         assert Invitation.read(file) == invitation
+        assert resource.getrlimit(resource.RLIMIT_NOFILE) == (most, most)
         invitations.append(invitation)
         raise KeyboardInterrupt
 

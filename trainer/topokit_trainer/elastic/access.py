@@ -38,12 +38,14 @@ class Access:
     lighthouse: HOST:PORT
     port: at which rank 0 listens, and rank r at `port` + r; 0 lets the system choose
     public: the address that peers dial to reach rank 0; port 0 stands for the port at which it listens
+    replays: whether the peers are those of a replay, which need no lighthouse
     """
 
     lighthouse: str | None = None
     invitation: Invitation | None = None
     port: int = 0
     public: Address | None = None
+    replays: bool = False
 
     @classmethod
     def of(
@@ -68,6 +70,8 @@ class Access:
 
     def open(self, name: str, rank: int, talks: bool, answer: Callable[[str], Pieces], timeout: float) -> Endpoint:
         """Open the endpoint of a rank. One that never `talks` to other sites does not use the fixed ports."""
+        if not self.lighthouse and not self.replays:
+            answer = _refuse  # a site that trains alone has no peers, and its machine may have other users
         host = self._own_host()
         port = _shifted(self.port, rank) if talks else 0
         public = None
@@ -100,6 +104,10 @@ class Access:
             print(f"{site} waits for the lighthouse at {self.lighthouse}", file=sys.stderr)
         if not endpoint.registration.wait(PATIENCE):
             raise no_lighthouse_at(str(self.lighthouse), invited=True)
+
+
+def _refuse(path: str) -> Pieces:
+    return iter(())
 
 
 def _port(given: object) -> int:

@@ -143,7 +143,7 @@ class ElasticMixer:
         self._ranks = SiteRanks(tensors.parameters, PATIENCE if replayed else timeout)
         self.site = self._ranks.first(site_name(None if replayed else site))
         self._replay = Replay(Path(replayed), self.site) if replayed else None
-        self._access = Access() if replayed else Access.of(lighthouse, invite, port, public_address)
+        self._access = Access(replays=True) if replayed else Access.of(lighthouse, invite, port, public_address)
         self._address = self._access.lighthouse
         self._lighthouse: Lighthouse | None = None
         identity = SiteReport(
