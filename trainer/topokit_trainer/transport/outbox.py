@@ -100,10 +100,13 @@ class Outbox:
 
     def _until(self, condition: Callable[[], object]) -> Pieces:
         """Yield signs of life. The first comes at once, so that the receiver tells a pause from a slow link."""
-        while not condition():
+        seconds = 0.0
+        while True:
+            with self._changed:  # without the lock, the condition could see a quorum that has begun only in part
+                if self._changed.wait_for(condition, seconds):
+                    return
             yield b""
-            with self._changed:
-                self._changed.wait_for(condition, POLL)
+            seconds = POLL
 
     def _is_over(self, digest: str) -> bool:
         return self._complete or self.digest != digest
