@@ -8,6 +8,7 @@ import torch
 from elastic_threads import (
     EVERY,
     LR,
+    are_equal,
     assert_replays,
     events,
     run_sites,
@@ -19,6 +20,7 @@ from numpy.testing import assert_allclose, assert_array_equal
 from torch import nn
 
 from topokit.errors import InputError, TopokitError
+from topokit.network import Host, Link, Network
 from topokit_trainer.elastic import ElasticMixer
 from topokit_trainer.gossip import OuterStep
 
@@ -214,6 +216,26 @@ def test_a_layer_that_sites_unfreeze_in_different_rounds_is_averaged(tmp_path, o
     for step, names in ((8, "ab"), (12, "ab"), (24, "abc")):
         assert np.ptp([sites[name].weights[step] for name in names], axis=0).max() < 1e-5
     assert_replays(tmp_path, sites, **options)
+
+
+def test_a_joiner_splits_a_large_model_with_an_unfrozen_layer_into_the_same_blocks(monkeypatch):
+    """Beyond `MANY_PIECES` blocks, their size depends on the number of trees."""
+    monkeypatch.setattr("topokit_trainer.parameters.layout.BLOCK", 1024)
+    monkeypatch.setattr("topokit.network.tree_cost.MANY_PIECES", 1)
+    hosts = tuple(Host(name, (k,)) for k, name in enumerate("abcd"))
+    links = Network(hosts, (Link(None, None, 1e3), Link("a", "b", 5e2), Link("b", "a", 5e2)))
+
+    def model():
+        layers = two_layers(width=32)
+        layers[0].requires_grad_(False)
+        return layers
+
+    def hook(site):
+        unfreezing(dict.fromkeys("abcd", 5))(site)
+        starting("d", 9)(site)
+
+    sites = run_sites("abc", model=model, hook=hook, outer="average", links=links, steps=16)
+    assert are_equal(sites.values(), 16)
 
 
 @pytest.mark.parametrize("stop", [6, 10])

@@ -100,15 +100,18 @@ class RunState:
         self.unfrozen: list[int] = []
         self.prefetched: list[int] = []
         self._masters = masters
+        self._step = step
         self._every = every
+        self._first_averaging = averaging
         self._frozen = {k: p for k, p in enumerate(tensors.parameters) if not p.requires_grad}
-        self._build(step, averaging)
+        self._build()
 
-    def _build(self, step: OuterStep, averaging: Averaging) -> None:
+    def _build(self) -> None:
         chosen = [p for k, p in enumerate(self.tensors.parameters) if k not in self._frozen or k in self.unfrozen]
         self.rows = ParameterRows(chosen, set(chosen), self._masters)
         layout = Layout.of_rows(self.rows, self.tensors.model)
-        self.outer = OuterSteps(step, self._every, self.rows.gather(), averaging, layout)
+        # The averaging decides the size of blocks. That of the last quorum would give a joiner other blocks.
+        self.outer = OuterSteps(self._step, self._every, self.rows.gather(), self._first_averaging, layout)
 
     @property
     def run(self) -> str:
@@ -174,7 +177,8 @@ class RunState:
         if list(indices) != self.unfrozen:
             earlier = self.outer
             self.unfrozen = list(indices)
-            self._build(earlier.step, earlier.averaging)
+            self._build()
+            self.outer.averaging = earlier.averaging
             self.outer.inherit(earlier)
 
     def still_frozen(self) -> list[nn.Parameter]:
