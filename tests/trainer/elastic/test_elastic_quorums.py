@@ -2,12 +2,15 @@
 
 import numpy as np
 import pytest
+from torch import nn
 
 from topokit.errors import InputError
 from topokit.network import Host, Link, Network
+from topokit_trainer.elastic.arguments import common_settings
 from topokit_trainer.elastic.quorum import FINISHED, Quorum, SiteReport
 from topokit_trainer.elastic.schedules import QuorumSchedules, schedule_of
 from topokit_trainer.elastic.shares import Shares, samples_of
+from topokit_trainer.outer import OuterStep
 
 
 def report(site, **fields):
@@ -81,6 +84,29 @@ def test_sites_stay_in_the_order_of_their_names_where_no_placement_has_all_links
     star = [Link(*ends, 1e9) for leaf in "bcd" for ends in (("a", leaf), (leaf, "a"))]
     network = Network(tuple(Host(name, (k,)) for k, name in enumerate("abcd")), tuple(star))
     assert set(QuorumSchedules("ring", network, 1000).weights(0, "a", dict.fromkeys("abcd", 1))) == {"b", "d"}
+
+
+LONG_LINK = """host,nodes
+a,0
+b,1
+c,2
+d,3
+
+from,to,bandwidth,latency
+*,*,1Gbit/s,1ms
+a,b,5Gbit/s,90ms
+b,a,5Gbit/s,90ms
+"""
+
+
+def test_a_links_file_has_the_digest_that_released_checkpoints_store():
+    settings = common_settings(nn.Linear(1, 1), 1, "ring", 1, OuterStep(), None, [], Network.loads(LONG_LINK))
+    assert settings["links file"] == "70454eba75e451b5"  # as 7966dce computes it
+
+
+def test_the_tcp_window_does_not_change_the_placement_that_released_logs_replay_with():
+    schedules = QuorumSchedules("ring", Network.loads(LONG_LINK), 10**9)
+    assert set(schedules.weights(0, "a", dict.fromkeys("abcd", 1))) == {"b", "d"}
 
 
 @pytest.mark.parametrize("topology", ["rign", "ceca-2p"])

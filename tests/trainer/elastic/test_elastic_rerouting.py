@@ -34,6 +34,22 @@ def loads(trees, sites):
     return found
 
 
+def gather_loads(trees, sites):
+    """Return the messages that cross each link in a gather: those of the sites behind it."""
+    found = Counter()
+    for tree in trees:
+        for node, parent in enumerate(tree.parents):
+            if parent >= 0:
+                below = subtree_size(tree, node)
+                found[sites[node], sites[parent]] += tree.share * below
+                found[sites[parent], sites[node]] += tree.share * (len(sites) - below)
+    return found
+
+
+def subtree_size(tree, root):
+    return 1 + sum(subtree_size(tree, node) for node, parent in enumerate(tree.parents) if parent == root)
+
+
 def one_is_slow(pair):
     return RATE / 10 if pair in AB else RATE
 
@@ -45,7 +61,7 @@ def all_are_fast(_):
 class Simulation:
     """Sites whose links carry their bytes independently of each other."""
 
-    def __init__(self, sites, network=None, size=SIZE):
+    def __init__(self, sites, network=None, size=SIZE, gathers=False):
         self.sites = tuple(sites)
         self.relayed = {}
         self.unforeseen = 0.0  # seconds that trees other than the even ones lose, besides those on their links
@@ -53,7 +69,8 @@ class Simulation:
         self.trees = []
         self.news = []
         self._size = size
-        self._schedules = QuorumSchedules("tree-packing", network, size)
+        self._loads = gather_loads if gathers else loads
+        self._schedules = QuorumSchedules("tree-packing", network, size, gathers)
         self._rerouters = {site: Rerouter(site, self._schedules) for site in "abcde"}
         self._received = {}
         self._seconds = 0.0
@@ -62,6 +79,10 @@ class Simulation:
         """Return the seconds of the next exchanges."""
         return [self._round(rate) for _ in range(count)]
 
+    def resume(self):
+        """Restart all sites from a checkpoint, which has the history."""
+        self._rerouters = {site: Rerouter(site, self._schedules) for site in self._rerouters}
+
     def _round(self, rate):
         reports = [self._report(site) for site in self.sites]
         quorum = Quorum(reports)
@@ -69,7 +90,7 @@ class Simulation:
         self.history.append(Entry(time=0, round=0, step=0, events=[], reports=reports).model_dump_json())
         trees = self._schedules.rerouted(quorum) or self._schedules.trees(self.sites, relayed_pairs(reports))
         self.trees.append(trees)
-        sizes = {pair: int(share * self._size) for pair, share in loads(trees, self.sites).items()}
+        sizes = {pair: int(share * self._size) for pair, share in self._loads(trees, self.sites).items()}
         self._received = {pair: Transfer(size, size / rate(pair)) for pair, size in sizes.items()}
         self._seconds = max(transfer.seconds for transfer in self._received.values())
         if trees != even_trees(len(self.sites)):
@@ -132,6 +153,43 @@ def test_trees_that_turn_out_slower_are_dropped_and_not_tried_again_soon():
     run.rounds(30, one_is_slow)
     assert [number for number, trees in enumerate(run.trees) if trees != even_trees(3)] == [3, 4, 5]
     assert run.news[1:] == ["restored the default trees, because the adapted ones were slower"]
+
+
+def one_is_very_slow(pair):
+    return RATE / 100 if pair in AB else RATE
+
+
+def test_a_resumed_run_remembers_a_slow_link_that_its_trees_no_longer_use():
+    run = Simulation("abc")
+    before = run.rounds(30, one_is_very_slow)
+    run.resume()
+    assert set(run.rounds(8, one_is_very_slow)) == {before[-1]}
+
+
+def test_a_bad_successor_of_adapted_trees_is_not_replaced_by_default_trees_that_are_worse(monkeypatch):
+    monkeypatch.setattr("topokit_trainer.elastic.rerouting.CATCH_UP", 3)  # so that the slow link is forgotten
+    run = Simulation("abc")
+    before = run.rounds(8, one_is_very_slow)
+    run.resume()
+    seconds = run.rounds(8, one_is_very_slow)
+    assert seconds[0] > 10 * before[-1]
+    assert max(seconds[3:]) <= 1.15 * before[-1]
+
+
+@pytest.mark.parametrize("latency", [None, 0.1])
+def test_rates_beyond_one_tcp_window_per_round_trip_count(latency):
+    hosts = described("abc").hosts
+    network = None if latency is None else Network(hosts, (Link(None, None, 1000 * RATE, latency),))
+    run = Simulation("abc", network, size=1000 * SIZE)
+    seconds = run.rounds(6, lambda pair: 1000 * one_is_slow(pair))
+    assert max(seconds[3:]) <= 1.15 * least_seconds(3)
+
+
+def test_the_speedup_for_sparse_messages_is_predicted_from_the_loads_of_a_gather():
+    run = Simulation("abcd", gathers=True)
+    seconds = run.rounds(4, one_is_slow)
+    (news,) = run.news
+    assert float(news.split()[-1]) == pytest.approx(seconds[0] / seconds[-1], rel=0.05)
 
 
 def test_noise_and_single_hiccups_change_nothing():
@@ -209,7 +267,7 @@ def slow_link(monkeypatch):
         return fields | {"received": {peer: Transfer(SIZE, SIZE / rate) for peer, rate in rates.items()}}
 
     monkeypatch.setattr(Activity, "take", made_up)
-    monkeypatch.setattr(QuorumSchedules, "__init__", lambda self, name, links, _: create(self, name, links, SIZE))
+    monkeypatch.setattr(QuorumSchedules, "__init__", lambda self, name, links, *_: create(self, name, links, SIZE))
 
 
 def test_a_change_of_trees_loses_nothing_of_what_compression_held_back(slow_link, tmp_path):

@@ -7,6 +7,7 @@ import re
 import socket
 from collections.abc import Sequence
 from dataclasses import asdict
+from hashlib import sha256
 from numbers import Integral
 from typing import Any
 
@@ -80,5 +81,13 @@ def common_settings(
         "outer step": str({name: value for name, value in asdict(outer).items() if name != "offload"}),
         "compressor": settings_of(every, outer, compressor)["compressor"] or "none",
         "state": str([type(one).__name__ for one in state]),
-        "links file": short_digest(network) if network else "none",
+        "links file": _digest_of_links(network) if network else "none",
     }
+
+
+def _digest_of_links(network: Network) -> str:
+    """Return a digest of what an elastic run uses of a network. Checkpoints store it, so its text must not change."""
+    parts = ", ".join(
+        f"{name}={getattr(network, name)!r}" for name in ("hosts", "links", "fabric", "overhead", "sites")
+    )
+    return sha256(f"Network({parts})".encode()).hexdigest()[:16]

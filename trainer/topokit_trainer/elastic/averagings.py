@@ -36,7 +36,8 @@ class QuorumAveragings:
         along_trees = topology.partition(":")[0] == TREE_PACKING
         self._exact = along_trees or step.kind.averaging != "round" or step.packs_weights(compressor)
         size = _message_bytes(step, compressor, numbers)
-        self.schedules = QuorumSchedules("complete" if step.all_reduces else topology, network, max(size, 1))
+        name = "complete" if step.all_reduces else topology
+        self.schedules = QuorumSchedules(name, network, max(size, 1), step.is_sparse)
         if not self._exact:
             self.schedules.prepare_gossip()
 

@@ -46,7 +46,9 @@ class Routes(BaseModel):
     sites: list[str]  # sorted; node k of each tree is the k-th site
     trees: list[tuple[str, list[int]]] = []  # the share and the parents of each tree; empty for the default trees
     since: int = 0  # the number of the first quorum that uses them
-    seconds_before: float | None = None  # of the last exchange that was measured before they were designed
+    seconds_before: float | None = (
+        None  # of an exchange before they were designed; if they are slower, they are dropped
+    )
     retry: int = 0  # the number of the quorum that uses the default trees once, to measure their links again
     news: str = ""  # the event to log, in the first report after a change
 

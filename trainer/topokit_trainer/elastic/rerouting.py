@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Sequence
 
 from topokit.network import Network
-from topokit.trees import Tree, pack_trees, tree_seconds
+from topokit.trees import Tree, pack_trees
 from topokit_trainer.elastic.links import LinkRates, relayed_pairs, with_links
 from topokit_trainer.elastic.quorum import Entry, Quorum, Routes
 from topokit_trainer.elastic.schedules import QuorumSchedules, routes_as_trees
@@ -27,7 +27,7 @@ RETRY_COST = 0.1  # the share of the time in exchanges that retries may add
 RETRY_AFTER = (10, 200)  # quorums, at least and at most
 REPORT_LAG = 2  # quorums from an exchange to the first report that can react to its measurements
 SEARCH_PAUSE = 10  # quorums without a search after one that found nothing, unless the exchange time changes
-CATCH_UP = 20  # lines of the history that a site reads when it becomes the designer
+CATCH_UP = RETRY_AFTER[1] + 20  # lines of the history that a new designer reads; they reach back to the last retry
 
 
 class Rerouter:
@@ -83,7 +83,7 @@ class Rerouter:
             self._pause(options.number + RETRY_AFTER[1], options.seconds(options.default, CONFIRMATIONS))
             return Routes(sites=routes.sites, news="restored the default trees, because the adapted ones were slower")
         if options.number < routes.retry:
-            return self._improve(options, routes_as_trees(routes)) or routes
+            return self._replace(options, routes)
         if options.number < routes.retry + REPORT_LAG:
             return routes
         # The retry has measured the default trees once. That suffices, because the link was slow before.
@@ -91,6 +91,15 @@ class Rerouter:
         if renewed is None:
             return Routes(sites=routes.sites, news="restored the default trees, which are fast enough again")
         return renewed.model_copy(update={"news": ""})
+
+    def _replace(self, options: _Options, routes: Routes) -> Routes:
+        """Return better trees than the adapted ones that are in force, or else those."""
+        better = self._improve(options, routes_as_trees(routes))
+        if better is None:
+            return routes
+        # Trees that fail are replaced by the default trees, so they have failed only if they are slower than those too.
+        known = [seconds for seconds in (routes.seconds_before, better.seconds_before) if seconds is not None]
+        return better.model_copy(update={"seconds_before": max(known, default=None)})
 
     def _have_failed(self, routes: Routes) -> bool:
         """Return whether new trees are slower than the old ones were, as unknown latencies or slow CPUs can cause."""
@@ -138,7 +147,7 @@ class _Options:
         self.default = schedules.trees(sites, relayed)
         self._network = schedules.network(sites, relayed)
         self._has_file = schedules.knows_links(sites)
-        self._size = schedules.message_bytes
+        self._schedules = schedules
         self._rates = rates
         self._sites = sites
         self._last_exchange = last_exchange
@@ -150,25 +159,26 @@ class _Options:
         def rate(source: int, target: int) -> float:
             return self._rates.at_most((self._sites[source], self._sites[target]), transfers)
 
-        return tree_seconds(trees, with_links(self._network, self._network.linked, rate), self._size)
+        return self._schedules.seconds(trees, with_links(self._network, self._network.linked, rate))
 
     def faster_than(self, seconds: float) -> Routes | None:
         """Design trees, and return them if they are clearly faster than `seconds`."""
         if seconds < LEAST_GAIN:
             return None
         network = self._cautious_network()
-        packing = pack_trees(network, self._size)
-        if not _is_clearly_faster(packing.seconds, than=seconds):
+        trees = pack_trees(network, self._schedules.message_bytes).trees
+        predicted = self._schedules.seconds(trees, network)
+        if not _is_clearly_faster(predicted, than=seconds):
             return None
-        retry_loss = tree_seconds(self.default, network, self._size) / packing.seconds - 1  # in exchanges
+        retry_loss = self._schedules.seconds(self.default, network) / predicted - 1  # in exchanges
         soonest, latest = RETRY_AFTER
         return Routes(
             sites=list(self._sites),
-            trees=[(str(tree.share), list(tree.parents)) for tree in packing.trees],
+            trees=[(str(tree.share), list(tree.parents)) for tree in trees],
             since=self.number,
             seconds_before=self._last_exchange,
             retry=self.number + min(max(round(retry_loss / RETRY_COST), soonest), latest),
-            news=f"adapted the trees to the measured rates, for a predicted speedup of {seconds / packing.seconds:.1f}",
+            news=f"adapted the trees to the measured rates, for a predicted speedup of {seconds / predicted:.1f}",
         )
 
     def _cautious_network(self) -> Network:

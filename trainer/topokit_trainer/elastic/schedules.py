@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from fractions import Fraction
 from functools import cache
 
@@ -20,7 +21,7 @@ from topokit.network import Network, without_hosts
 from topokit.network.names import node_names, of_nodes
 from topokit.registry import TOPOLOGIES
 from topokit.schedule import Schedule
-from topokit.trees import Tree, even_trees, pack_trees
+from topokit.trees import Tree, even_trees, gather_seconds, pack_trees, tree_seconds
 from topokit_trainer.elastic.links import Pair, relayed_pairs, usable_links, with_links
 from topokit_trainer.elastic.quorum import Quorum, Routes
 from topokit_trainer.rounds import schedule_for
@@ -41,14 +42,18 @@ def schedule_of(topology: str, sites: int) -> Schedule:
 
 
 class QuorumSchedules:
-    """The weights of gossip, and the trees of an exact mean, among changing sites."""
+    """The weights of gossip, and the trees of an exact mean, among changing sites.
 
-    def __init__(self, topology: str, network: Network | None, message_bytes: int) -> None:
+    gathers: whether the trees carry the sparse message of each site, instead of sums
+    """
+
+    def __init__(self, topology: str, network: Network | None, message_bytes: int, gathers: bool = False) -> None:
         TOPOLOGIES.read(topology)
         if network is not None and len(network.hosts) != network.nodes:
             raise InputError("the links file has a host with several nodes; each site must be one host with one node")
         self._topology = topology
-        self._network = network
+        self._network = None if network is None else _without_window(network)
+        self._gathers = gathers
         self.message_bytes = message_bytes
         self._order = cache(self._placed)
         self._default_trees = cache(self._designed)
@@ -102,6 +107,11 @@ class QuorumSchedules:
         """Return the default trees: those designed for the links file, or else the shallowest with equal shares."""
         return self._default_trees(sites, relayed)
 
+    def seconds(self, trees: Sequence[Tree], network: Network) -> float:
+        """Predict the time of one exchange along some trees."""
+        predict = gather_seconds if self._gathers else tree_seconds
+        return predict(trees, network, self.message_bytes)
+
     def rerouted(self, quorum: Quorum) -> tuple[Tree, ...] | None:
         """Return the trees that a quorum's reports prescribe, or None if it uses the default trees."""
         routes = quorum.routes
@@ -124,7 +134,7 @@ class QuorumSchedules:
         if described is not None:
             names = node_names(described)
             return of_nodes(described, [names.index(site) for site in sites])
-        unlimited = Network.uniform(len(sites), math.inf, ASSUMED_LATENCY)
+        unlimited = _without_window(Network.uniform(len(sites), math.inf, ASSUMED_LATENCY))
         return with_links(unlimited, usable_links(sites, relayed))
 
     def _described(self, sites: tuple[str, ...], relayed: frozenset[Pair]) -> Network | None:
@@ -144,6 +154,11 @@ class QuorumSchedules:
             return _shallowest(usable_links(sites, relayed))
         place_of = [sites.index(name) for name in node_names(network)]
         return tuple(_renumbered(tree, place_of) for tree in pack_trees(network, self.message_bytes).trees)
+
+
+def _without_window(network: Network) -> Network:
+    """Remove the limit of one TCP connection: sites may open several, and it would cap the rates that they measure."""
+    return replace(network, window=math.inf)
 
 
 def routes_as_trees(routes: Routes) -> tuple[Tree, ...]:
