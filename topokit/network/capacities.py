@@ -1,4 +1,4 @@
-"""The limits of a network: everything that has a finite rate, and which of them each pair of nodes uses."""
+"""The rate limits of a network, and the limits that a message between each pair of nodes counts against."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Direction = Literal["send", "receive", "both"]
 
 
 class Limit(NamedTuple):
-    """One rate of a network.
+    """One rate limit of a network, such as the send rate of a network card.
 
     Attributes
     ----------
@@ -47,7 +47,7 @@ class _Group(NamedTuple):
 
 
 class Capacities:
-    """The limits of a network, and how long trees keep each of them busy.
+    """The rate limits of a network in array form, for computing the load that spanning trees put on each limit.
 
     Attributes
     ----------
@@ -89,7 +89,11 @@ class Capacities:
 
     @cached_property
     def tightest(self) -> IntArray:
-        """The limits that can be a bottleneck: a tree sends as much as it receives, so one direction decides."""
+        """The indices of the limits that can be the bottleneck for trees.
+
+        A tree sends equally much in both directions of each edge. For each part of the network, only the tightest of
+        its send, receive and combined limits therefore matters.
+        """
         best: dict[tuple[Part, frozenset[int]], tuple[float, int]] = {}
         for k, limit in enumerate(self.limits[1:], start=1):
             seconds = self.byte_seconds[k] * (2 if limit.direction == "both" else 1)
@@ -99,7 +103,7 @@ class Capacities:
         return np.array(sorted(k for _, k in best.values()), dtype=np.int64)
 
     def name_of(self, limit: Limit) -> str:
-        """Return the name of a limit's part of the network, for messages to the user."""
+        """Describe the part of the network that has this limit, for messages to the user."""
         if limit.part == "fabric":
             return "the fabric between the hosts"
         if limit.part == "uplink":
@@ -112,7 +116,10 @@ class Capacities:
         return f"{host}'s network card" if limit.part == "card" else f"the connection inside {host}"
 
     def loads(self, parents: IntArray) -> sparse.csc_array:
-        """Return the seconds per byte for which trees (trees, n) keep each limit busy, shape (limits, trees)."""
+        """Return the load of each tree on each limit in seconds per byte, shape (limits, trees).
+
+        `parents` holds the parent of each node in each tree, shape (trees, n), with -1 for the root.
+        """
         tree, child = np.nonzero(parents >= 0)
         parent = parents[tree, child]
         used = np.concatenate((self.used[:, child, parent], self.used[:, parent, child]))
@@ -122,7 +129,10 @@ class Capacities:
         return sparse.csc_array(entries, shape=(len(self.limits), len(parents)))
 
     def edge_costs(self, prices: FloatArray) -> FloatArray:
-        """Return the cost of one byte in each direction for all pairs, shape (n, n); infinite without an edge."""
+        """Return the cost of using each pair of nodes as a tree edge, shape (n, n), given a price for each limit.
+
+        The cost is the price-weighted load of sending one byte in each direction. It is infinite for unlinked pairs.
+        """
         one_way = (prices * self.byte_seconds)[self.used].sum(axis=0)
         return np.where(self.linked, one_way + one_way.T, np.inf)
 

@@ -56,7 +56,7 @@ class Column(NamedTuple):
 
 
 def header_of(cells: Sequence[str]) -> tuple[str, list[Column]] | None:
-    """Return the table that a row is the header of, and its columns as they are written; None for other rows."""
+    """Parse a row as a table header. Return the table's name and its columns, or None if the row is not a header."""
     columns = [_column(cell) for cell in cells]
     as_links = [_link_column(column) for column in columns]
     meanings = {column.name for column in as_links}
@@ -94,7 +94,11 @@ def _link_column(column: Column) -> Column:
 
 
 def checked_columns(table: str, columns: Sequence[Column], notes: list[str]) -> list[Column]:
-    """Return the columns of a header with the usual spelling of units. Those that mean nothing lose their name."""
+    """Validate the columns of a header, and normalise the spelling of their units.
+
+    Unknown or redundant columns get an empty name, so that they are skipped. Remarks for the user are appended to
+    `notes`.
+    """
     known = (*LINKS, "rtt", "success") if table == "from" else TABLES[table]
     spelled = [column.written.lower() for column in columns if column.name in known]
     for written in spelled:
@@ -155,17 +159,19 @@ def _with_usual_unit(column: Column, notes: list[str]) -> Column:
 
 
 def looks_like_unit(text: str) -> bool:
-    """Return whether a text is the unit of a rate or a time, in any case."""
+    """Return whether the text is a unit of rate or time, ignoring case."""
     return is_rate(text) or text.lower() in ANY_CASE
 
 
 def is_rate(unit: str) -> bool:
-    """Return whether a text is the unit of a rate, in any case."""
+    """Return whether the text is a unit of rate, ignoring case."""
     return unit in RATES or ANY_CASE.get(unit.lower()) in RATES or bool(BITS_OR_BYTES.fullmatch(unit))
 
 
 def usual_unit(unit: str, notes: list[str]) -> str | None:
-    """Return a unit as `parse_rate` and `parse_seconds` know it, or None. Refuse one that may be bits or bytes.
+    """Return the spelling of a unit that `parse_rate` or `parse_seconds` accepts, or None if the unit is unknown.
+
+    Raises `InputError` if the unit could mean either bits or bytes.
 
     Examples
     --------
@@ -188,7 +194,10 @@ def usual_unit(unit: str, notes: list[str]) -> str | None:
 
 
 def quantity(column: Column, cell: str, decimal_comma: bool, notes: list[str]) -> str:
-    """Return the number in a cell with a decimal point and a usual unit; other text as it is."""
+    """Normalise a cell that holds a number: use a decimal point, and the standard spelling of its unit.
+
+    A number without a unit gets the unit of its column. Other text is returned unchanged, except for a decimal comma.
+    """
     text = _with_point(column.name, cell) if decimal_comma else cell
     found = NUMBER_AND_UNIT.fullmatch(text)
     if found is None:
@@ -199,7 +208,7 @@ def quantity(column: Column, cell: str, decimal_comma: bool, notes: list[str]) -
 
 
 def _with_point(name: str, text: str) -> str:
-    """Write a number with a decimal point that may have a decimal comma."""
+    """Replace a decimal comma by a point. Reject a number whose separator could also mark thousands."""
     if found := THOUSAND.fullmatch(text):
         whole, digits, unit = found.groups()
         decimal = f"{whole}.{digits}".rstrip("0").rstrip(".")

@@ -108,7 +108,10 @@ def message_seconds(network: Network, source: ArrayLike, target: ArrayLike, size
 
 
 def _cost(network: Network, messages: MessageList, size: float, count: IntArray | None = None) -> RoundCost:
-    """Predict for pairs of nodes that differ, `count` messages each (default: 1), of `size` times their vectors."""
+    """Predict the cost of a round between distinct pairs of nodes.
+
+    Each pair sends `count` messages (default: 1), with a total of `size` bytes times its number of vectors.
+    """
     source, target, _ = messages
     if not source.size:
         return RoundCost(0.0, 0.0, 0.0, 0.0, "nothing", 0.0)
@@ -126,7 +129,7 @@ def _cost(network: Network, messages: MessageList, size: float, count: IntArray 
 
 
 def shared_things(network: Network, source: IntArray, target: IntArray) -> Iterator[_Shared]:
-    """Yield the resources that messages share, from the fabric down to the hosts."""
+    """Yield each kind of shared resource that the messages use: the fabric, uplinks, network cards, host interiors."""
     hosts = network.hosts
     leaves, arrives = network.host_of[source], network.host_of[target]
     between = leaves != arrives
@@ -172,10 +175,10 @@ def _busy(
 
 
 def busy_seconds(network: Network, messages: MessageList, size: float) -> FloatArray:
-    """Return for how long links, cards and the fabric are busy with messages that start together.
+    """Return the busy time, including latency, of every network resource when all messages start together.
 
-    The maximum is the time of the round without its overhead, which does not depend on the placement of the nodes. The
-    result is infinite if a message has no link.
+    The maximum of the result is the time of the round without the per-message overhead. That overhead does not depend
+    on the placement of the nodes. The result is infinite if a message has no link.
     """
     if np.isnan(network.link(messages.source, messages.target)[0]).any():
         return np.array([math.inf])
@@ -183,7 +186,10 @@ def busy_seconds(network: Network, messages: MessageList, size: float) -> FloatA
 
 
 def exchange_seconds(network: Network, message_bytes: float, allowed: BoolArray | None = None) -> FloatArray:
-    """Return the seconds of an exchange between all pairs, shape (n, n); infinite unless linked and allowed."""
+    """Return the seconds that each pair of nodes needs to exchange messages, shape (n, n).
+
+    The entry is infinite if the pair is not linked in both directions, or is excluded by the mask `allowed`.
+    """
     bandwidth, latency = network.link_matrices
     seconds = latency + message_bytes / bandwidth
     seconds = np.maximum(seconds, seconds.T)
@@ -259,7 +265,7 @@ def _sum(costs: Sequence[RoundCost], bottleneck: str, divisor: int = 1) -> Round
 
 
 def card_rates(network: Network) -> FloatArray:
-    """Return the rate at which the card of each host sends while it receives as much."""
+    """Return the send rate of each host's network card when it sends and receives equally much, in bytes per second."""
     return np.array([min(host.send, host.receive, host.both / 2) for host in network.hosts])
 
 
@@ -284,7 +290,11 @@ def least_seconds(network: Network, rounds: list[tuple[MessageList, float]], tra
 
 
 def pair_seconds(network: Network, pairs: IntArray, size: float) -> tuple[FloatArray, FloatArray]:
-    """Return the seconds of transfer, and of latency and overhead, when only one of the pairs (m, 2) exchanges."""
+    """Predict the time of an exchange for each pair of nodes, assuming that the network is otherwise idle.
+
+    `pairs` has shape (m, 2), and each message has `size` bytes. Return two arrays of shape (m,): the transfer time, and
+    the latency plus the per-message overhead, both in seconds.
+    """
     source, target = pairs.T.ravel(), pairs.T[::-1].ravel()
     _check_links(network, source, target)
     bandwidth, latency = (values.reshape(2, -1) for values in network.link(source, target))
@@ -329,7 +339,7 @@ def bytes_per_node(what: Schedule | MatrixLike, message_bytes: str | float, *, c
 
 
 def require_nodes(nodes: int, network: Network) -> None:
-    """Raise `InputError` if the network has a different number of nodes."""
+    """Raise `InputError` unless the network has exactly `nodes` nodes."""
     if nodes != network.nodes:
         raise InputError(f"the schedule has {nodes} nodes and the network {network.nodes}; expected the same number")
 

@@ -18,7 +18,7 @@ Pair = tuple[End, End]
 
 @dataclass
 class Measured:
-    """The values of one ordered pair of ends, in bytes per second and seconds one way."""
+    """The measurements from one source to one target: bandwidths in bytes per second, one-way latencies in seconds."""
 
     line: int  # of the first value
     bandwidths: list[float] = field(default_factory=list)
@@ -27,7 +27,7 @@ class Measured:
 
 @dataclass
 class Measurements:
-    """All that a file says about links, in the order of the file."""
+    """All link measurements that were read from a file, in file order."""
 
     notes: list[str]
     pairs: dict[Pair, Measured] = field(default_factory=dict)
@@ -35,17 +35,23 @@ class Measurements:
     header: int | None = None  # the line of the header of a table of links
 
     def of(self, source: str, target: str, line: int) -> Measured:
-        """Return the values of a pair. A pair that gets none has no link."""
+        """Return the record of measurements from `source` to `target`, creating it if necessary.
+
+        A pair whose record stays empty gets no link.
+        """
         return self.pairs.setdefault((read_end(source), read_end(target)), Measured(line))
 
     def add_round_trip(self, measured: Measured, seconds: float) -> None:
-        """Add the time of a round trip as a latency."""
+        """Record half of a round-trip time as a one-way latency in `measured`."""
         measured.latencies.append(seconds / 2)
         if (note := "latencies are half the round trips") not in self.notes:
             self.notes.append(note)
 
     def links(self, bandwidth: float | None, latency: float | None) -> list[tuple[int, Link]]:
-        """Return the links with their lines. `bandwidth` and `latency` stand in where the file has none at all."""
+        """Convert the measurements to links, and return each link with its line number in the file.
+
+        `bandwidth` is used for all links if the file has no bandwidths, and `latency` if it has no latencies.
+        """
         self._require_rows()
         has_bandwidths = any(measured.bandwidths for measured in self.pairs.values())
         has_latencies = any(measured.latencies for measured in self.pairs.values())
@@ -65,9 +71,15 @@ class Measurements:
         return links
 
     def add_ways_back(self, *, exact: bool) -> None:
-        """Use links in both directions if each pair is listed once, and some host could not be reached otherwise.
+        """Copy each link to the reverse direction, if the file appears to list undirected pairs.
 
-        exact: whether rows hold in one direction in any case, as in a file with hosts, such as `Network.save` writes
+        This happens if no pair is listed in both directions and the listed links are not strongly connected.
+
+        Parameters
+        ----------
+        exact : bool
+            If true, never add reverse links. This applies to files with a table of hosts, such as those that
+            `Network.save` writes.
         """
         listed = [pair for pair in self._linked() if pair[0] != pair[1]]
         failed = [pair for pair, measured in self.pairs.items() if not measured.bandwidths and not measured.latencies]
@@ -95,7 +107,7 @@ class Measurements:
         return with_bandwidth or [pair for pair, measured in self.pairs.items() if measured.latencies]
 
     def _refuse_hidden_failures(self, failed: Sequence[Pair], linked: Sequence[Pair]) -> None:
-        """Refuse a pair without a measurement to which a row with ``*`` would give a link all the same."""
+        """Raise `InputError` if a pair's measurement failed, but a row with ``*`` would still give it a link."""
         general = {pair for pair in linked if None in pair}
         for source, target in failed:
             for wider in ((source, None), (None, target), (None, None)):
@@ -159,7 +171,7 @@ def _shown(pair: Pair) -> str:
 
 
 def read_end(text: str) -> End:
-    """Read the end of a link: the number of a node, the name of a host, or ``*``."""
+    """Parse the source or target of a link: a node number, a host name, or ``*`` (returned as None)."""
     if text == "*":
         return None
     return node_range(text)[0] if text.isdecimal() else text

@@ -268,7 +268,7 @@ class Network:
 
     @property
     def linked(self) -> BoolArray:
-        """Which pairs of nodes have links both ways, shape (n, n)."""
+        """Whether each pair of nodes is linked in both directions, shape (n, n)."""
         there = ~np.isnan(self.link_matrices[0])
         return there & there.T
 

@@ -15,7 +15,10 @@ SHOWN = 4  # hosts in a message
 
 
 def network_by_name(network: Network, labels: Sequence[int | str] | None) -> Network:
-    """Renumber the nodes of a network such that node k is on the host ``labels[k]``, if it names its hosts."""
+    """Renumber the nodes of a network so that node k is on the host named ``labels[k]``.
+
+    The network is returned unchanged if there are no labels, or if the labels are names but the hosts are unnamed.
+    """
     order = _nodes_called(network, labels)
     return network if order == list(range(network.nodes)) else of_nodes(network, order)
 
@@ -43,7 +46,7 @@ def without_hosts(network: Network, hosts: Collection[str]) -> Network:
 
 
 def of_nodes(network: Network, order: Sequence[int]) -> Network:
-    """Return the part of a network that has these nodes; node ``order[k]`` is number k there."""
+    """Return the subnetwork of the nodes in `order`. Node ``order[k]`` becomes node k."""
     new = {old: k for k, old in enumerate(order)}
     hosts = [replace(host, nodes=tuple(sorted(new[k] for k in host.nodes if k in new))) for host in network.hosts]
     left = sorted((host for host in hosts if host.nodes), key=lambda host: host.nodes)
@@ -58,7 +61,7 @@ def of_nodes(network: Network, order: Sequence[int]) -> Network:
 
 
 def node_names(network: Network) -> list[str]:
-    """Return a name for each node: that of its host, with the node's place there where it is not alone."""
+    """Return a name for each node: its host's name, or ``host:k`` for the k-th of several nodes on one host."""
     return names_on_hosts([network.hosts[k].name for k in network.host_of])
 
 
@@ -73,7 +76,7 @@ def names_on_hosts(hosts: Sequence[str]) -> list[str]:
 
 
 def graph_by_name(graph: Graph, network: Network) -> Graph:
-    """Renumber the nodes of a graph as a network numbers the hosts of their names (attribute ``label``)."""
+    """Renumber the nodes of a graph to match a network, by matching each node's ``label`` to a host name."""
     order = _nodes_called(network, [graph.nodes[node].get("label", node) for node in sorted(graph)])
     result: Graph = graph.__class__(**graph.graph)
     result.add_nodes_from(sorted((order[node], data) for node, data in graph.nodes(data=True)))

@@ -41,7 +41,7 @@ class Host:
 
     @property
     def duplex(self) -> Duplex:
-        """Half if sending and receiving together are hardly faster than the faster of them alone."""
+        """``"half"`` if the combined rate is less than 1.25 times the faster single direction, otherwise ``"full"``."""
         return "half" if self.both < 1.25 * max(self.send, self.receive) else "full"
 
 
@@ -92,7 +92,7 @@ class Link:
 
 
 def index_of(groups: Sequence[Host | Site], nodes: int) -> IntArray:
-    """Return the index of the host or site of each node, -1 where it has none."""
+    """Return, for each node, the index of the host or site in `groups` that contains it, or -1 if none does."""
     index = np.full(nodes, -1, dtype=np.int64)
     for k, group in enumerate(groups):
         index[list(group.nodes)] = k
@@ -118,7 +118,7 @@ class LinkTable:
         self._kinds = {(kinds.index(type(link.source)), kinds.index(type(link.target))) for link in links}
 
     def find(self, source: IntArray, target: IntArray) -> tuple[FloatArray, FloatArray]:
-        """Return bandwidth and latency between pairs of nodes; NaN where no link fits."""
+        """Return the bandwidth and the latency for each pair of nodes. Both are NaN if no link matches the pair."""
         found = np.full(source.shape, -1)
         for one, other in self._kinds:
             wanted = self._fitting[one][source] * self._ends + self._fitting[other][target]

@@ -22,11 +22,11 @@ class Analysed(Protocol):
 
     @property
     def worst_case_rounds(self) -> int | None:
-        """Rounds that shrink every error 1000 times."""
+        """The number of rounds that reduce the consensus error 1000-fold for the worst initial values."""
 
     @property
     def simulated_rounds(self) -> int | None:
-        """Rounds that shrink a random error 1000 times."""
+        """The number of rounds that reduce the consensus error 1000-fold for random initial values."""
 
 
 @dataclass(frozen=True)

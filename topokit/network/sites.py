@@ -11,7 +11,11 @@ NEVER = 1e30  # seconds of a link that is missing
 
 
 def find_sites(network: Network, message_bytes: float) -> list[tuple[int, ...]]:
-    """Return the nodes of each site: single-linkage clusters of hosts by message time, cut at the widest gap."""
+    """Group the hosts into sites, and return the nodes of each site.
+
+    The hosts are clustered by single linkage on the time of a message. The dendrogram is cut where the ratio of
+    successive merge times is largest. If no ratio exceeds `GAP`, all hosts form one site.
+    """
     from scipy.cluster.hierarchy import fcluster, linkage
 
     site = np.zeros(len(network.hosts), dtype=np.int32)

@@ -47,7 +47,7 @@ def read_tables(text: str, measurements: Measurements) -> dict[str, Rows]:
 
 
 def once(lines: dict[Any, int], key: Any, line: int, what: str) -> None:
-    """Record the line of a key, and refuse a second one."""
+    """Record in `lines` the line on which `key` appears. Raise `InputError` if the key has appeared before."""
     if key in lines:
         raise InputError(f"{what} already appears in line {lines[key]}")
     lines[key] = line
@@ -69,7 +69,7 @@ class _Reader:
         self.unnamed_times: list[tuple[Measured, float]] = []  # of matrices that do not say what they hold
 
     def read(self, position: int) -> int:
-        """Read the row at a position, or the matrix that begins there; return the number of rows."""
+        """Read the row at `position`, or the whole matrix that starts there. Return the number of rows consumed."""
         line, cells = self.rows[position]
         if matrix := matrix_rows(self.rows, position):
             self._read_matrix(line, cells, matrix)
@@ -189,7 +189,7 @@ class _Reader:
             self.unnamed_times.append((measured, seconds))
 
     def _refuse_broken_matrix(self, position: int) -> None:
-        """Explain what begins like a matrix, but has other names above than beside."""
+        """Raise `InputError` if the rows look like a matrix, but its row names differ from its column names."""
         corner, *above = self.rows[position][1]
         if self.table == "from" and not is_rate(_unit_in(corner)):  # a host may be called "us"
             return
@@ -202,7 +202,7 @@ class _Reader:
 
 
 def _share_names(above: Sequence[str], beside: Sequence[str]) -> bool:
-    """Say whether a row consists of names, of which some begin the rows below it."""
+    """Return whether the cells `above` are names, some of which also start the rows below."""
     return bool({*above} & {*beside}) and not any(re.match(r"[0-9.]+\s*[a-zA-Z/]+$", cell) for cell in above)
 
 

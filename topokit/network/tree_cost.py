@@ -53,7 +53,9 @@ def piece_count(message_bytes: float, trees: int, depth: int) -> int:
 
 
 def fewer_for_trees(pieces: int, trees: int) -> int:
-    """Return fewer pieces of a large vector, so that dividing each among many trees does not make tiny messages.
+    """Reduce the number of pipeline pieces if there are several trees, but not below `MANY_PIECES`.
+
+    Each piece is divided among all trees, so the original number of pieces could result in tiny messages.
 
     Examples
     --------
@@ -64,10 +66,11 @@ def fewer_for_trees(pieces: int, trees: int) -> int:
 
 
 def coupled_lag(pieces: int, trees: int, depth: int) -> int | None:
-    """Return how many pieces each stage runs behind the one before, where trees wait for each other; else None.
+    """Return the number of pieces by which each pipeline stage lags the previous one, or None if no lag applies.
 
-    Nodes forward in one fixed order. With several trees that are deeper than stars, a node therefore holds one tree up
-    while it waits for another. A longer lag hides latency, and takes longer to fill the pipeline.
+    Nodes forward pieces in one fixed order. With several trees of depth above 1, a node that waits for one tree
+    therefore delays the others. A longer lag hides latency, but the pipeline takes longer to fill. A single tree, or a
+    set of stars, has no such coupling.
 
     Examples
     --------
@@ -93,14 +96,14 @@ class TreeCost(NamedTuple):
 
 
 def cost_of_trees(trees: Sequence[Tree], capacities: Capacities, size: float) -> TreeCost:
-    """Check that trees fit a network, and predict their cost."""
+    """Check that the trees fit the network, and predict the cost of averaging `size` bytes along them."""
     check_trees_fit(trees, capacities)
     parents = np.array([tree.parents for tree in trees])
     return cost_of_shares(parents, np.array([float(tree.share) for tree in trees]), capacities, size)
 
 
 def check_trees_fit(trees: Sequence[Tree], capacities: Capacities) -> None:
-    """Refuse trees with another number of nodes than the network, or with an edge that it lacks."""
+    """Raise an error if the trees and the network differ in their number of nodes, or a tree edge has no link."""
     nodes = check_trees(trees)
     if nodes != capacities.nodes:
         raise InputError(f"the trees have {nodes} nodes and the network {capacities.nodes}; expected the same number")
@@ -113,7 +116,11 @@ def check_trees_fit(trees: Sequence[Tree], capacities: Capacities) -> None:
 
 
 def cost_of_shares(parents: IntArray, shares: FloatArray, capacities: Capacities, size: float) -> TreeCost:
-    """Predict the cost of trees that are given as arrays of shape (trees, n) and (trees,)."""
+    """Predict the cost of averaging `size` bytes along trees that are given as arrays.
+
+    `parents` holds the parent of each node in each tree, shape (trees, n). `shares` holds the fraction of the vector
+    that each tree carries, shape (trees,).
+    """
     if capacities.nodes == 1:
         return TreeCost(0.0, 0.0, "nothing")
     levels = root_distances(parents, np.ones(parents.shape)).astype(np.int64)

@@ -26,9 +26,9 @@ def _larger_degree(messages: Messages) -> IntArray:
 
 
 def _with_self_weights(messages: Messages, denominator: IntArray) -> MixingMatrix:
-    """Give every message the weight 1 / denominator and every node the rest of 1.
+    """Give every message the weight 1 / denominator, and choose self weights so that each row sums to 1.
 
-    Exactly so, unless the rest of some node has a denominator of more than 64 bits.
+    The result is exact, unless a self weight needs a denominator of more than 64 bits.
     """
     n = messages.nodes
     # Few of a node's denominators differ: they are added up as count / denominator.

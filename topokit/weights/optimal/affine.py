@@ -15,9 +15,12 @@ BLOCK = 4_000_000  # entries of the linear system that are made at a time
 
 
 class Laplacians:
-    """The matrices L + s (I - J) + J, and 2 I - L + s (I - J) - J: -s is a lower bound of mu_2(L), and of 2 - mu_n(L).
+    """The matrix inequalities that bound the eigenvalues of a weighted Laplacian L, as a `Program`.
 
-    As the Laplacian of an edge is a_e a_e^T, entries of the linear system are sums of (a_e^T X a_f) (a_e^T Y a_f).
+    The first matrix, L + s (I - J) + J, is positive semidefinite if mu_2(L) >= -s. With ``both=True`` there is a
+    second, 2 I - L + s (I - J) - J, which is positive semidefinite if 2 - mu_n(L) >= -s.
+
+    The Laplacian of edge e is a_e a_e^T, so the entries of the Newton system are sums of (a_e^T X a_f) (a_e^T Y a_f).
     """
 
     basis: FloatArray | None = None
@@ -35,12 +38,16 @@ class Laplacians:
         self._signs = (1, -1)[: len(self.fixed)]
 
     def change(self, s: float, x: FloatArray) -> Matrices:
-        """Return the changes of the matrices."""
+        """Return the part of each constraint matrix that is linear in the objective `s` and the weights `x`."""
         L, own = self.graph.laplacian(x[self.groups]), s * (np.eye(self.graph.nodes) - 1 / self.graph.nodes)
         return [own + sign * L for sign in self._signs]
 
     def paired(self, matrices: Matrices) -> FloatArray:
-        """Return sum <I - J, M>, and sum <L_k, M> with the signs of the matrices."""
+        """Apply the adjoint of `change` to one matrix M per constraint.
+
+        The first entry of the result is the sum of <I - J, M>. Each other entry is the signed sum of <L_k, M>, where
+        L_k is the Laplacian of edge group k.
+        """
         u, v = self.graph.edges.T
         total = np.zeros(1 + self.limits.low.size)
         for sign, M in zip(self._signs, matrices, strict=True):
@@ -50,7 +57,7 @@ class Laplacians:
         return total
 
     def gram(self, inverses: Matrices, duals: Matrices) -> FloatArray:
-        """Return the matrix of the linear system."""
+        """Return the matrix of the Newton system (the Schur complement); see `Program.gram`."""
         u, v = self.graph.edges.T
         K, m = self._sums.shape
         system = np.zeros((1 + K, 1 + K))
@@ -68,16 +75,17 @@ class Laplacians:
 
 
 def _differences(matrix: FloatArray, u: IntArray, v: IntArray, part: slice) -> FloatArray:
-    """Return a_e^T M a_f for all edges e and a part of the edges f, shape (m, of the part)."""
+    """Return a_e^T M a_f for all edges e and the edges f in `part`, shape (m, edges in `part`)."""
     columns = np.ascontiguousarray((matrix[u[part]] - matrix[v[part]]).T)
     return np.asarray(columns[u] - columns[v], dtype=np.float64)
 
 
 @dataclass
 class AffineNorm:
-    """The matrix [[s I, M], [M^T, s I]] of M(x) = constant + sum of x[group[i]] left_i right_i^T.
+    """The constraint ||M(x)||_2 <= s for a matrix M that is affine in the weights x, as a `Program`.
 
-    It is positive semidefinite where ||M||_2 <= s.
+    M(x) = constant + sum over i of x[group[i]] left_i right_i^T. The constraint holds if and only if the block matrix
+    [[s I, M], [M^T, s I]] is positive semidefinite.
     """
 
     constant: FloatArray
@@ -96,14 +104,15 @@ class AffineNorm:
         return float(np.linalg.norm(self.constant + self.linear(x), 2))
 
     def inner(self, G: FloatArray) -> FloatArray:
-        """Return <G, D_k> for each k, D_k being the derivative of M by x_k."""
+        """Return the inner product <G, D_k> for each weight k, where D_k is the derivative of M with respect to x_k."""
         return np.asarray(np.bincount(self.group, np.einsum("ri,ri->r", self.left @ G, self.right)), dtype=np.float64)
 
     def bound(self, point: Point) -> float:
         """Return the lower bound on the norm that a dual point proves, minus an allowance for rounding errors.
 
-        For any G whose singular values sum to at most 1, and any prices p >= 0 of the sums, it is
-        <G, M(0)> - sum p + sum_k min of x_k (<G, D_k> + p's of k).
+        Let G be a matrix whose singular values sum to at most 1, and p >= 0 the multipliers of the constraints A x <=
+        b. The bound is <G, M(0)> - b^T p + sum_k min x_k (<G, D_k> + (A^T p)_k), with each minimum over the range of
+        x_k.
         """
         n, Y, limits = len(self.constant), point.duals[0], self.limits
         # The singular values of an off-diagonal block of Y >= 0 sum to at most half the trace.
@@ -115,20 +124,20 @@ class AffineNorm:
 
     @property
     def fixed(self) -> Matrices:
-        """The matrix at s = 0 and x = 0."""
+        """The constant term of the block matrix: its value at s = 0 and x = 0."""
         return [_embedded(self.constant, 0.0)]
 
     def change(self, s: float, x: FloatArray) -> Matrices:
-        """Return the change of the matrix for a change of s and x."""
+        """Return the part of the block matrix that is linear in the objective `s` and the weights `x`."""
         return [_embedded(self.linear(x), s)]
 
     def paired(self, matrices: Matrices) -> FloatArray:
-        """Return the inner products of the matrix's derivatives with the given matrix."""
+        """Apply the adjoint of `change`: return the inner product of ``matrices[0]`` with each coefficient matrix."""
         T, n = matrices[0], len(self.constant)
         return np.append(np.trace(T), self.inner(T[:n, n:] + T[n:, :n].T))
 
     def gram(self, inverses: Matrices, duals: Matrices) -> FloatArray:
-        """Return the matrix of the linear system."""
+        """Return the matrix of the Newton system (the Schur complement); see `Program.gram`."""
         n, K, left, right = len(self.constant), self.limits.low.size, self.left, self.right
         (Xll, Xlr, Xrr), (Yll, Ylr, Yrr) = (
             (left @ T[:n, :n] @ left.T, left @ T[:n, n:] @ right.T, right @ T[n:, n:] @ right.T)
@@ -145,7 +154,10 @@ class AffineNorm:
 
 
 def group_sums(group: IntArray) -> sparse.csc_array:
-    """Return the matrix that sums m numbers by their groups, 0 to K - 1, shape (K, m)."""
+    """Return the sparse 0/1 matrix that sums a vector of length m by group, shape (K, m).
+
+    ``group[i]`` is the group of entry i, from 0 to K - 1.
+    """
     m, K = group.size, int(group.max(initial=-1)) + 1
     return sparse.csc_array((np.ones(m), group, np.arange(m + 1)), shape=(K, m))
 

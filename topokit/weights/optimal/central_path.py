@@ -40,23 +40,26 @@ SHORTER = 0.8 ** np.arange(40)  # backtracking, as the distance to the boundary 
 
 
 class Program(Protocol):
-    """The operations that the solver needs on the matrices C_k and A_ki."""
+    """A semidefinite program with the constraints C_k + s A_k0 + sum_i x_i A_ki >= 0, as the solver accesses it."""
 
     limits: LinearLimits  # of the weights
     basis: FloatArray | None  # columns that span the directions that equations leave free; None without equations
 
     @property
     def fixed(self) -> Matrices:
-        """The matrices C_k."""
+        """The constant term C_k of each matrix constraint."""
 
     def change(self, s: float, x: FloatArray) -> Matrices:
-        """Return s A_k0 + sum_i x_i A_ki for each k."""
+        """Return the linear part s A_k0 + sum_i x_i A_ki of each matrix constraint k."""
 
     def paired(self, matrices: Matrices) -> FloatArray:
-        """Return sum_k <A_ki, M_k> for each i, starting with the entry for s."""
+        """Apply the adjoint of `change`: return sum_k <A_ki, M_k> for each variable i, where variable 0 is s."""
 
     def gram(self, inverses: Matrices, duals: Matrices) -> FloatArray:
-        """Return the symmetric matrix of sum_k tr(A_ki X_k A_kj Y_k)."""
+        """Return the matrix of the Newton system, whose entry (i, j) is sum_k tr(A_ki X_k A_kj Y_k).
+
+        X_k are the `inverses` of the constraint matrices, and Y_k are the `duals`.
+        """
 
 
 class Point:
@@ -74,10 +77,10 @@ class Point:
 
 
 def central_path(program: Program, x: FloatArray, optimum: float, accuracy: float = 0.0) -> Iterator[Point]:
-    """Follow the central path from strictly feasible weights, until rounding errors prevent further progress.
+    """Yield the iterates of the interior-point method, starting from the strictly feasible weights `x`.
 
-    `optimum` is the smallest feasible s at these weights. Once the relative distance of s from its optimal value
-    reaches `accuracy`, further steps only move towards the centre.
+    `optimum` is the smallest feasible objective s at the initial weights. Once the relative duality gap reaches
+    `accuracy`, further steps only improve centrality. The iteration ends when rounding errors prevent further progress.
     """
     s = optimum + max(abs(optimum) / 2, 1e-9)
     inverses = [_inverse(_cholesky(S)) for S in _matrices(program, s, x)]
@@ -103,7 +106,7 @@ def _products(one: Matrices, other: Matrices) -> float:
 
 
 class _Direction(NamedTuple):
-    """Changes of all variables, and how far one can go along them."""
+    """A search direction for all variables, and the largest feasible primal and dual step lengths."""
 
     step: FloatArray
     matrices: Matrices
@@ -115,7 +118,7 @@ class _Direction(NamedTuple):
 
 
 def _step(program: Program, point: Point, least: float) -> Point:
-    """Take one step towards equal products, whose sum is `least` or more."""
+    """Take one predictor-corrector step, aiming at a duality gap of at least `least`."""
     slope, z, y = program.limits.slope, point.slacks, point.multipliers
     inverses = [_inverse(factor) for factor in point.factors]
     system = program.gram(inverses, point.duals)
@@ -157,7 +160,7 @@ def _along(matrices: Matrices, directions: Matrices, length: float) -> list[Floa
 
 
 def _solver(system: FloatArray, basis: FloatArray | None) -> Callable[[FloatArray], FloatArray]:
-    """Factorise a system, scaled to a diagonal of ones, as weights near their limits make entries enormous."""
+    """Factorise the Newton system. It is scaled to a unit diagonal, because weights near a bound give huge entries."""
     free = None if basis is None else linalg.block_diag(np.ones((1, 1)), basis)
     if free is not None:
         system = free.T @ system @ free
@@ -196,7 +199,7 @@ def _longest(values: FloatArray, direction: FloatArray) -> float:
 
 
 def _longest_definite(factor: FloatArray, direction: FloatArray) -> float:
-    """Return the largest a with F F^T + a D positive semidefinite, up to some percent where matrices are large."""
+    """Return the largest a with F F^T + a D positive semidefinite; for large matrices, to within a few percent."""
 
     def solve(right: FloatArray, transposed: int = 0) -> FloatArray:
         return np.asarray(linalg.lapack.dtrtrs(factor, right, lower=1, trans=transposed)[0])
@@ -213,7 +216,7 @@ def _longest_definite(factor: FloatArray, direction: FloatArray) -> float:
 
 @dataclass(frozen=True)
 class LinearLimits:
-    """low <= x <= high and sums x <= most."""
+    """Linear constraints on a vector x: ``low <= x <= high`` and ``sums @ x <= most``."""
 
     low: FloatArray
     high: FloatArray
@@ -222,7 +225,7 @@ class LinearLimits:
 
     @cached_property
     def slope(self) -> Any:
-        """The Jacobian of the slacks (of finite `low`, finite `high`, and `most`) with respect to x; dense if small."""
+        """The Jacobian of `slacks` with respect to x. It is a dense array if it is small, and sparse otherwise."""
         eye = sparse.eye_array(self.low.size, format="csr")
         rows = eye[np.isfinite(self.low)], -eye[np.isfinite(self.high)], -self.sums
         slope = sparse.csr_array(sparse.vstack(rows))

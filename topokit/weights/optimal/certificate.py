@@ -88,7 +88,10 @@ class Certificate:
         return cls(problem, np.hstack((positive, negative)), np.hstack((positive, -negative)), prices)
 
     def bound(self, slem: float) -> float:
-        """Compute the bound from the factors."""
+        """Return the lower bound on the optimal SLEM that this certificate proves.
+
+        `slem` is a SLEM that some feasible weights achieve. It limits the range of weights that the bound has to cover.
+        """
         # Whatever rounding leaves of the columns less their means, they are the factors of some Y.
         left, right = self.left - self.left.mean(axis=0), self.right - self.right.mean(axis=0)
         norm = float(np.linalg.norm(left, axis=0) @ np.linalg.norm(right, axis=0))
@@ -188,7 +191,7 @@ class Iterate:
 
     @property
     def width(self) -> float:
-        """The certificate width."""
+        """The duality gap relative to the spectral gap, (upper - lower)/(1 - upper)."""
         return width(self.upper, self.lower)
 
     def joined(self, other: Iterate | None) -> Iterate:
@@ -200,7 +203,10 @@ class Iterate:
 
 
 def compact(certificate: Certificate, upper: float) -> Certificate:
-    """Truncate Y to as few of its largest eigenvalues as are needed to prove nearly the same bound."""
+    """Return a low-rank certificate that proves nearly the same bound.
+
+    The dual matrix Y is truncated to its eigenvalues of largest magnitude. `upper` is the SLEM of the weights found.
+    """
     left, right = (factor - factor.mean(axis=0) for factor in (certificate.left, certificate.right))
     basis, triangle = np.linalg.qr(left)
     values, vectors = np.linalg.eigh(triangle @ (right.T @ basis))

@@ -37,14 +37,14 @@ PROGRAMS = 60  # that are solved at most
 
 
 def cayley_shape(problem: WeightProblem) -> tuple[int, ...] | None:
-    """Return the shape of a product of cycles under which the edges and bounds are invariant, or None."""
+    """Return the shape of a product of cyclic groups whose shifts preserve the edges and their bounds, or None."""
     bounds = np.zeros(len(problem.edges)) if problem.upper is None else problem.upper
     colours = np.unique(bounds, return_inverse=True)[1].astype(np.float64) + 1
     return group_shape(off_diagonal(problem.sparse_laplacian(colours)))
 
 
 def character_weights(problem: WeightProblem, shape: tuple[int, ...], deadline: float) -> Iterate:
-    """Solve a problem that is invariant under shifts of each digit, as `cayley_shape` finds it."""
+    """Compute optimal weights of an Abelian Cayley graph by linear programming. `shape` comes from `cayley_shape`."""
     program = _Program(problem, shape)
     # The first cuts are at the slowest and the fastest characters of each difference, and of all.
     sizes = np.column_stack((program.parts.real, program.parts.real.sum(axis=1)))
@@ -59,7 +59,7 @@ def character_weights(problem: WeightProblem, shape: tuple[int, ...], deadline: 
         allowed = TOLERANCE * program.unit
         if most - reached <= allowed or time.monotonic() > deadline:
             break
-        # Tangents at the characters that are slower than the program thinks, where neighbours are not slower still.
+        # Add cuts at the characters whose gap is a local minimum and is below the gap of the linear program.
         lowest = np.r_[gaps[1:] >= gaps[:-1], True] & np.r_[True, gaps[:-1] >= gaps[1:]]
         new = np.flatnonzero(lowest & (gaps < most - allowed))
         new = new[np.argsort(gaps[new], kind="stable")[: max(40, 2 * weights.size)]]
@@ -76,10 +76,18 @@ def character_weights(problem: WeightProblem, shape: tuple[int, ...], deadline: 
 
 
 class _Program:
-    """The problem in one weight for each difference g, or pair of g and -g.
+    """The linear program, with one weight for each difference g of node numbers, or for each pair of g and -g.
 
-    `group` is the number of the difference of each edge, `peers` how many edges of each difference a node has, `parts`
-    d_k(chi) for one of each pair of conjugate characters `modes`, and `unit` a gap that is within reach.
+    Attributes
+    ----------
+    group
+        The index of the difference of each edge.
+    peers
+        The number of edges per node with each difference.
+    modes, parts
+        One character of each conjugate pair, and d_k(chi) for these characters.
+    unit
+        A typical spectral gap, by which the inequalities are scaled.
     """
 
     def __init__(self, problem: WeightProblem, shape: tuple[int, ...]) -> None:
@@ -125,7 +133,7 @@ class _Program:
         return np.asarray(square / (1 + np.sqrt(np.maximum(1 - square, 0))), dtype=np.float64)
 
     def solve(self, mode: IntArray, angle: FloatArray) -> tuple[FloatArray, float, FloatArray, float]:
-        """Maximise the gap under some inequalities; give weights, gap, and the multipliers of these and of the sum.
+        """Maximise the gap under the given cuts. Return the weights, the gap, and the multipliers of the cuts and sum.
 
         The inequality of a character and an angle is Re(exp(-it) d(chi)) w - gap >= cos t - 1. All are written in units
         of the gap, as HiGHS works to an absolute tolerance.

@@ -68,7 +68,11 @@ class Connectivity:
 
 @dataclass(frozen=True)
 class ConnectivityProblem:
-    """The nonnegative limits A and b, and the group (0 to K - 1) of each edge. The graph must be connected."""
+    """The problem of maximising the algebraic connectivity of a connected graph under linear constraints.
+
+    The weights x must satisfy x >= 0 and ``limits @ x <= bounds``; `limits` and `bounds` are nonnegative. Edge e has
+    the weight ``x[groups[e]]``.
+    """
 
     nodes: int
     edges: IntArray
@@ -85,7 +89,7 @@ class ConnectivityProblem:
         return int(self.limits.shape[1])
 
     def start(self) -> FloatArray:
-        """Return feasible initial weights, based on dividing every limit equally among its groups."""
+        """Return feasible initial weights. Each constraint's budget is divided equally among the groups that use it."""
         return self.filled(self._within(np.maximum(np.diff(self.limits.tocsr().indptr), 1)))
 
     def _within(self, parts: FloatArray | IntArray) -> FloatArray:
@@ -98,15 +102,19 @@ class ConnectivityProblem:
         return share
 
     def connectivity(self, values: FloatArray) -> float:
-        """Compute mu_2(sum_k x_k L_k)."""
+        """Return the algebraic connectivity mu_2 of the graph, given the weight of each group of edges."""
         return float(np.linalg.eigvalsh(WeightProblem(self.nodes, self.edges).laplacian(values[self.groups]))[1])
 
     def filled(self, values: FloatArray) -> FloatArray:
-        """Scale weights so that the tightest limit is just met."""
+        """Scale the weights by a common factor, so that the tightest constraint holds with equality."""
         return np.asarray(values * ((1 - 4 * EPS) / float((self.limits @ values / self.bounds).max())))
 
     def bound(self, factor: FloatArray, prices: FloatArray) -> float:
-        """Return the bound proved by Z = P F F^T P / trace(P F F^T P), P = I - J, and prices scaled like F F^T."""
+        """Return the upper bound on the algebraic connectivity that a dual point proves.
+
+        The dual matrix is Z = P F F^T P / trace(P F F^T P), with P = I - J and F = `factor`. `prices` are the
+        multipliers of the linear constraints, on the same scale as F F^T.
+        """
         F = np.ascontiguousarray(factor - factor.mean(axis=0))  # by rows, which are gathered
         rounding = (self.nodes + 8) * EPS  # of a sum of n squares
         trace = float(np.vdot(F, F)) * (1 - rounding)
@@ -116,7 +124,7 @@ class ConnectivityProblem:
         worth = np.bincount(self.groups, np.einsum("ij,ij->i", apart, apart), self.count) * ((1 + rounding) / trace)
         prices = np.maximum(prices, 0) / trace
         left = worth - self.limits.T @ prices * (1 - rounding)
-        # What a group is worth beyond its price is earned at most by the weight that it can have alone.
+        # Bound a positive reduced cost by the largest weight that the group could have on its own.
         most = self._within(np.ones(self.limits.shape[0]))
         return (float(self.bounds @ prices) + float(most @ np.maximum(left, 0))) * (1 + rounding)
 
@@ -156,7 +164,10 @@ def maximal_connectivity(
 
 
 def path_of(problem: ConnectivityProblem, accuracy: float) -> Iterator[Point]:
-    """Follow the central path to within `accuracy` of the optimum. Its variable s is the negative connectivity."""
+    """Yield interior-point iterates for the problem, down to a relative duality gap of `accuracy`.
+
+    The objective `s` of each iterate is the negative of the algebraic connectivity that it guarantees.
+    """
     K = problem.count
     limits = LinearLimits(np.zeros(K), np.full(K, np.inf), problem.limits, problem.bounds)
     start = 0.9 * problem.start()
@@ -165,7 +176,7 @@ def path_of(problem: ConnectivityProblem, accuracy: float) -> Iterator[Point]:
 
 
 def _without_remnants(problem: ConnectivityProblem, values: FloatArray, tolerance: float) -> tuple[FloatArray, float]:
-    """Leave out what an interior point keeps of groups that bring nothing, and give the connectivity, too."""
+    """Set tiny weights to 0 if the connectivity does not suffer. Return the weights and their connectivity."""
     mu2 = problem.connectivity(values)
     for most in (1e-5, 1e-7, 1e-9):  # of the largest value
         remnants = values < most * values.max()

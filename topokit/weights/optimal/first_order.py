@@ -35,10 +35,10 @@ from topokit.weights.optimal.interior_point import weights_inside
 from topokit.weights.optimal.one_weight import KEPT, simple_weights
 from topokit.weights.optimal.problem import WeightProblem
 
-SPARE = 12  # vectors of a block beyond those that count: the more, the shorter the filters
+SPARE = 12  # extra vectors in a block; more of them allow filters of lower degree
 INNER = 5  # quasi-Newton steps between two changes of the multipliers
 ALTERNATIONS = 3  # projections of a repair without self-loops
-STALLED = 150  # changes of the multipliers in which the bounds hardly come nearer
+STALLED = 150  # stop after this many multiplier updates that hardly reduce the duality gap
 
 
 def first_order(problem: WeightProblem) -> Iterator[Iterate]:
@@ -56,7 +56,7 @@ def first_order(problem: WeightProblem) -> Iterator[Iterate]:
 
 
 class _Repair:
-    """Weights within the limits to start from, and the way from any weights to nearby ones within the limits."""
+    """Feasible initial weights, and a map from any weights to nearby feasible ones."""
 
     def __init__(self, problem: WeightProblem) -> None:
         self.problem = problem
@@ -104,7 +104,7 @@ class _Solver:
         self.point = self.evaluate(self.weights)
 
     def measure(self, weights: FloatArray) -> float:
-        """Compute what weights reach, and keep the best."""
+        """Return an upper bound on the SLEM of the weights, and store them if they are the best so far."""
         try:
             tolerance = min(max(1e-2 * width(self.upper, self.lower), 1e-9), 1e-4)
             reached = spectrum(self.problem.sparse_matrix(weights), tolerance=tolerance).bounds.upper
@@ -115,7 +115,7 @@ class _Solver:
         return reached
 
     def evaluate(self, weights: FloatArray) -> _Point:
-        """Evaluate the Lagrangian, and keep the best bound."""
+        """Evaluate the augmented Lagrangian at the weights, and store its dual bound if it is the best so far."""
         point = self.lagrangian.at(weights)
         bound = dual_bound(self.problem, point.trace, point.worth, point.nodes, self.upper)
         if bound > self.lower:
@@ -123,14 +123,20 @@ class _Solver:
         return point
 
     def rescale(self) -> None:
-        """Let the sizes of the quadratic terms follow the odds (1 + SLEM)/(1 - SLEM)."""
+        """Set the ratio s_P / s_N of the two penalty parameters to (1 + SLEM)/(1 - SLEM), for the best SLEM so far.
+
+        The ratio is changed only if it is off by a factor of 1.5 or more, because a change resets the L-BFGS history.
+        """
         odds = (1 + self.upper) / max(1 - self.upper, 1e-9) if self.upper < 1 else 20.0
         if not 1 / 1.5 < odds / self.lagrangian.odds < 1.5:
             self.lagrangian.odds = odds
             self.history.clear()
 
     def descend(self) -> bool:
-        """Take a quasi-Newton step by backtracking; failing that, one along the gradient. Say whether one was taken."""
+        """Take an L-BFGS step with a backtracking line search, or a gradient step if that fails.
+
+        Return whether a step was taken.
+        """
         point = self.point
         for _ in range(2):
             direction = self.direction(point.gradient)
@@ -148,7 +154,10 @@ class _Solver:
         return False
 
     def direction(self, gradient: FloatArray) -> FloatArray:
-        """Return the direction of L-BFGS. SciPy starts from the identity, so the steps are scaled instead."""
+        """Return the L-BFGS search direction.
+
+        SciPy's initial inverse Hessian is always the identity, so the stored steps are scaled instead.
+        """
         if not self.history:
             return -0.25 * gradient
         steps, changes = map(np.array, zip(*self.history, strict=True))
@@ -156,13 +165,16 @@ class _Solver:
         return np.asarray(-scale * LbfgsInvHessProduct(steps / scale, changes).matvec(gradient))
 
     def update(self) -> None:
-        """Take the maximiser for the multipliers, and see what the weights reach."""
+        """Run the outer step of the augmented Lagrangian method: update the multipliers and the penalty parameters.
+
+        The current weights are also made feasible, and their SLEM is computed if an estimate promises an improvement.
+        """
         point, lagrangian = self.point, self.lagrangian
         fixed = self.repair(point.weights)
         reached = lagrangian.estimate(fixed)
         if reached < self.upper - min(0.2 * (self.upper - self.lower), 0.05 * abs(1 - self.upper)):
             reached = self.measure(fixed)
-        # Stiffer terms bring the weights near sooner, softer ones the dual point.
+        # A larger penalty speeds up the convergence of the weights, a smaller one that of the dual point.
         above = reached - point.level
         below = point.level - dual_bound(self.problem, point.trace, point.worth, point.nodes, self.upper)
         if above > below:
@@ -183,8 +195,8 @@ class _Solver:
 class _Point:
     """The augmented Lagrangian at some weights, and its maximiser, a dual point.
 
-    That is Y = positive positive^T - negative negative^T, with prices of node sums and of the weights' bounds. `trace`
-    is <Y, I - J>, `worth` <Y, L_e> of each edge, and `level` about the SLEM.
+    The dual point is Y = positive positive^T - negative negative^T, with prices of node sums and of the weights'
+    bounds. `trace` is <Y, I - J>, `worth` is <Y, L_e> for each edge, and `level` approximates the SLEM.
     """
 
     weights: FloatArray
@@ -213,11 +225,11 @@ class _Lagrangian:
 
     @property
     def sizes(self) -> FloatArray:
-        """s_P and s_N."""
+        """The penalty parameters s_P and s_N, for the upper and the lower end of the spectrum."""
         return np.sqrt([self.odds, 1 / self.odds]) * self.stiffness
 
     def at(self, weights: FloatArray) -> _Point:
-        """Evaluate value, gradient and maximiser."""
+        """Evaluate the augmented Lagrangian at the weights: its value, its gradient, and the maximising dual point."""
         problem, centre = self.problem, self.centre
         self._solve_eigenproblems(weights)
         level = self._level()
@@ -246,7 +258,7 @@ class _Lagrangian:
         return _Point(weights, value, gradient, level, trace, worth, positive, negative, nodes, edges)
 
     def estimate(self, weights: FloatArray) -> float:
-        """Estimate the SLEM of weights from below, by Ritz values."""
+        """Return a lower estimate of the SLEM of the weights, from the Ritz values of the current subspaces."""
         W = self.problem.sparse_matrix(weights)
         return max(float(np.linalg.norm(block.basis.T @ (W @ block.basis), 2)) for block in self._blocks)
 
@@ -260,7 +272,7 @@ class _Lagrangian:
         for block, A in zip(self._blocks, operators, strict=True):
             block.project(A)
         for k in range(12):  # filters in one evaluation
-            # Ritz values are too small, hence this level too, and what exceeds it is all that counts, or more.
+            # Ritz values underestimate the level, so every eigenvalue that matters exceeds this threshold.
             level = self._level()
             done = [
                 block.improve(A, s * level, self.accuracy, k == 0)
@@ -280,7 +292,7 @@ class _Lagrangian:
 
 @dataclass(frozen=True)
 class _Operator:
-    """A sparse symmetric matrix plus F F^T; no eigenvalue is below low."""
+    """The operator ``matrix + factors @ factors.T`` for a sparse symmetric matrix. No eigenvalue is below `low`."""
 
     matrix: sparse.csr_array
     factors: FloatArray
@@ -317,7 +329,7 @@ class _Block:
         self.values, self.residuals = np.zeros(size), np.full(size, np.inf)
 
     def project(self, A: _Operator) -> None:
-        """Make the basis Ritz vectors of an operator."""
+        """Apply the Rayleigh-Ritz procedure: replace the basis by the Ritz vectors of `A` in its span."""
         image = A(self.basis)
         values, turn = np.linalg.eigh(self.basis.T @ image)
         turn = turn[:, ::-1]
@@ -325,7 +337,7 @@ class _Block:
         self.residuals = np.linalg.norm(image @ turn - self.basis * self.values, axis=0)
 
     def refine(self, A: _Operator, wanted: int) -> None:
-        """Filter once, so that the first `wanted` vectors come nearer to eigenvectors."""
+        """Refine the first `wanted` Ritz vectors by one step of Chebyshev-filtered subspace iteration."""
         top, last, cut = (float(self.values[k]) for k in (0, min(wanted, len(self.values)) - 1, -1))
         span = cut - A.low
         if top - cut > 1e-14 * abs(top) and span > 0:
@@ -336,9 +348,10 @@ class _Block:
         self.project(A)
 
     def improve(self, A: _Operator, threshold: float, accuracy: float, first: bool) -> bool:
-        """Come nearer to all eigenvectors whose eigenvalues exceed a threshold; say whether anything was done.
+        """Refine the Ritz vectors whose Ritz values exceed `threshold`, and return whether another pass may be needed.
 
-        At first all are filtered: vectors that the block does not have yet show no residual.
+        Vectors are refined if a residual exceeds `accuracy`. If `first` is true, they are always refined, because a
+        missing eigenvector does not show up in the residuals. The block grows or shrinks with the number of vectors.
         """
         nodes, size = self.basis.shape
         wanted = max(int((self.values > threshold).sum()), 1)

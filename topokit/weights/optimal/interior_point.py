@@ -36,7 +36,7 @@ def interior_point(problem: WeightProblem) -> Iterator[Iterate]:
 
 
 def _limits(problem: WeightProblem, fixed: BoolArray) -> LinearLimits:
-    """Return the inequalities of a problem, but for those of fixed edges."""
+    """Return the linear constraints of a problem, without the bounds of the `fixed` edges."""
     sums = problem.sums[: problem.nodes if problem.self_weights == "nonnegative" else 0]
     low, high = 0.0 if problem.nonnegative else -np.inf, np.inf if problem.upper is None else problem.upper
     return LinearLimits(np.where(fixed, -np.inf, low), np.where(fixed, np.inf, high), sums, np.ones(sums.shape[0]))
@@ -54,7 +54,7 @@ def _undirected(problem: WeightProblem) -> Iterator[Iterate]:
 
 
 def _iterate(problem: WeightProblem, program: Laplacians, point: Point) -> Iterate:
-    """Return what a point of the central path reaches and proves."""
+    """Convert a point of the central path to an `Iterate`: its weights, their SLEM, and the dual bound."""
     upper = problem.dense_slem(point.x)
     paired = program.paired(point.duals)
     scale = 1 / paired[0]
@@ -105,7 +105,7 @@ def weights_inside(problem: WeightProblem) -> tuple[FloatArray, BoolArray]:
 def _without_self_weights(
     problem: WeightProblem, cost: FloatArray, low: FloatArray, high: FloatArray, **more: Any
 ) -> Any:
-    """Minimise a linear function of weights that sum to 1 at every node, and of what follows them in `cost`."""
+    """Solve a linear program over weights that sum to 1 at every node. `cost` may have further variables at its end."""
     more["A_eq"] = sparse.hstack((problem.sums, sparse.csr_array((problem.nodes, cost.size - len(problem.edges)))))
     more["options"] = {"primal_feasibility_tolerance": TOLERANCE, "dual_feasibility_tolerance": TOLERANCE}
     solve: Any = optimize.linprog

@@ -26,7 +26,10 @@ Iterates: TypeAlias = Iterator[tuple[str, Iterate]]
 
 
 def iterates(problem: WeightProblem, method: str, search: Search[Iterate]) -> Iterates:
-    """Yield the method's name and its iterate after each iteration. Raise if the method is not applicable."""
+    """Run a solver, and yield its name and its iterate after each iteration.
+
+    Raises `InputError` if `method` is not applicable to the problem.
+    """
     if method == "auto":
         return _automatic(problem, search)
     if method == "characters":
@@ -70,7 +73,7 @@ def _automatic(problem: WeightProblem, search: Search[Iterate]) -> Iterates:
 
 
 def _closed_form(problem: WeightProblem) -> Iterate | None:
-    """Return the best common weight, if it keeps the limits and is proved to be optimal."""
+    """Return the best constant edge weight if it is feasible and provably optimal, and None otherwise."""
     found = one_weight(problem)
     return found if found.width <= PROVED and problem.excess(found.weights) <= KEPT else None
 
@@ -86,9 +89,9 @@ def _interior_point_fits(problem: WeightProblem, seconds: float | None) -> bool:
 
 
 def _first_order_then_interior_point(problem: WeightProblem) -> Iterates:
-    """Switch where the first-order method is slow, as on graphs with hubs.
+    """Run the first-order method, and switch to the interior-point method if it is slow, as on graphs with hubs.
 
-    Iterations decide and not seconds, so that the same problem has the same answer.
+    The switch depends on the iteration count, not on the time, so the result is reproducible.
     """
     best: Iterate | None = None
     for k, best in enumerate(first_order(problem)):

@@ -200,7 +200,7 @@ def _require_fitting(problem: WeightProblem, network: Network) -> None:
 
 
 class _Support(NamedTuple):
-    """Some of the edges with their optimal weights, which are 0 on the others."""
+    """A subset of the edges with its optimal weights. All other edges have weight 0."""
 
     mask: BoolArray
     weights: FloatArray
@@ -212,7 +212,7 @@ class _Support(NamedTuple):
 
 
 class _EdgeSearch:
-    """A search over sets of edges. `limit` is on the seconds of a round, and falls level by level."""
+    """A search over subsets of the edges. `limit` caps the seconds per round, and is lowered level by level."""
 
     def __init__(
         self, problem: WeightProblem, network: Network, size: float, factor: float, search: Search[_Support]
@@ -235,12 +235,12 @@ class _EdgeSearch:
             self.solve(other.search.best.mask)
 
     def messages(self, chosen: BoolArray | list[int]) -> MessageList:
-        """Return the messages of some edges, one each way."""
+        """Return the messages along the chosen edges, one in each direction."""
         u, v = self.problem.edges[chosen].T
         return MessageList(np.append(u, v), np.append(v, u), np.ones(2 * u.size))
 
     def round(self, chosen: BoolArray | list[int]) -> RoundCost:
-        """Ask the network what a round on some edges takes."""
+        """Predict the cost of a round in which only the chosen edges are used."""
         return message_seconds(self.network, *self.messages(chosen)[:2], self.size)
 
     def excess(self, mask: BoolArray) -> float:
@@ -250,7 +250,10 @@ class _EdgeSearch:
         return float(np.maximum(busy - self.limit * ROUNDING, 0).sum())
 
     def next_level(self, found: _Support) -> _Support | None:
-        """Lower the limit, and drop edges of least weight until a round keeps it; None if the graph would split."""
+        """Lower `limit`, remove low-weight edges until a round meets it, and optimise the weights again.
+
+        Return None if the limit cannot be met with a connected graph, or if rounds already take no time.
+        """
         self.limit = FALL * min(self.limit, found.round_seconds)
         mask, edges, excess = found.mask, self.problem.edges, self.excess(found.mask)
         if not excess:  # rounds take no time
@@ -270,7 +273,10 @@ class _EdgeSearch:
         return None
 
     def refill(self, found: _Support) -> _Support:
-        """Add the edges that promise most while a round keeps the limit, if that helps. A second time gains nothing."""
+        """Add unused edges in order of their dual gain, as long as a round stays within `limit`.
+
+        Return the new solution if it is better, and `found` otherwise.
+        """
         mask = found.mask.copy()
         outside = np.flatnonzero(~mask & (found.gain > 1e-9))
         for edge in outside[np.argsort(-found.gain[outside], kind="stable")]:

@@ -229,12 +229,18 @@ def _read_round(W: MixingMatrix, t: int, nonnegative: bool) -> tuple[WeightProbl
 
 
 class _Descent:
-    """The search for the least norm, over one vector of the weights of all rounds.
+    """The search for the weights that minimise the norm. One vector holds the weights of all rounds.
 
-    rounds: the graph of each, and for each of its edges the index of its weight
-    round_of: the round of each weight
-    sums: adds up the weights at each node in each round; no rows where self weights may be negative
-    bounds: on the norm, for each round while the others keep their best weights
+    Attributes
+    ----------
+    rounds
+        For each round, its graph and the index of each edge's weight in the vector.
+    round_of
+        The round of each weight.
+    sums
+        The matrix that sums the weights at each node in each round. It has no rows if self weights may be negative.
+    bounds
+        For each round, a lower bound on the norm if all other rounds keep their best weights.
     """
 
     def __init__(
@@ -256,7 +262,11 @@ class _Descent:
         self.bounds, self.steps = [0.0] * len(graphs), 0
 
     def reach_bound(self) -> float:
-        """Bound the norm by how far values travel: k entries of sum 1 are at least sqrt(1/k - 1/n) off 1/n."""
+        """Return a lower bound on the norm for any weights, from the number of nodes that a value reaches in a period.
+
+        A row or column that sums to 1 and has only k nonzero entries is at least sqrt(1/k - 1/n) away from the uniform
+        vector.
+        """
         n = self.nodes
         reached = np.eye(n, dtype=np.bool_)
         for W in self._matrices(np.full(self.first.size, 0.1 / n)):
@@ -280,7 +290,7 @@ class _Descent:
             yield rng.uniform(0.1, 0.9, degrees.size) / (degrees if self.nonnegative else 1)
 
     def improve(self, weights: FloatArray) -> None:
-        """Improve weights until no round can be changed alone to any gain."""
+        """Run a local search from `weights`, until no single round can be changed to lower the norm."""
         self._move(weights, self._norm(weights))
         while self._unfinished:
             self._jointly()
@@ -302,7 +312,7 @@ class _Descent:
         return [graph.sparse_matrix(weights[group]) for graph, group in self.rounds]
 
     def _products(self, matrices: Sequence[Any]) -> list[FloatArray]:
-        """Return the products of the matrices before each, and of all."""
+        """Return the partial products I, W_0, W_1 W_0, and so on up to the product of all matrices."""
         products = [np.eye(self.nodes)]
         for W in matrices:
             products.append(W @ products[-1])
@@ -336,7 +346,7 @@ class _Descent:
             self._move(trial, after)
 
     def _by_coordinates(self) -> bool:
-        """Make a sweep of block coordinate descent, a round at a time, and say whether any gained."""
+        """Run one sweep of block coordinate descent over the rounds, and return whether the weights improved."""
         before, bounds = self.weights, [self.norm] * len(self.rounds)
         for t in np.unique(self.round_of).tolist():
             if not self._unfinished:
@@ -372,7 +382,7 @@ class _Descent:
         return LinearLimits(low, high, sums, np.ones(sums.shape[0]))
 
     def _linearised(self, chosen: Sequence[int], limits: LinearLimits, w: FloatArray) -> AffineNorm:
-        """Return the product less J, to first order around the weights w of some rounds.
+        """Linearise the product of the rounds minus J, around the weights `w` of the chosen rounds.
 
         D is (e_v - e_u) (e_u - e_v)^T for an exchange of u and v, and e_v (e_u - e_v)^T for a message from u to v.
         """

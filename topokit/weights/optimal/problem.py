@@ -102,13 +102,13 @@ class WeightProblem:
         return self._sparse(weights, 1 - self.node_sums(weights))
 
     def matrix(self, weights: FloatArray) -> MixingMatrix:
-        """Return W without its zeros; edges of weight 0 send no messages."""
+        """Return W as a `MixingMatrix`. Edges of weight 0 are omitted, so they send no messages."""
         W = self.sparse_matrix(weights)
         W.data[np.abs(W.data) <= 1e-14] = 0  # what is left of a self weight that ought to be 0
         return MixingMatrix.from_matrix(W)
 
     def box(self, slem: float) -> tuple[FloatArray, FloatArray]:
-        """Return the smallest and largest weight that an edge can have in a matrix with at most this SLEM.
+        """Return the smallest and largest weight of each edge in any feasible matrix whose SLEM is at most `slem`.
 
         The entries of W - J are at most its norm, so the entries of W are at most the norm plus 1/n.
         """
@@ -230,7 +230,10 @@ def _upper(edges: IntArray, upper: Any, directed: bool) -> FloatArray:
 
 
 def numbers_of(places: IntArray, values: Any, what: str, *, positive: bool = False) -> FloatArray:
-    """Broadcast and validate one number per edge or node. If `positive`, 0 and infinity are also rejected."""
+    """Broadcast `values` to one nonnegative number for each edge or node in `places`, or raise `InputError`.
+
+    If `positive` is true, 0 and infinity are also rejected. `what` names the values in the error message.
+    """
     kind = "edge" if places.ndim == 2 else "node"
     try:
         numbers = np.array(np.broadcast_to(np.asarray(values, dtype=np.float64), (len(places),)))

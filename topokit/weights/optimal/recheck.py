@@ -29,7 +29,7 @@ TOLERANCE = 1e-9  # on limits, bounds and claims
 
 @dataclass(frozen=True)
 class Optimality:
-    """What the certificate of a schedule proves."""
+    """The result of verifying a schedule's certificate: its SLEM, and the proved lower bound for any weights."""
 
     objective: str
     slem: float
@@ -58,7 +58,7 @@ class Optimality:
 
 
 def summary(provenance: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a provenance without its certificates, for display."""
+    """Return a copy of a schedule's provenance without the bulky certificates, for display."""
     short = dict(provenance)
     for part, stored in provenance.items():
         if isinstance(stored, Mapping):
@@ -67,7 +67,11 @@ def summary(provenance: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def check_optimality(schedule: Schedule) -> Optimality | None:
-    """Check the certificate in the provenance of a schedule."""
+    """Verify the optimality certificate in a schedule's provenance.
+
+    Return None if the schedule does not claim provably optimal weights. Raise `ScheduleError` if the claim is not
+    proved.
+    """
     stored = schedule.provenance.get(KEY)
     if stored is None or (isinstance(stored, Mapping) and stored.get("method") in SEARCHED):
         return None
@@ -119,7 +123,7 @@ def _claimed(stored: Mapping[str, Any], name: str) -> float:
 
 
 def _weights(W: MixingMatrix, problem: WeightProblem) -> FloatArray:
-    """Read the weights of the certificate's edges off the matrix, and refuse others."""
+    """Return the matrix's weights on the certificate's edges. Raise `ScheduleError` if the matrix uses other edges."""
     u, v = problem.edges.T
     A, listed = W.to_csr(), adjacency_of_edges(problem.nodes, problem.edges, directed=problem.directed).T
     if not (problem.directed or is_symmetric(W, TOLERANCE)):

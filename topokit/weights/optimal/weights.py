@@ -193,7 +193,7 @@ def _near(found: Iterate, wanted: float) -> bool:
 
 
 def _as_stored(found: Iterate) -> Iterate:
-    """Return the bound that the certificate has when it comes back from a file, with fewer columns and digits."""
+    """Return the iterate with the bound that its certificate proves after being compacted and stored in a file."""
     certificate = found.certificate()
     if certificate.left.size > MANY_NUMBERS and not certificate.problem.directed:
         certificate = compact(certificate, found.upper)
@@ -218,7 +218,7 @@ def _without_unused(problem: WeightProblem, best: Iterate, width: float | None) 
 
 
 def _require_mixing(problem: WeightProblem, weights: FloatArray, reached: float, lower: float, stopped: Stop) -> None:
-    """Refuse results that would be no mixing matrix, or not the one that was asked for."""
+    """Raise an error if the weights do not converge or violate their constraints."""
     remedies = ["raise the bounds"] if problem.upper is not None else []
     remedies += ["allow self-loops"] if problem.self_weights == "zero" else []
     remedy = " or ".join(remedies) or "add edges"
