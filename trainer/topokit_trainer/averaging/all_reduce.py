@@ -14,9 +14,13 @@ from topokit_trainer.transport.interface import Transport
 
 
 class AllReduce(Averaging):
-    """Gives all nodes the mean.
+    """Computes the mean over all nodes with the backend's all-reduce.
 
-    exact: False to average weights, so that nodes may begin with different ones
+    Parameters
+    ----------
+    exact : bool
+        Sets `Averaging.exact`. Pass False to average weights instead of outer gradients, which lets nodes start from
+        different weights.
     """
 
     def __init__(self, members: Membership, exact: bool) -> None:
@@ -24,7 +28,7 @@ class AllReduce(Averaging):
         self.exact = exact
 
     def run(self, transport: Transport, block: Block, piece: int) -> Iterator[None]:
-        """Sum the local rows, and then those of all ranks."""
+        """Sum this rank's rows, all-reduce that sum, and replace each row by the mean over all nodes."""
         assert isinstance(transport, RankTransport), "only a process group has an all-reduce"
         nodes = self.members.living
         self.members.count_bytes(nodes * ring_bytes(nodes, sum(x[:1].nbytes for x in block.values)))

@@ -26,7 +26,15 @@ from topokit_trainer.ranks.world import World
 
 
 class Channels:
-    """The channels of all nodes, at most `count` of each; `edges` are receiver * n + sender, ascending."""
+    """Groups the receivers of each node into channels: those that receive from it in the same rounds.
+
+    Attributes
+    ----------
+    count : int
+        The largest number of channels that any node has.
+    edges : ndarray
+        All directed edges in ascending order, each encoded as ``receiver * nodes + sender``.
+    """
 
     def __init__(self, schedule: Schedule) -> None:
         self.nodes = n = schedule.nodes
@@ -41,18 +49,30 @@ class Channels:
         self.count = int(self._channel.max(initial=0)) + 1
 
     def of(self, receiver: IntArray, sender: IntArray) -> IntArray:
-        """Return the channel from each sender to its receiver."""
+        """Return, for each pair of a receiver and a sender, the index of the sender's channel that connects them."""
         return self._channel[np.searchsorted(self.edges, receiver * self.nodes + sender)]
 
 
 @dataclass(frozen=True)
 class ChannelRound:
-    """What one rank does in one round.
+    """One rank's plan for one round, with one row per channel of each local node.
 
-    route: of all rows (channel, local node)
-    operator: mixes the rows that are open
-    rows, owners, fan_out: the open rows, the local node of each, and its number of receivers
-    kept: for each row that arrives, its place among the `ChannelPlans.arriving` of all rounds
+    A channel is open in a round if its node sends on it in that round.
+
+    Attributes
+    ----------
+    route : Route
+        The rows that are sent to and received from each other rank.
+    operator : MixingOperator
+        Mixes the rows of the open channels.
+    rows : ndarray
+        The rows of the open channels.
+    owners : ndarray
+        The local node that each of `rows` belongs to.
+    fan_out : ndarray
+        The number of receivers of each of `rows`.
+    kept : ndarray
+        The index in `ChannelPlans.arriving` of each row that is received in this round.
     """
 
     route: Route
@@ -64,12 +84,21 @@ class ChannelRound:
 
 
 class ChannelPlans:
-    """What one rank does with channels, round by round.
+    """Computes and caches this rank's `ChannelRound` for each round of a schedule.
 
-    kept: how many plans of random rounds to cache; random rounds repeat only when the same run is repeated
-    rows: channels of the nodes of this rank: row c * len(local) + k is channel c of the k-th
-    everything: the messages of a round in which all channels are open
-    arriving: node and channel of each row that ever arrives, in order
+    Parameters
+    ----------
+    kept : int
+        The number of plans to cache for a random schedule. Random rounds repeat only if the same run is repeated.
+
+    Attributes
+    ----------
+    rows : int
+        The number of local rows. Row ``c * len(local) + k`` is channel c of this rank's k-th node.
+    everything : Route
+        The route of a round in which all channels are open.
+    arriving : list of (int, int)
+        The node and the channel of each row that this rank receives in any round.
     """
 
     def __init__(self, schedule: Schedule, world: World, kept: int = 1) -> None:
@@ -115,10 +144,19 @@ class ChannelPlans:
 
 
 class LinkEnds:
-    """The ends of links that the nodes of one rank hold, by node and then in the order in which they first open.
+    """The endpoints of the schedule's links that belong to this rank's nodes.
 
-    owner, neighbour: the node itself, and the one at the other end
-    of_nodes: the ends of each node
+    Each link has one endpoint at each of its two nodes. Endpoints are sorted by node, and then by the order in which
+    their links are first used.
+
+    Attributes
+    ----------
+    owner : ndarray
+        The local node of each endpoint.
+    neighbour : ndarray
+        The node at the opposite end of each endpoint's link.
+    of_nodes : list of slice
+        The range of endpoints of each local node.
     """
 
     def __init__(self, schedule: Schedule, world: World) -> None:
@@ -134,9 +172,10 @@ class LinkEnds:
         self.of_nodes = [slice(first - bounds[0], last - bounds[0]) for first, last in pairwise(bounds)]
 
     def route(self, ends: IntArray) -> tuple[Route, IntArray]:
-        """Return the route by which some ends, ascending, swap a row with their other ends, and where that row is then.
+        """Plan an exchange in which each endpoint in `ends` (ascending) swaps one row with the opposite endpoint.
 
-        Its place counts the rows here first, and then those that arrive.
+        Return the route, and for each endpoint the index of the opposite endpoint's row. Local rows are indexed first,
+        followed by the received rows.
         """
         back, peer = self._back[ends], self.neighbour[ends] // len(self.local)
         away = peer != self.local.start // len(self.local)
@@ -149,7 +188,7 @@ class LinkEnds:
 
 
 def require_channels(schedule: Schedule, algorithm: str) -> None:
-    """Refuse schedules whose rounds are not symmetric, or may connect any two nodes."""
+    """Raise `InputError` if the schedule has an asymmetric round, or can connect any pair of nodes at random."""
     if schedule.rule.connections() is None:
         raise InputError(
             f"{algorithm} keeps state for every possible neighbour, and in {schedule.name} any two nodes can be "

@@ -42,16 +42,24 @@ ROUNDS = (60, 400)  # the minimum and maximum length of a trial
 PATIENCE = 4  # a trial runs PATIENCE / omega rounds, clamped to ROUNDS
 NOISE = 0.7  # ratios of measured contractions above this count as noise
 SAMPLE = 32  # most vectors of the model's size on which the contraction is measured
-TENSORS = 3  # of the model that take part in a trial
-NUMBERS = 1 << 16  # in a trial, of all nodes
-TOLERANCE = 1e-5  # relative to the distance at the start: as close as rounding lets vectors come
-DIVERGED = 10.0  # times the distance at the start: a trial stops above this
+TENSORS = 3  # the number of the model's tensors that a trial uses
+NUMBERS = 1 << 16  # the approximate number of values in a trial, over all nodes
+TOLERANCE = 1e-5  # relative to the initial distance; below this, only rounding noise is left
+DIVERGED = 10.0  # a trial stops if the distance grows by this factor
 
 
 class CompressedRounds:
-    """The compressed rounds of a mixer; unless ranks are `in_sync`, they first send each other their replicas.
+    """Runs the rounds of compressed gossip (CHOCO-SGD) for a mixer.
 
-    wide: whether replicas are float32 or wider, as the slow weights of outer steps are
+    Each rank has a public estimate of its model (`Replicas`), of which its peers hold copies.
+
+    Parameters
+    ----------
+    in_sync : bool
+        Whether all ranks start from the same weights. If not, they exchange their public estimates before the first
+        round.
+    wide : bool
+        Whether to store the public estimates in at least float32, like the slow weights of outer steps.
     """
 
     def __init__(
@@ -77,7 +85,10 @@ class CompressedRounds:
         self.gamma = float(world.first(consensus_step))
 
     def mix(self, stacks: Sequence[Tensor], round_number: int) -> Tensor:
-        """Run one round, and return whether the model was finite. A model with NaN or Inf is reset to its replica."""
+        """Run one round in place, and return whether the model was finite before it.
+
+        A model with NaN or Inf is first reset to its public estimate.
+        """
         fine = finite_rows(stacks)
         for stack, own in zip(stacks, self._replicas.own, strict=True):
             stack.copy_(rows_or(stack, fine, own[:1]))
@@ -87,25 +98,25 @@ class CompressedRounds:
         return fine
 
     def ready(self) -> tuple[Replicas, float]:
-        """Return the replicas, once ranks agree on them, and the step size."""
+        """Return the public estimates and the consensus step size. Ranks first exchange estimates if needed."""
         if not self._in_sync:
             self._replicas.fetch()
             self._in_sync = True
         return self._replicas, self.gamma
 
     def follow(self, stacks: Sequence[Tensor], *, in_sync: bool) -> None:
-        """Reset the replicas to weights that were loaded; all ranks call this together."""
+        """Reset the public estimates to the newly loaded weights in `stacks`. All ranks must call this."""
         for own, remote, stack in zip(self._replicas.own, self._replicas.remote, stacks, strict=True):
             own.copy_(stack)
             remote.copy_(stack)
         self._in_sync = in_sync
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the step size and this rank's replicas."""
+        """Return the consensus step size and this rank's public estimates."""
         return {"gamma": self.gamma, "replicas": [own.clone() for own in self._replicas.own]}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Resume; in the next round, each rank sends its replicas to its peers."""
+        """Restore a saved state. In the next round, each rank sends its public estimates to its peers."""
         self.gamma, self._in_sync = state["gamma"], False
         for own, saved in zip(self._replicas.own, state["replicas"], strict=True):
             own.copy_(saved)
@@ -126,11 +137,13 @@ def theoretical_step(matrix: MixingMatrix, omega: float) -> float:
 
 
 def tuned_step(schedule: Schedule, codec: Codec, make: CompressorFactory, seed: int) -> float:
-    """Find the step size with which gossip alone brings random vectors closest together: one of `STEPS`, or less.
+    """Tune the consensus step size: return the one with which compressed gossip averages random vectors fastest.
 
-    The vectors have the form of the model's largest tensors, made smaller. Where the compressor contracts the large
-    ones less (low rank), the step size shrinks in proportion, as in theory. Steps that are too large show only after
-    some 1 / omega rounds, so trials take several times as long.
+    The candidates are `STEPS`. The random vectors are scaled-down versions of the model's largest tensors. If the
+    compressor loses more at full size, as a low-rank one does, the result is reduced in proportion, as theory suggests.
+
+    A step size that is too large diverges only after about 1 / omega rounds, where omega is the compressor's
+    contraction. Each trial therefore runs several times that long.
     """
     if not codec.segments:  # a shard without numbers
         return 1.0
@@ -165,7 +178,7 @@ class _Trial:
         scale = min(large / small if 0 < large < NOISE * small else 1.0 for small, large in pairs)
         wanted = PATIENCE / max(min(omegas), 1e-6)
         self.rounds = int(np.clip(wanted, *ROUNDS))
-        self.scale = scale * min(1.0, ROUNDS[1] / wanted)  # what a trial is too short to show
+        self.scale = scale * min(1.0, ROUNDS[1] / wanted)  # smaller if the trial is too short to reveal divergence
 
     def residual(self, gamma: float) -> float:
         """Return the share of the consensus distance that a step size leaves; infinite unless it converges."""

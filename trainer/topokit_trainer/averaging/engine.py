@@ -21,7 +21,15 @@ Mix: TypeAlias = Callable[[RoundPlan, Tensor, Tensor | None, Tensor], None]  # a
 
 
 class RoundUnderWay:
-    """A round whose messages are under way; `start` and `fine` are those of `Messages`."""
+    """A round of gossip whose messages have been started, and may not have arrived yet.
+
+    Attributes
+    ----------
+    start : sequence of Tensor
+        The tensors that are being sent.
+    fine : Tensor or None
+        Whether each row is finite, if the round was started with ``mark=True``.
+    """
 
     def __init__(self, plans: Sequence[RoundPlan], messages: Messages) -> None:
         self.plans, self.start, self.fine = plans, messages.start, messages.fine
@@ -42,7 +50,7 @@ class RoundUnderWay:
         self._messages.done()
 
     def of(self, number: int) -> Tensor:
-        """Return what the round changes in a tensor, W x - x."""
+        """Wait for the messages, and return the round's change W x - x for the tensor with index `number`."""
         return self.plans[number].change(self.start[number], self.wait()[number])
 
     def add_to(self, targets: Sequence[Tensor], mix: Mix = RoundPlan.mix_) -> None:
@@ -53,11 +61,18 @@ class RoundUnderWay:
 
 @dataclass
 class Counts:
-    """The traffic of this rank's nodes, for algorithms whose traffic depends on the data.
+    """Traffic counters of this rank's nodes, for algorithms whose traffic depends on the data.
 
-    bytes: bytes sent, with each message counted once per receiver
-    packed: the same with each message counted once
-    messages, silent: messages with a payload, and those of a trigger that did not fire
+    Attributes
+    ----------
+    bytes : int
+        The bytes sent. A message to several receivers counts once per receiver.
+    packed : int
+        The bytes of the compressed messages. Each message counts once, however many receivers it has.
+    messages : int
+        The number of messages that carried a payload.
+    silent : int
+        The number of messages without a payload, because the change was below the event trigger's threshold.
     """
 
     bytes: int = 0
@@ -67,10 +82,15 @@ class Counts:
 
 
 class RoundEngine:
-    """Runs the rounds of a schedule on the rows of this rank.
+    """Runs the gossip rounds of a schedule for this rank's nodes. Tensors have one row per local node.
 
-    living: how many nodes take part
-    bytes_per_node: the mean bytes sent per node, also within a rank, if the schedule determines them
+    Attributes
+    ----------
+    living : int
+        The number of nodes that currently take part.
+    bytes_per_node : float
+        The mean number of bytes sent per node so far, including messages within a rank. Traffic that depends on the
+        data is recorded in `counts` instead.
     """
 
     def __init__(self, schedule: Schedule, exchange: Exchange) -> None:
@@ -86,9 +106,9 @@ class RoundEngine:
     def start(
         self, *parts: tuple[RoundPlan, Sequence[Tensor]], keep: bool = False, mark: bool = False
     ) -> RoundUnderWay:
-        """Start sending tensors, each according to its own plan, in one phase of messages.
+        """Start sending tensors without waiting. Each part pairs a round's plan with the tensors that follow it.
 
-        keep, mark: as for `Exchange.start`
+        `keep` and `mark` are passed to `Exchange.start`.
         """
         plans = [plan for plan, tensors in parts for _ in tensors]
         for plan, tensors in parts:
@@ -102,12 +122,12 @@ class RoundEngine:
         return self.exchange.transport(state)
 
     def linked(self, one: int, other: int) -> bool:
-        """Say whether two nodes can exchange messages."""
+        """Return whether two nodes can exchange messages directly."""
         per_rank = self.living // self.world.size
         return self.world.linked(one // per_rank, other // per_rank)
 
     def combine(self, *parts: tuple[RoundPlan, Sequence[Tensor]]) -> None:
-        """Mix tensors in place, each by its own plan, all in one phase of messages."""
+        """Mix tensors in place, each according to its plan. The messages of all parts are sent concurrently."""
         with self.start(*parts) as under_way:
             under_way.add_to([x for _, tensors in parts for x in tensors])
 
@@ -117,10 +137,10 @@ class RoundEngine:
             return [under_way.of(number) for number in range(len(tensors))]
 
     def count_messages(self, messages: float, tensors: Sequence[Tensor]) -> None:
-        """Count messages of all nodes together, each with a row of every tensor."""
+        """Add traffic to `bytes_per_node`: `messages` messages over all nodes, each with one row of every tensor."""
         row = sum(tensor.shape[1:].numel() * tensor.element_size() for tensor in tensors)
         self.count_bytes(messages * row)
 
     def count_bytes(self, size: float) -> None:
-        """Count bytes that all nodes together have sent."""
+        """Add traffic to `bytes_per_node`. `size` is the total number of bytes that all nodes have sent."""
         self.bytes_per_node += size / self.living

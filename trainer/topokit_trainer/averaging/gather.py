@@ -42,19 +42,28 @@ class Transfer(NamedTuple):
 
 @dataclass
 class Stage:
-    """What this rank sends and receives at the same time."""
+    """The transfers that this rank sends and receives concurrently in one stage of the gather."""
 
     sends: list[Transfer] = field(default_factory=list)
     receives: list[Transfer] = field(default_factory=list)
 
 
 class SparseGather(Averaging):
-    """Gives all nodes the mean of each entry over the nodes that have sent it.
+    """All-gathers sparse messages, and averages each entry over the nodes that sent that entry.
 
-    trees: along which messages are flooded; without trees they use shortest paths
-    linked: says whether two nodes can connect, if not all can
-    weights: of all nodes in that mean
-    results: if it is a dict, the messages of all nodes are recorded in it, for `RecordedGather`
+    Parameters
+    ----------
+    trees : sequence of Tree or None
+        The trees along which messages are forwarded. With None, messages follow shortest paths.
+    linked : callable, optional
+        Returns whether two nodes can connect. By default, all pairs can.
+
+    Attributes
+    ----------
+    weights : list of float
+        The weight of each node in the mean.
+    results : dict or None
+        Set this to a dict to record the messages of all nodes, for `RecordedGather`.
     """
 
     exact = True
@@ -84,12 +93,12 @@ class SparseGather(Averaging):
                 world.connect(peer)
 
     def receives(self, block: Block, piece: int) -> list[list[Receive]]:
-        """Return what a block receives in each stage."""
+        """Return, for each stage, the sender's rank and the size in bytes of every message that this rank receives."""
         sizes = [cut.stop - cut.start for cut in self._cuts(self._codec(block).size)]
         return [[(one.peer, sizes[one.share]) for one in stage.receives if sizes[one.share]] for stage in self._stages]
 
     def run(self, transport: Transport, block: Block, piece: int) -> Iterator[None]:
-        """Compress the error buffers, gather all messages, and average them."""
+        """Add the values to the error buffers, compress those buffers, all-gather the messages, and average them."""
         codec = self._codec(block)
         nodes = self.members.living
         for x, error in zip(block.values, block.errors, strict=True):
@@ -154,7 +163,10 @@ class SparseGather(Averaging):
 
 
 class RecordedGather(SparseGather):
-    """Repeats a round from its recorded `results`, without messages: for a site that catches up with a run."""
+    """Replays a sparse gather from the messages recorded in `results`, without communicating.
+
+    A site uses this to catch up with a run.
+    """
 
     def run(self, transport: Transport, block: Block, piece: int) -> Iterator[None]:
         """Average the recorded messages. The caller resets the error buffer afterwards."""
@@ -173,9 +185,10 @@ def _floods(nodes: int, trees: Sequence[Tree] | None, linked: Callable[[int, int
 
 
 def stages_of(floods: Sequence[Flood], world: World) -> list[Stage]:
-    """Return the transfers of one rank. A message reaches each rank once, at the node that is nearest to its origin.
+    """Return the transfers of this rank in each stage of the gather.
 
-    All ranks have the same number of stages, and list the transfers between two ranks in the same order.
+    Each message is delivered to each rank once, through the rank's node that is nearest to the message's origin. All
+    ranks have the same number of stages, and list the transfers between two ranks in the same order.
     """
     stages: list[Stage] = []
     for share, flood in enumerate(floods):

@@ -19,10 +19,15 @@ CompressedRound: TypeAlias = Callable[[], tuple[Replicas, float]]  # returns rep
 
 
 class GossipRound(Averaging):
-    """x_i + sum_j w_ij (x_j - x_i).
+    """Averages by one round of gossip: x_i becomes x_i + sum_j w_ij (x_j - x_i).
 
-    plans: returns the plan of a round by its number
-    half: whether to send bfloat16. Both ends compute the change from what was sent, so that the mean is preserved.
+    Parameters
+    ----------
+    plans : callable
+        Returns the plan of a round, given the round's number.
+    half : bool
+        Whether to send bfloat16. Sender and receiver both compute the change from the rounded values, which preserves
+        the mean.
     """
 
     def __init__(self, members: Membership, plans: Callable[[int], RoundPlan], half: bool = False) -> None:
@@ -43,7 +48,10 @@ class GossipRound(Averaging):
 
 
 class CompressedGossipRound(Averaging):
-    """A round of CHOCO-SGD, which sends the compressed difference to a replica that the neighbours keep."""
+    """Averages by one round of CHOCO-SGD.
+
+    Each node sends the compressed difference between its weights and the public estimate that its neighbours hold.
+    """
 
     unit = "tensors"
 
@@ -52,7 +60,7 @@ class CompressedGossipRound(Averaging):
         self._ready = ready
 
     def run(self, transport: Transport, block: Block, piece: int) -> Iterator[None]:
-        """Update the replicas of the block, and move towards those of the neighbours."""
+        """Update the block's public estimates, and move the values towards the estimates of the neighbours."""
         replicas, consensus_step = self._ready()
         part = replicas.part(block.shape, block.number)
         finish = part.start(block.values, block.turn, partial(start_rows, transport))

@@ -17,15 +17,19 @@ from topokit_trainer.transport.interface import Receive, Transport
 Results: TypeAlias = dict[tuple[int, int], list[Tensor | None]]  # recorded messages, by block and piece
 
 LEAST_LAG = 2  # pieces under way in each stage, so that a link does not idle while one is processed
-WINDOW = 8  # blocks that may always be under way at once
-WINDOW_SHARE = 16  # of a larger model, one block in this many
+WINDOW = 8  # this many blocks may always be in flight at once
+WINDOW_SHARE = 16  # for a larger model, the limit is the number of blocks divided by this
 
 
 class Membership(Protocol):
     """The nodes that take part in a round: the fixed ranks of a process group, or the sites of a quorum.
 
-    world: the rank of this process, and the number of ranks; each holds the same number of nodes
-    living: the number of nodes
+    Attributes
+    ----------
+    world : World
+        The rank of this process and the number of ranks. All ranks hold the same number of nodes.
+    living : int
+        The number of nodes.
     """
 
     world: World
@@ -36,21 +40,30 @@ class Membership(Protocol):
         ...
 
     def count_bytes(self, size: float) -> None:
-        """Count bytes that all nodes together have sent, also within a rank."""
+        """Record traffic. `size` is the total that all nodes have sent, including messages within a rank."""
         ...
 
 
 @dataclass
 class Block:
-    """A few megabytes of the model in one exchange, with one row per local node.
+    """A few megabytes of the model during one exchange, with one row per local node.
 
-    turn: how often its fragment has been exchanged before
-    number: its position in the fragment
-    shape: its columns and tensors
-    dtypes: the dtype of the values in each stack
-    pieces: the number of pieces in which it is pipelined
-    values: what is averaged, in place; it exists only while the block is under way
-    errors: the accumulated compression error; empty without error feedback
+    Attributes
+    ----------
+    turn : int
+        The number of earlier exchanges of the fragment that contains this block.
+    number : int
+        The index of the block within its fragment.
+    shape : Fragment
+        The columns and tensors that the block covers.
+    dtypes : sequence of torch.dtype
+        The dtype of the values in each stack.
+    pieces : int
+        The number of pieces into which the block is split for pipelining.
+    values : list of Tensor
+        The values to average in place. They are allocated only while the block is being exchanged.
+    errors : list of Tensor
+        The accumulated compression error. Empty without error feedback.
     """
 
     turn: int
@@ -63,13 +76,21 @@ class Block:
 
 
 class Averaging(ABC):
-    """Replaces the values of each node by a weighted mean, block by block.
+    """Base class of the methods that replace each node's values by a weighted mean, block by block.
 
-    exact: whether all nodes end with the same bits. They then average outer gradients, and otherwise weights.
-    feedback: whether it needs `Block.errors`
-    unit: whether a block may end anywhere, or only between tensors
-    stages: how often `run` yields
-    shares: the number of shares into which it divides each piece
+    Attributes
+    ----------
+    exact : bool
+        Whether all nodes get bit-identical results. If so, outer steps average outer gradients. Otherwise they average
+        weights.
+    feedback : bool
+        Whether the method uses error feedback, and so needs `Block.errors`.
+    unit : str
+        ``"numbers"`` if a block may end anywhere, ``"tensors"`` if it must end at a tensor boundary.
+    stages : int
+        The number of communication stages. `run` yields once per stage.
+    shares : int
+        The number of parts of each piece that are sent along different routes.
     """
 
     exact: bool = False
@@ -83,18 +104,21 @@ class Averaging(ABC):
 
     @abstractmethod
     def run(self, transport: Transport, block: Block, piece: int) -> Iterator[None]:
-        """Average one of the pieces of a block; yield whenever messages are under way."""
+        """Average one piece of a block in place. This generator yields after it starts each stage's messages."""
 
     def pieces(self, block: Fragment, fragment: Fragment) -> int:
         """Return the number of pieces in which a block of a fragment is pipelined."""
         return 1
 
     def receives(self, block: Block, piece: int) -> Sequence[Sequence[Receive]] | None:
-        """Return what `run` will receive in each stage, if it is worth announcing to the transport."""
+        """Return the messages that `run` will receive in each stage, so that their receives can be posted early.
+
+        Return None if posting them early does not help.
+        """
         return None
 
     def lag(self, blocks: int, pieces: int, overlap: int) -> int:
-        """Return how many of the pieces of an exchange start before the first one enters its next stage."""
+        """Return the pipeline's lag: the number of pieces that start before the first piece enters its next stage."""
         if overlap:
             return pieces  # each stage is then hidden behind its own share of the local steps
         window = max(WINDOW, blocks // WINDOW_SHARE) * pieces // blocks

@@ -45,7 +45,10 @@ def _merges_groups(schedule: Schedule, order: Sequence[int]) -> bool:
 
 
 def order_of_rounds(schedule: Schedule) -> Sequence[int]:
-    """Return the rounds that give all nodes the mean; one-peer exponential graphs merge groups when run backwards."""
+    """Return an order of the period's rounds that gives all nodes a bit-identical mean, or raise `InputError`.
+
+    The forward order is tried first, and then the reverse order, which one-peer exponential graphs need.
+    """
     period = range(schedule.period or 0)
     for order in (period, period[::-1]):
         if _merges_groups(schedule, order):
@@ -63,7 +66,7 @@ def _in_integers(W: MixingMatrix) -> tuple[MixingMatrix, int]:
 
 
 class PeriodMean(Averaging):
-    """Gives all nodes the mean by the rounds of an exact schedule."""
+    """Computes the mean on all nodes by running one period of a schedule that averages exactly."""
 
     exact = True
     unit = "tensors"

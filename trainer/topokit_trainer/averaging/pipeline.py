@@ -18,10 +18,14 @@ from topokit_trainer.transport.interface import Transport
 
 
 class Pipeline:
-    """Averages some blocks: piece k of all enters stage s at time k + s * lag.
+    """Averages blocks piece by piece in a pipeline: piece k enters stage s at time k + s * lag.
 
-    overlap: the local steps during which `advance` is called; 0 if the exchange is completed at once
-    before, after: are called with a block before its first piece, and after its last
+    Parameters
+    ----------
+    overlap : int
+        The number of local steps over which the calls of `advance` are spread, or 0 for a blocking exchange.
+    before, after : callable
+        Called with each block, before its first piece starts and after its last piece ends.
     """
 
     def __init__(
@@ -43,7 +47,7 @@ class Pipeline:
         pieces = [(block, piece) for block in blocks for piece in range(block.pieces)]
         self._runs = [run(*piece) for piece in pieces]
         self._lag = max(1, min(averaging.lag(len(blocks), len(pieces), overlap), len(pieces)))
-        stages = range(averaging.stages + 1)  # the last one takes what has arrived in the one before
+        stages = range(averaging.stages + 1)  # the extra stage processes the last messages
         self._due = deque(sorted((k + stage * self._lag, stage, k) for k in range(len(pieces)) for stage in stages))
         self._last_window = self._due[-1][0] // self._lag
         if isinstance(transport, RankTransport) and not overlap:
@@ -52,7 +56,7 @@ class Pipeline:
                 transport.announce([receives[k][stage] for _, stage, k in self._due if stage < averaging.stages])
 
     def advance(self, share: float) -> None:
-        """Do what is due when this share of the exchange's time has passed; with 0, only send."""
+        """Run the pipeline up to the fraction `share` (0 to 1) of the exchange. With 0, only start the first sends."""
         until = self._lag * (1 + int(share * self._last_window))
         while self._due and self._due[0][0] < until:
             _, _, piece = self._due.popleft()

@@ -25,10 +25,21 @@ StartRows: TypeAlias = Callable[[Route, Sequence[Tensor]], Callable[[], list[Ten
 
 
 class Replicas:
-    """The replicas of this rank's nodes, one for each channel, and of those that send to them.
+    """The public estimates of CHOCO-SGD that this rank holds, for its own nodes and for their senders.
 
-    triggered: whether nodes may stay silent; a byte in front of every message says so
-    own, remote: rows as in `ChannelPlans.rows`, and in `ChannelPlans.arriving`
+    A node has one estimate per channel, that is, per group of neighbours that receive in the same rounds.
+
+    Parameters
+    ----------
+    triggered : bool
+        Whether a node may skip a message when its change is small. A one-byte flag then precedes each message.
+
+    Attributes
+    ----------
+    own : list of Tensor
+        The estimates of the local nodes, with rows ordered as described for `ChannelPlans.rows`.
+    remote : list of Tensor
+        The estimates of senders on other ranks, with rows in the order of `ChannelPlans.arriving`.
     """
 
     def __init__(
@@ -40,14 +51,14 @@ class Replicas:
         self.remote = [row.repeat(len(plans.arriving), 1) for row in start]
 
     def fetch(self) -> None:
-        """Overwrite the remote replicas with those that their owners hold."""
+        """Receive the uncompressed estimates of the senders on other ranks, and overwrite `remote` with them."""
         received = self.engine.exchange.start([(self.plans.everything, self.own)]).wait()
         for remote, rows in zip(self.remote, received, strict=True):
             if rows is not None:
                 remote.copy_(rows)
 
     def part(self, block: Fragment, number: int) -> Replicas:
-        """Return views of the replicas of one block of the model, with a codec of its own."""
+        """Return a `Replicas` for one block of the model. It shares this object's memory, and has its own codec."""
         part = copy(self)
         part.own = block.of(self.own)
         part.remote = block.of(self.remote)
@@ -57,9 +68,10 @@ class Replicas:
         return part
 
     def exchange(self, values: Sequence[Tensor], round_number: int, threshold: float = 0.0) -> list[Tensor]:
-        """Update the replicas, and return sum_j w_ij (hat x_j - hat x_i), in the shapes of the values.
+        """Update the public estimates hat x, and return sum_j w_ij (hat x_j - hat x_i) in the shapes of `values`.
 
-        threshold: with a trigger, channels whose squared difference is not above it stay silent
+        With `triggered`, a channel sends nothing unless the squared distance between its node's values and its estimate
+        exceeds `threshold`.
         """
         return self.start(values, round_number, self._start_rows, threshold)()
 
@@ -70,7 +82,7 @@ class Replicas:
     def start(
         self, values: Sequence[Tensor], round_number: int, start_rows: StartRows, threshold: float = 0.0
     ) -> Callable[[], list[Tensor]]:
-        """Send the differences by `start_rows`; the returned function completes the `exchange`."""
+        """Start an `exchange` without waiting, and return a function that completes it. `start_rows` sends the rows."""
         plan = self.plans(round_number)
         differences = [_difference(plan, x, own) for x, own in zip(values, self.own, strict=True)]
         fires = np.ones(plan.rows.size, dtype=bool)

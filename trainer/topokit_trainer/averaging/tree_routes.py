@@ -18,12 +18,24 @@ Rows: TypeAlias = slice | list[int]
 
 @dataclass(frozen=True)
 class Ascent:
-    """One stage towards the root, in which the nodes whose subtrees are complete send their sums.
+    """One stage of the reduction towards a tree's root, as seen by one rank.
 
-    rows, count: the local nodes that send, and their number
-    sends: for each other rank, the positions among those nodes whose parents it holds
-    inside, parents: the positions whose parents are local, and the rows of those parents
-    receives: for each other rank, the row of the parent of each node that it sends
+    The senders of a stage are the nodes that have received the sums of all their children.
+
+    Attributes
+    ----------
+    rows : slice or list of int
+        The rows of the local senders.
+    count : int
+        The number of local senders.
+    sends : dict
+        For each other rank, the indices into `rows` of the senders whose parents are on that rank.
+    inside : slice or list of int
+        The indices into `rows` of the senders whose parents are on this rank.
+    parents : list of int
+        The row of the parent of each sender in `inside`.
+    receives : dict
+        For each other rank, the local rows to which its messages are added.
     """
 
     rows: Rows
@@ -36,12 +48,22 @@ class Ascent:
 
 @dataclass(frozen=True)
 class TreeRoute:
-    """The part of one rank in a tree. The root's message reaches each rank once, however many nodes it holds.
+    """One rank's communication along a tree: a reduction to the root, followed by a broadcast from the root.
 
-    ascents: one for each level of the tree
-    root: the row of the root, if it is local
-    source, arrival: the rank that forwards the root's message to this one, and the stage after the ascents in which
-    forwards: for each stage after the ascents, the ranks to which this one forwards it
+    The broadcast reaches each rank once, however many nodes the rank holds.
+
+    Attributes
+    ----------
+    ascents : list of Ascent
+        The stages of the reduction, one per level of the tree.
+    root : int or None
+        The row of the root, or None if the root is on another rank.
+    source : int
+        The rank from which this rank receives the broadcast.
+    arrival : int
+        The stage of the broadcast in which this rank receives it.
+    forwards : list of list of int
+        For each stage of the broadcast, the ranks to which this rank forwards it.
     """
 
     ascents: list[Ascent]
@@ -51,14 +73,14 @@ class TreeRoute:
     forwards: list[list[int]]
 
     def receives(self, size: int) -> list[list[tuple[int, int]]]:
-        """Return the ranks and the bytes that this one receives in each stage, if a node's message has this size."""
+        """Return each stage's receives as (sender's rank, bytes), given that one node's message has `size` bytes."""
         upward = [[(peer, len(rows) * size) for peer, rows in ascent.receives.items()] for ascent in self.ascents]
         downward = [[(self.source, size)] if stage == self.arrival else [] for stage in range(len(self.forwards))]
         return upward + downward
 
 
 def route_of(tree: Tree, rank: int, ranks: int) -> TreeRoute:
-    """Return the part of a rank, where all ranks hold equal, contiguous numbers of nodes."""
+    """Return the `TreeRoute` of `rank`. Each of the `ranks` ranks holds an equal, contiguous range of nodes."""
     parents = np.array(tree.parents)
     levels = np.array(tree.levels)
     per_rank = len(parents) // ranks
@@ -103,7 +125,7 @@ def _as_rows(numbers: IntArray) -> Rows:
 
 
 def shallowest_trees(nodes: int, linked: Callable[[int, int], bool] | None = None) -> tuple[Tree, ...]:
-    """Return one breadth-first tree from each node, with equal shares: stars if all pairs are linked.
+    """Return one breadth-first tree rooted at each node, with equal shares. If all pairs are linked, they are stars.
 
     Examples
     --------

@@ -40,7 +40,7 @@ SAMPLE = 1 << 16  # numbers for which the size of a message is looked up
 
 
 def bytes_per_number(compressor: str | None) -> float:
-    """Return the size of a message per float32 number.
+    """Return the bytes that a compressor sends per float32 value.
 
     Examples
     --------
@@ -51,10 +51,14 @@ def bytes_per_number(compressor: str | None) -> float:
 
 
 class TreeMean(Averaging):
-    """Gives all nodes the mean along some trees.
+    """Computes the mean on all nodes by reducing and broadcasting each share of the values along its own tree.
 
-    weight: factor of the values of this rank; the factors of all nodes add up to their number
-    results: if it is a dict, the roots' messages are recorded in it, for `RecordedTreeMean`
+    Attributes
+    ----------
+    weight : float
+        The factor by which this rank's values are multiplied. The factors of all nodes must sum to the number of nodes.
+    results : dict or None
+        Set this to a dict to record the messages that the roots broadcast, for `RecordedTreeMean`.
     """
 
     exact = True
@@ -73,7 +77,8 @@ class TreeMean(Averaging):
             self._connect()
         name = parse_compressor(compressor or "identity", "compressor")[0].name
         self.unit = "tensors" if name == "low-rank" else "numbers"
-        # rand-k sends down the places that it has summed. With other places, values would need twice as many means.
+        # For rand-k, the broadcast uses the same positions as the reduction. With new positions, each value would need
+        # twice as many exchanges to arrive.
         self._downward_draw = 0 if name == "rand-k" else 1
         self._bytes_per_number = bytes_per_number(compressor)
         # An all-to-all keeps all links busy in both of its stages, and so gains nothing from smaller pieces.
@@ -91,14 +96,14 @@ class TreeMean(Averaging):
             world.connect(peer)
 
     def pieces(self, block: Fragment, fragment: Fragment) -> int:
-        """Return this block's part of the pieces that the cost model assumes."""
+        """Return the number of pieces for a block: its proportion of the cost model's count for the fragment."""
         if not self._pipelined:
             return 1
         count = piece_count(fragment.size * self._bytes_per_number, len(self.trees), self.stages // 2)
         return max(1, round(count * block.size / max(fragment.size, 1)))
 
     def lag(self, blocks: int, pieces: int, overlap: int) -> int:
-        """Keep the stages close together, so that all links work at the same time."""
+        """Return the pipeline's lag. It is kept small, so that the links of all stages are busy at the same time."""
         usual = super().lag(blocks, pieces, overlap)
         if not self._pipelined:
             return usual
@@ -108,7 +113,7 @@ class TreeMean(Averaging):
         return min(usual, coupled or max(LEAST_LAG, pieces // self.stages))
 
     def receives(self, block: Block, piece: int) -> list[list[Receive]]:
-        """Return what a piece receives in each stage, along all trees."""
+        """Return, for each stage, the sender's rank and the size of every message received for a piece."""
         stages: list[list[Receive]] = [[] for _ in range(self.stages)]
         for route, _, codec in self._cuts(block, piece):
             for stage, receives in zip(stages, route.receives(codec.size), strict=False):
@@ -116,7 +121,7 @@ class TreeMean(Averaging):
         return stages
 
     def run(self, transport: Transport, block: Block, piece: int) -> Iterator[None]:
-        """Send a piece up and down all trees at once."""
+        """Average one piece by a reduction and a broadcast, along all trees concurrently."""
         for x, error in self._columns(block, piece):
             if self.weight != 1:
                 x.mul_(self.weight)
@@ -200,10 +205,13 @@ def _resumed(stages: Stages, arrived: Sequence[Tensor | None]) -> Post | None:
 
 
 class RecordedTreeMean(TreeMean):
-    """Repeats a mean from its recorded `results`, without messages: for a site that catches up with a run."""
+    """Replays a tree mean from the messages recorded in `results`, without communicating.
+
+    A site uses this to catch up with a run.
+    """
 
     def run(self, transport: Transport, block: Block, piece: int) -> Iterator[None]:
-        """Decode the roots' messages."""
+        """Replace the values of one piece by the means that the recorded messages of the roots contain."""
         assert self.results is not None
         for share, message in zip(self._shares(block, piece), self.results[block.number, piece], strict=True):
             share.take_mean(None if message is None else message.to(block.values[0].device))
@@ -212,7 +220,13 @@ class RecordedTreeMean(TreeMean):
 
 
 class Share:
-    """The columns of one piece that travel along one tree; `message` is the root's, once it has arrived."""
+    """The columns of one piece that are averaged along one tree.
+
+    Attributes
+    ----------
+    message : Tensor or None
+        The compressed mean that the root broadcasts, once it has arrived.
+    """
 
     def __init__(
         self,

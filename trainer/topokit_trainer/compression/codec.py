@@ -34,10 +34,16 @@ class Segment(NamedTuple):
 
 
 class Codec:
-    """Turns a node's row of every stack into one row of bytes, piece by piece. Empty pieces are skipped.
+    """Compresses each node's values, one row of every stack, into one row of bytes.
 
-    size: the bytes of a compressed row
-    contraction: the smallest omega of all segments
+    Each piece is compressed separately. Empty pieces are skipped.
+
+    Attributes
+    ----------
+    size : int
+        The number of bytes in a compressed row.
+    contraction : float
+        The smallest `Compressor.contraction` of all pieces.
     """
 
     def __init__(self, pieces: Sequence[Piece], make: CompressorFactory, seed: int) -> None:
@@ -56,7 +62,7 @@ class Codec:
 
     @classmethod
     def of(cls, stacks: NodeStacks, make: CompressorFactory, by: Literal["tensor", "model"], seed: int) -> Codec:
-        """Return the codec of a model: by its parameter tensors, or each stack as one long vector."""
+        """Return a codec for a model that compresses each parameter tensor separately, or each stack as one vector."""
         tensors = [Piece(s.stack, s.columns, s.shape, stacks.stacks[s.stack].dtype) for s in stacks.slots]
         return cls(tensors if by == "tensor" else whole_rows(stacks.stacks), make, seed)
 
@@ -93,7 +99,7 @@ class Codec:
 
 
 def whole_rows(stacks: Sequence[Tensor]) -> list[Piece]:
-    """Return a piece for each stack, whose rows are compressed as vectors."""
+    """Return one piece per stack, so that each whole row is compressed as a single vector."""
     return [Piece(k, slice(0, x.shape[1]), x.shape[1:], x.dtype) for k, x in enumerate(stacks)]
 
 

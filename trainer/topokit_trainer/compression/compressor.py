@@ -15,11 +15,16 @@ from torch import Tensor
 
 
 class Compressor(ABC):
-    """Compresses each row of a matrix separately; a row is a tensor of the given shape, flattened to `columns` numbers.
+    """Compresses each row of a matrix separately. A row is a tensor of shape `shape`, flattened to `columns` values.
 
-    size: the bytes of a compressed row. It is constant, so messages need no length field
-    contraction: omega of E ||x - C(x)||^2 <= (1 - omega) ||x||^2 for every x, up to rounding in the dtype
-    random: whether `draws`, a seed for each row, are used; nothing else is random
+    Attributes
+    ----------
+    size : int
+        The number of bytes in a compressed row. It is constant, so messages need no length field.
+    contraction : float
+        The omega for which E ||x - C(x)||^2 <= (1 - omega) ||x||^2 holds for every x, up to rounding.
+    random : bool
+        Whether the compressor uses `draws`, the per-row seeds. They are its only source of randomness.
     """
 
     size: int
@@ -39,7 +44,10 @@ class Compressor(ABC):
         """Decompress rows, and return C(x) with shape (rows, columns)."""
 
     def add_(self, target: Tensor, rows: Tensor | None, packed: Tensor, draws: Sequence[int]) -> None:
-        """Add C(x) to distinct rows of a matrix (None: all, in their order), which need not be contiguous."""
+        """Decompress `packed`, and add it to the given distinct `rows` of `target`; None selects all rows in order.
+
+        `target` need not be contiguous.
+        """
         values = self.decode(packed, draws)
         if rows is None:
             target.add_(values)

@@ -23,17 +23,17 @@ from topokit_trainer.compression.compressor import Compressor, CompressorFactory
 
 
 def as_matrix(shape: Sequence[int]) -> tuple[int, int]:
-    """Return rows and columns of a tensor as a matrix; one with fewer than two dimensions is a single row."""
+    """Return the (rows, columns) of a tensor viewed as a matrix. A vector or a scalar is a single row."""
     if len(shape) < 2:
         return 1, torch.Size(shape).numel()
     return shape[0], torch.Size(shape[1:]).numel()
 
 
 def orthonormal(block: Tensor) -> Tensor:
-    """Return orthonormal columns that span those of each matrix; a single zero column stays zero."""
+    """Return an orthonormal basis of the columns of each matrix. A matrix of one zero column stays zero."""
     block = block.double()
     if block.shape[-1] > 1:
-        # By reflections: orthonormal also where columns depend on one another.
+        # QR uses Householder reflections, so Q is orthonormal even if the columns are linearly dependent.
         basis: Tensor = torch.linalg.qr(block).Q
         return basis
     norm = torch.linalg.vector_norm(block, dim=-2, keepdim=True)
@@ -82,7 +82,7 @@ class LowRank(Compressor):
         return packed
 
     def decode(self, packed: Tensor, draws: Sequence[int]) -> Tensor:
-        """Return P Q^T, one outer product after the other."""
+        """Return P Q^T, computed as a sum of outer products in a fixed order."""
         if self._factors is None:
             return self._whole.decode(packed, draws)
         left, right = self._factors

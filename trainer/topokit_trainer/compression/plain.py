@@ -32,10 +32,11 @@ class Cast(Compressor):
 
 
 class ScaledHalf(Compressor):
-    """Half precision, which has 11 significant bits down to 2^-14, times a power of two of each row.
+    """Casts to float16 after scaling each row by a power of two, which avoids overflow and most underflow.
 
-    The power puts the largest number of a row between 2^14 and 2^15, so that what is below 2^-28 of it errs by at most
-    2^-39 of it. 1 - omega is the square of the unit roundoff: other numbers stay below that by more than these can add.
+    float16 has 11 significant bits down to 2^-14. The scaling puts a row's largest magnitude M between 2^14 and 2^15.
+    Values below 2^-28 M therefore have an error of at most 2^-39 M. 1 - omega is the square of the unit roundoff. The
+    errors of the larger values stay far enough below that bound to cover those of the tiny ones.
     """
 
     def __init__(self, shape: Sequence[int], dtype: torch.dtype) -> None:
@@ -43,10 +44,10 @@ class ScaledHalf(Compressor):
         self.size, self.contraction = 4 + 2 * self.columns, 1.0 if dtype == torch.float16 else 1 - 2.0**-22
 
     def encode(self, x: Tensor, draws: Sequence[int]) -> Tensor:
-        """Return the exponent of the power of two, and then the numbers."""
+        """Return the bytes of each row's scaling exponent, followed by its scaled float16 values."""
         largest = x.abs().amax(dim=1, keepdim=True).to(self._wide)
         exponents = torch.frexp(torch.where(largest.isfinite(), largest, 1.0))[1] - 15
-        # 2^e has to be a normal number; only rows of (nearly) subnormal ones get less than they need.
+        # 2^e must be a normal number. This limits the scaling only for rows of (nearly) subnormal values.
         exponents = exponents.clamp(min=-1022 if self._wide == torch.float64 else -126)
         packed = torch.empty((len(x), self.size), dtype=torch.uint8, device=x.device)
         packed[:, :4] = bytes_of(exponents.to(torch.int32))
@@ -54,7 +55,7 @@ class ScaledHalf(Compressor):
         return packed
 
     def decode(self, packed: Tensor, draws: Sequence[int]) -> Tensor:
-        """Widen, and multiply by the power of two."""
+        """Convert the float16 values back to the original dtype, and undo the scaling."""
         power = _power(numbers_of(packed[:, :4], torch.int32), self._wide)
         return numbers_of(packed[:, 4:], torch.float16).to(self._wide).mul_(power).to(self.dtype)
 

@@ -30,7 +30,10 @@ Floats: TypeAlias = NDArray[np.float32]
 
 
 def uniform_numbers(draw: int, count: int, device: torch.device | str = "cpu") -> Tensor:
-    """Return random numbers from 0 to 1 from a seed, multiples of 2^-24: the same on all CPUs."""
+    """Return `count` uniform random numbers in [0, 1) from the seed `draw`.
+
+    On a CPU they are multiples of 2^-24, and identical on all machines.
+    """
     if torch.device(device).type != "cpu":
         return torch.rand(count, generator=torch.Generator(device).manual_seed(draw), device=device)
     # Several times as fast as PyTorch's generator.
@@ -39,17 +42,23 @@ def uniform_numbers(draw: int, count: int, device: torch.device | str = "cpu") -
 
 
 class Quantize(Compressor):
-    """QSGD in buckets, scaled down: C(x)_i = (||x|| / (s tau)) sign(x_i) floor(s |x_i| / ||x|| + u_i).
+    """QSGD quantization in buckets, scaled by 1 / tau so that it is a contraction.
 
-    ||x|| is the norm of the bucket of b numbers that i is in, and u_i is uniform from 0 to 1. Without tau it is Q(x)
-    with E Q(x) = x and E ||Q(x)||^2 <= tau ||x||^2, tau = 1 + min(b / s^2, sqrt(b) / s); hence
-    E ||x - Q(x) / tau||^2 <= (1 - 1 / tau) ||x||^2.
+    ``C(x)_i = (||x|| / (s tau)) sign(x_i) floor(s |x_i| / ||x|| + u_i)``, where ||x|| is the norm of the bucket that
+    contains entry i, and u_i is uniform in [0, 1).
 
-    levels: s, besides zero
-    bucket: b; the last bucket may have fewer
+    The unscaled quantizer Q is unbiased, and E ||Q(x)||^2 <= tau ||x||^2 with ``tau = 1 + min(b / s^2, sqrt(b) / s)``.
+    Hence ``E ||x - Q(x) / tau||^2 <= (1 - 1 / tau) ||x||^2``.
 
     D. Alistarh, D. Grubic, J. Li, R. Tomioka, M. Vojnovic, QSGD: Communication-efficient SGD via gradient quantization
     and encoding, NeurIPS 2017.
+
+    Parameters
+    ----------
+    levels : int
+        The number s of nonzero levels.
+    bucket : int
+        The number b of values per bucket. The last bucket may be smaller.
     """
 
     random = True
@@ -116,7 +125,7 @@ class Quantize(Compressor):
         return (self._in_buckets(levels) * units).flatten(1)[:, : self.columns].to(self.dtype)
 
     def add_(self, target: Tensor, rows: Tensor | None, packed: Tensor, draws: Sequence[int]) -> None:
-        """Add row by row with the compiled kernel, where it fits."""
+        """Decompress and add to `target`, using the compiled CPU kernel if it supports the tensor."""
         kernels = cpu_kernels() if self._fits(target) else None
         if kernels is None:
             super().add_(target, rows, packed, draws)
@@ -144,10 +153,10 @@ class Quantize(Compressor):
 
 
 class Integers(Quantize):
-    """Signed integers of `bits` bits: each number is rounded to the nearest multiple of max |x| / s of its bucket.
+    """Quantizes to signed integers of `bits` bits, by rounding to the nearest multiple of max |x| / s per bucket.
 
-    The largest number is exact. Each other one is off by no more than half a level, and by no more than itself; hence
-    omega = 1 / (1 + (b - 1) / (4 s^2)), s = 2^(bits - 1) - 1.
+    Here s = 2^(bits - 1) - 1, and a bucket has b values. The largest value of a bucket is exact. The error of any other
+    value is at most half a level, and at most the value's own magnitude. Hence ``omega = 1 / (1 + (b - 1) / (4 s^2))``.
     """
 
     random = False
@@ -182,12 +191,12 @@ class Sign(Compressor):
 
     def encode(self, x: Tensor, draws: Sequence[int]) -> Tensor:
         """Return the mean absolute value, and a bit for each sign."""
-        # However many rows and threads there are, a row is added up in the same parts, each by one thread.
+        # Sum fixed chunks, each in one thread, so that the result does not depend on the number of rows or threads.
         parts = x.abs().split((1 << 14) if on_cpu(x) else self.columns, dim=1)
         total = torch.stack([part.sum(dim=1, dtype=self._wide) for part in parts], dim=1).sum(dim=1, keepdim=True)
         return torch.cat([bytes_of(total / self.columns), pack_signs(x)], dim=1)
 
     def decode(self, packed: Tensor, draws: Sequence[int]) -> Tensor:
-        """Return the mean, with its signs."""
+        """Return the row's mean absolute value multiplied by the sign of each entry."""
         mean = numbers_of(packed[:, : self._head], self._wide).to(self.dtype)
         return unpack_signs(packed[:, self._head :], self.columns).to(self.dtype).mul_(mean)

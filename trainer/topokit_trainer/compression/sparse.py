@@ -22,15 +22,16 @@ SAMPLE = 1 << 16  # entries that are sampled to estimate the threshold
 
 
 class Sparse(Compressor):
-    """Sends k of d entries (a fraction, rounded up). A second compressor encodes their values, with the same seeds.
+    """Sends k of d entries, where k is `fraction` times d, rounded up.
 
-    With its omega, E ||x - C(x)||^2 = ||x||^2 - ||T||^2 + E ||T - C(T)||^2 <= ||x||^2 - omega ||T||^2, where T
-    is what is kept. ||T||^2 is at least (k / d) ||x||^2 for the largest, and that on average for k drawn ones.
+    A second compressor encodes the selected values T, using the same seeds. If its contraction is omega, then
+    ``E ||x - C(x)||^2 = ||x||^2 - ||T||^2 + E ||T - C(T)||^2 <= ||x||^2 - omega ||T||^2``. ||T||^2 is at least (k / d)
+    ||x||^2 for top-k, and equals that in expectation for rand-k.
     """
 
     def __init__(self, shape: Sequence[int], dtype: torch.dtype, fraction: float, values: CompressorFactory) -> None:
         super().__init__(shape, dtype)
-        # The fraction as it is written: in binary, 0.07 of 100 is a little more than 7.
+        # Use the decimal fraction: in floating point, 0.07 * 100 is slightly more than 7.
         self.kept = max(1, ceil(Fraction(str(fraction)) * self.columns))
         self.values = values((self.kept,), dtype)
         self.contraction = self.kept / self.columns * self.values.contraction
@@ -57,12 +58,15 @@ class Sparse(Compressor):
 
 
 class TopK(Sparse):
-    """The k entries of largest absolute value; ties go to the first entries.
+    """Sends the k entries of largest absolute value. Ties go to the lowest indices.
 
-    With their signs (SignTopK) omega is min(1 / k, k / d), which is more than (k / d) (1 / k). Let the least of T be 1
-    (if it is 0, nothing is lost beside T, and omega is that of signs), and s = ||T||_1 - k. Then ||x||^2 is at most
-    d + 2 s + s^2: what is left out is at most 1 each, and the squares of what T has above 1 add up to at most s^2.
-    Hence min(1 / k, k / d) k ||x||^2 <= k^2 + 2 s + s^2 <= (k + s)^2 = ||T||_1^2.
+    If only the signs of the selected values T are sent (SignTopK), omega is min(1 / k, k / d), which exceeds the
+    general bound (k / d) (1 / k).
+
+    Proof: scale x so that the smallest magnitude in T is 1. (If it is 0, then T contains all nonzero entries, and the
+    bound of the sign compressor applies.) Let s = ||T||_1 - k. Each dropped entry is at most 1 in magnitude, and the
+    squares of the amounts by which the entries of T exceed 1 sum to at most s^2. So ``||x||^2 <= d + 2 s + s^2``, and
+    ``min(1 / k, k / d) k ||x||^2 <= k^2 + 2 s + s^2 <= (k + s)^2 = ||T||_1^2``.
     """
 
     def __init__(self, shape: Sequence[int], dtype: torch.dtype, fraction: float, values: CompressorFactory) -> None:
@@ -109,10 +113,10 @@ class RandK(Sparse):
 
 
 def drawn_places(draw: int, k: int, d: int) -> NDArray[np.int64]:
-    """Draw k of d positions from a seed, and return them in ascending order.
+    """Sample k of d positions without replacement from the seed `draw`, and return them in ascending order.
 
-    Places are drawn until k different ones are found, as many at a time as are missing. All sets of k are equally
-    likely, as no place differs from another. Where k is more than half, the places left out are drawn.
+    Positions are drawn in batches until k distinct ones are found. By symmetry, all subsets are equally likely. If k is
+    more than d / 2, the positions to omit are drawn instead.
     """
     generator = keyed_generator(draw, "places")
     found = np.zeros(d, dtype=np.bool_)
@@ -124,10 +128,10 @@ def drawn_places(draw: int, k: int, d: int) -> NDArray[np.int64]:
 
 
 def largest_places(x: Tensor, k: int) -> Tensor:
-    """Return the ascending positions of the k largest absolute values in each row; ties go to the first entries.
+    """Return the ascending positions of the k largest absolute values in each row; ties go to the lowest indices.
 
-    Without its sign, a floating-point number is in the same order as the integer of the same bits, and NaN is
-    above all of them.
+    Values are compared as integers with the sign bit cleared. This preserves the order of magnitudes, and ranks NaN
+    above all numbers.
     """
     bits = x.view(INTEGERS[x.dtype.itemsize])
     if on_cpu(x):
@@ -163,7 +167,7 @@ def _largest_of_row(bits: NDArray[np.signedinteger], k: int) -> NDArray[np.int64
 def _candidates(bits: NDArray[np.signedinteger], k: int) -> NDArray[np.int64] | None:
     """Return the places of a few numbers more than the k largest, found by a sample; None if that fails."""
     d, top = bits.size, np.iinfo(bits.dtype).max
-    if d <= (1 << 18) or 4 * k > d:  # so few are ordered at once
+    if d <= (1 << 18) or 4 * k > d:  # sampling would not save time
         return None
     expected = SAMPLE * k / d
     rank = ceil(expected + 4 * sqrt(expected) + 4)

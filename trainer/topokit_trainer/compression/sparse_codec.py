@@ -60,7 +60,7 @@ class SparseCodec:
 
     @torch.no_grad()
     def encode(self, stacks: Sequence[Tensor]) -> Tensor:
-        """Return one message for each row of finite stacks, shape (rows, size), on the CPU."""
+        """Return one message per row, as bytes of shape (rows, size) on the CPU. All values must be finite."""
         if not self._codes:
             return torch.empty((len(stacks[0]), 0), dtype=torch.uint8)
         return torch.cat([code.encode(stacks[stack]) for stack, code in self._codes.items()], dim=1)

@@ -45,7 +45,17 @@ class Region(NamedTuple):
 
 
 class Tiling(NamedTuple):
-    """The tiles of a tensor, seen as a matrix of this `shape`; at most `capacity` entries are selected in all."""
+    """The division of a tensor into tiles.
+
+    Attributes
+    ----------
+    shape : tuple of int
+        The shape of the tensor viewed as a matrix.
+    regions : tuple of Region
+        The rectangles of equal tiles that cover the matrix.
+    capacity : int
+        The maximum number of entries selected from the whole tensor.
+    """
 
     shape: tuple[int, int]
     regions: tuple[Region, ...]

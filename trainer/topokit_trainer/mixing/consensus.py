@@ -13,7 +13,7 @@ BLOCK = 1 << 21  # columns at a time; a GPU has no room for several float64 copi
 
 
 def blocks(columns: int) -> Iterator[slice]:
-    """Yield the columns in blocks, which are the same on all ranks."""
+    """Split `columns` columns into slices of at most `BLOCK`. The slices are the same on all ranks."""
     for first in range(0, columns, BLOCK):
         yield slice(first, min(first + BLOCK, columns))
 

@@ -45,10 +45,10 @@ PIECES_PER_THREAD = 8
 # keeps LLVM from using vector instructions.
 ONE, TWO, THREE, FOUR = np.uint64(1), np.uint64(2), np.uint64(3), np.uint64(4)
 
-# Neighbours are added strictly one after the other and without fast-math: with reassociation and fused multiply-adds
-# results would depend on the processor and on where blocks begin, and would differ from those of PyTorch's operations.
-# Taking four neighbours at a time only saves loads and stores of the sum.
-# The first of them begin the sum. Negative zero is what changes nothing when it is added, a zero's sign included.
+# Neighbours are added strictly in order and without fast-math. With reassociation or fused multiply-adds, results would
+# depend on the processor and on block boundaries, and would differ from PyTorch's. Handling four neighbours at a time
+# only saves loads and stores. The sum starts at -0.0, because adding -0.0 preserves every value, including the sign of
+# a zero.
 
 
 @numba.njit(nogil=True)
@@ -226,10 +226,14 @@ def mix_rows(
     add: bool,
     threads: int,
 ) -> None:
-    """Write or add ``sum_j w_ij (x_j - x_i)`` to `out`, which may be `x` itself.
+    """Compute ``sum_j w_ij (x_j - x_i)``, and write it to `out`, or add it if `add` is true. `out` may be `x`.
 
-    shape: numbers of local rows, of received rows, and of columns
-    edges: row pointers, neighbours and weights, in the format of `MixingOperator`
+    Parameters
+    ----------
+    shape : tuple of int
+        The numbers of local rows, received rows and columns.
+    edges : tuple of ndarray
+        The row pointers, neighbour indices and weights, in the format of `MixingOperator`.
     """
     rows, others, columns = shape
     sources = rows + others
@@ -345,7 +349,10 @@ def add_levels(target: Floats, planes: Octets, units: Floats, bucket: int) -> No
 
 
 def pack_levels(x: Floats, uniform: Floats | None, norms: Floats, levels: int, planes: Octets, bucket: int) -> None:
-    """Quantize values to levels of their bucket's norm into `planes`: stochastically, or to the nearest level."""
+    """Quantize `x` relative to each bucket's norm, and write the bit planes of levels and signs into `planes`.
+
+    `uniform` holds the random offsets for stochastic rounding. With None, values are rounded to the nearest level.
+    """
     words = np.empty(CODES // 8, dtype=np.uint64)
     _qsgd()[1](x, HALVES if uniform is None else uniform, norms, levels, planes, len(planes) - 1, bucket, words)
 

@@ -34,9 +34,12 @@ def finite_rows(stacks: Sequence[Tensor]) -> Tensor:
 
 
 def copy_finite_(copy: Tensor, tensor: Tensor) -> bool:
-    """Copy rows on a CPU. Return True if the same pass has verified that all values are finite."""
+    """Copy `tensor` into `copy` on a CPU. Return True if all values were verified to be finite during the copy.
+
+    False means that a value is not finite, or that no check was made.
+    """
     if (
-        torch.get_num_threads() > 1  # PyTorch's copy takes them all
+        torch.get_num_threads() > 1  # PyTorch's copy uses all threads, and is faster then
         or tensor.dtype not in (torch.float32, torch.float64)
         or not tensor.is_contiguous()
         or (kernels := cpu_kernels()) is None
@@ -67,7 +70,13 @@ def rows_or(x: Tensor, fine: Tensor, other: Tensor) -> Tensor:
 
 
 class FiniteOnly:
-    """Keeps a rank's non-finite values out of rounds. `replaced` is true if the last round replaced them."""
+    """Keeps NaN and Inf out of gossip: ignores non-finite messages, and replaces this rank's non-finite parameters.
+
+    Attributes
+    ----------
+    replaced : bool
+        Whether the last round replaced this rank's parameters.
+    """
 
     def __init__(self, rank: int) -> None:
         self.rank, self.replaced = rank, False
@@ -109,7 +118,10 @@ class FiniteOnly:
                 )
 
     def mix_(self, plan: RoundPlan, target: Tensor, received: Tensor | None, start: Tensor) -> None:
-        """Add ``sum_j w_ij (x_j - start)`` over the finite messages. If `start` is not finite, adopt their mean."""
+        """Add ``sum_j w_ij (x_j - start)`` to `target`, skipping messages that are not finite.
+
+        If this rank's own values were not finite, set `target` to the weighted mean of the finite messages instead.
+        """
         operator = plan.operator
         if received is None or not target.numel():
             operator.mix_(target, received, start)

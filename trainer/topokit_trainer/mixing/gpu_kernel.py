@@ -51,7 +51,11 @@ def _change_of_rows(  # type: ignore[no-untyped-def]
 def mix_columns(x: Tensor, received: Tensor, out: Tensor, edges: tuple[Tensor, Tensor, Tensor]) -> None:
     """Compute ``out_i = sum_j w_ij (x_j - x_i)`` in the dtype of `out`, which must not overlap any input.
 
-    edges: row pointers (int64), neighbours (int64) and weights (dtype of `out`), in the format of `MixingOperator`
+    Parameters
+    ----------
+    edges : tuple of Tensor
+        The row pointers (int64), neighbour indices (int64) and weights (dtype of `out`), in the format of
+        `MixingOperator`.
     """
     rows, columns = x.shape
     grid = (rows * triton.cdiv(columns, BLOCK),)  # along one axis: CUDA's others end at 65,535

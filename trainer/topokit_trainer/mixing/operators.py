@@ -25,7 +25,7 @@ from torch import Tensor
 
 from topokit_trainer.mixing.consensus import sum_type
 
-# Values in a scratch tensor of PyTorch's operations: in main memory what caches hold, else enough to keep a GPU busy.
+# The number of values in a scratch tensor: small enough for a CPU's cache, and large enough to keep a GPU busy.
 SCRATCH, DEVICE_SCRATCH = 1 << 18, 1 << 24
 GPU_SCRATCH = 1 << 22  # of the GPU's kernel: 16 MB of changes, still in its caches when they are added
 

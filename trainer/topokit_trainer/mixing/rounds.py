@@ -29,8 +29,12 @@ class Route:
     def narrowed(self, place: IntArray, arrives: np.ndarray) -> Route:
         """Return the route without the rows that send nothing in this round.
 
-        place: for each local row, its index among the rows that are sent, or -1 if it is not sent
-        arrives: for each row that could be received, ordered by rank, whether it is sent
+        Parameters
+        ----------
+        place : ndarray
+            For each local row, its index among the rows that are sent, or -1 if it is not sent.
+        arrives : ndarray
+            For each row that could be received, ordered by rank, whether it is sent.
         """
         sends = {peer: place[rows][place[rows] >= 0] for peer, rows in self.sends.items()}
         receives, start = {}, 0
@@ -45,10 +49,14 @@ class Route:
 
 @dataclass(frozen=True)
 class RoundPlan:
-    """What one rank does in one round.
+    """What one rank sends, receives and computes in one round of gossip.
 
-    messages: the number of messages in the whole round, over all nodes and ranks
-    gain: the matrix's row sums minus one, with shape (rows, 1); None if all rows sum to one
+    Attributes
+    ----------
+    messages : int
+        The total number of messages in the round, over all nodes and ranks.
+    gain : Tensor or None
+        The mixing matrix's row sums minus one, with shape (local rows, 1). None if all rows sum to one.
     """
 
     operator: MixingOperator
@@ -78,8 +86,14 @@ class RoundPlan:
 def plan_round(matrix: MixingMatrix, rank: int, size: int, copies: int = 1) -> RoundPlan:
     """Plan what a rank sends, receives and computes in a round. Ranks hold equal, contiguous ranges of nodes.
 
-    matrix: with copies * n rows; row c * n + i is copy c of node i
-    copies: model copies per node. The local rows are copy 0 of the rank's nodes, followed by copy 1.
+    Parameters
+    ----------
+    matrix : MixingMatrix
+        The round's matrix, with ``copies * n`` rows for n nodes. Row ``c * n + i`` is copy c of node i.
+    size : int
+        The number of ranks.
+    copies : int
+        The number of model copies per node. The local rows are copy 0 of the rank's nodes, followed by copy 1.
     """
     nodes = matrix.nodes // copies
     share = nodes // size
@@ -105,11 +119,18 @@ def off_diagonal(matrix: MixingMatrix) -> tuple[IntArray, IntArray, FloatArray]:
 def route_rows(rank: int, leaves: IntArray, row: IntArray, arrives: IntArray, rows: int) -> tuple[Route, IntArray]:
     """Return the route of the rows that cross ranks, and the local index of each row that this rank needs.
 
-    A row that is needed several times on another rank is sent there once.
+    The three arrays have one entry per use of a row. A row that another rank uses several times is sent only once.
 
-    leaves, row: for each needed row, the rank that holds it and its index there
-    arrives: the rank that needs it
-    rows: the number of local rows; received rows are indexed after them
+    Parameters
+    ----------
+    leaves : ndarray
+        The rank that holds the row.
+    row : ndarray
+        The row's index on that rank.
+    arrives : ndarray
+        The rank that needs the row.
+    rows : int
+        The number of local rows. Received rows are indexed after them.
     """
     away, width = leaves != arrives, int(row.max(initial=0)) + 1
     going, coming = away & (leaves == rank), away & (arrives == rank)

@@ -23,7 +23,10 @@ TOLERANCE = 0.02  # of singular values after Newton-Schulz iterations
 
 
 def make_isotropic_(gradients: list[Tensor], layout: Layout) -> None:
-    """Make every matrix of some stacks isotropic, row by row; ranks that hold its shards call this together."""
+    """Equalize the singular values of every matrix in `gradients`, in place and separately for each node.
+
+    If a matrix is sharded, all ranks that hold its shards must call this.
+    """
     for entry in layout.entries:
         if entry.matrices:
             entry.transform_(gradients, partial(_each_matrix, count=entry.matrices))
@@ -36,7 +39,7 @@ def _each_matrix(whole: Tensor, count: int) -> Tensor:
 
 
 def isotropic(G: Tensor) -> Tensor:
-    """Return mean(S) U Vᵀ of each matrix of a batch."""
+    """Return mean(S) U Vᵀ for each matrix in a batch, where U S Vᵀ is the matrix's singular value decomposition."""
     if G.shape[1] > G.shape[2]:
         return isotropic(G.mT).mT
     polar = polar_by_eigenvalues if G.device.type == "cpu" else polar_by_newton_schulz
@@ -53,10 +56,10 @@ def polar_by_eigenvalues(X: Tensor) -> Tensor:
 
 
 def polar_by_newton_schulz(X: Tensor) -> Tensor:
-    """Return U Vᵀ of wide matrices of norm 1 by matrix products alone, for GPUs.
+    """Return the polar factor U Vᵀ of wide matrices of norm 1, using only matrix products, which suits GPUs.
 
-    An iteration maps a singular value s to p(a s), p(x) = (3 x - x³) / 2. The factor a gives both ends of the interval
-    from `least` to 1 the same image, which narrows it most.
+    An iteration maps each singular value s to p(a s), where p(x) = (3 x - x³) / 2. The factor a is chosen so that both
+    ends of the interval [`least`, 1] map to the same value, which narrows the interval fastest.
     """
     least = FLOOR
     while least < 1 - TOLERANCE:

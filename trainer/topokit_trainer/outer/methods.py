@@ -47,10 +47,17 @@ from torch import Tensor
 
 @dataclass(frozen=True)
 class OuterOptimizer(ABC):
-    """An elementwise rule for the slow weights. Its state, `kept`, is one tensor of their shape.
+    """An elementwise update rule for the slow weights.
 
-    needs_sent: whether `result` reads the message that this node has sent
-    has_state: if False, `kept` has no columns
+    In all methods, `slow` is the slow weights, `fast` is the weights after the local steps, and `kept` is the
+    optimizer's state: one tensor with the shape of `slow`.
+
+    Attributes
+    ----------
+    needs_sent : bool
+        Whether `result` needs the message that this node sent.
+    has_state : bool
+        Whether the optimizer has state. If not, `kept` has no columns.
     """
 
     lr: float
@@ -59,7 +66,7 @@ class OuterOptimizer(ABC):
     has_state: ClassVar[bool] = True
 
     def reset_(self, slow: Tensor, kept: Tensor) -> None:
-        """Set the state with which a run begins."""
+        """Reset the optimizer's state `kept` to its initial value, in place."""
         kept.zero_()
 
     @abstractmethod
@@ -77,7 +84,7 @@ class OuterOptimizer(ABC):
 
 
 class Nesterov(OuterOptimizer):
-    """SGD with Nesterov momentum, before the weights are averaged."""
+    """SGD with Nesterov momentum. Each node takes the outer step first, and the resulting weights are averaged."""
 
     def message(self, slow: Tensor, fast: Tensor, kept: Tensor) -> tuple[Tensor, Tensor]:
         """Return the weights after the step, and the momentum."""
@@ -88,23 +95,26 @@ class Nesterov(OuterOptimizer):
         return mixed, kept
 
     def descend(self, slow: Tensor, gradient: Tensor, kept: Tensor) -> tuple[Tensor, Tensor]:
-        """Take the step. No product is fused with a sum, so that all processors round alike."""
+        """Return the slow weights and the momentum after one Nesterov step.
+
+        No fused multiply-add is used, so that all processors round identically.
+        """
         momentum = (self.momentum * kept).add_(gradient)
         return (self.momentum * momentum).add_(gradient).mul_(-self.lr).add_(slow), momentum
 
 
 class Descent(Nesterov):
-    """SGD without momentum, which saves the memory of one model."""
+    """SGD without momentum. Having no momentum buffer saves the memory of one copy of the model."""
 
     has_state = False
 
     def descend(self, slow: Tensor, gradient: Tensor, kept: Tensor) -> tuple[Tensor, Tensor]:
-        """Take the step."""
+        """Return the slow weights after one SGD step, and the unchanged empty state."""
         return (-self.lr * gradient).add_(slow), kept
 
 
 class NoLoCo(OuterOptimizer):
-    """Momentum towards the average of the weights after the local steps."""
+    """NoLoCo's rule: move the slow weights, with momentum, towards the average of the locally trained weights."""
 
     def message(self, slow: Tensor, fast: Tensor, kept: Tensor) -> tuple[Tensor, Tensor]:
         """Return the weights unchanged."""
@@ -117,12 +127,15 @@ class NoLoCo(OuterOptimizer):
 
 
 class GASLoC(OuterOptimizer):
-    """Momentum on the messages; the state is the message of the round before."""
+    """GASLoC's rule: add momentum along the difference between a node's last two messages.
+
+    The optimizer's state is the message of the previous round.
+    """
 
     needs_sent = True
 
     def reset_(self, slow: Tensor, kept: Tensor) -> None:
-        """Begin as if the slow weights had been sent."""
+        """Initialize the previous message to the slow weights."""
         kept.copy_(slow)
 
     def message(self, slow: Tensor, fast: Tensor, kept: Tensor) -> tuple[Tensor, Tensor]:
@@ -130,7 +143,7 @@ class GASLoC(OuterOptimizer):
         return slow - self.lr * (slow - fast), kept
 
     def result(self, slow: Tensor, sent: Tensor, mixed: Tensor, kept: Tensor) -> tuple[Tensor, Tensor]:
-        """Add the change between this node's last two messages."""
+        """Return the averaged weights plus the momentum term, and the sent message as the new state."""
         return mixed + self.momentum * (sent - kept), sent
 
 
@@ -138,9 +151,17 @@ class GASLoC(OuterOptimizer):
 class Method:
     """The definition of one method of `OuterStep`.
 
-    lr, momentum: the defaults; a momentum of None stands for `momentum_for`
-    averaging: one round of the schedule, a whole period of it, an all-reduce, or a gather of sparse messages
-    isotropy: whether each node makes its own outer gradient isotropic, or the mean of all
+    Attributes
+    ----------
+    lr : float
+        The default outer learning rate.
+    momentum : float or None
+        The default outer momentum. None means that `momentum_for` computes it in each round.
+    averaging : str
+        How nodes average: by one ``"round"`` of the schedule, a whole ``"period"`` of it, an ``"all-reduce"``, or a
+        ``"gather"`` of sparse messages.
+    isotropy : str
+        Which outer gradient is made isotropic: ``"none"``, each node's ``"own"``, or the ``"mean"`` of all nodes.
     """
 
     optimizer: type[OuterOptimizer]

@@ -57,7 +57,10 @@ def _normalized(compressor: str) -> str:
 
 
 def check_settings(saved: Mapping[str, Any] | None, own: Mapping[str, Any]) -> None:
-    """Refuse a state that was saved with other settings, or warn if it still fits. Old states have no settings.
+    """Compare the settings of a saved state with the current ones.
+
+    Warn if only `ADJUSTABLE` settings differ, and raise `InputError` if others do. `saved` is None for old states,
+    which are accepted.
 
     Examples
     --------

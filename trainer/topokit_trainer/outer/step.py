@@ -88,7 +88,7 @@ class OuterStep:
         return METHODS[self.method]
 
     def optimizer(self, nodes: int, earlier_rounds: int) -> OuterOptimizer:
-        """Return the rule by which the slow weights change in a round with this number of nodes."""
+        """Return the outer optimizer for a round with `nodes` nodes that follows `earlier_rounds` earlier rounds."""
         momentum = momentum_for(nodes, earlier_rounds) if self.momentum is None else self.momentum
         return self.kind.optimizer(self.rate, momentum)
 
@@ -107,7 +107,7 @@ class OuterStep:
 
     @property
     def all_reduces(self) -> bool:
-        """Whether an all-reduce or a gather replaces the schedule, unless the schedule consists of trees."""
+        """Whether the method uses an all-reduce or a gather instead of gossip. A schedule of trees is still used."""
         return self.kind.averaging in ("all-reduce", "gather")
 
     @property
@@ -165,7 +165,7 @@ class OuterStep:
         return self.means(schedule, engine, compressor) or self.rounds_on(engine, compressor, packed)
 
     def means(self, schedule: Schedule, engine: RoundEngine, compressor: str | None) -> Averaging | None:
-        """Return the averaging that gives all nodes the mean outer gradient; None if the method averages weights."""
+        """Return the averaging that gives all nodes the mean outer gradient, or None if the method averages weights."""
         linked = None if engine.world.firewalled is None else engine.linked
         if self.is_sparse:
             return SparseGather(engine, schedule.trees, compressor, linked)

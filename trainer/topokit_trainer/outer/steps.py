@@ -29,12 +29,18 @@ from topokit_trainer.parameters.layout import Fragment, Layout
 
 @dataclass
 class Message:
-    """The tensors of one block during an exchange; each list has one for each stack, or is empty.
+    """The tensors of one block during an exchange. Each list has one tensor per stack, or is empty if unused.
 
-    values: the weights or the outer gradient, which averaging replaces
-    momentum: the outer momentum, if averaging replaces that too
-    sent: the values before averaging, if the outer optimizer needs them
-    before: the parameters at the start, if local steps overlap the exchange
+    Attributes
+    ----------
+    values : list of Tensor
+        The weights or the outer gradient. They are averaged in place.
+    momentum : list of Tensor
+        The outer momentum, if it is averaged too.
+    sent : list of Tensor
+        A copy of `values` from before the averaging, if the outer optimizer needs it.
+    before : list of Tensor
+        The parameters at the start of the exchange, if local steps overlap the exchange.
     """
 
     values: list[Tensor] = field(default_factory=list)
@@ -45,7 +51,7 @@ class Message:
 
 @dataclass
 class UnderWay:
-    """An exchange that began after `steps` local steps."""
+    """An exchange in progress. `steps` is the number of local steps that had been taken when it began."""
 
     steps: int
     fragment: int
@@ -54,14 +60,25 @@ class UnderWay:
 
 
 class OuterSteps:
-    """The slow weights of some rows of parameters, and their exchanges.
+    """Holds the slow weights of this rank's nodes, and runs their exchanges and outer steps.
 
-    every: local steps from one exchange of a fragment to its next
-    averaging: of the next exchange. An elastic run replaces it with another of the same kind for each quorum.
-    pace: local steps from one exchange to the next
-    slow, kept: the slow weights and the outer optimizer's state, in float32 or wider
-    errors: the accumulated compression error; empty without error feedback
-    rounds: exchanges that are complete
+    Parameters
+    ----------
+    every : int
+        The number of local steps between two exchanges of the same fragment.
+
+    Attributes
+    ----------
+    averaging : Averaging
+        How the next exchange averages. An elastic run replaces it for each quorum, with one of the same kind.
+    pace : int
+        The number of local steps between two consecutive exchanges: `every` divided by the number of fragments.
+    slow, kept : list of Tensor
+        The slow weights and the outer optimizer's state, in float32 or wider.
+    errors : list of Tensor
+        The accumulated compression error. Empty without error feedback.
+    rounds : int
+        The number of completed exchanges.
     """
 
     def __init__(
@@ -101,7 +118,7 @@ class OuterSteps:
 
     @torch.no_grad()
     def follow(self, stacks: Sequence[Tensor]) -> None:
-        """Restart from weights that were loaded: drop the exchange under way, the momentum and the errors."""
+        """Make `stacks` the new slow weights. Discard any exchange in progress, the momentum and the error buffers."""
         self._drop_exchange()
         for slow, kept, stack in zip(self.slow, self.kept, stacks, strict=True):
             slow.copy_(stack)
@@ -128,7 +145,7 @@ class OuterSteps:
         return self._under_way is not None
 
     def is_due(self, steps: int) -> bool:
-        """Say whether an exchange begins, advances or ends after this many local steps."""
+        """Return whether an exchange must begin, advance or end after local step number `steps`."""
         if steps % self.pace == 0:
             return True
         if self._under_way is None:
@@ -145,7 +162,7 @@ class OuterSteps:
             for stack, slow in zip(stacks, self.slow, strict=True):
                 stack[row].copy_(slow[row])
             for block, message in self._blocks_under_way():
-                # The steps during the overlap are counted from the values that the row has now.
+                # Measure the progress during the overlap from the row's restored values.
                 for before, now in zip(message.before, block(stacks), strict=True):
                     before[row].copy_(now[row])
         return fine
@@ -158,12 +175,12 @@ class OuterSteps:
             self._begin(steps, stacks, self.step.overlap)
 
     def begin(self, stacks: Sequence[Tensor]) -> None:
-        """Begin the next exchange now, in the place of `after`; it runs until `finish` is called."""
+        """Begin the next exchange now, regardless of the step count. Use this instead of `after`, and call `finish`."""
         self._begin((self.rounds + 1) * self.pace, stacks, overlap=1)
 
     @torch.no_grad()
     def advance(self, steps: int, stacks: Sequence[Tensor]) -> None:
-        """Continue the exchange under way, which began this many local steps ago."""
+        """Advance the exchange in progress, which began `steps` local steps ago. Finish it if the overlap is over."""
         if steps >= self.step.overlap:
             self.finish(stacks)
         else:
@@ -171,7 +188,7 @@ class OuterSteps:
 
     @torch.no_grad()
     def wait_for_messages(self) -> None:
-        """Send and receive all that is left of the exchange under way; `finish` applies its result."""
+        """Complete all communication of the exchange in progress. Its result is applied only by `finish`."""
         self._advance_pipeline(1.0)
 
     def _advance_pipeline(self, share: float) -> None:
@@ -195,7 +212,7 @@ class OuterSteps:
         self.rounds += 1
 
     def _drop_exchange(self) -> None:
-        self.wait_for_messages()  # peers need them
+        self.wait_for_messages()  # peers still need this rank's messages
         self._under_way = None
 
     def _blocks_under_way(self) -> Iterator[tuple[Selection, Message]]:
@@ -317,7 +334,7 @@ class OuterSteps:
 
     @torch.no_grad()
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Resume from a saved state; an exchange under way is waited for, and dropped."""
+        """Restore a saved state. An exchange in progress first completes its communication, and is then discarded."""
         errors = state.get("errors", [])
         if len(errors) != len(self.errors):
             raise InputError("the state was saved with another compressor; use the compressor of the saved run")

@@ -31,10 +31,17 @@ CONVOLUTIONS = (nn.Conv1d, nn.ConvTranspose1d)
 
 @dataclass(frozen=True, eq=False)
 class Entry:
-    """A parameter and the columns that store it or its shard, with the shape and strides of `local`.
+    """The location of one parameter, or of this rank's shard of it, in the stacks.
 
-    matrices: 0 for vectors and embeddings; 1 for a matrix or a convolution; more for stacked experts
-    size: the mean number of elements per rank
+    Attributes
+    ----------
+    local : Tensor
+        A tensor with the shape and strides of the stored values.
+    matrices : int
+        The number of matrices in the parameter: 0 for vectors and embeddings, 1 for a matrix or a convolution, and more
+        for stacked experts.
+    size : int
+        The mean number of elements per rank.
     """
 
     parameter: Any
@@ -59,7 +66,7 @@ class Entry:
         rows[0] = DTensor.from_local(whole, mesh).redistribute(mesh, like.placements).to_local()
 
     def slices(self) -> Iterator[Entry]:
-        """Yield this entry, or ranges of its rows if it is larger than a block and not a matrix."""
+        """Yield this entry, split into ranges of rows if it is larger than a block. Matrices are never split."""
         count = ceil(self.size / BLOCK)
         if self.matrices or count <= 1:
             yield self
@@ -160,11 +167,16 @@ class Layout:
 
 @dataclass(frozen=True)
 class Fragment:
-    """A part of a model, or a block of such a part.
+    """A part of a model that is exchanged separately, or one block within such a part.
 
-    columns: its range of columns in each stack
-    layout: the whole tensors within those columns; empty if the split ignored tensor boundaries
-    size: the mean number of elements per rank
+    Attributes
+    ----------
+    columns : list of slice
+        The range of columns in each stack.
+    layout : Layout
+        The tensors within those columns. Empty if the split ignored tensor boundaries.
+    size : int
+        The mean number of elements per rank.
     """
 
     columns: list[slice]
@@ -178,7 +190,12 @@ class Fragment:
     def blocks(self, by_tensor: bool, trees: int = 1) -> list[Fragment]:
         """Split the fragment into blocks of about `BLOCK` elements, with columns relative to the fragment's start.
 
-        trees: the number of trees that share each block; with more trees, a large model gets larger blocks
+        Parameters
+        ----------
+        by_tensor : bool
+            Whether to keep each matrix within one block.
+        trees : int
+            The number of trees among which each block is divided. With more trees, a large model gets larger blocks.
         """
         widths = [columns.stop - columns.start for columns in self.columns]
         usual = ceil(self.size / BLOCK)

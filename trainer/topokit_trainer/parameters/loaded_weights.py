@@ -23,9 +23,12 @@ from topokit_trainer.parameters.rows import ParameterRows, Slot, real_values
 
 
 class LoadedWeights:
-    """Keeps a copy of the weights that were loaded since the last step, until `take` is called.
+    """Keeps a copy of any weights that were loaded into the model since the last step, until `take` is called.
 
-    suspended: set this while the model temporarily holds other values, such as the average
+    Attributes
+    ----------
+    suspended : bool
+        Set this to ignore loads while the model temporarily holds other values, such as the averaged model.
 
     Examples
     --------

@@ -73,12 +73,16 @@ def _as_function(given: MasterWeights, parameters: Sequence[nn.Parameter]) -> Ma
 
 
 class UndoneRounds:
-    """Warns once if an optimizer step restores the parameters to their values before a round.
+    """Warns once if an optimizer step restores the parameters to their values from before a gossip round.
 
     It samples a few values in rounds 1, 2, 4, 8 and so on, so its cost is negligible in a long run.
 
-    every_step: whether every step is followed by a round. On very heterogeneous data, a normal step can then reverse
-        the round's whole change. So only half-precision parameters, the usual reason for master copies, are watched.
+    Parameters
+    ----------
+    every_step : bool
+        Whether a round follows every step. On very heterogeneous data, a normal step can then reverse a round's whole
+        change. In that case, only half-precision parameters are checked, because they are the usual reason for master
+        copies.
     """
 
     def __init__(self, parameters: Sequence[nn.Parameter], *, every_step: bool) -> None:

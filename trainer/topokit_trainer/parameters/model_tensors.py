@@ -14,13 +14,20 @@ from topokit_trainer import torch_private
 
 
 class ModelTensors:
-    """The tensors of a model that ranks share: all except those that DistributedDataParallel would ignore.
+    """The tensors of a model that ranks keep in sync: all except those that DistributedDataParallel would ignore.
 
-    model: None if only parameters were passed
-    owner: the model, or the module whose ``parameters()`` were passed, if it is known
-    given: all parameters that were passed
-    parameters: the shared ones, both trained and frozen, without duplicates
-    frozen: those that have not been trained so far
+    Attributes
+    ----------
+    model : nn.Module or None
+        The model, or None if only parameters were passed.
+    owner : nn.Module or None
+        The model, or the module whose ``parameters()`` were passed, if that module can be identified.
+    given : list of nn.Parameter
+        All parameters that were passed.
+    parameters : list of nn.Parameter
+        The synchronized parameters, both trainable and frozen, without duplicates.
+    frozen : list of nn.Parameter
+        The synchronized parameters that have not been trained so far.
 
     Examples
     --------
@@ -59,7 +66,7 @@ class ModelTensors:
         return [parameter for parameter in self.frozen if parameter.requires_grad]
 
     def accept_unfrozen(self) -> None:
-        """Remove the parameters that require gradients now from `frozen`."""
+        """Update `frozen` by removing the parameters that now require gradients."""
         self.frozen = [parameter for parameter in self.frozen if not parameter.requires_grad]
 
     def frozen_names(self) -> set[str]:

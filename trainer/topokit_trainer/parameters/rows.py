@@ -40,11 +40,20 @@ class Slot:
 
 
 class ParameterRows:
-    """A rank's trained parameters, and the frozen ones in `kept`, flattened into rows without duplicates.
+    """A rank's trainable parameters, flattened into one row per dtype and device. Tied parameters appear once.
 
-    masters: returns the optimizer's copy of a parameter, or None. The rows then hold the values of these copies, in
-        float32 or wider, and `scatter` writes to both.
-    stacks: one tensor of shape (1, columns) per dtype and device. The padding between parameters starts as zeros.
+    Parameters
+    ----------
+    kept : collection of nn.Parameter
+        Frozen parameters to include as well.
+    masters : callable, optional
+        Returns the optimizer's master copy of a parameter, or None. The rows then hold the master values, in float32 or
+        wider, and `scatter` writes to both the parameters and the master copies.
+
+    Attributes
+    ----------
+    stacks : list of Tensor
+        The rows, each of shape (1, columns). The padding between parameters is initialized to zero.
     """
 
     def __init__(
@@ -111,7 +120,7 @@ class ParameterRows:
 
     @torch.no_grad()
     def fill_gaps(self, sources: Sequence[Tensor]) -> None:
-        """Copy the padding between parameters from tensors with the shapes of the stacks."""
+        """Copy only the padding between parameters from `sources`, which have the shapes of the stacks."""
         for slot in self.slots:
             stack = self.stacks[slot.stack]
             end = slot.columns.stop
@@ -128,7 +137,10 @@ def _require_values(trained: list[nn.Parameter]) -> None:
 
 
 def mixing_device(device: torch.device) -> torch.device:
-    """Return the device on which to mix: the CPU for mps and xpu. gloo cannot send from them; mps has no float64."""
+    """Return the device on which to mix: `device` itself if it is a CPU or CUDA device, and otherwise the CPU.
+
+    gloo cannot send from mps or xpu devices, and mps has no float64.
+    """
     return device if device.type in ("cpu", "cuda") else torch.device("cpu")
 
 
@@ -139,7 +151,10 @@ def real_values(tensor: Tensor) -> Tensor:
 
 
 def sample_of(parameters: Sequence[nn.Parameter]) -> Tensor:
-    """Return a few evenly spaced values of some parameters, always the same ones, in float64 on the CPU."""
+    """Return a small, evenly spaced sample of the parameters' values, in float64 on the CPU.
+
+    The same positions are sampled in every call.
+    """
     parts = []
     for parameter in parameters[:: -(-len(parameters) // SAMPLED_TENSORS)]:
         values = real_values(parameter).reshape(-1)

@@ -21,7 +21,10 @@ AHEAD = 1 << 24  # bytes of announced receives that are posted before their turn
 class RankTransport:
     """A `Transport` between the ranks of a process group. A lost rank raises an error, so no message is ever None.
 
-    count: is called with the bytes that this rank sends
+    Parameters
+    ----------
+    count : callable
+        Called with the number of bytes whenever this rank sends.
     """
 
     def __init__(self, world: World, count: Callable[[int], None]) -> None:
@@ -32,10 +35,12 @@ class RankTransport:
         self._posted_bytes = 0
 
     def announce(self, receives: Iterable[Sequence[Receive]]) -> None:
-        """Pass the receives of all coming calls of `start`, between which the group must carry no other messages.
+        """Declare the receives of all upcoming calls of `start`, so that they can be posted early.
 
-        gloo sends a message only after the receiver has asked for it. A request that is made late waits on a slow link
-        behind the data that goes the other way, so that only one direction is busy at a time.
+        The process group must carry no other messages until those calls are done.
+
+        gloo sends a message only after the receiver has requested it. On a slow link, a late request queues behind the
+        receiver's own outgoing data, so only one direction is busy at a time.
         """
         if self._world.backend == "gloo":  # NCCL needs the sends and receives of a stage in one batch
             self._announced = iter(receives)
@@ -48,7 +53,7 @@ class RankTransport:
             self._posted_bytes += inboxes.size
 
     def start(self, sends: Sequence[Send], receives: Sequence[Receive]) -> Arrivals:
-        """Start to send and receive."""
+        """Start the sends and receives. Return a function that waits for them, and returns the received bytes."""
         world = self._world
         outgoing = self._bundled(sends)
         if self._posted:
@@ -82,14 +87,20 @@ class RankTransport:
         ]
 
     def start_sum(self, tensors: Sequence[Tensor]) -> Callable[[], list[Tensor]]:
-        """Start an all-reduce of the backend, in place."""
+        """Start an in-place all-reduce of each tensor. Return a function that waits, and returns the sums."""
         self._count(round(ring_bytes(self._world.size, sum(tensor.nbytes for tensor in tensors))))
         sums = [self._world.start_sum(tensor) for tensor in tensors]
         return lambda: [total() for total in sums]
 
 
 class Inboxes:
-    """The memory for some receives; `tensors` has a rank and a buffer for each bundle."""
+    """The buffers for a list of receives. Small messages from the same rank share one buffer.
+
+    Attributes
+    ----------
+    tensors : list of (int, Tensor)
+        Each buffer, with the rank that sends into it.
+    """
 
     def __init__(self, world: World, receives: Sequence[Receive]) -> None:
         self.receives = receives
@@ -164,7 +175,7 @@ class Transfers:
 
 
 def ring_bytes(members: int, size: int) -> float:
-    """Return what each member sends in a ring all-reduce of `size` bytes."""
+    """Return the bytes that each of `members` participants sends in a ring all-reduce of `size` bytes."""
     return 2 * (members - 1) / members * size
 
 

@@ -23,11 +23,19 @@ COLLECTIONS: dict[str, Any] = {"size": torch.Size, "tuple": tuple, "list": list,
 
 
 class UnexpectedItemError(ValueError):
-    """An item is well-formed, and not what the receiver has asked for."""
+    """A downloaded item is well-formed, but does not have the expected structure or does not fit into memory."""
 
 
 class Encoded(NamedTuple):
-    """A value: compressed JSON with its structure and the forms of its tensors, and those tensors."""
+    """A value that is serialized for sending.
+
+    Attributes
+    ----------
+    header : bytes
+        Compressed JSON with the value's structure, and the dtype and shape of each tensor.
+    tensors : list of Tensor
+        The tensors that the value contains.
+    """
 
     header: bytes
     tensors: list[Tensor]
@@ -41,12 +49,14 @@ class Encoded(NamedTuple):
 
     @property
     def size(self) -> int:
-        """The number of those bytes."""
+        """The total number of bytes that `pieces` yields."""
         return 8 + len(self.header) + sum(tensor.nbytes for tensor in self.tensors)
 
 
 def encode(value: Any) -> Encoded:
-    """Describe tensors, NumPy's numbers, and Python's numbers, strings and containers; raise TypeError for others.
+    """Serialize a value made of tensors, NumPy values, and Python numbers, strings and containers.
+
+    Tensors are not copied. Any other type raises `TypeError`.
 
     Examples
     --------
@@ -100,9 +110,13 @@ def layout_of(tensor: Any) -> str:
 
 
 def decode(encoded: Encoded, shards: Mapping[str, Any] | None) -> Any:
-    """Return the value.
+    """Rebuild the value that `encode` serialized.
 
-    shards: a distributed tensor of each layout, whose mesh such tensors get; with None they stay local tensors
+    Parameters
+    ----------
+    shards : mapping or None
+        Maps each `layout_of` string to a distributed tensor with that layout. Decoded shards are placed on its device
+        mesh. With None, shards stay plain local tensors.
     """
     _, structure = _parsed(encoded.header)
     return _built(structure, encoded.tensors, shards)
@@ -157,13 +171,13 @@ def _dtype(name: str) -> torch.dtype:
 
 
 def copied(encoded: Encoded) -> Encoded:
-    """Return a copy on the CPU, which stays as it is while training goes on."""
+    """Return a snapshot whose tensors are copied to the CPU, so that further training does not change it."""
     tensors = [x.to("cpu", copy=True, memory_format=torch.contiguous_format) for x in encoded.tensors]
     return Encoded(encoded.header, tensors)
 
 
 def allocated(header: bytes) -> Encoded:
-    """Return empty tensors of the forms that a header lists."""
+    """Return an `Encoded` with uninitialized CPU tensors of the dtypes and shapes that `header` lists."""
     forms, _ = _parsed(header)
     return Encoded(header, _empty(forms, "cpu"))
 
@@ -175,11 +189,17 @@ def _empty(forms: Any, device: str) -> list[Tensor]:
 def read(
     fill: Callable[[memoryview], None], expect: Callable[[int], None] = lambda _: None, like: Any = None
 ) -> Encoded:
-    """Read what `Encoded.pieces` has yielded; raise ValueError for anything else, before tensors take memory.
+    """Read one item in the format of `Encoded.pieces`. Malformed input raises `ValueError` before tensors are read.
 
-    fill: fills a buffer with the next bytes, or raises an error
-    expect: is told the size of all tensors before they are read
-    like: a value with the names, lengths and shapes that the item must have; None in either matches anything
+    Parameters
+    ----------
+    fill : callable
+        Fills a buffer with the next bytes of the input, or raises an error.
+    expect : callable
+        Called with the total size of the tensors in bytes, before they are read.
+    like : optional
+        A template with the keys, lengths and tensor shapes that the item must have. None, in the template or in the
+        item, matches anything.
     """
     prefix = bytearray(8)
     fill(memoryview(prefix))

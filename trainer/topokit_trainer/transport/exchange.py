@@ -27,23 +27,35 @@ CROWDED = (
 class Exchange:
     """Sends and receives rows of tensors, one round at a time, and counts the bytes sent.
 
-    timeout: seconds to wait for a rank of this host in shared memory; None sends everything in messages
+    Parameters
+    ----------
+    timeout : float, optional
+        The seconds to wait for a rank on the same host when using shared memory. None disables shared memory.
     """
 
     def __init__(self, world: World, timeout: float | None = None) -> None:
         self.world, self.timeout = world, timeout
         self.bytes_sent = 0
         self._shared: SharedMemory | None = None
-        self._room = -1  # bytes that were asked for, the last time that memory was to be shared
+        self._room = -1  # the size in bytes of the last request for shared memory
         self._inboxes: dict[tuple[int, torch.Size, torch.dtype], Tensor] = {}
 
     def start(self, parts: Parts, *, lockstep: bool = False, keep: bool = False, mark: bool = False) -> Messages:
-        """Start one round of messages, all in one phase.
+        """Start all sends and receives of one round, without waiting for them.
 
-        lockstep: all ranks call this together, with tensors of the same shapes. This allows shared memory.
-            `Messages.done` has to be called before the next round.
-        keep: copy the values of now, as `Messages.start`. Otherwise they must not change before `Messages.wait`.
-        mark: put a NaN in front of rows that are not finite; `Messages.fine`, shape (rows, 1), says which are
+        Parameters
+        ----------
+        parts : sequence
+            Pairs of a route and the tensors whose rows follow that route.
+        lockstep : bool
+            Whether all ranks make this call together, with tensors of the same shapes. This allows the use of shared
+            memory. `Messages.done` must then be called before the next round.
+        keep : bool
+            Whether to copy the current values into `Messages.start`. Without a copy, the tensors must not change until
+            `Messages.wait` returns.
+        mark : bool
+            Whether to set the first value of each non-finite row to NaN. `Messages.fine`, of shape (rows, 1), is then
+            true for the finite rows.
         """
         routes = [route for route, several in parts for _ in several]
         values = [tensor.detach() for _, several in parts for tensor in several]
@@ -83,7 +95,10 @@ class Exchange:
         return self._shared
 
     def inbox(self, number: int, rows: int, like: Tensor) -> Tensor:
-        """Return memory for what arrives; fresh memory in every round cost half of a round on a fast network."""
+        """Return a reusable buffer that receives `rows` rows of the tensor with index `number`.
+
+        On a fast network, allocating a new buffer in every round would take half of the round's time.
+        """
         key = number, like.shape[1:], like.dtype
         kept = self._inboxes.get(key)
         if kept is None or len(kept) < rows:
@@ -92,7 +107,7 @@ class Exchange:
 
 
 class Messages:
-    """Messages of one round under way; `wait` gives the received rows of each tensor."""
+    """The messages of a round in progress. `wait` returns the received rows of each tensor."""
 
     def __init__(
         self,
@@ -129,7 +144,7 @@ class Messages:
         return self._exchange.inbox(number, rows, self.start[number])
 
     def wait(self) -> list[Tensor | None]:
-        """Wait until everything is sent and received; the rows stay as they are until `done`."""
+        """Wait for all sends and receives, and return the received rows. They stay valid until `done` is called."""
         self._transfers.wait()
         senders = {peer for route in self._routes for peer in route.receives} & self._near
         shared = {peer: self._shared.get(peer, self.start) for peer in senders} if self._shared is not None else {}
@@ -147,7 +162,7 @@ class Messages:
         return self._inbox(number).to(self.start[number].device, non_blocking=True)
 
     def done(self) -> None:
-        """Let go of the received rows, which others may change from now on."""
+        """Release the received rows. Other ranks may then overwrite the rows that are in shared memory."""
         if self._shared is not None:
             self._shared.done()
 

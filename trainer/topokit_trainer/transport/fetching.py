@@ -23,19 +23,19 @@ from topokit_trainer.transport.outbox import FOLLOWS, GAP
 
 
 class Source(NamedTuple):
-    """A path at a peer, and the endpoint that asks for it."""
+    """The location of a download: a `path` on a `peer`, and the local `endpoint` that requests it."""
 
     endpoint: Endpoint
     peer: Peer
     path: str
 
     def open(self) -> Download:
-        """Ask for the stream; raise OSError if there is no route."""
+        """Start the download. Raise OSError if the peer cannot be reached."""
         return self.endpoint.download(self.peer, self.path)
 
 
 def fetch(source: Source, meter: Meter | None = None, like: Any = None) -> Encoded | None:
-    """Return an item of a rank, or None if it does not arrive; `like` is that of `encoding.read`."""
+    """Download one item from a peer, or return None if that fails. `like` is passed to `encoding.read`."""
     try:
         with closing(source.open()) as download:
             if _marker(download) != FOLLOWS:
@@ -58,13 +58,16 @@ class Inflow:
         Thread(target=self._read, args=(source,), daemon=True).start()
 
     def expect(self, size: int) -> Future[Tensor | None]:
-        """Return the next message: its bytes, None for a gap, or an OSError once the stream has broken off."""
+        """Return a future for the next message, which has `size` bytes.
+
+        The result is None if the sender marked the message as missing. The future raises OSError if the stream broke.
+        """
         future: Future[Tensor | None] = Future()
         self._expected.put((size, future))
         return future
 
     def close(self) -> None:
-        """End the thread after the messages that are expected."""
+        """Stop the reading thread once all messages requested with `expect` have been read."""
         self._expected.put(None)
 
     def _read(self, source: Source) -> None:

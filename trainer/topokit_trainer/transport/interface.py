@@ -16,5 +16,8 @@ class Transport(Protocol):
     """Moves messages between ranks. Those from one rank to another arrive in the order in which they were sent."""
 
     def start(self, sends: Sequence[Send], receives: Sequence[Receive]) -> Arrivals:
-        """Start to send and receive. The tensors must not change until the returned function has been called."""
+        """Start the sends and receives. Return a function that waits for them, and returns the received bytes.
+
+        The sent tensors must not change until that function has returned.
+        """
         ...

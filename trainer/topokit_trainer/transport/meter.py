@@ -19,10 +19,14 @@ LINE_EVERY = 30.0  # seconds between two lines of progress where stderr is not a
 
 
 class Progress:
-    """The progress of one transfer.
+    """Tracks the progress of one transfer, and shows it on stderr.
 
-    label: what is transferred; with None, nothing is shown
-    count: is told all bytes and seconds
+    Parameters
+    ----------
+    label : str or None
+        The text in front of the progress bar. With None, nothing is shown.
+    count : callable
+        Called with the bytes and the seconds of every `advance`.
     """
 
     def __init__(self, label: str | None, count: Callable[[int, float], None]) -> None:
@@ -75,8 +79,15 @@ class Progress:
 class Meter:
     """Counts the bytes that arrive from one peer, and the seconds that they take.
 
-    peer: its name in progress bars; with None, no progress is shown
-    exchange: the progress that all messages of an exchange share
+    Parameters
+    ----------
+    peer : str, optional
+        The peer's name in progress bars. With None, no progress is shown.
+
+    Attributes
+    ----------
+    exchange : Progress
+        The combined progress of all messages of the current exchange.
 
     Examples
     --------

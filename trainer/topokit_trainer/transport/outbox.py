@@ -26,18 +26,30 @@ GAP = b"-"  # the sender has not received this message itself
 
 
 class Item(NamedTuple):
-    """Something to fetch; `borrowed` says that its tensors are the live ones, which change after the next quorum."""
+    """A value that peers can download.
+
+    If `borrowed` is true, its tensors are the live training tensors, which change after the next quorum.
+    """
 
     value: Encoded
     borrowed: bool
 
 
 class Outbox:
-    """What this rank has published since the last quorum.
+    """Holds the items and messages that this rank offers to other sites during the current quorum.
 
-    frozen: returns frozen tensors by their indices, whatever the quorum
-    timeout: seconds for which a request waits for this rank to learn of its quorum
-    channel: the routes of this quorum's messages. A peer that expects other ones gets no messages, not wrong ones.
+    Parameters
+    ----------
+    frozen : callable
+        Returns the model's frozen tensors with the given indices. These can be downloaded during any quorum.
+    timeout : float
+        The seconds that a request for another quorum waits for this rank to reach that quorum.
+
+    Attributes
+    ----------
+    channel : str
+        Identifies the routing of this quorum's messages. A peer that expects a different routing gets no messages,
+        rather than wrong ones.
     """
 
     def __init__(self, frozen: Callable[[list[int]], list[Tensor]], timeout: float) -> None:
@@ -52,7 +64,7 @@ class Outbox:
         self._closed = False
 
     def begin(self, digest: str) -> None:
-        """Drop what belongs to the quorum before."""
+        """Start the quorum identified by `digest`, and discard the items and messages of the previous quorum."""
         with self._changed:
             self.digest = digest
             self.channel = ""
@@ -62,24 +74,27 @@ class Outbox:
             self._changed.notify_all()
 
     def end(self) -> None:
-        """Tell those who wait that nothing more is published for this quorum."""
+        """Tell waiting requests that nothing more will be published for this quorum."""
         with self._changed:
             self._complete = True
             self._changed.notify_all()
 
     def close(self) -> None:
-        """Tell them also that no quorum follows."""
+        """Tell waiting requests that nothing more will be published, for this quorum or any later one."""
         self._closed = True
         self.end()
 
     def publish(self, what: str, value: Encoded, borrowed: bool = False) -> None:
-        """Offer something until the next quorum. A download that has begun by then continues, unless it is borrowed."""
+        """Offer `value` for download under the name `what`, until the next quorum begins.
+
+        A download in progress continues into the next quorum, unless the value is `borrowed`.
+        """
         with self._changed:
             self._items[what] = Item(value, borrowed)
             self._changed.notify_all()
 
     def send(self, peer: str, message: Tensor | None) -> None:
-        """Append bytes on the CPU to the stream for a peer."""
+        """Queue a message (a CPU tensor of bytes) for `peer` to download. None marks a missing message."""
         with self._changed:
             self._streams.setdefault(peer, deque()).append(message)
             self._changed.notify_all()
