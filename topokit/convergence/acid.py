@@ -64,7 +64,11 @@ class Resistances:
 
 
 def effective_resistances(graph: sparse.csr_array) -> Resistances:
-    """Compute the largest (e_u - e_v)^T L^+ (e_u - e_v) of an edge, in a connected graph of positive conductances."""
+    """Compute the largest and the mean effective resistance of a graph's edges, and its Kirchhoff index.
+
+    The graph must be connected, and its positive weights are the conductances. The resistance of an edge u-v is (e_u -
+    e_v)^T L^+ (e_u - e_v). For large graphs without special structure, only bounds are computed.
+    """
     graph = as_csr(graph)
     n, half = graph.shape[0], sparse.triu(graph, 1, format="coo")
     (u, v), alone = half.coords, 1 / half.data  # no way round an edge makes its resistance larger than that

@@ -182,7 +182,7 @@ def simulated_rounds(
 
 
 def _modes(period: Rounds, X: FloatArray) -> tuple[FloatArray, FloatArray] | None:
-    """Return the squared factors of independent modes in each round, and the squares of X in them, if there are any."""
+    """Return each round's squared factor on each independent mode, and the energy of X in each mode, or None."""
     if (squares := squared_symbols(period)) is not None:
         shape = squares.shape[1:]
         modes = np.fft.fftn(X.reshape(*shape, -1), axes=range(len(shape)), norm="ortho")
@@ -231,7 +231,7 @@ def _by_modes(squares: FloatArray, squared_error: Callable[[FloatArray], float],
 
 
 def _first(holds: Callable[[int], bool], most: int) -> int | None:
-    """Find the first number, up to about `most`, from which on something holds."""
+    """Return the smallest t >= 1 for which a monotone condition holds, or None if it is above about `most`."""
     high = 1
     while not holds(high):
         high *= 2
@@ -271,7 +271,7 @@ def _by_applying(rounds: Rounds, limit: float) -> int | None:
 
 
 def _by_steps(rounds: Rounds, limit: float, copies: int = 1) -> int | None:
-    """Look at every round in turn: where a round can enlarge an error, nothing is monotone."""
+    """Compute the norm after every round. Bisection does not apply, because a round may increase the error."""
     nodes = rounds[0].nodes // copies
     # Doubly stochastic rounds keep J, so that it may be subtracted at once and rounding errors stay relative.
     early, late = (1 / nodes, 0.0) if copies == 1 else (0.0, 1 / nodes)

@@ -21,16 +21,16 @@ ROUNDS = 200  # what is still far from its limit by then is out of the question 
 
 
 class Disagreement(NamedTuple):
-    """The consensus distance right after a round, with one local step between rounds.
+    """The steady-state consensus distance in training, right after a round, with one local step per round.
 
     Attributes
     ----------
     noise
-        Mean squared distance of a node from the mean that noise of unit variance causes.
+        Mean squared distance of a node from the mean that is caused by gradient noise of unit variance.
     pull
-        Mean squared distance that constant pulls cause, if they have unit mean square and sum to zero.
+        The same distance, caused by constant gradient biases (pulls) with unit mean square and zero sum.
     along
-        Mean product of a node's deviation due to pulls with its own pull.
+        Mean over the nodes of the product of a node's pull and the deviation that the pulls cause at that node.
     """
 
     nodes: int
@@ -39,7 +39,9 @@ class Disagreement(NamedTuple):
     along: float
 
     def at_gradients(self, local_steps: int = 1, *, late: bool = False) -> tuple[float, float]:
-        """Return the mean squared distances, from noise and from pulls, at which gradients are computed.
+        """Return the mean squared consensus distance at the points where gradients are computed.
+
+        The result has two parts: the distance caused by gradient noise, and that caused by heterogeneous data (pulls).
 
         Parameters
         ----------

@@ -60,13 +60,16 @@ class Expectation:
 
 
 def expected_contraction(kind: Kind) -> Expectation | None:
-    """Compute the expected squared contraction of a random round, or of an event of `Pairwise`, where possible."""
+    """Compute the expected factor by which a random round multiplies the squared consensus error, in the worst case.
+
+    For `Pairwise`, a round is one averaging event. Return None if the factor is undefined or cannot be computed.
+    """
     found = expectation_or_reason(kind)
     return found if isinstance(found, Expectation) else None
 
 
 def expectation_or_reason(kind: Kind) -> Expectation | str:
-    """Compute the expected contraction, or return the reason why there is none as the end of a sentence."""
+    """Return the result of `expected_contraction` or, if there is none, a phrase such as "is not defined: ..."."""
     if isinstance(kind, Cyclic):
         return "is not defined: the rounds are not random; use the contraction of the period instead"
     if isinstance(kind, Teleport):
@@ -86,7 +89,10 @@ def expectation_or_reason(kind: Kind) -> Expectation | str:
 
 
 def expected_squares(kind: Kind) -> FloatArray | None:
-    """Return the expected factor on each squared Fourier mode, or None if the rounds do not keep the modes separate."""
+    """Return the expected factor by which a random round multiplies the squared amplitude of each Fourier mode.
+
+    Return None if the rounds are not known to be diagonal in a common Fourier basis.
+    """
     if isinstance(kind, Sampled) and (squares := squared_symbols(kind.rounds)) is not None:
         return np.tensordot(np.array(kind.probabilities, dtype=np.float64), squares, axes=1)
     if isinstance(kind, Drawn) and kind.sampler.name == "shift" and (shifts := kind.parameters["shifts"]):

@@ -17,7 +17,7 @@ DRAWN = 100  # rounds drawn at random that are looked at
 
 
 def rounds_looked_at(kind: Kind) -> range:
-    """Return the rounds that metrics are computed from: a period, or the first 100 of a random schedule."""
+    """Return the indices of the rounds that metrics are computed from: one period, or 100 rounds if they are random."""
     return range(kind.period or DRAWN)
 
 
@@ -52,7 +52,10 @@ def most_messages(kind: Kind) -> int:
 
 
 def expected_rounds(contraction: float, factor: float) -> int | None:
-    """Count the random rounds that reduce the expected squared error by factor^2, given each round's `contraction`."""
+    """Return the number of random rounds that reduce the expected squared error by ``factor**2``.
+
+    `contraction` is the expected factor on the squared error per round. Return None if it is 1 or more.
+    """
     if contraction >= 1:
         return None
     return max(1, ceil(2 * log(factor) / -log(contraction))) if contraction > 0 else 1

@@ -169,7 +169,7 @@ def neighbours_by_decay(
 
 
 def _kind(what: HasRule | Kind | MatrixLike) -> Kind:
-    """Take the rounds, if the walk is what an algorithm does with them."""
+    """Return the rule that generates the rounds, or raise `InputError` if the metric is not defined for it."""
     rule: Any = getattr(what, "rule", what)
     kind = rule if isinstance(rule, Kind) else Cyclic([rule])
     why = None

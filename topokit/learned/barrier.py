@@ -39,12 +39,12 @@ from topokit.matrix import FloatArray, IntArray
 
 WIDE, NARROW = 0.15, 0.01  # slack of the levels at the beginning of a cycle and at its end
 HOT, COLD = 0.5, 0.005  # temperature in units of the potential, at the beginning of a cycle and at its end
-COOLER = 16  # nodes from which on a cycle begins less hot
-CYCLE = 60  # looks at the spectrum in a cycle, for small graphs
-MOST_MOVES = 6000  # of each kind that are weighed in a step
+COOLER = 16  # above this number of nodes, a cycle starts at a lower temperature
+CYCLE = 60  # evaluations of the spectrum per cycle
+MOST_MOVES = 6000  # candidate moves of each kind per step
 SELDOM = 4  # optimal weights are computed at every fourth evaluation of the spectrum
 BETTER = 1e-9  # relative: what counts as an improvement
-FAR = 1e-12  # of a determinant that is taken for 0
+FAR = 1e-12  # determinant ratios below this count as 0
 
 
 def barrier_search(
@@ -58,10 +58,10 @@ def barrier_search(
     bound: float = -math.inf,
     deadline: float = math.inf,
 ) -> Iterator[tuple[State, float]]:
-    """Search from a connected graph until `cycles` cycles in a row bring no improvement, or the bound is met.
+    """Run a local search from a connected graph, and yield the initial graph and every improvement with its cost.
 
-    Yields the initial graph and every improvement, with its cost. At the beginning of a cycle, the levels have a slack
-    of `wide` times the gap.
+    The search ends after `cycles` annealing cycles in a row without improvement, when the cost reaches `bound`, or at
+    the deadline. At the start of each cycle, the barrier levels leave a slack of `wide` times the spectral gap.
     """
     state, least = start, math.inf
     steps = max(1, start.nodes // 48) if objective.fixed else 4  # between two looks; optimal weights take milliseconds
@@ -94,9 +94,10 @@ def barrier_search(
 
 
 class Barrier:
-    """Resolvents at two levels, and the potential's change by moves of edges of weight 1.
+    """A log-determinant barrier on a Laplacian's spectrum, which scores candidate changes of unit-weight edges.
 
-    The levels are below mu_2 and above mu_n; None if an end does not matter.
+    The barrier stores the resolvents (L - level I)^-1 at two levels: `low`, below mu_2, and `high`, above mu_n. Pass
+    None for a level if the objective does not depend on that end of the spectrum.
     """
 
     def __init__(self, laplacian: FloatArray, low: float | None, high: float | None) -> None:
@@ -106,7 +107,7 @@ class Barrier:
         self.resolvents = [np.asarray(np.linalg.inv(laplacian - x * identity), dtype=np.float64) for x in levels]
 
     def gains(self, moves: Moves) -> FloatArray:
-        """Return by how much each move lowers the potential; minus infinity if an eigenvalue passes a level."""
+        """Return the decrease of the barrier function for each move; -inf if an eigenvalue would cross a level."""
         a, b, x, y, swap = _change(moves)
         total = np.zeros(len(moves))
         for R in self.resolvents:
@@ -120,7 +121,7 @@ class Barrier:
         return total
 
     def apply(self, move: IntArray) -> None:
-        """Update the resolvents by a move."""
+        """Apply a move to the stored resolvents, by a rank-two update."""
         a, b, x, y, swap = (part[0] for part in _change(move[None]))
         for R in self.resolvents:
             columns = np.stack((R[a] - R[b], R[x] - R[y]), axis=1)

@@ -53,9 +53,10 @@ class Bound(NamedTuple):
 
 
 def lower_bound(objective: Objective, limits: Limits, time_limit: float = inf) -> Bound:
-    """Return the best applicable bound. If `limits.regular` is set, it covers only regular graphs of that degree.
+    """Return the tightest available lower bound on the cost of any graph within the limits.
 
-    A shorter time limit gives a looser bound. On a typical machine, this uses up to a fifth of the time limit.
+    If `limits.regular` is set, the bound covers only regular graphs of that degree. A shorter time limit gives a looser
+    bound. On a typical machine, the computation uses up to a fifth of the time limit.
     """
     n, edges, regular = limits.nodes, limits.most_edges, limits.regular
     degree = regular or int(min(limits.degrees.max(), n - 1))
@@ -85,7 +86,11 @@ def lower_bound(objective: Objective, limits: Limits, time_limit: float = inf) -
 
 
 def ball_slem(nodes: int, degree: int, edges: int) -> tuple[float, int]:
-    """Bound the SLEM of symmetric matrices with unit row sums by sizes of balls; also return the best radius."""
+    """Return a lower bound on the SLEM of any symmetric weights, and the ball radius that proves it.
+
+    The bound holds for all graphs with `nodes` nodes, maximum degree `degree` and at most `edges` edges. It follows
+    from counting the nodes within a given distance of each node; see the module's docstring.
+    """
     ends = min(2 * edges, nodes * degree)
     each, more = divmod(ends, nodes)
     inverse = (nodes - more) / (each + 1) + more / (each + 2)  # sum of 1/(d_i + 1), least if degrees hardly differ
@@ -150,7 +155,7 @@ def _least_high(nodes: int, degree: int, low: float, least: float, most: float, 
 
 
 def _largest(excluded: Callable[[float], bool], least: float, most: float, close: float) -> float:
-    """Bisect for the largest number that is excluded; the first is, and the last is not."""
+    """Bisect for the largest excluded number, given that `least` is excluded and `most` is not."""
     while most - least > close:
         middle = (least + most) / 2
         least, most = (middle, most) if excluded(middle) else (least, middle)
@@ -158,7 +163,7 @@ def _largest(excluded: Callable[[float], bool], least: float, most: float, close
 
 
 def _excluded(nodes: int, degree: int, low: float, high: float) -> bool:
-    """Say whether polynomials exclude a graph whose eigenvalues, except d, lie in an interval."""
+    """Return whether linear programming rules out every regular graph with its other eigenvalues in [low, high]."""
     terms = _terms(nodes, degree)
     at_degree = _orthonormal(degree, terms, np.array([float(degree)]))[0]
     places = (low + high) / 2 + (high - low) / 2 * np.cos(np.linspace(0, np.pi, 10 * terms))

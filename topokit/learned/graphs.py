@@ -259,7 +259,7 @@ class _Searches:
     def _from_symmetry(
         self, number: int, objective: Objective, rng: np.random.Generator, deadline: float, report: Report
     ) -> None:
-        """Search for graphs with symmetry, and refine the best where that can pay."""
+        """Search for graphs with symmetry, and refine the best one by local search if that is likely to help."""
         costs: list[float] = []
         for state, cost, name, structure in self._symmetric(objective, rng, deadline):
             if cost < min(costs, default=math.inf):
@@ -283,7 +283,10 @@ class _Searches:
             report(Found(number, cost, (state.edges, method, None)))
 
     def _fewer(self, rng: np.random.Generator) -> Limits:
-        """Ask for a few edges less than there may be: that can be better, and moves hardly lead there."""
+        """Return limits with a few edges fewer than the maximum.
+
+        Such graphs can be better, but local moves rarely reach them.
+        """
         most, fewest = self.limits.most_edges, self.limits.fewest_edges
         if fewest == most or self.objective not in FEWER:
             return self.limits
@@ -293,7 +296,7 @@ class _Searches:
     def _symmetric(
         self, objective: Objective, rng: np.random.Generator, deadline: float
     ) -> Iterator[tuple[State, float, str, dict[str, Any] | None]]:
-        """Search for graphs with symmetry; yield them with their costs, what they are called, and their structure."""
+        """Search for graphs with symmetry. Yield each graph with its cost, its description, and its structure."""
         n, degree = self.limits.nodes, self.limits.regular or 0
         if n <= MOST:  # there is a graph however soon the search has to end
             state = random_start(self.limits, rng)

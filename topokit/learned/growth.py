@@ -177,7 +177,10 @@ def _smallest(nodes: int, edges: IntArray) -> tuple[FloatArray, FloatArray]:
 
 
 def _best_pair(values: FloatArray, vectors: FloatArray, candidates: BoolArray) -> tuple[int, int]:
-    """Return the pair that lowers the trace most by Sherman and Morrison, the first of those that are equally good."""
+    """Return the pair whose edge lowers the trace of the resolvent most (Sherman-Morrison).
+
+    Ties go to the first pair.
+    """
     apart = min(NEAR, NEAR * float(values[-1] - values[0]))
     distance = values - values[0] + max(apart, SAME * (1 + float(values[-1])))
     far, near = vectors / distance, vectors / np.sqrt(distance)
@@ -299,11 +302,11 @@ class _Choice:
 
     @cached_property
     def pairs(self) -> IntArray:
-        """The pairs that may be added, one by one; none where k is 0."""
+        """The candidate pairs, shape (p, 2). There are none if k is 0."""
         return np.argwhere(np.triu(self.open & (self.k > 0))).astype(np.int64)
 
     def join(self, u: int, v: int) -> None:
-        """Note that two nodes have been joined."""
+        """Record the new edge u-v: close this pair, and all pairs of a node that has reached its maximum degree."""
         self.room[[u, v]] -= 1
         self.open[u, v] = self.open[v, u] = False
         full = [node for node in (u, v) if self.room[node] <= 0]
@@ -312,7 +315,10 @@ class _Choice:
     def proved(
         self, pairs: IntArray, weights: FloatArray, factor: FloatArray, prices: FloatArray
     ) -> tuple[FiedlerBound, FloatArray]:
-        """Return the bound that a certificate proves, beside what weights reach, and each candidate's net worth."""
+        """Evaluate a dual point. Return the bound that it proves, and the reduced gain of each candidate pair.
+
+        The returned `FiedlerBound` also holds the mu_2 that the relaxed `weights` of `pairs` achieve.
+        """
         F, paid = factor - factor.mean(axis=0), np.maximum(prices, 0)
         Z = F @ F.T / np.vdot(F, F)
         apart = np.diag(Z)[:, None] + np.diag(Z) - 2 * Z

@@ -42,12 +42,12 @@ class Lift(NamedTuple):
     cost: float
 
     def edges(self) -> IntArray:
-        """List the edges, shape (edges, 2), the smaller node first, in ascending order."""
+        """Return the edges in ascending order, with the smaller node first, shape (m, 2)."""
         return self.symmetry.edges(self.arcs)
 
     @property
     def parameters(self) -> dict[str, Any]:
-        """Plain values that determine the edges."""
+        """The group, cycles and arcs that define the graph, as JSON values."""
         m, k, r, cycles = self.symmetry.group
         return {"group": [m, k, r], "cycles": list(cycles), "arcs": self.arcs.tolist()}
 
@@ -65,7 +65,7 @@ class Climb:
     work : float
         Work done so far, in nominal microseconds.
     has_begun : bool
-        Whether any graph of the degree has been found, connected or not.
+        Whether any regular graph of the required degree has been found, connected or not.
     """
 
     def __init__(self, group: Group, degree: int, cost: Cost, rng: random.Random) -> None:
@@ -87,7 +87,7 @@ class Climb:
         self._idle = 0
 
     def step(self) -> None:
-        """Try a neighbouring graph, and continue from it unless it is worse."""
+        """Take one hill-climbing step: draw a neighbouring graph, and accept it unless its smoothed cost is worse."""
         group = self.symmetry.group
         self.work += 5
         self._idle += 1
@@ -189,7 +189,7 @@ def search_lifts(
     at_most: float = -math.inf,
     deadline: float = math.inf,
 ) -> Iterator[Lift]:
-    """Search for a connected regular graph, and yield every improvement."""
+    """Search for a connected regular graph with symmetry and low cost, and yield each new best graph."""
     least = math.inf
     for climb in _turns(nodes, degree, cost, random.Random(int(rng.integers(2**62)))):
         climb.step()

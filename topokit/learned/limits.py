@@ -120,7 +120,7 @@ class Limits:
 
     @cached_property
     def partners(self) -> IntArray:
-        """How many others each node may be joined to, shape (n,)."""
+        """The number of nodes that each node is allowed to have an edge to, shape (n,)."""
         if self.allowed is None:
             return np.full(self.nodes, self.nodes - 1, dtype=np.int64)
         return np.asarray(self.pairs.sum(axis=1), dtype=np.int64)

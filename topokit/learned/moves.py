@@ -18,7 +18,7 @@ Moves: TypeAlias = IntArray
 
 @dataclass(frozen=True)
 class State:
-    """A simple graph that is being searched."""
+    """The current graph of a local search: a simple undirected graph, given by its edges."""
 
     nodes: int
     edges: IntArray  # shape (m, 2), the smaller node first, in ascending order
@@ -45,12 +45,12 @@ class State:
         return matrix
 
     def ends(self, weights: FloatArray | float = 1.0) -> tuple[float, float]:
-        """Return mu_2 and mu_n of the weighted Laplacian."""
+        """Return the second smallest and the largest eigenvalue, mu_2 and mu_n, of the weighted Laplacian."""
         values = np.linalg.eigvalsh(self.laplacian(weights))
         return float(values[1]), float(values[-1])
 
     def after(self, move: IntArray) -> State:
-        """Return the graph after a move."""
+        """Return the graph that results from a move, which lists up to two edges to remove and up to two to add."""
         gone, new = (np.sort(edges[edges[:, 0] >= 0], axis=1) for edges in (move[:2], move[2:]))
         kept = ~np.isin(self.edges @ (self.nodes, 1), gone @ (self.nodes, 1))
         return State(self.nodes, sorted_edges(self.nodes, *np.concatenate((self.edges[kept], new)).T))
@@ -91,7 +91,7 @@ def _swaps(state: State, limits: Limits, rng: np.random.Generator, most: int) ->
 def _exchanges(
     edges: IntArray, loose: IntArray, pairs: IntArray, rng: np.random.Generator, most: int
 ) -> tuple[IntArray, IntArray]:
-    """Return edges and their replacements: from one of their ends to a node with room, or a pair of such nodes."""
+    """Return edges to remove and their replacements. Each new end of a replacement is a node below its degree limit."""
     gone, new = [], []
     for end in (0, 1):
         edge, other = _some(rng, len(edges), loose.size, most // 4)
@@ -110,7 +110,7 @@ def _some(rng: np.random.Generator, first: int, second: int, most: int) -> tuple
 
 
 def _keeps_hosts(state: State, limits: Limits, moves: Moves) -> BoolArray:
-    """Say which moves leave every host with as many edges to others as it may have."""
+    """Return a mask of the moves that respect every host's limit on edges to other hosts."""
     assert limits.host_of is not None
     busy = limits.crossing(state.edges)
     ends = limits.host_of[moves]

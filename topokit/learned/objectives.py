@@ -19,10 +19,10 @@ WIDTH = 1e-5  # of the certificates: how near to optimal weights are in the sear
 
 @dataclass(frozen=True)
 class Objective:
-    """A cost of graphs that falls when mu_2 of their weighted Laplacian grows, and when mu_n falls.
+    """An objective of the graph search, expressed as a cost to minimise.
 
-    `of_ends` computes the cost from mu_2 and mu_n. `weights` is the weighting for schedules on graphs that were learned
-    with this objective.
+    `of_ends` computes the cost from mu_2 and mu_n, the second smallest and the largest eigenvalue of the weighted
+    Laplacian. `weights` is the weighting for schedules on graphs that were learned with this objective.
     """
 
     name: str
@@ -46,7 +46,11 @@ class Objective:
         return self.of_ends(low, high)
 
     def levels(self, low: float, high: float, slack: float) -> tuple[float | None, float | None]:
-        """Return barrier levels just outside the spectrum. Reaching either reduces the gap by the fraction `slack`."""
+        """Return the two barrier levels, just below `low` (mu_2) and just above `high` (mu_n).
+
+        If an eigenvalue reached its level, the spectral gap would shrink by the fraction `slack`. The upper level is
+        None if the objective does not depend on mu_n.
+        """
         if self.name == "fiedler":
             return low * (1 - slack), None
         slem = (high - low) / (high + low)

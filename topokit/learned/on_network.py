@@ -141,7 +141,7 @@ def learn_on_network(
 
 
 def _levels(network: Network, alone: FloatArray, size: float, own: Limits) -> Iterator[Limits]:
-    """Yield limits for rounds that take longer and longer."""
+    """Yield graph limits that correspond to increasing budgets for the time of a round."""
     seconds = size / card_rates(network)
     usable = own.pairs & np.isfinite(alone)
     if not usable.any():
@@ -168,7 +168,10 @@ def _levels(network: Network, alone: FloatArray, size: float, own: Limits) -> It
 
 
 def _weighed(graph: LearnedGraph, network: Network, size: float, own: Limits) -> NetworkGraph:
-    """Give the graph the weights that suit it, and its seconds; what bounds a SLEM within limits bounds no seconds."""
+    """Choose weights for the graph, and predict its time to consensus.
+
+    The SLEM bound is dropped, as it bounds no time.
+    """
     if len(graph.edges) <= 1000:  # edges up to which weights are optimised
         optimal = optimal_weights(graph.adjacency, "fmmc", width=WIDTH)
         if optimal.stopped == "interrupt":

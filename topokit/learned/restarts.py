@@ -35,14 +35,20 @@ Restart: TypeAlias = Callable[[int, float, Report], None]  # with its number and
 
 
 class Restarts(Search[Found]):
-    """Restarts 0 ... count - 1, or as many as fit before the deadline. A cost of `at_most` ends the search."""
+    """Runs up to `count` numbered restarts of a search, and keeps the best result.
+
+    The search ends early at the deadline, or when a cost of at most `at_most` is reached.
+    """
 
     def __init__(self, count: int, at_most: float, deadline: float, on_better: Report) -> None:
         super().__init__(deadline, on_better=on_better)
         self.count, self.at_most = count, at_most
 
     def run(self, restart: Restart, workers: int = 1, order: int = 0) -> None:
-        """Run the restarts on matrices of size `order`. With several workers, `restart` must be picklable."""
+        """Run the restarts in `workers` processes. With several workers, `restart` must be picklable.
+
+        `order` is the size of the matrices involved, which determines the number of BLAS threads.
+        """
         with self.running(order):
             if workers > 1:
                 _in_processes(restart, self, min(workers, self.count), order)
@@ -53,7 +59,7 @@ class Restarts(Search[Found]):
                     number += 1
 
     def take(self, found: Found) -> None:
-        """Rank a graph as if the searches had run one after the other."""
+        """Record a solution. Ties go to the earliest restart, so the result does not depend on the order of arrival."""
         cost = float(f"{found.cost:.{DIGITS - 1}e}")
         if found.cost <= self.at_most:
             self.count, self.stopped = min(self.count, found.number + 1), "bound"

@@ -39,7 +39,7 @@ def _attempt(limits: Limits, rng: np.random.Generator) -> State | None:
 
 
 class _Room:
-    """A graph that grows, and what its nodes and hosts can still take."""
+    """A graph under construction, with the number of edges that each node and each host may still get."""
 
     def __init__(self, limits: Limits, rng: np.random.Generator) -> None:
         n = limits.nodes
@@ -55,7 +55,7 @@ class _Room:
         return np.argwhere(np.triu(self.adjacency))
 
     def put(self, u: int, v: int, sign: int = 1) -> None:
-        """Add an edge, or take it away."""
+        """Add the edge u-v if `sign` is 1, or remove it if `sign` is -1."""
         self.adjacency[u, v] = self.adjacency[v, u] = sign > 0
         self.left[u] -= sign
         self.left[v] -= sign
@@ -64,13 +64,13 @@ class _Room:
             self.leaving[self.host[v]] -= sign
 
     def partners(self, u: int) -> BoolArray:
-        """Say to which nodes an edge from u fits."""
+        """Return a mask of the nodes to which a new edge from u can be added within the limits."""
         fits = self.limits.pairs[u] & ~self.adjacency[u] & (self.left > 0) & (self.left[u] > 0)
         may_leave = self.leaving[self.host] > 0
         return np.asarray(fits & ((self.host == self.host[u]) | (may_leave & may_leave[u])))
 
     def span(self) -> bool:
-        """Make a tree of all nodes."""
+        """Build a random spanning tree within the limits, and return whether that succeeded."""
         n = self.limits.nodes
         inside = np.zeros(n, dtype=np.bool_)
         inside[self.rng.integers(n)] = True
@@ -91,7 +91,7 @@ class _Room:
         return True
 
     def _repair(self, u: int, inside: BoolArray) -> bool:
-        """Cut a tree in two at a node that u may join, so that there is room; what is cut off comes back later."""
+        """Remove a subtree to free a slot for node u; the removed nodes are attached again later."""
         ends = np.flatnonzero(self.limits.pairs[u] & inside)
         if not ends.size:
             ends = np.flatnonzero(inside)
@@ -126,7 +126,10 @@ class _Room:
                     return
 
     def _make_room(self) -> bool:
-        """Where two nodes that could take an edge are joined already, put them into an edge elsewhere."""
+        """Replace an edge x-y by u-x and v-y, where u and v are below their degree limits.
+
+        Return whether that succeeded.
+        """
         open_nodes = np.repeat(np.arange(self.left.size), np.minimum(self.left, 2).clip(0))
         if open_nodes.size < 2 or self.limits.host_edges is not None:
             return False

@@ -37,7 +37,11 @@ ENTRIES = 2**20  # of blocks that are held at a time
 
 
 class Group(NamedTuple):
-    """The group Z_m ⋊ Z_k, acting on m nodes in each row of cycles with these lengths."""
+    """The group Z_m ⋊ Z_k with multiplier r, and its action on the nodes.
+
+    The nodes form rows of m nodes each. Z_m shifts the nodes within each row, and Z_k permutes the rows in cycles whose
+    lengths are `cycles`.
+    """
 
     m: int
     k: int
@@ -46,7 +50,7 @@ class Group(NamedTuple):
 
     @property
     def rows(self) -> int:
-        """The order of the blocks."""
+        """The number of rows of nodes, which is also the size of each Fourier block of the adjacency matrix."""
         return sum(self.cycles)
 
     @property
@@ -56,12 +60,12 @@ class Group(NamedTuple):
 
     @property
     def order_of_r(self) -> int:
-        """The least power of r that is 1: from 1 in an Abelian group to k."""
+        """The multiplicative order of r modulo m. It is 1 for an Abelian group, and at most k."""
         return len({pow(self.r, power, self.m) for power in range(self.k)})
 
     @property
     def name(self) -> str:
-        """The name of graphs with this symmetry."""
+        """A description of the graph family with this symmetry, such as "circulant graph" or "Cayley graph of ..."."""
         m, k, r, cycles = self
         group = f"Z_{m} × Z_{k}" if r == 1 else f"Z_{m} ⋊ Z_{k} (by {r})"
         if set(cycles) != {k}:
@@ -72,7 +76,9 @@ class Group(NamedTuple):
 
 
 def groups_of(nodes: int) -> list[Group]:
-    """List the groups that are worth trying on this many nodes; that of circulant graphs comes first.
+    """Return the symmetry groups to try for graphs with `nodes` nodes.
+
+    The first is the cyclic group (circulant graphs).
 
     Examples
     --------
@@ -151,7 +157,10 @@ class Symmetry:
         self.blocks, self.copies = np.unique(least, return_counts=True)
 
     def orbit(self, u: int, v: int, shift: int) -> Orbit:
-        """Return the orbit of an arc: the same object for all its arcs."""
+        """Return the orbit of the arc (u, v, shift) under the group.
+
+        Orbits are cached, so all its arcs share one object.
+        """
         if (u, v, shift) not in self._orbits:
             m, _, r, _ = self.group
             arcs = set()
@@ -176,7 +185,11 @@ class Symmetry:
         return entries.reshape(-1, rows, rows)
 
     def eigenvalues(self, arcs: IntArray) -> FloatArray:
-        """Return the eigenvalues of the adjacency matrix, shape (blocks, rows); the degree is not at an end of them."""
+        """Return the eigenvalues of the adjacency matrix by Fourier block, shape (blocks, rows).
+
+        The trivial eigenvalue, which equals the degree, is replaced by the mean of the others, so that the minimum and
+        the maximum of the result are nontrivial eigenvalues.
+        """
         step = ENTRIES // self._identity.size
         parts = (self.blocks[begin : begin + step] for begin in range(0, len(self.blocks), step))
         return np.concatenate([np.linalg.eigvalsh(self._matrices(arcs, part)) for part in parts])
@@ -189,7 +202,7 @@ class Symmetry:
         return least == -math.inf or not lapack.zpotrf(matrix - least * self._identity, clean=False)[1]
 
     def edges(self, arcs: IntArray) -> IntArray:
-        """List the edges, shape (edges, 2), the smaller node first, in ascending order."""
+        """Expand arcs to the graph's edges, in ascending order and with the smaller node first, shape (edges, 2)."""
         m = self.group.m
         tail, head, shift = arcs.T[:, :, None]
         a = np.arange(m)

@@ -270,11 +270,14 @@ def card_rates(network: Network) -> FloatArray:
 
 
 def least_seconds(network: Network, rounds: list[tuple[MessageList, float]], traffic: FloatArray, size: float) -> float:
-    """Return a lower bound on the mean seconds of a round, without overhead, for any placement of its nodes.
+    """Return a lower bound on the mean seconds per round, without overhead, for every placement of the nodes.
 
-    `rounds` has each phase with the share of rounds that have it, `traffic` the mean vectors between any two nodes.
-    Every phase takes at least what its longest message takes on the best link. In the mean, a host of k nodes has at
-    least lambda_2 k (n - k)/n vectors to send or receive, lambda_2 that of the Laplacian of the traffic.
+    `rounds` lists each phase of messages with the fraction of rounds in which it occurs. `traffic` is the mean number
+    of vectors exchanged between each pair of nodes.
+
+    Two bounds are combined. Each phase takes at least as long as its largest message on the fastest link. A host of k
+    nodes sends or receives at least lambda_2 k (n - k)/n vectors on average, where lambda_2 is the algebraic
+    connectivity of `traffic`.
     """
     bandwidth, latency = network.link_matrices
     least = 0.0

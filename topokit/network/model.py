@@ -227,7 +227,7 @@ class Network:
         return self._window_rate(source, target, self._path(source, target)[1])
 
     def limited_by_window(self, source: ArrayLike, target: ArrayLike) -> BoolArray:
-        """Return whether the TCP window keeps one connection from filling the link, for pairs of nodes."""
+        """Return, for each pair of nodes, whether the TCP window limits a connection to less than the link's rate."""
         source, target = np.asarray(source, dtype=np.int64), np.asarray(target, dtype=np.int64)
         bandwidth, latency = self._path(source, target)
         return self._window_rate(source, target, latency) < bandwidth

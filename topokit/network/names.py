@@ -66,7 +66,10 @@ def node_names(network: Network) -> list[str]:
 
 
 def names_on_hosts(hosts: Sequence[str]) -> list[str]:
-    """Return a name for each node from the names of the hosts that they are on."""
+    """Return a name for each node, given the name of each node's host.
+
+    Nodes that share a host are called ``host:k``.
+    """
     nodes, seen = Counter(hosts), Counter[str]()
     names = []
     for host in hosts:

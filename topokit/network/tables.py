@@ -87,7 +87,10 @@ class _Reader:
         return 1
 
     def finish(self) -> None:
-        """Decide what times without a name mean."""
+        """Finish reading, and interpret the times in matrices that do not say what they measure.
+
+        They are taken as round trips if the file has no bandwidths, and as one-way latencies otherwise.
+        """
         self.measurements.header = self.headers.get("from")
         # A matrix of times that stands alone is what ping and the clouds' tables give.
         alone = not any(measured.bandwidths for measured in self.measurements.pairs.values())

@@ -88,7 +88,7 @@ def handling_seconds(network: Network) -> float:
 
 
 class TreeCost(NamedTuple):
-    """The seconds of a mean, the latency in them, and the name of what is busy longest."""
+    """The predicted seconds of averaging along trees, the latency included in them, and the bottleneck."""
 
     seconds: float
     latency: float
@@ -174,7 +174,10 @@ def _stage_loads(parents: IntArray, levels: IntArray, shares: FloatArray, capaci
 
 
 def longest_paths(parents: IntArray, lengths: FloatArray) -> FloatArray:
-    """Return the longest path from the root of each tree, given the length of the edge above each node."""
+    """Return the length of the longest path from the root in each tree.
+
+    `lengths` holds each node's distance to its parent.
+    """
     longest: FloatArray = root_distances(parents, lengths).max(axis=1)
     return longest
 

@@ -14,14 +14,14 @@ ROUNDING = 1e-5  # relative to the gap: bounds that close are printed as one num
 
 @dataclass(frozen=True)
 class Interval:
-    """The interval lower <= number <= upper."""
+    """A closed interval [lower, upper]."""
 
     lower: float
     upper: float
 
     @property
     def width(self) -> float:
-        """Difference of the bounds."""
+        """The length of the interval, upper - lower."""
         return self.upper - self.lower
 
 

@@ -67,12 +67,15 @@ def _invariant(W: sparse.csr_array, first: FloatArray, shape: tuple[int, ...], r
 
 
 def group_symbol(W: sparse.csr_array, shape: tuple[int, ...]) -> Any:
-    """Return the eigenvalues of an invariant matrix at all Fourier modes, an array of the given shape."""
+    """Return the eigenvalue of each Fourier mode of a translation-invariant matrix, as an array of shape `shape`."""
     return np.fft.fftn(_first_row(W).reshape(shape))
 
 
 def turns(modes: Any, nodes: Any, shape: tuple[int, ...]) -> FloatArray:
-    """Return the angles of Fourier modes at nodes, in full turns from -1/2 to 1/2, shape (modes, nodes)."""
+    """Return the phase of each Fourier mode at each node, divided by 2 pi, shape (modes, nodes).
+
+    The values lie between -1/2 and 1/2.
+    """
     result = np.zeros((len(modes), len(nodes)))
     digits = (np.unravel_index(numbers, shape) for numbers in (modes, nodes))
     for size, i, j in zip(shape, *digits, strict=True):
@@ -81,7 +84,10 @@ def turns(modes: Any, nodes: Any, shape: tuple[int, ...]) -> FloatArray:
 
 
 def laplacian_modes(W: sparse.csr_array, shape: tuple[int, ...], modes: Any = None) -> FloatArray:
-    """Return the row sum minus the eigenvalue for some or all modes of a symmetric matrix, without cancellation."""
+    """Return the Laplacian eigenvalues of a symmetric translation-invariant matrix, for the given Fourier modes.
+
+    Each value is the row sum of W minus the mode's eigenvalue, computed without cancellation. Default: all modes.
+    """
     chosen = np.arange(W.shape[0]) if modes is None else np.atleast_1d(modes)
     gaps = np.zeros(chosen.size)
     for column, weight in zip(W.indices[: W.indptr[1]], W.data, strict=False):

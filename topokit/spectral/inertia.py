@@ -17,7 +17,7 @@ from topokit.matrix import EPS
 
 
 def factorised(matrix: sparse.csr_array) -> Any:
-    """Return SuperLU's factors of a symmetric matrix, with pivots on the diagonal; None if that fails."""
+    """Return the sparse LU factorisation of a symmetric matrix with diagonal pivoting, or None if it fails."""
     options = {"SymmetricMode": True, "Equil": False}
     try:
         return splu(sparse.csc_array(matrix), permc_spec="MMD_AT_PLUS_A", diag_pivot_thresh=0.0, options=options)
@@ -26,9 +26,9 @@ def factorised(matrix: sparse.csr_array) -> Any:
 
 
 def proved_floor(matrix: sparse.csr_array, point: float, exceptions: int = 0) -> float | None:
-    """Prove that all eigenvalues of a symmetric matrix but `exceptions` are at least about `point`.
+    """Try to prove that a symmetric matrix has at most `exceptions` eigenvalues below `point`.
 
-    Returns the point minus an allowance for rounding errors, or None if there is no proof.
+    Return the proved threshold, which is `point` minus an allowance for rounding errors, or None if the proof fails.
 
     The computed factors satisfy A - s I = L U + E with |E| <= g |L| |U|, where g is about the unit roundoff times the
     number of entries in a row of L [1]_. With D the diagonal of U and F = U - D L^T, the matrix L D L^T has the inertia

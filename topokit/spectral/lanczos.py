@@ -36,7 +36,10 @@ class Goal(NamedTuple):
 
 
 class Ends(NamedTuple):
-    """Intervals for the smallest and the largest eigenvalue, the number of steps, and whether they are proved."""
+    """The result of a Lanczos run: intervals for the smallest and the largest eigenvalue, and the number of steps.
+
+    `proved` is true if the intervals hold with certainty, rather than with high probability.
+    """
 
     low: Interval
     high: Interval
@@ -45,7 +48,10 @@ class Ends(NamedTuple):
 
 
 def lanczos(apply: Apply, nodes: int, within: Interval, too_wide: TooWide, work: float, goal: Goal) -> Ends:
-    """Narrow the bounds `within` of a spectrum, at `work` multiplications a step, until they suffice or time is up.
+    """Bound the smallest and the largest eigenvalue of the symmetric operator `apply` by the Lanczos iteration.
+
+    `within` is an interval that contains the whole spectrum, and `work` is the number of multiplications per step. The
+    iteration stops when `too_wide` returns false for the bounds, or when the time limit of `goal` is reached.
 
     Without reorthogonalisation the iteration stores only three vectors. Rounding destroys their orthogonality, which
     costs steps but little else: the coefficients are those of an exact iteration with a matrix whose eigenvalues lie in

@@ -103,9 +103,10 @@ def fiedler_value(graph: GraphLike) -> float:
 
 
 def weighted_connectivity(weights: sparse.csr_array, goal: Goal, widest: float, floor: float = 0.0) -> Interval:
-    """Bound mu_2 of a weighted graph. Raise if the interval stays wider than both `widest` * mu_2 and `floor`.
+    """Return an interval for the algebraic connectivity mu_2 of a weighted graph.
 
-    The upper end is a Rayleigh quotient, and the best estimate.
+    The upper end is a Rayleigh quotient, and is the best estimate. Raises `ConvergenceError` if the interval is wider
+    than both ``widest * mu_2`` and `floor`.
     """
     low = _bounds(off_diagonal(weights), goal, both=False).fiedler
     if low.width > max(widest * low.upper, floor):
@@ -117,7 +118,10 @@ def weighted_connectivity(weights: sparse.csr_array, goal: Goal, widest: float, 
 
 
 def off_diagonal(matrix: sparse.csr_array) -> sparse.csr_array:
-    """Return the weighted graph of a symmetric matrix; with row sums 1, the matrix is I minus its Laplacian."""
+    """Return the matrix with its diagonal set to 0.
+
+    For a symmetric mixing matrix W, the result is the weighted graph whose Laplacian is I - W.
+    """
     return as_csr(matrix - sparse.diags_array(matrix.diagonal()))
 
 

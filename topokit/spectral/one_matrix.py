@@ -278,7 +278,7 @@ def _is_wide(norm: Interval, tolerance: float, size: float) -> bool:
 
 
 def _between(norm: Interval, error: float, found: Ends, goal: Goal, normal: bool, **more: Any) -> Spectrum:
-    """Say so where the bounds are wider than was asked for; refuse where they say nothing."""
+    """Build the result from iterative bounds. Note if they are wider than requested, and raise if they are useless."""
     above = "the signs of pivots" if found.proved else f"a random start ({found.steps} steps)"
     failure = 0.0 if found.proved else goal.failure
     bounds = Bounds(max(norm.lower - error, 0.0), norm.upper + error, failure, "a Rayleigh quotient", above)

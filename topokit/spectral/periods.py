@@ -47,7 +47,7 @@ def period_product(rounds: Rounds, *, limit: int = PRODUCT_LIMIT) -> FloatArray:
 
 
 def mixed(rounds: Rounds, state: FloatArray) -> FloatArray:
-    """Apply rounds to the columns of an array, in order."""
+    """Multiply `state` from the left by the mixing matrix of each round in turn, and return the result."""
     for W in rounds:
         state = W @ state
     return state
@@ -91,9 +91,10 @@ def eigenvalues(rounds: Rounds) -> np.ndarray[Any, Any] | None:
 
 
 def squared_symbols(rounds: Rounds) -> FloatArray | None:
-    """Return the squared moduli of the eigenvalues of rounds that are invariant under one group, or None.
+    """Return the squared eigenvalue moduli of each round by Fourier mode, shape (rounds, *group shape).
 
-    The shape is (rounds, *group), with a Fourier mode at each place of the group. The entry for the mean is set to 0.
+    Return None unless all rounds are translation-invariant under the same group. The entry of the constant mode is set
+    to 0.
     """
     matrices = [W.to_csr() for W in rounds]
     if (shape := _common_group(matrices)) is None:

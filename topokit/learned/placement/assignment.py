@@ -14,7 +14,7 @@ from topokit.search import Search, local_search, unless_worse
 KICK = 8  # nodes per random swap, when a search restarts from the best permutation
 SAME = 1e-9  # relative difference that is rounding
 
-# Of equal costs their second part decides: a cost can depend on few nodes, and most swaps then change nothing.
+# The second part of a cost breaks ties: the first can depend on few nodes, and most swaps then change nothing.
 Cost: TypeAlias = Callable[[IntArray], tuple[float, float]]
 
 
@@ -28,7 +28,10 @@ class Permutation(NamedTuple):
 def random_swaps(
     start: IntArray, free: IntArray, cost: Cost, rng: np.random.Generator, steps: int, deadline: float
 ) -> Iterator[Permutation]:
-    """Repeatedly swap two random free nodes, and keep each swap that does not increase the cost."""
+    """Repeatedly swap the positions of two random nodes from `free`, and yield the permutation after each step.
+
+    A swap is kept unless it increases the cost.
+    """
 
     def swapped(state: Permutation) -> Permutation:
         place, pair = state.place.copy(), free[rng.integers(free.size, size=2)]
@@ -52,9 +55,9 @@ def assign(
 ) -> None:
     """Search for the permutation p of least cost, guided by the sum of flow[i, j] * distance[p[i], p[j]].
 
-    Flow and distance are symmetric, with zeros on the diagonal. Descents on that sum start from the identity, from
-    greedy placements, and from perturbations of the best permutation. Each descent is followed by `polish` random swaps
-    per node. The search ends early at a cost of `at_most`.
+    Flow and distance are symmetric, with zeros on the diagonal. Local searches on that sum (descents) start from the
+    identity, from greedy placements, and from perturbations of the best permutation. Each descent is followed by
+    `polish` random swaps per node. The search ends early at a cost of `at_most`.
     """
     n = len(flow)
     free = np.setdiff1d(np.arange(n), pinned)
@@ -78,9 +81,10 @@ def assign(
 
 
 def _grown(flow: FloatArray, distance: FloatArray, pinned: IntArray, rng: np.random.Generator) -> IntArray:
-    """Go from a random place to the nearest that is free, each time with the node that has most to do with those near.
+    """Build a placement greedily, filling the nearest free position next, starting from a random one.
 
-    Where all are far, as on a new host, one that has to do with any of them.
+    Each position gets the unplaced node with the most flow to the nodes placed nearby. If all placed nodes are far
+    away, as on a new host, flow to any of them decides.
     """
     n, far = len(flow), float(distance.max(initial=0.0))
     place, left, there = np.arange(n), np.ones(n, dtype=np.bool_), np.ones(n, dtype=np.bool_)

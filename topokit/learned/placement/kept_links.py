@@ -24,7 +24,7 @@ RESTARTS = 40  # and fewer for more than 64 nodes
 
 
 class KeptLinks(NamedTuple):
-    """A renumbered schedule, which uses `kept` of the `links` of the old one."""
+    """A renumbered schedule. The old schedule had `links` links, and this one reuses `kept` of them."""
 
     schedule: Schedule
     kept: int

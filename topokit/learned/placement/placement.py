@@ -164,7 +164,7 @@ def place(
     rounds = _rounds_of(schedule)
 
     def seconds(place: IntArray) -> tuple[float, float]:
-        """Return what a round takes without overhead, and the 2-norm of the seconds that links and cards are busy."""
+        """Return the seconds per round without overhead and, to break ties, the 2-norm of all busy times."""
         total = np.zeros(2)
         for (source, target, vectors), share in rounds:
             busy = busy_seconds(network, MessageList(place[source], place[target], vectors), size)
@@ -196,7 +196,7 @@ def place(
 
 
 def _rounds_of(schedule: Schedule) -> list[tuple[MessageList, float]]:
-    """Return the phases that differ of a schedule's rounds, and the part of the rounds that have each."""
+    """Return the distinct phases of a schedule's rounds, each with the fraction of rounds in which it occurs."""
     rounds = rounds_looked_at(schedule.rule)
     found: dict[tuple[bytes, ...], tuple[MessageList, int]] = {}
     for t in rounds:
@@ -207,7 +207,7 @@ def _rounds_of(schedule: Schedule) -> list[tuple[MessageList, float]]:
 
 
 def _distances(network: Network, size: float) -> FloatArray:
-    """Return the seconds of an exchange between any two nodes; each missing link costs more than all."""
+    """Return the seconds of an exchange for each pair of nodes, with a large penalty where a link is missing."""
     seconds = np.zeros((network.nodes, network.nodes))
     seconds[network.linked] = np.add(*pair_seconds(network, np.argwhere(network.linked), size))
     missing = network.nodes * (1 + seconds.max()) * np.isnan(network.link_matrices[0])

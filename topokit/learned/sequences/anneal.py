@@ -23,7 +23,10 @@ SMALLEST = 1e-15  # norms below do not count as smaller
 
 
 def anneal(periods: Exchanges | Permutations, steps: int, deadline: float) -> Iterator[Chains]:
-    """Yield the chains at the start and after every move, which each accepts by the Metropolis rule."""
+    """Run simulated annealing on a batch of chains, and yield the batch at the start and after every move.
+
+    Each chain accepts or rejects its own move by the Metropolis rule.
+    """
     hot, cold = HEAT
 
     def accept(chains: Chains, trial: Chains, done: float) -> Chains:
@@ -37,7 +40,7 @@ def anneal(periods: Exchanges | Permutations, steps: int, deadline: float) -> It
 
 
 class Exchanges:
-    """Periods of rounds in which nodes exchange; their weights follow by Levenberg-Marquardt steps.
+    """The annealing search space of periods with undirected rounds. Weights are fitted by Levenberg-Marquardt steps.
 
     A round is a list of stubs, with one stub per node for each peer that it may have. Stubs 0 and 1, 2 and 3, ... form
     the edges, so swapping two stubs changes edges but preserves degrees. Self-loops and disallowed edges are ignored,
@@ -65,7 +68,7 @@ class Exchanges:
         return edges, self.allowed[edges[..., 0], edges[..., 1]]
 
     def moved(self, chains: Chains) -> Chains:
-        """Join two nodes that may exchange, in one round of every chain."""
+        """Propose a move for every chain: rewire one random round so that a random allowed pair becomes an edge."""
         stubs, rng = chains["stubs"].copy(), self.rng
         count = len(stubs)
         b, t = np.arange(count), rng.integers(self.period, size=count)
@@ -97,7 +100,9 @@ class Exchanges:
 
 
 class Permutations:
-    """Periods of directed rounds in which every node sends to and receives from `degree` peers, and averages.
+    """The annealing search space of periods with directed rounds.
+
+    In each round, every node sends to `degree` peers, receives from `degree` peers, and averages uniformly.
 
     With one peer, these rounds are like those of the one-peer exponential: a node receives from one node and sends to
     another. Values can thus travel two links in two rounds, whereas in a fixed pair they only go back and forth. A
@@ -116,7 +121,7 @@ class Permutations:
         self.start = {"heard": heard, "cost": np.log(_directed_norms(heard))}
 
     def moved(self, chains: Chains) -> Chains:
-        """Swap the senders of two nodes in every chain."""
+        """Propose a move for every chain: swap the senders of two random nodes in one random round."""
         heard, trial = chains["heard"], chains["heard"].copy()
         most = (self.period, self.degree, len(self.allowed), len(self.allowed))
         b, (t, j, one, other) = np.arange(DIRECTED), (self.rng.integers(limit, size=DIRECTED) for limit in most)
@@ -125,12 +130,15 @@ class Permutations:
         return {"heard": trial, "cost": np.where(fits, np.log(_directed_norms(trial)), np.inf)}
 
     def rounds(self, chain: Chains) -> tuple[MixingMatrix, ...]:
-        """Return the rounds of one chain."""
+        """Convert the state of one chain to mixing matrices, one per round."""
         return directed_rounds(chain["heard"])
 
 
 def directed_rounds(heard: IntArray) -> tuple[MixingMatrix, ...]:
-    """Build rounds with exact weights in which every node averages its own value with those that it receives."""
+    """Build exact mixing matrices in which every node averages its own value with those that it receives.
+
+    ``heard[t, j, i]`` is the j-th sender of node i in round t.
+    """
     rounds = []
     _, degree, nodes = heard.shape
     own = np.arange(nodes)
@@ -141,7 +149,10 @@ def directed_rounds(heard: IntArray) -> tuple[MixingMatrix, ...]:
 
 
 def best_shifts(nodes: int, degree: int, period: int, rng: np.random.Generator) -> IntArray:
-    """Find the shifts s, shape (rounds, degree), with the best contraction if node i receives from nodes i + s."""
+    """Search at random for the circulant period with the best contraction, and return its shifts.
+
+    The result s has shape (period, degree). In round t, node i receives from the nodes i + s[t] modulo `nodes`.
+    """
     turn = np.exp(2j * np.pi * np.outer(np.arange(nodes), np.arange(1, nodes // 2 + 1)) / nodes)
     batch = min(SHIFTS, max(1, 4_000_000 // (degree * period * turn.shape[1])))  # limit on Fourier coefficients
     best, least = np.zeros((period, degree), dtype=np.int64), np.inf

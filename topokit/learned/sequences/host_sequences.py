@@ -142,7 +142,7 @@ class _HostSearch:
         self.inside, self.inside_seconds = self._inside()
 
     def run(self, seed: int, steps: int) -> None:
-        """Try orders of the hosts, and make rounds of nodes of the best exchanges."""
+        """Search over orderings of the hosts, and expand the best exchanges between hosts into rounds between nodes."""
         hosts = len(self.masses)
         if hosts == 1:
             self._offer(self.inside, [])
@@ -208,9 +208,11 @@ class _HostSearch:
             self._offer(tuple(rounds), [named for _, named in lifted])
 
     def _lifted(self, exchanges: tuple[Exchange, ...]) -> tuple[MixingMatrix, list[tuple[str, str, float]]]:
-        """Deal exchanges of hosts out to their nodes, to those with the fewest in this round; name them, too.
+        """Assign each exchange between hosts to their least loaded nodes.
 
-        Where self weights are not to be negative, an exchange gives way by its more crowded end.
+        Return the round, and the exchanges by host name.
+
+        If self weights must be nonnegative, each weight is scaled down by the overload of its busier node.
         """
         hosts, load = self.network.hosts, np.zeros(self.network.nodes, dtype=np.int64)
         parts: list[tuple[Fraction | float, int]] = []  # the weight of each message, and the number of its exchange

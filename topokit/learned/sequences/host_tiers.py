@@ -57,7 +57,7 @@ def tiers(
 
     @cache
     def among(hosts: tuple[int, ...]) -> Rounds:
-        """Let hosts average without regard to their speed."""
+        """Return the fastest rounds that average these hosts as a single tier."""
         if len(hosts) < 2:
             return ()
         found: list[Rounds] = [(_at_once(hosts, masses),)] if len(hosts) <= ALL_AT_ONCE else []
@@ -71,7 +71,7 @@ def tiers(
         return min(found, key=total)
 
     def in_two_tiers(fast: tuple[int, ...], slow: tuple[int, ...]) -> list[Rounds]:
-        """List the ways in which the first hosts average with the slower ones after them."""
+        """Return the candidate sequences that average a fast tier of hosts together with a slow tier."""
         apart = in_parallel(fastest(len(fast)), among(slow))
         found = [(*apart, _merged(fast, slow, masses))]
         mass = _mass(fast, masses)
@@ -101,15 +101,16 @@ def _mass(hosts: Sequence[int], masses: Sequence[int]) -> int:
 
 
 def _at_once(hosts: Sequence[int], masses: Sequence[int]) -> tuple[Exchange, ...]:
-    """Let all hosts exchange with all, after which they have their mean."""
+    """Return one all-to-all round, after which all the hosts hold their mean."""
     mass = _mass(hosts, masses)
     return tuple((a, b, Fraction(masses[a] * masses[b], mass)) for a, b in combinations(hosts, 2))
 
 
 def _merged(one: Sequence[int], other: Sequence[int], masses: Sequence[int]) -> tuple[Exchange, ...]:
-    """Let two groups exchange that agree among themselves, after which they have their mean.
+    """Return one round that averages two groups of hosts, each of which has already reached consensus.
 
-    Each host has to move by a given amount in all: a transportation problem, solved by the northwest corner rule.
+    The weights of each host must add up to a given total. This is a transportation problem, which is solved by the
+    northwest corner rule.
     """
     share = Fraction(_mass(one, masses), _mass((*one, *other), masses))
     left = [(a, masses[a] * (1 - share)) for a in reversed(one)]

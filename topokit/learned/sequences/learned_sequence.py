@@ -56,7 +56,9 @@ class LearnedSequence:
 
     @classmethod
     def of(cls, rounds: tuple[MixingMatrix, ...], bound: int, method: str = "search", **more: Any) -> LearnedSequence:
-        """Evaluate rounds. The result is marked as exact only if exactness is proved.
+        """Create a `LearnedSequence` from rounds, computing their contraction.
+
+        It is marked exact only if that is proved.
 
         Examples
         --------
@@ -109,12 +111,12 @@ class LearnedSequence:
 
 
 class BestSequence(Search[LearnedSequence]):
-    """A search for sequences, which counts the periods that it evaluates."""
+    """The state of a sequence search: the best sequence so far, and the number of candidates evaluated."""
 
     evaluations = 0
 
     def keep(self, found: LearnedSequence) -> None:
-        """Keep a sequence if it is better, and report it."""
+        """Store the sequence and report it as progress, if it is better than the best so far."""
         if self.offer(found, _rank(found)):
             self.say(found.sentence())
 

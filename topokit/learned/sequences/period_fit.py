@@ -35,7 +35,10 @@ TRIED = 8  # of them
 
 
 def incidence(edges: IntArray, used: IntArray | BoolArray, nodes: int) -> FloatArray:
-    """Return the vectors d_e as columns; 0 for edges that are not used or join a node with itself."""
+    """Return the incidence matrix of every round, shape (chains, rounds, nodes, edges).
+
+    The column of an edge (a, b) is e_a - e_b. It is zero for unused edges and for self-loops.
+    """
     chains, rounds, count, _ = edges.shape
     result = np.zeros((chains, rounds, nodes, count))
     b, t, e = np.ogrid[:chains, :rounds, :count]
@@ -45,7 +48,11 @@ def incidence(edges: IntArray, used: IntArray | BoolArray, nodes: int) -> FloatA
 
 
 def products(D: FloatArray, w: FloatArray) -> tuple[list[FloatArray], list[FloatArray]]:
-    """Return the products of the rounds before each round (ending with the full product), and after each round."""
+    """Return two lists of partial products of the rounds, for a batch of periods.
+
+    Entry t of the first list is the product of the rounds before round t; an extra last entry is the full product.
+    Entry t of the second list is the product of the rounds after round t.
+    """
     chains, rounds, n, _ = D.shape
     W = np.eye(n) - (D * w[:, :, None, :]) @ D.swapaxes(2, 3)
     one = np.broadcast_to(np.eye(n), (chains, n, n))
@@ -67,9 +74,10 @@ def error_norms(product: FloatArray) -> FloatArray:
 def fit_weights(
     D: FloatArray, w: FloatArray, free: BoolArray, nonnegative: bool, iterations: int
 ) -> tuple[FloatArray, FloatArray]:
-    """Bring the product of every chain near J, by Levenberg-Marquardt steps in the free weights.
+    """Minimise ||product - J||_F^2 for each period in a batch, by Levenberg-Marquardt steps.
 
-    Also returns ||product - J||_F^2 of each chain, which is never more than at the start.
+    Only the weights in the mask `free` are optimised. Return the weights and the final squared error of each period,
+    which is never larger than the initial one.
     """
     touches, damping = (D != 0).astype(np.float64), np.full((len(D), 1, 1), 1e-2)
 
@@ -160,7 +168,7 @@ def _simple_fractions(value: float, low: float, high: float) -> list[float]:
 
 
 def round_of(nodes: int, exchanges: Iterable[Exchange]) -> MixingMatrix:
-    """Make the round I - sum w (e_a - e_b)(e_a - e_b)^T; parallel edges add up."""
+    """Build the mixing matrix I - sum w (e_a - e_b)(e_a - e_b)^T from exchanges (a, b, w). Repeated edges add up."""
     entries: dict[tuple[int, int], Fraction | float] = defaultdict(Fraction)
     entries.update({(i, i): Fraction(1) for i in range(nodes)})
     for a, b, w in exchanges:
@@ -174,6 +182,6 @@ def round_of(nodes: int, exchanges: Iterable[Exchange]) -> MixingMatrix:
 
 
 def rounds_of(nodes: int, edges: IntArray, weights: Sequence[Sequence[Fraction | float]]) -> tuple[MixingMatrix, ...]:
-    """Make the rounds of one chain."""
+    """Build the mixing matrices of one period from the edges and the weights of each round."""
     rows = zip(edges.tolist(), weights, strict=True)
     return tuple(round_of(nodes, ((a, b, w) for (a, b), w in zip(*row, strict=True))) for row in rows)

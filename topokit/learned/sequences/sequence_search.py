@@ -71,7 +71,7 @@ class SequenceSearch:
         return found.best
 
     def _products(self) -> None:
-        """Put what is learned for factors of n together, one after the other, where that can be so short."""
+        """Try Kronecker products of sequences learned for two factors of n, if such a product could be shorter."""
         for a in range(math.isqrt(self.nodes), 1, -1):
             b, rest = divmod(self.nodes, a)
             if rest or least_rounds(a, self.degree) + least_rounds(b, self.degree) >= self.found.best.period:
@@ -103,7 +103,10 @@ class SequenceSearch:
         return self.found.best
 
     def _anneal(self, periods: Exchanges | Permutations, *, exact: bool) -> None:
-        """Anneal periods for one that averages exactly, if asked; without any, offer what shrinks errors most."""
+        """Run simulated annealing.
+
+        If `exact`, try to solve for exact averaging; otherwise record the best contraction.
+        """
         least, best = math.inf, {name: values[0].copy() for name, values in periods.start.items()}
         try:
             for chains in anneal(periods, self.steps, self.found.deadline):
@@ -123,7 +126,10 @@ class SequenceSearch:
             self._offer_optimised(periods.rounds(best))
 
     def _solve(self, periods: Exchanges, stubs: IntArray, weights: FloatArray) -> bool:
-        """Solve for exact averaging near a chain, once for each choice of pairs; say whether that is proved."""
+        """Try to refine a chain's weights to exact averaging, once per choice of pairs.
+
+        Return whether it is proved exact.
+        """
         if stubs.tobytes() in periods.asked:
             return False
         periods.asked.add(stubs.tobytes())
@@ -138,7 +144,7 @@ class SequenceSearch:
         return False
 
     def _offer_optimised(self, rounds: tuple[MixingMatrix, ...]) -> None:
-        """Offer rounds with the weights of the least spectral norm nearby, unless that fails or there is no time."""
+        """Record the rounds with locally optimal weights, or unchanged if the optimisation fails or time is up."""
         optimal = None
         if self.free and not self.found.timed_out:
             with suppress(ConvergenceError, GraphError):  # too few rounds to connect the nodes, too
@@ -156,7 +162,11 @@ class SequenceSearch:
 
 
 def colour_rounds(allowed: BoolArray, degree: int, period: int | None) -> tuple[MixingMatrix, ...] | None:
-    """Return the matchings of an edge colouring, `degree` of them in a round, with weights 1/(degree + 1)."""
+    """Build rounds from an edge colouring of the allowed pairs, with `degree` matchings per round.
+
+    Every edge has the weight 1/(degree + 1). The rounds are repeated to fill `period`. Return None if `period` is too
+    short to use all matchings.
+    """
     matchings = decompose(nx.from_numpy_array(allowed))
     groups = [np.concatenate(matchings[k : k + degree]) for k in range(0, len(matchings), degree)]
     if period is not None and period < len(groups):

@@ -135,7 +135,10 @@ def _check(degree: int, period: int | None, steps: int | None, weights: str) -> 
 def _connected(
     found: LearnedSequence, pairs: BoolArray, degree: int, period: int | None, directed: bool
 ) -> LearnedSequence:
-    """Replace a sequence that does not mix by an edge colouring; refuse it if the search was cut short."""
+    """Replace a sequence that does not converge by an edge colouring.
+
+    If none fits, raise if the search was cut short.
+    """
     if found.exact or found.contraction <= 1 - STANDSTILL:
         return found
     every = None if directed else colour_rounds(pairs, degree, period)

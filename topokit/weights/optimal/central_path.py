@@ -236,7 +236,7 @@ class LinearLimits:
         return np.concatenate((-self.low[np.isfinite(self.low)], self.high[np.isfinite(self.high)], self.most))
 
     def slacks(self, x: FloatArray) -> FloatArray:
-        """Return how far x is from each limit."""
+        """Return the slack of each constraint at x: finite lower bounds, finite upper bounds, then the sums."""
         return np.asarray(self._constant + self.slope @ x, dtype=np.float64)
 
     def prices(self, multipliers: FloatArray) -> FloatArray:

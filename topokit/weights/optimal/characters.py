@@ -161,7 +161,7 @@ class _Program:
         return self.feasible(found.x[:-1]), self.unit * float(found.x[-1]), worth / worth.sum(), price
 
     def certificate(self, mode: IntArray, angle: FloatArray, worth: FloatArray, price: float) -> Certificate:
-        """Sum worth / n cos(theta (u - v) - t) over characters, row v and column u, in factors."""
+        """Return the factored dual matrix Y[v, u] = sum over characters of worth / n cos(theta (u - v) - t)."""
         n = self.problem.nodes
         theta = 2 * np.pi * turns(np.arange(n), self.modes[mode], self.shape)
         size = np.sqrt(worth / n)

@@ -305,7 +305,9 @@ class _Operator:
         return np.asarray(image, dtype=np.float64)
 
     def filter(self, X: FloatArray, degree: int, cut: float) -> FloatArray:
-        """Apply the Chebyshev polynomial that is at most 1 on [low, cut] and grows fastest above it.
+        """Multiply X by a Chebyshev polynomial of the operator, to amplify eigenvalues above `cut`.
+
+        The polynomial has the given `degree`, and its magnitude is at most 1 on [low, cut].
 
         Y. Zhou, Y. Saad, M. L. Tiago, J. R. Chelikowsky, J. Comput. Phys. 219, 2006, section 3.
         """
@@ -321,7 +323,10 @@ class _Operator:
 
 
 class _Block:
-    """Ritz vectors, the largest value first, that follow the upper end of an operator from one call to the next."""
+    """Ritz pairs for the largest eigenvalues of a slowly changing operator, in descending order.
+
+    The vectors are kept between calls, as a warm start.
+    """
 
     def __init__(self, nodes: int, size: int, rng: np.random.Generator) -> None:
         self._rng, size = rng, min(size, nodes - 1)

@@ -75,7 +75,7 @@ def _iterate(problem: WeightProblem, program: Laplacians, point: Point) -> Itera
 
 
 def weights_inside(problem: WeightProblem) -> tuple[FloatArray, BoolArray]:
-    """Return weights in the interior of the limits, and a mask of the edges whose weight the limits fix."""
+    """Return strictly feasible weights, and a mask of the edges whose weight the constraints force to a bound."""
     fixed = np.zeros(len(problem.edges), dtype=np.bool_)
     if problem.self_weights != "zero":
         safe = problem.metropolis_weights()

@@ -223,7 +223,10 @@ class _EdgeSearch:
         self.solutions: list[_Support] = []
 
     def run(self) -> None:
-        """Go down all levels: one that is slower can lead to one that is faster."""
+        """Search all levels of `limit`.
+
+        A level with a worse result does not end the search: a later one may be better.
+        """
         found: _Support | None = self.solve(self.all_edges)
         while found is not None and not self.search.timed_out:
             found = self.next_level(found)
@@ -244,7 +247,7 @@ class _EdgeSearch:
         return message_seconds(self.network, *self.messages(chosen)[:2], self.size)
 
     def excess(self, mask: BoolArray) -> float:
-        """Sum the seconds by which links, cards and the fabric are busy beyond the limit."""
+        """Return the total time by which the network's resources exceed `limit` with the edges in `mask`."""
         overhead = self.round(mask).overhead if self.network.overhead else 0.0
         busy = busy_seconds(self.network, self.messages(mask), self.size) + overhead
         return float(np.maximum(busy - self.limit * ROUNDING, 0).sum())
@@ -288,7 +291,7 @@ class _EdgeSearch:
         return more if more.slem * ROUNDING < found.slem and more.cost <= found.cost else found
 
     def solve(self, mask: BoolArray) -> _Support:
-        """Compute the optimal weights on some edges, leave out those that are not used, and keep the best."""
+        """Compute the optimal weights of the edges in `mask`, drop unused edges, and record the result."""
         for iterate in interior_point(replace(self.problem, edges=self.problem.edges[mask])):
             if iterate.width <= WIDTH or self.search.timed_out:
                 break

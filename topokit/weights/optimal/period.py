@@ -275,7 +275,10 @@ class _Descent:
         return float(np.sqrt(max(off.max(), off.sum(axis=1).max() / max(1, n - 1))) * (1 - 8 * EPS))
 
     def starts(self, count: int, rng: np.random.Generator) -> Iterator[FloatArray]:
-        """Yield the first start, that of Chebyshev where all rounds are on one graph, and random ones."""
+        """Yield `count` initial weight vectors: the given one, then random ones.
+
+        If all rounds use the same graph, Chebyshev weights are also yielded, in second place.
+        """
         yield self.first
         graphs = [graph for graph, _ in self.rounds]
         one, p = graphs[0], len(graphs)
