@@ -22,8 +22,8 @@ RESIDUAL = 1e-9  # tolerance on the relative residual of each entry
 def perron_vector(matrix: MatrixLike) -> FloatArray:
     """Compute the stationary distribution pi of a column-stochastic matrix: W pi = pi, all positive, sum 1.
 
-    Under x <- W x, x_i tends to n pi_i times the mean, if some self weight is positive. Push-sum divides by a number
-    that is mixed in the same way and tends to n pi_i: the smallest entry determines the smallest divisor.
+    If some self weight is positive, repeating x <- W x takes x_i to n pi_i times the mean. Push-sum corrects for this
+    by dividing by a scalar weight that tends to n pi_i. A small entry of pi therefore means a small divisor.
     """
     W = MixingMatrix.from_matrix(matrix)
     if fault := sign_fault(W) or mixing_fault(W, "column-stochastic"):
@@ -54,7 +54,7 @@ def _power_method(W: sparse.csr_array) -> FloatArray | None:
 
 
 def _factored(W: sparse.csr_array) -> FloatArray:
-    """Solve for pi relative to its value at one node, by an LU factorisation; refuse what rounding decides."""
+    """Solve for pi by an LU factorisation. Raise `ConvergenceError` if rounding errors could dominate the result."""
     n = W.shape[0]
     if n == 1:
         return np.ones(1)

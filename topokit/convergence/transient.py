@@ -195,7 +195,9 @@ def transient_iterations(
     noise: float = 1.0,
     heterogeneity: float = 1.0,
 ) -> Transient:
-    """Return the iterations of DSGD after which its linear speed-up dominates, up to a constant.
+    """Return the number of transient iterations of DSGD, up to a constant factor.
+
+    After the transient iterations, the linear speed-up term dominates the convergence bound.
 
     Parameters
     ----------

@@ -55,7 +55,10 @@ def pattern_of(graph: sparse.sparray | sparse.spmatrix) -> sparse.csr_array:
 
 
 def as_csr(matrix: MatrixLike) -> sparse.csr_array:
-    """Return W with sorted rows, without zeros, as float64 with 32-bit indices, which halve the memory traffic."""
+    """Convert a mixing matrix to canonical float64 CSR form: sorted indices and no stored zeros.
+
+    The indices have 32 bits, to reduce memory traffic.
+    """
     if isinstance(matrix, MixingMatrix):
         W = matrix.to_csr()
     else:
@@ -73,7 +76,7 @@ def as_csr(matrix: MatrixLike) -> sparse.csr_array:
 
 
 def asymmetric_pair(pattern: sparse.csr_array) -> tuple[int, int] | None:
-    """Find the first edge u -> v of a pattern without an edge v -> u."""
+    """Return the first edge (u, v) that has no reverse edge, or None if the sparsity pattern is symmetric."""
     u, v = (pattern > pattern.T).nonzero()
     return (int(u[0]), int(v[0])) if u.size else None
 
@@ -84,7 +87,7 @@ def reached_from(adjacency: sparse.csr_array, node: int) -> BoolArray:
 
 
 def weighted_laplacian(nodes: int, edges: IntArray, weights: FloatArray) -> sparse.csr_array:
-    """Return the sum of weight_e (e_u - e_v) (e_u - e_v)^T over undirected edges, each given once."""
+    """Return the sparse Laplacian of weighted undirected edges. Each edge must be listed once."""
     half = sparse.coo_array((weights, (edges[:, 0], edges[:, 1])), shape=(nodes, nodes))
     laplacian: Any = csgraph.laplacian(half + half.T)
     return sparse.csr_array(laplacian)

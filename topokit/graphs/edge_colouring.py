@@ -48,7 +48,7 @@ class _Colouring:
         self.at: list[dict[int, int]] = [{} for _ in range(nodes)]
 
     def add_bipartite(self, u: int, v: int) -> None:
-        """Colour an edge of a bipartite graph: a path of two colours that starts in v cannot end in u."""
+        """Colour the edge u-v of a bipartite graph, after swapping two colours along a path from v to free one."""
         wanted, other = next(self._free(u)), next(self._free(v))
         self._swap(self._path(v, wanted, other), wanted, other)
         self._set(u, v, wanted)
@@ -77,7 +77,7 @@ class _Colouring:
                     break
 
     def edges(self, colour: int) -> list[tuple[int, int]]:
-        """Return the edges of a colour."""
+        """Return the edges that have the given colour, with the smaller node first."""
         partners = ((u, at.get(colour, -1)) for u, at in enumerate(self.at))
         return [(u, v) for u, v in partners if u < v]
 

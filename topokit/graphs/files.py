@@ -117,7 +117,7 @@ class _Draft:
     notes: list[str] = field(default_factory=list)
 
     def add_edge(self, u: Hashable, v: Hashable, place: str, attributes: Mapping[Any, Any]) -> None:
-        """Add an edge with what a file says of it; Gephi calls weights values in GML."""
+        """Add an edge, reading its weight from the attribute ``weight``, or from ``value`` as in Gephi's GML."""
         self.nodes.setdefault(u, {})
         self.nodes.setdefault(v, {})
         named = {str(name).lower(): value for name, value in attributes.items()}
@@ -145,7 +145,7 @@ class _Draft:
                 self.add_edge(names[u], names[v], place, {"weight": weight} if weighted else {})
 
     def finish(self) -> Graph:
-        """Make the graph."""
+        """Validate the collected edges, and return the graph with its nodes numbered 0 to n - 1."""
         if not self.edges:
             raise GraphError("the file contains no edges")
         names = self._typed_names()
@@ -177,7 +177,7 @@ class _Draft:
         return {name: name for name in self.nodes}
 
     def _check_strays(self, strays: Sequence[Hashable]) -> None:
-        """Refuse missing values among numbered nodes, and point out other names: they change all numbers."""
+        """Check non-numeric names among numbered nodes: reject missing values, and note any other name."""
         missing = [name for name in strays if str(name).lower() in MISSING]
         stray = (missing or strays)[0]
         place = next((place for u, v, place, _ in self.edges if stray in (u, v)), "a node")
@@ -221,7 +221,7 @@ class _Draft:
 
 
 def _name_of(attributes: dict[str, Any]) -> str | None:
-    """Return what people call a node, besides its id."""
+    """Return a node's ``label`` or ``name`` attribute, or None."""
     return next((name for key in ("label", "name") if isinstance(name := attributes.get(key), str) and name), None)
 
 
@@ -317,7 +317,7 @@ def _columns(draft: _Draft, table: Table) -> tuple[int, list[str]]:
 
 
 def _unnamed_columns(draft: _Draft, table: Table) -> tuple[int, list[str]]:
-    """Do the same for a table in which no columns are called source and target."""
+    """Return the first edge row and the column names, for a table without source and target columns."""
     line, cells = table.rows[0]
     nodes = {cell for _, row in table.rows[1:] for cell in row[:2]}
     if nodes and len(cells) > 1 and nodes.isdisjoint(cells[:2]) and not any(map(NUMBER.fullmatch, cells)):
@@ -386,7 +386,7 @@ class _Pajek:
     section: str = ""
 
     def read(self, line: str, place: str) -> None:
-        """Read one line."""
+        """Parse one line of a Pajek file: a section header, a vertex, a matrix row, or edges."""
         words = ["".join(found) for found in WORD.findall(line)]
         if not words or words[0].startswith("%"):
             return
@@ -417,7 +417,7 @@ class _Pajek:
 
 
 def _read_pajek(draft: _Draft, data: bytes) -> None:
-    """Read all sections: networkx takes the first kind of edges for that of all, and knows no lists."""
+    """Read a Pajek file. The reader of networkx supports neither mixed edge types nor edge lists."""
     file = _Pajek()
     for number, line in enumerate(as_text(data).split("\n"), 1):
         file.read(line, f"line {number}")

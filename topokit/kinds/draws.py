@@ -109,7 +109,10 @@ class Words:
         return self.word() < int(probability * WORD)
 
     def pick(self, bounds: Sequence[int]) -> int:
-        """Draw an index: the first k whose bound (see `thresholds`) is above the next word."""
+        """Draw an index from a discrete distribution, given its cumulative integer bounds from `thresholds`.
+
+        The result is the first k whose bound is above the next random word.
+        """
         return bisect_right(bounds, self.word())
 
     def permutation(self, count: int, first: int | None = None) -> IntArray:

@@ -27,7 +27,10 @@ from topokit.matrix import IntArray, MixingMatrix
 
 
 class Matchings(Kind):
-    """W = I - weight * sum_m B_m L_m, L_m the Laplacian of matching m and B_m = 1 with its probability.
+    """Random rounds in which each matching is active independently with its own probability, as in MATCHA.
+
+    A round is W = I - weight * sum_m B_m L_m, where L_m is the Laplacian of matching m, and B_m is 1 if the matching is
+    active and 0 otherwise.
 
     Parameters
     ----------
@@ -91,7 +94,7 @@ class Matchings(Kind):
         return pair_averages(self.nodes, edges, self.weight)
 
     def content(self, encode: Encoder = round_content) -> dict[str, Any]:
-        """Return everything as JSON values."""
+        """Return the matchings, probabilities, weight and seed as JSON values."""
         return {
             "matchings": [edges.tolist() for edges in self.matchings],
             "probabilities": [number_content(p) for p in self.probabilities],
@@ -164,6 +167,6 @@ class Pairwise(Kind):
         }
 
     def connections(self) -> Sequence[MixingMatrix]:
-        """Return a matrix with all edges."""
+        """Return one mixing matrix that uses all edges, for checking connectivity."""
         require_enough_edges(self.nodes, len(self.edges))
         return [pair_averages(self.nodes, self.edges, Fraction(1, 2 * self.nodes))]

@@ -22,7 +22,7 @@ TOLERANCE = 1e-12
 
 
 def mixing_fault(W: MixingMatrix, mixing: Mixing, copies: int = 1) -> str | None:
-    """Find the first row or column of a round whose sum differs from what `mixing` requires."""
+    """Describe the first row or column of a round whose sum differs from what `mixing` requires, or return None."""
     if mixing == "push-pull":
         return _push_pull_fault(W, copies)
     for axis in ("row", "column"):
@@ -53,7 +53,10 @@ def push_pull_block(W: MixingMatrix, part: str) -> MixingMatrix:
 
 
 def sum_fault(W: MixingMatrix, axis: str) -> tuple[int, Fraction | float] | None:
-    """Find the first row (or column) that does not sum to one, with its sum."""
+    """Return the index and the sum of the first row or column that does not sum to 1, or None.
+
+    `axis` is "row" or "column".
+    """
     ids = W.target if axis == "row" else W.source
     if ids.size < W.nodes:
         # Told apart before anything of length n is made: a file may name any number of nodes.
@@ -77,7 +80,7 @@ def sum_fault(W: MixingMatrix, axis: str) -> tuple[int, Fraction | float] | None
 
 
 def symmetry_fault(W: MixingMatrix) -> str | None:
-    """Find the first pair with W[i, j] != W[j, i]."""
+    """Describe the first pair with W[i, j] != W[j, i], or return None if W is symmetric."""
     csr = W.to_csr()
     difference = sparse.coo_array(abs(csr - csr.T))
     # Equal fractions are equal floats, so exact weights get no tolerance.
@@ -96,7 +99,7 @@ def _wrong_sum(W: MixingMatrix) -> str | None:
 
 
 def sign_fault(W: MixingMatrix) -> str | None:
-    """Find the first negative weight."""
+    """Describe the first negative weight, or return None if there is none."""
     bad = np.flatnonzero(W.weight < 0)
     return f"W[{W.target[bad[0]]}, {W.source[bad[0]]}] is {W.value(int(bad[0]))}" if bad.size else None
 
@@ -106,7 +109,10 @@ EXPECTED = {"symmetric": "the same", "doubly_stochastic": "1", "nonnegative": "a
 
 
 def first_fault(rounds: Sequence[MixingMatrix], what: str) -> str | None:
-    """Find the first violation of a property (symmetric, doubly stochastic or nonnegative) in any round."""
+    """Describe the first violation of a property in any round, or return None.
+
+    `what` is "symmetric", "doubly_stochastic" or "nonnegative".
+    """
     found = (f"in round {t} {fault}" for t, W in enumerate(rounds) if (fault := PROPERTIES[what](W)) is not None)
     return next(found, None)
 

@@ -40,7 +40,7 @@ FIELDS: dict[str, Callable[[MixingMatrix, slice], list[Any]]] = {
 
 
 def round_definition(W: MixingMatrix) -> dict[str, Any]:
-    """Return the fields of a round other than its entries: the filter that defines irrational weights, if any."""
+    """Return the file fields of a round other than its entries: its null filter if it has one, otherwise nothing."""
     return {} if W.filter is None else {"filter": {"shift": W.filter.shift, "turn": str(W.filter.turn)}}
 
 
@@ -135,7 +135,7 @@ def found_value(value: Any) -> str:
 
 
 def fraction_of_text(text: str) -> Fraction:
-    """Read a fraction ("1/3") or a decimal number ("0.5", "5e-1") exactly, if it is short enough to compute with."""
+    """Parse a fraction ("1/3") or a decimal number ("0.5", "5e-1") exactly. Raise `ValueError` if it is too long."""
     if not NUMBER.fullmatch(text):  # Fraction itself writes out all the digits of "1e-99999999"
         raise ValueError("no number of a bounded length")
     try:
@@ -221,7 +221,10 @@ def edge_array(nodes: int, edges: Iterable[Any], what: str) -> IntArray:
 
 
 def pair_averages(nodes: int, edges: IntArray, weight: Number) -> MixingMatrix:
-    """Return I - weight L, L the Laplacian of the edges: each node moves by `weight` towards each of its partners."""
+    """Return the mixing matrix I - weight L, where L is the Laplacian of the edges.
+
+    Each node moves the fraction `weight` of the way towards each of its neighbours.
+    """
     degree = np.bincount(edges.ravel(), minlength=nodes)
     own = np.arange(nodes)
     target = np.concatenate((edges[:, 0], edges[:, 1], own))
@@ -240,12 +243,18 @@ Part: TypeAlias = tuple[Any, Any, Fraction]  # targets, their sources, and the w
 
 
 def means_within(groups: IntArray) -> list[Part]:
-    """Return the parts of a round in which each group (one per row) averages its nodes."""
+    """Return the entries with which each group of nodes averages exactly, as input for `round_of_parts`.
+
+    Each row of `groups` lists the nodes of one group.
+    """
     return [(groups[:, :, None], groups[:, None, :], Fraction(1, groups.shape[1]))] if groups.size else []
 
 
 def round_of_parts(nodes: int, parts: Iterable[Part]) -> MixingMatrix:
-    """Build a round from parts. Nodes that are not the target of any part keep their value."""
+    """Build an exact mixing matrix from (targets, sources, weight) triples.
+
+    Nodes that are not a target in any triple keep their value.
+    """
     ends: list[tuple[Any, ...]] = [
         (*np.broadcast_arrays(target, source), weight) for target, source, weight in parts if weight
     ]

@@ -22,7 +22,7 @@ from topokit.matrix import INT64_MAX, IntArray, MixingMatrix
 
 @dataclass(frozen=True)
 class Sampler:
-    """One way to draw rounds.
+    """A named distribution over mixing matrices, from which random rounds are drawn.
 
     Attributes
     ----------
@@ -110,7 +110,10 @@ def _check_shift(nodes: int, eta: Any, shifts: Any) -> None:
 
 
 def matching(nodes: int, words: Words, peers: int = 1) -> MixingMatrix:
-    """Draw perfect matchings independently: W = (I + sum_m P_m) / (peers + 1), P_m swapping the pairs of matching m."""
+    """Draw a round from `peers` independent random matchings. If n is odd, each matching leaves one node out.
+
+    The round is W = (I + sum_m P_m) / (peers + 1), where P_m is the permutation that swaps the pairs of matching m.
+    """
     own = np.arange(nodes)
     sources = [own]
     for _ in range(peers):
@@ -123,7 +126,7 @@ def matching(nodes: int, words: Words, peers: int = 1) -> MixingMatrix:
 
 
 def groups(nodes: int, words: Words, size: int = 2) -> MixingMatrix:
-    """Draw groups that average exactly: a permutation split into pieces of `size`. The last may be smaller."""
+    """Draw a round in which random groups of `size` nodes average exactly. The last group may be smaller."""
     order = words.permutation(nodes)
     full = nodes - nodes % size
     return round_of_parts(nodes, means_within(order[:full].reshape(-1, size)) + means_within(order[None, full:]))
@@ -145,13 +148,19 @@ def _exchanged(nodes: int, target: IntArray, source: IntArray, eta: Any) -> Mixi
 
 
 def shift(nodes: int, words: Words, eta: str | float = "1/2", shifts: Sequence[int] | None = None) -> MixingMatrix:
-    """Draw a shift u: node i gives i + u (mod n) the weight eta (n - 1) / n, and itself the rest (OD-EquiDyn)."""
+    """Draw a round of OD-EquiDyn, in which node i receives from node i + u (mod n) for a random shift u.
+
+    The received value has the weight eta (n - 1) / n, and the node's own value has the rest.
+    """
     own = np.arange(nodes)
     return _exchanged(nodes, own, (own + _drawn_shift(nodes, words, shifts)) % nodes, eta)
 
 
 def matched_by_shift(nodes: int, shift: int, start: int) -> IntArray:
-    """Match nodes greedily: for i = start, start + 1, ... (mod n) the pair of i and i + shift, if both are free."""
+    """Return a greedy matching of nodes that are `shift` apart, shape (pairs, 2).
+
+    For i = start, start + 1, ... (mod n), node i is paired with node i + shift if both are still unmatched.
+    """
     free = bytearray(b"\1") * nodes
     pairs = []
     for i in (*range(start, nodes), *range(start)):
@@ -167,7 +176,10 @@ def matched_by_shift(nodes: int, shift: int, start: int) -> IntArray:
 def shift_matching(
     nodes: int, words: Words, eta: str | float = "1/2", shifts: Sequence[int] | None = None
 ) -> MixingMatrix:
-    """Draw a shift and a start, and match as `matched_by_shift` does; pairs exchange as in `shift` (OU-EquiDyn)."""
+    """Draw a round of OU-EquiDyn: a matching from `matched_by_shift`, with a random shift and a random start.
+
+    Each matched node gives its partner's value the weight eta (n - 1) / n.
+    """
     step = _drawn_shift(nodes, words, shifts)
     pairs = matched_by_shift(nodes, step, words.below(nodes))
     return _exchanged(nodes, pairs.T.ravel(), pairs[:, ::-1].T.ravel(), eta)
@@ -182,7 +194,7 @@ def epidemic(nodes: int, words: Words, peers: int = 1) -> MixingMatrix:
 
 
 def epidemic_local(nodes: int, words: Words, peers: int = 1) -> MixingMatrix:
-    """Let every node send to `peers` others drawn at random, and average its own value with what arrives."""
+    """Draw a round in which every node sends to `peers` random others, and averages its value with all it receives."""
     own = np.arange(nodes)
     chosen = np.array([words.permutation(nodes - 1, peers) for _ in range(nodes)])
     receivers = chosen + (chosen >= own[:, None])

@@ -71,7 +71,7 @@ class Cyclic(Kind):
         return {"copies": self.copies, "mixing": self.mixing, "rounds": [encode(W) for W in self.rounds]}
 
     def connections(self) -> Sequence[MixingMatrix]:
-        """Return the rounds."""
+        """Return the rounds of the period, for checking connectivity."""
         return self.rounds
 
 
@@ -181,7 +181,10 @@ class Drawn(Kind):
         }
 
     def connections(self) -> None:
-        """Return None, as samplers connect all nodes. Raise if the shifts and n have a common divisor."""
+        """Return None, because samplers connect all nodes by construction.
+
+        Raises `ScheduleError` in the one exception: if all shifts and n have a common divisor above 1.
+        """
         common = gcd(self.nodes, *(self.parameters.get("shifts") or [1]))
         if common > 1:
             raise ScheduleError(

@@ -38,7 +38,9 @@ class Team:
 
 
 class Teleport(Kind):
-    """In round t, node a_t(j) holds token j. Each round draws its k nodes independently, without replacement.
+    """A TELEPORTATION schedule: k tokens (models) move between randomly drawn active nodes.
+
+    In round t, node a_t(j) holds token j. Each round draws its k nodes independently, without replacement.
 
     In each round, token j moves from node a_{t-1}(j) to node a_t(j), which takes a gradient step on its own data. The
     tokens then mix with their own schedule. Several teams can train in parallel on disjoint nodes, to search for the
@@ -83,13 +85,16 @@ class Teleport(Kind):
         return np.split(order, np.cumsum([team.active for team in self.teams])[:-1])
 
     def handovers(self, t: int) -> MessageList:
-        """Return the messages in which tokens travel to their holders of round t; none in round 0."""
+        """Return the messages that move the tokens from their holders in round t - 1 to those in round t.
+
+        There are none in round 0.
+        """
         before, now = np.concatenate(self.holders(max(t - 1, 0))), np.concatenate(self.holders(t))
         moved = before != now
         return MessageList(before[moved], now[moved], np.ones(moved.sum()))
 
     def phases(self, t: int) -> list[MessageList]:
-        """Return the hand-overs of round t, and then the messages of its mixing."""
+        """Return the two phases of round t: the hand-over of the tokens (not in round 0), then the mixing messages."""
         return [self.handovers(t), *super().phases(t)] if t else super().phases(t)
 
     def sent(self, t: int) -> IntArray:

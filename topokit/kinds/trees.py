@@ -169,7 +169,10 @@ class Trees(Cyclic):
         super().__init__([mean])
 
     def phases(self, t: int) -> list[MessageList]:
-        """Return the data that each pair of nodes sends, as one phase, because the up and down passes overlap."""
+        """Return the messages of a round as a single phase, because the passes up and down the trees overlap.
+
+        The size of each message is the total share of the trees that use its edge.
+        """
         shares = np.zeros((self.nodes, self.nodes))
         for tree in self.trees:
             parents = np.array(tree.parents)
@@ -180,7 +183,10 @@ class Trees(Cyclic):
         return [MessageList(source, target, shares[source, target])]
 
     def messages(self, t: int) -> int:
-        """Count the vectors that all nodes send: every tree has n - 1 edges, which carry its share up and down."""
+        """Return the total number of vectors sent in a round, 2 (n - 1).
+
+        Each tree edge carries its share up and down.
+        """
         return 2 * (self.nodes - 1)
 
     def vectors_sent(self) -> FloatArray:

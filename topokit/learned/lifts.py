@@ -139,7 +139,10 @@ class Climb:
         return True
 
     def _neighbour(self) -> list[Orbit] | None:
-        """Remove one or two orbits, and add random ones until the graph is regular again; None at a dead end."""
+        """Remove one or two orbits, and add random ones until the graph is regular.
+
+        Return the orbits, or None on failure.
+        """
         orbits = list(self._orbits)
         # Each cycle of rows, once for every neighbour that its nodes lack.
         free = [] if orbits else list(range(len(self.symmetry.group.cycles))) * self.degree

@@ -195,7 +195,7 @@ class Symmetry:
         return np.concatenate([np.linalg.eigvalsh(self._matrices(arcs, part)) for part in parts])
 
     def is_between(self, arcs: IntArray, block: int, least: float, most: float) -> bool:
-        """Check by Cholesky factorisation whether all eigenvalues of a block lie between two levels."""
+        """Return whether all eigenvalues of one Fourier block lie between `least` and `most`."""
         (matrix,) = self._matrices(arcs, np.array([block]))
         if most < math.inf and lapack.zpotrf(most * self._identity - matrix, clean=False)[1]:
             return False

@@ -227,7 +227,9 @@ class MixingMatrix:
         return self.numerator is not None
 
     def between(self, nodes: int, target: IntArray, source: IntArray, entries: Any = slice(None)) -> MixingMatrix:
-        """Return a matrix with the same weights (or only `entries`) at new positions. Exact weights stay exact.
+        """Return a matrix of size `nodes` that has this matrix's weights at the positions (`target`, `source`).
+
+        `entries` selects which weights are used; by default all. Exact weights stay exact.
 
         Examples
         --------

@@ -38,7 +38,7 @@ class NullFilter:
             raise InputError(f"the turn of a null filter must be more than 0 and at most 1/2, got {self.turn}")
 
     def removes(self, mode: Any, nodes: int) -> Any:
-        """Return whether the symbol is exactly 0 at a Fourier mode, or at each of an array of them."""
+        """Return whether the filter's eigenvalue at a Fourier mode is exactly 0. `mode` may be an array."""
         wanted = self.turn * nodes
         zeros = [int(wanted), nodes - int(wanted)] if wanted.denominator == 1 else []
         return np.isin(self.shift % nodes * mode % nodes, zeros)

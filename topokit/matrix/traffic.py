@@ -51,7 +51,10 @@ class Traffic(NamedTuple):
 
 
 def traffic(W: MixingMatrix, copies: int = 1) -> Traffic:
-    """Count peers and messages of a round of copies * n rows, in which row c * n + i is state c of node i."""
+    """Count each node's peers and sent vectors in a round.
+
+    W has ``copies * n`` rows, and row c * n + i is state c of node i.
+    """
     if copies == 1:
         return Traffic(W.in_degree, W.out_degree, W.out_degree)
     n, (source, target, vectors) = W.nodes // copies, messages_of_matrix(W, copies)

@@ -40,7 +40,7 @@ _designed = lru_cache(maxsize=32)(design)  # the same for every network
 
 
 class Limits(NamedTuple):
-    """What the user allows of schedules."""
+    """The user's constraints on gossip schedules, and the seed for random ones."""
 
     max_degree: int | None
     undirected: bool
@@ -53,7 +53,7 @@ class Limits(NamedTuple):
 
 
 class Workload(NamedTuple):
-    """The model, and how fast the nodes compute; `topokit.plan` describes the attributes."""
+    """The size of the model and the compute time of the nodes. See `topokit.plan` for the attributes."""
 
     size: float
     frozen: float
@@ -64,7 +64,10 @@ class Workload(NamedTuple):
 
 @dataclass(frozen=True)
 class Cluster:
-    """Some machines of a network. Each `team` consecutive machines hold one replica, by DDP or, if sharded, by FSDP."""
+    """A subset of a network's machines, for which training plans are generated.
+
+    Every `team` consecutive machines hold one replica of the model, with FSDP if `sharded` and otherwise with DDP.
+    """
 
     whole: Network
     work: Workload
@@ -76,12 +79,12 @@ class Cluster:
 
     @cached_property
     def network(self) -> Network:
-        """The network of these machines."""
+        """The subnetwork of the selected machines."""
         return self.whole if self.machines == tuple(range(self.whole.nodes)) else of_nodes(self.whole, self.machines)
 
     @cached_property
     def exchanges(self) -> Exchanges:
-        """The seconds of messages between the replicas."""
+        """The cost model for communication between the replicas."""
         return Exchanges(self.network, self.work.size, self.team)
 
     @property
@@ -91,7 +94,7 @@ class Cluster:
 
     @cached_property
     def incomplete(self) -> bool:
-        """Whether some pairs have no link."""
+        """Whether some pairs of machines have no link. Networks above `MOST_PAIRS` nodes are assumed to be complete."""
         nodes = self.network.nodes
         if nodes > MOST_PAIRS or any(link.source is link.target is None for link in self.network.links):
             return False
@@ -99,12 +102,12 @@ class Cluster:
 
     @cached_property
     def inside(self) -> float:
-        """The seconds of an all-reduce inside every replica."""
+        """The seconds of an all-reduce of the model among the machines of each replica."""
         return self.exchanges.inside(self.work.size)
 
     @cached_property
     def compute(self) -> float:
-        """The seconds of a step of the slowest replica, with the messages inside it."""
+        """The seconds of a local step on the slowest replica, including its DDP or FSDP communication."""
         slowest = float(self.work.seconds[list(self.machines)].max())
         slowest *= waiting_factor(ALL_REDUCE, self.work.jitter, self.team, self.team - 1)
         messages = self.inside
@@ -114,14 +117,14 @@ class Cluster:
         return all_reduce_step(slowest, messages, self.work.size)
 
     def alone(self) -> Plan:
-        """Return the plan of the fastest machine alone."""
+        """Return the baseline plan that trains on the fastest single machine."""
         node = int(self.work.seconds.argmin())
         memory = STATE[self.task.optimizer] * self.work.size + self.work.frozen
         seconds = float(self.work.seconds[node])
         return Plan(ALL_REDUCE, single_node(), seconds, 0.0, memory, self.task, (0.0, 0.0), (node,))
 
     def plans(self, schedules: Iterable[Schedule]) -> Iterator[Plan]:
-        """Yield the plans of all methods whose links exist."""
+        """Yield a plan for each method and each suitable schedule, skipping those that need a missing link."""
         if self.replicas == 1:
             yield self._plan(ALL_REDUCE, single_node(), 0.0, (0.0, 0.0))
             return

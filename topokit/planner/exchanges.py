@@ -32,7 +32,10 @@ _designed = lru_cache(maxsize=32)(design)  # DDP and FSDP inside sites share the
 
 @dataclass(frozen=True)
 class Exchanges:
-    """Replicas of a model of `size` bytes on a network. Each `team` consecutive nodes hold one replica."""
+    """Predicts the communication time between the replicas of a model of `size` bytes on a network.
+
+    Every `team` consecutive nodes hold one replica.
+    """
 
     network: Network
     size: float
@@ -40,7 +43,7 @@ class Exchanges:
 
     @property
     def mesh(self) -> IntArray:
-        """The nodes, shape (replicas, team)."""
+        """The node numbers arranged with one row per replica, shape (replicas, team)."""
         return np.arange(self.network.nodes).reshape(-1, self.team)
 
     @property
@@ -65,7 +68,7 @@ class Exchanges:
         return 2 * (length - 1) * _with_handshake(hop)
 
     def round(self, schedule: Schedule, fraction: float = 1.0) -> float:
-        """Return the seconds of a round of gossip, whose messages have this fraction of the model's size."""
+        """Return the seconds of a gossip round whose messages are compressed to `fraction` of the model's size."""
         share = fraction * self.size / self.team
         if self.team == 1:
             return _with_handshake(round_seconds(schedule, self.network, share))
@@ -78,7 +81,11 @@ class Exchanges:
 
     @cached_property
     def column(self) -> Network:
-        """The network of the first machine of each replica, with its share of what the whole team uses at once."""
+        """A network with one node per replica, namely its first machine.
+
+        All machines of a replica communicate at once, so the rates of shared network cards, uplinks and the fabric are
+        divided among them.
+        """
         if self.team == 1:
             return self.network
         first = of_nodes(self.network, self.mesh[:, 0].tolist())
@@ -95,7 +102,7 @@ class Exchanges:
 
     @cached_property
     def capacities(self) -> Capacities:
-        """The limits of `column`."""
+        """The rate limits of the one-node-per-replica network `column`."""
         return Capacities(self.column)
 
     @property
@@ -104,12 +111,12 @@ class Exchanges:
         return bool(self.capacities.linked.sum() == self.replicas * (self.replicas - 1))
 
     def design_trees(self) -> Schedule:
-        """Design the trees for messages in 4 bits."""
+        """Design a schedule of trees between the replicas, for a model that is quantized to 4 bits."""
         size = float(ceil(INT4 * self.size / self.team))
         return _designed("tree-packing", self.replicas, network=self.column, message_bytes=size)
 
     def along_trees(self, schedule: Schedule, method: Method) -> float:
-        """Return the seconds in which all fragments are averaged along trees, in 4 bits."""
+        """Return the seconds of averaging all fragments of the model along trees, with 4-bit quantization."""
         trees = schedule.trees
         assert trees is not None
         cost = cost_of_trees(trees, self.capacities, INT4 * self.size / self.team / method.fragments)
@@ -131,7 +138,7 @@ class Exchanges:
         return gather_seconds(schedule.trees, self.column, size) + handshake
 
     def all_to_all(self) -> float:
-        """Estimate the seconds of a mean in 4 bits along the even trees, without listing all pairs of replicas."""
+        """Estimate the seconds of 4-bit averaging by an all-to-all exchange, from a sample of the replica pairs."""
         count = self.replicas
         offsets = np.unique(np.linspace(1, count - 1, SAMPLED_PEERS).astype(np.int64))
         source, offset = np.meshgrid(np.arange(count), offsets)

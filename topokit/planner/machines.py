@@ -18,7 +18,10 @@ MOST_CLUSTERED = 2000  # the largest number of hosts that are clustered into sit
 
 
 def groupings(network: Network, size: float, pace: FloatArray) -> Iterator[list[Machines]]:
-    """Yield the nodes grouped by host, and then by site. The fastest node of each group comes first."""
+    """Yield partitions of the nodes: one by host, then one by site. Trivial partitions are skipped.
+
+    `pace` is the compute speed of each node. Within each group, the fastest node comes first.
+    """
     found = [[host.nodes for host in network.hosts]]
     if network.sites:
         outside = [host.nodes for host in network.hosts if (network.site_of[list(host.nodes)] < 0).all()]
@@ -31,7 +34,10 @@ def groupings(network: Network, size: float, pace: FloatArray) -> Iterator[list[
 
 
 def subsets(network: Network, pace: FloatArray, grouped: list[list[Machines]]) -> list[Machines]:
-    """Return proper subsets of at least two nodes that may train faster than all nodes."""
+    """Return subsets of the nodes that may train faster than the whole cluster. Each has at least two nodes.
+
+    The candidates are the fastest nodes, the best connected nodes, and single hosts or sites.
+    """
     rates, nodes = _rates(network), network.nodes
     found = []
     for score in (pace, rates):
@@ -46,7 +52,10 @@ def subsets(network: Network, pace: FloatArray, grouped: list[list[Machines]]) -
 
 
 def clique(network: Network, pace: FloatArray) -> list[Machines]:
-    """Return a greedy clique of linked nodes, as an all-reduce and FSDP need; nothing if it has only one node."""
+    """Greedily select nodes that are all linked to each other, as an all-reduce and FSDP require.
+
+    Return a list with this one set of nodes, or an empty list if the set has only one node.
+    """
     linked, found = network.linked, list[int]()
     for node in np.argsort(-pace * _rates(network), kind="stable").tolist():
         if linked[node, found].all():
@@ -55,7 +64,10 @@ def clique(network: Network, pace: FloatArray) -> list[Machines]:
 
 
 def meshes(groups: list[Machines]) -> Iterator[tuple[Machines, int]]:
-    """Yield the nodes site by site, and the nodes per site, which a device mesh needs to be equal."""
+    """Yield device meshes that use equally many nodes from each group, as (nodes, nodes per group).
+
+    The nodes are listed group by group. Groups that are too small are left out.
+    """
     for each in sorted({len(group) for group in groups} - {1})[:TRIED]:
         nodes = tuple(node for group in groups if len(group) >= each for node in sorted(group[:each]))
         if len(nodes) > each:
@@ -63,7 +75,10 @@ def meshes(groups: list[Machines]) -> Iterator[tuple[Machines, int]]:
 
 
 def sampled_pairs(nodes: int) -> tuple[IntArray, IntArray]:
-    """Return each node with some evenly spaced peers, as two arrays of shape (peers, nodes)."""
+    """Pair each node with an evenly spaced sample of other nodes.
+
+    Return (sources, targets), each of shape (peers, n).
+    """
     own, offset = np.meshgrid(np.arange(nodes), np.arange(1, nodes, max(1, nodes // PEERS)))
     return own, (own + offset) % nodes
 

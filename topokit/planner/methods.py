@@ -59,17 +59,17 @@ class Method(NamedTuple):
 
     @property
     def has_outer_momentum(self) -> bool:
-        """Whether it accelerates its outer steps, as DiLoCo does."""
+        """Whether the method applies momentum in its outer steps, as DiLoCo does."""
         return self.algorithm in WITH_OUTER_MOMENTUM
 
     @property
     def has_mixer(self) -> bool:
-        """Whether it runs in the user's own script, and not only in `topokit train`."""
+        """Whether the method can run in the user's own script, and not only in `topokit train`."""
         return self.exchange not in ("tokens", "pairs")
 
     @property
     def extrapolated(self) -> bool:
-        """Whether it has more local steps than the runs that the predictions are based on."""
+        """Whether the method uses more local steps than any run that the predictions were fitted to."""
         return self.local_steps > TRAINED
 
     def processing_seconds(self, size: float, pass_seconds: float, team: int = 1) -> float:
@@ -84,7 +84,10 @@ class Method(NamedTuple):
         return float(fixed + passes * pass_seconds)
 
     def models(self, optimizer: str, peers: int) -> float:
-        """Return the memory of a node with this number of peers per round, in model sizes and without activations."""
+        """Return the peak memory per node as a multiple of the model's size, without activations.
+
+        `peers` is the number of peers per round.
+        """
         models = STATE[optimizer] + self.kept + 1  # on a GPU, the mixer copies the parameters into one tensor
         if not self.is_exact:
             return models + peers

@@ -31,7 +31,7 @@ FILE_MARGIN = 1.002  # the same for trees that are designed for the network, bec
 
 
 def single_node() -> Schedule:
-    """Return the schedule of a single replica."""
+    """Return the trivial schedule of one node, for plans without communication between replicas."""
     return Schedule.cyclic([MixingMatrix.from_matrix(np.ones((1, 1)))], provenance={"topology": "alone"})
 
 
@@ -140,33 +140,36 @@ class Plan:
 
     @property
     def steps(self) -> float:
-        """The steps to the target, relative to the same machines with an all-reduce after every step."""
+        """The steps needed to reach the target loss, divided by those of the same machines with an all-reduce."""
         return self.task.factor(self.method, len(self.machines), *self.disagreement)
 
     @property
     def time(self) -> float:
-        """The seconds to the target, divided by the number of steps that one machine alone needs."""
+        """The seconds to reach the target loss, divided by the number of steps that a single machine would need."""
         return self.time_for(self.task)
 
     def time_for(self, task: Task) -> float:
-        """Return `time` under other assumptions about the task."""
+        """Return the value that `time` would have for a different `task`, such as another noise scale."""
         machines = len(self.machines)
         return self.step_seconds * task.factor(self.method, machines, *self.disagreement) * task.share(machines)
 
     @property
     def seconds(self) -> float | None:
-        """The seconds to the target; None if the steps of one machine are not known."""
+        """The predicted seconds to reach the target loss, or None if the task's number of iterations is unknown."""
         return None if self.task.iterations is None else self.time * self.task.iterations
 
     @property
     def extrapolated(self) -> bool:
-        """Whether it has more local steps, or more nodes with outer momentum, than the runs behind the predictions."""
+        """Whether the prediction goes beyond the runs that it was fitted to.
+
+        That is the case if the plan has more local steps than those runs, or uses outer momentum on more nodes.
+        """
         too_many_nodes = self.method.has_outer_momentum and self.schedule.nodes > MOST_OUTER_NODES
         return self.method.extrapolated or too_many_nodes
 
     @property
     def has_enough_rounds(self) -> bool:
-        """Whether the run is long enough for its number of local steps."""
+        """Whether the run is long enough to contain the minimum number of communication rounds of its method."""
         return self.seconds is None or self.seconds / self.step_seconds >= fewest_steps(self.method)
 
     @property
@@ -199,7 +202,9 @@ class Plan:
         return label if self.algorithm in WITHOUT_GOSSIP else f"{label} on {self.schedule.name}"
 
     def command(self, file: str | None = None) -> str | None:
-        """Return the ``topokit train`` command of the plan; None for sites and FSDP, which need your own script.
+        """Return the ``topokit train`` command that runs the plan.
+
+        Return None if each replica spans several machines (DDP or FSDP), which requires your own script.
 
         Parameters
         ----------
@@ -214,11 +219,14 @@ class Plan:
         return " ".join(words)
 
     def set_up(self) -> list[str]:
-        """Return the lines that make each site one replica. Run them before you create the optimizer."""
+        """Return the Python lines that wrap the model in DDP or FSDP within each site, if the plan needs that.
+
+        Run them before you create the optimizer.
+        """
         return site_lines(self.schedule.nodes, self.team, self.sharded) if self.team > 1 else []
 
     def in_a_loop(self, file: str | None = None) -> str | None:
-        """Return the `GossipMixer` of the plan as text; None if the plan uses no mixer.
+        """Return the Python expression that creates the plan's `GossipMixer`, or None if the plan uses no mixer.
 
         Examples
         --------

@@ -102,7 +102,7 @@ class Plans:
 
     @cached_property
     def alone(self) -> Plan:
-        """The plan of the fastest machine alone, with all data."""
+        """The baseline plan that trains on the fastest single machine, with all the data."""
         for plan in self.considered:
             if len(plan.machines) == 1:
                 return plan
@@ -147,7 +147,7 @@ class Plans:
         return f"one {word}" if number == 1 else count(number, word)
 
     def sensitivity(self) -> str:
-        """Return the gradient noise scales at which another number of machines becomes best."""
+        """Describe how far the gradient noise scale must change for a different number of machines to be best."""
         found = []
         for word, factor in (("less", 1 / FINER), ("more", FINER)):
             for power in range(1, TRIES):
@@ -162,12 +162,12 @@ class Plans:
         return len(min(self.plans, key=lambda plan: plan.time_for(task) * plan.margin).machines)
 
     def too_large(self) -> list[str]:
-        """Return a line each for the fastest plan and for one machine alone, if they do not fit into memory."""
+        """Return a warning for the fastest plan and one for the single-machine plan, if it exceeds the memory limit."""
         named = {p.label: p.memory for p in (next(filter(self._serves, self.considered)), self.alone)}
         return [f"does not fit: {label} needs {_size(size)}" for label, size in named.items() if size > self.memory]
 
     def caveats(self) -> list[str]:
-        """Return what else the reader should know: where the TCP window limits links, and what is extrapolated."""
+        """Return warning lines about links that the TCP window limits, and about an extrapolated best plan."""
         return self._window_lines() + self._extrapolation_lines()
 
     def _window_lines(self) -> list[str]:

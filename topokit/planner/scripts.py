@@ -14,7 +14,7 @@ FSDP_IMPORT = "from torch.distributed.fsdp import fully_shard"
 
 
 def mixer_arguments(method: Method, schedule: str, team: int) -> str | None:
-    """Return the arguments of `GossipMixer` after the model, as Python; None if the method uses no mixer."""
+    """Return the arguments of `GossipMixer` after the model, as source code; None if the method uses no mixer."""
     if method.algorithm in WITHOUT_MIXER:
         return None
     arguments = [_string(schedule)]
@@ -49,12 +49,15 @@ def _outer(method: Method) -> str:
 
 
 def mesh_line(replicas: int, team: int, device: str) -> str:
-    """Return the line that arranges the ranks by site; `device` is the expression of a `torch.device`."""
+    """Return the line of code that creates the (gossip, site) device mesh.
+
+    `device` is the source code of an expression for a `torch.device`.
+    """
     return f'mesh = init_device_mesh({device}.type, {(replicas, team)}, mesh_dim_names=("gossip", "site"))'
 
 
 def site_lines(replicas: int, team: int, sharded: bool) -> list[str]:
-    """Return the lines that make each site one replica."""
+    """Return the lines of code that create the device mesh and wrap the model in FSDP or DDP within each site."""
     if sharded:
         wrapping = 'fully_shard(model, mesh=mesh["site"])'
     else:

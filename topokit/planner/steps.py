@@ -15,7 +15,9 @@ NOISE_SCALE = 100.0  # batches; the default where it has not been measured
 
 
 class Effect(NamedTuple):
-    """The cost of disagreement: 1 + a N^p + b z^r D^q times the steps of an all-reduce.
+    """A fitted model of the extra steps that disagreement between the nodes causes.
+
+    The steps are 1 + a N^p + b z^r D^q times those of an all-reduce.
 
     N and D are the disagreement from noise and from heterogeneous data (`topokit.convergence.disagreement`), and z is
     the heterogeneity of the data.
@@ -34,7 +36,10 @@ class Effect(NamedTuple):
 
 
 class Scaling(NamedTuple):
-    """The cost of disagreement in a short run, with each plan at its best learning rate."""
+    """Fitted constants for the extra steps that disagreement causes in a short run; see `Task.formulas`.
+
+    The fit assumes that each plan uses its best learning rate.
+    """
 
     delay: float
     power: float
@@ -61,7 +66,7 @@ MOST_OUTER_NODES = 32  # the momentum of `auto` grows with the nodes; beyond thi
 
 
 def fewest_steps(method: Method) -> int:
-    """Return the length of the shortest run for which a method is planned."""
+    """Return the minimum number of steps that a run must have for this method to be considered."""
     if method.local_steps == 1:
         return 0
     rounds = FEWEST_SPARSE_ROUNDS if method.exchange == "sparse" else FEWEST_ROUNDS
@@ -69,7 +74,7 @@ def fewest_steps(method: Method) -> int:
 
 
 class Task(NamedTuple):
-    """What is trained; `topokit.plan` describes the attributes."""
+    """The properties of the training task that determine its number of steps. See `topokit.plan` for the attributes."""
 
     optimizer: str = "sgd"
     heterogeneity: float = 0.0
@@ -80,11 +85,17 @@ class Task(NamedTuple):
     outer_effect: Effect = PUBLISHED
 
     def share(self, machines: int) -> float:
-        """Return the steps of machines with an all-reduce, over the steps of one (McCandlish et al. 2018)."""
+        """Return the steps that `machines` machines need with an all-reduce, as a fraction of the steps of one machine.
+
+        The formula is that of McCandlish et al. (2018).
+        """
         return (1 + self.noise_scale / machines) / (1 + self.noise_scale)
 
     def factor(self, method: Method, machines: int, noise: float, pull: float) -> float:
-        """Return the steps of a method, over the steps of the same machines with an all-reduce."""
+        """Return the steps that a method needs, as a multiple of those of the same machines with an all-reduce.
+
+        `noise` and `pull` are the replicas' disagreement from gradient noise and from heterogeneous data.
+        """
         if self.known_factor is not None:
             return self.known_factor
         if method.exchange == "tokens":  # a quarter of the machines computes

@@ -29,7 +29,11 @@ def all_reduce_step(compute: float, exchange: float, size: float) -> float:
 
 
 def step_seconds(method: Method, compute: float, messages: float, processing: float, size: float) -> float:
-    """Return the mean seconds of a step, from the seconds of the messages and of the processing in one exchange."""
+    """Return the mean seconds per training step, including the exchanges.
+
+    `compute` is the time of a local step. `messages` and `processing` are the communication time and the processing
+    time of one exchange, and `size` is the model's size in bytes.
+    """
     if method.algorithm == "allreduce":
         return all_reduce_step(compute, messages, size)
     if method.exchange in ("hidden", "pairs"):
@@ -50,7 +54,7 @@ def expected_maximum(nodes: int) -> float:
 
 
 def waiting_factor(method: Method, jitter: float, nodes: int, peers: int) -> float:
-    """Return the factor by which random step times lengthen a step, because nodes wait for each other."""
+    """Return the factor by which waiting for stragglers lengthens a step, given the `jitter` of the step times."""
     if method.exchange == "pairs":
         return 1.0
     deviations = expected_maximum(nodes)

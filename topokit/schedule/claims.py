@@ -61,7 +61,7 @@ class Claims:
     alpha_tilde: float | None = None
 
     def to_dict(self) -> dict[str, bool | int | float]:
-        """Return the claims that are made.
+        """Return the claims as a dict, without those that are None.
 
         Examples
         --------

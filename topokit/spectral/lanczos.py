@@ -80,7 +80,7 @@ def lanczos(apply: Apply, nodes: int, within: Interval, too_wide: TooWide, work:
 
 
 def _coefficients(apply: Apply, nodes: int, seed: int) -> Iterator[tuple[float, float, float]]:
-    """Yield the entries of the tridiagonal matrix, and the operator's norm as far as it has shown, step by step."""
+    """Yield each Lanczos step's entries of the tridiagonal matrix, and an estimate of the operator's norm."""
     start = np.random.default_rng(seed).standard_normal(nodes)
     before, v = np.zeros(nodes), start / np.linalg.norm(start)
     coupling, norm = 0.0, 1e-200

@@ -169,7 +169,7 @@ def _bounds(weights: sparse.csr_array, goal: Goal, *, both: bool) -> LaplacianBo
 
 
 def laplacian_ends(weights: sparse.csr_array, too_wide: TooWide, goal: Goal) -> Ends:
-    """Bound both ends of a weighted Laplacian's spectrum on the complement of the constant vector, by Lanczos."""
+    """Bound the smallest and the largest nontrivial eigenvalue of a weighted Laplacian by Lanczos."""
     deadline = time.perf_counter() + goal.max_seconds
     L, nodes, radius = laplacian_of(weights), weights.shape[0], abs(weights) @ np.ones(weights.shape[0])
     degree, nonnegative = L.diagonal(), bool((weights.data >= 0).all())

@@ -27,14 +27,14 @@ PlaceT = TypeVar("PlaceT", Host, Site)
 
 @dataclass(frozen=True)
 class Bottleneck:
-    """Named parts of a network, and the fraction of time that redesigned trees save if their bandwidth is doubled."""
+    """The parts of a network that limit its trees, and the fraction of time saved by doubling their bandwidth."""
 
     parts: tuple[str, ...]
     name: str
     saving: float
 
     def sentence(self) -> str:
-        """Name the parts and the saving."""
+        """Describe the bottleneck and the possible saving in one sentence."""
         if self.saving < WORTH_NAMING:
             return "latency and the CPU time per piece; doubling the busiest bandwidths would save under 2%"
         return (
@@ -45,9 +45,11 @@ class Bottleneck:
 def find_bottleneck(
     trees: Sequence[Tree], capacities: Capacities, prices: FloatArray, size: float, seconds: float
 ) -> Bottleneck:
-    """Try doubling only the limit with the highest price; if that hardly helps, all priced or saturated limits.
+    """Find the parts of the network whose bandwidth limits the trees, and the gain from doubling it.
 
-    Each attempt designs the trees again for the faster network, so the saving includes latency and the next bottleneck.
+    If one limit has more than half of the total dual price, it is tried alone first. If that saves little, all limits
+    that have a positive price or are saturated are doubled together. Each attempt designs the trees again for the
+    faster network, so the saving accounts for latency and for the next bottleneck.
     """
     load = capacities.loads(np.array([tree.parents for tree in trees])) @ np.array([float(t.share) for t in trees])
     full = (load > 0) & (load >= FULL * load.max())
@@ -76,7 +78,7 @@ def _listed(names: Sequence[str]) -> str:
 
 
 def doubled(network: Network, parts: Sequence[Limit]) -> Network:
-    """Return a network in which these parts have twice their rates, in both directions."""
+    """Return a copy of the network in which the rates of the given parts are doubled, in both directions."""
     hosts = list(network.hosts)
     sites = list(network.sites)
     links = list(network.links)

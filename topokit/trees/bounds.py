@@ -15,7 +15,7 @@ from topokit.trees.growth import cheapest_cost
 
 
 def price_bound(capacities: Capacities, prices: FloatArray) -> float:
-    """Return the lower bound on the seconds per byte of any set of trees that the prices prove.
+    """Return a lower bound on the seconds per byte of any set of trees, given a dual price for each limit.
 
     The busiest limit is busy at least as long as the mean of all limits, weighted by their prices. That mean is the
     mean cost of the trees, weighted by their shares, so it is at least the cost of a minimum spanning tree.
@@ -26,23 +26,27 @@ def price_bound(capacities: Capacities, prices: FloatArray) -> float:
 
 
 def latency_bound(capacities: Capacities) -> float:
-    """Return the largest latency to the best root, plus the largest latency back from it."""
+    """Return a lower bound on the seconds of averaging along trees, from latency alone.
+
+    The bound is the largest shortest-path latency to a root plus the largest one back, minimised over all roots.
+    """
     distances = shortest_path(csgraph_from_dense(capacities.latency, null_value=np.inf))
     return float((distances.max(axis=0) + distances.max(axis=1)).min())
 
 
 class Cut(NamedTuple):
-    """A set of nodes, and the seconds per byte of the vector needed to cross between it and the other nodes."""
+    """A cut of the network: the nodes on one side, and the seconds that each byte needs to cross it."""
 
     nodes: tuple[int, ...]
     byte_seconds: float
 
 
 def narrowest_cut(network: Network) -> Cut:
-    """Find a narrow cut. With any algorithm, one vector must leave any set of nodes, and one must enter it.
+    """Search for the cut with the least bandwidth, which gives a lower bound for any averaging algorithm.
 
-    The sets that are tried are each node, host and site, and the groups that form when the fastest links are joined
-    first. The bound holds for every set, so a narrower cut that is not among them only makes it weaker.
+    Every algorithm must send one vector across the cut in each direction. The candidates are each node, host and site,
+    and the groups that form when the fastest links are joined first. The search may miss a narrower cut; the bound is
+    then weaker, but still valid.
     """
     bandwidth = np.nan_to_num(network.link_matrices[0], nan=0.0, posinf=np.inf)
     best = Cut((0,), 0.0)

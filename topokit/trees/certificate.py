@@ -41,7 +41,11 @@ class _PackingFile(FileModel):
 
 
 class StoredDesign(NamedTuple):
-    """The network and the size of the vector for which trees were designed, the claimed bound, and its prices."""
+    """The design inputs and the proof that a schedule of trees stores.
+
+    These are the network, the size of the vector, the claimed lower bound in seconds, and the dual prices that prove
+    this bound.
+    """
 
     network: Network
     message_bytes: float

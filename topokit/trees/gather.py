@@ -82,7 +82,7 @@ def sparse_message_bytes(parameters: int, density: float = DENSITY, bits: int = 
 
 
 class Flood(NamedTuple):
-    """The routes of one share of all messages.
+    """The routes along which one share of every node's message is broadcast to all other nodes.
 
     Attributes
     ----------

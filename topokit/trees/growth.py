@@ -14,13 +14,19 @@ STEEPNESS = 12.0  # of the penalty on a limit's load: it grows e times in 1/12 o
 
 
 def nearest_trees(delays: FloatArray) -> IntArray:
-    """Return the tree of shortest paths from each node, shape (n, n); `delays` is infinite where there is no edge."""
+    """Return the shortest-path tree rooted at each node, as parent arrays of shape (n, n).
+
+    `delays` holds the edge lengths, and is infinite where there is no edge.
+    """
     _, parents = shortest_path(csgraph_from_dense(delays, null_value=np.inf), return_predecessors=True)
     return np.maximum(parents, -1).astype(np.int64)
 
 
 def centred(parents: IntArray, delays: FloatArray) -> IntArray:
-    """Move the root of each tree to the middle of its slowest path, which keeps its edges and shortens its delay."""
+    """Re-root each tree at the centre of its longest path.
+
+    The edges stay the same, and the delay to the root shrinks.
+    """
     trees = np.arange(len(parents))
     nodes = np.arange(len(delays))
     # The node farthest from any root is one end of the slowest path, and the node farthest from that is the other.
@@ -94,9 +100,17 @@ def cheapest_cost(costs: FloatArray) -> float:
 
 
 def trees_around_each_other(capacities: Capacities, number: int, weight: float, delays: FloatArray) -> IntArray:
-    """Grow trees with equal shares one after the other, then regrow each to avoid the load of all others.
+    """Grow `number` spanning trees with equal shares, each avoiding the limits that the other trees load.
 
-    `weight` is the bytes of the vector divided by the target time; `delays` is as in `_tree_around`.
+    The trees are grown one at a time, and then each is grown once more against the load of all others. Return their
+    parents, shape (number, n).
+
+    Parameters
+    ----------
+    weight : float
+        The size of the vector in bytes, divided by the target time.
+    delays : ndarray of shape (n, n)
+        The penalty for each edge on a path from the root; infinite where there is no edge.
     """
     parents = np.zeros((number, capacities.nodes), dtype=np.int64)
     loads = np.zeros((number, len(capacities.limits)))
@@ -110,7 +124,7 @@ def trees_around_each_other(capacities: Capacities, number: int, weight: float, 
 
 
 def _best_root(capacities: Capacities, load: FloatArray, weight: float, reach: FloatArray) -> int:
-    """Return a node that is near to all others and whose edges have room, for several children each."""
+    """Choose a root that is close to all other nodes, and has spare capacity for several children."""
     added = _penalty(load + 3 * weight * capacities.byte_seconds) - _penalty(load)
     one_way = added[capacities.used].sum(axis=0)
     mean_cost = np.mean(one_way + one_way.T, axis=1, where=capacities.linked)

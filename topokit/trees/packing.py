@@ -117,7 +117,9 @@ def pack_trees(network: Network, message_bytes: str | float) -> Packing:
 
 
 def balanced_stars(network: Network) -> tuple[Tree, ...]:
-    """Return stars with the shares that are best for bandwidth: an all-to-all in which faster hosts sum more.
+    """Return star-shaped trees whose shares minimise the transfer time.
+
+    This is an all-to-all exchange in which hosts with more bandwidth reduce a larger part of the vector.
 
     Raises
     ------
@@ -150,7 +152,7 @@ class _Search:
         self.rounds = round(np.clip(3000 / (1 + len(capacities.tightest)), 5, 60) * self.effort)
 
     def best_trees(self) -> tuple[Tree, ...]:
-        """Run the search."""
+        """Generate all candidates, and return the simplest set of trees whose time is close to the fastest."""
         nearest = nearest_trees(self.pool.delays)
         nearest = nearest[np.argsort(self.pool.delay_of(nearest), kind="stable")[:FULL_SEARCH_NODES]]
         least_delay = float(self.pool.delay_of(nearest)[0])

@@ -26,7 +26,19 @@ BATCH = 24  # trees that are grown for each solution of the program
 
 
 class Solution(NamedTuple):
-    """The trees in use (trees, n), their shares, the seconds per byte of each limit, and the limits' prices."""
+    """A solution of the linear program for the shares of trees.
+
+    Attributes
+    ----------
+    parents : ndarray of shape (trees, n)
+        The trees with a positive share, as the parent of each node.
+    shares : ndarray of shape (trees,)
+        The fraction of the vector that each tree carries.
+    load : ndarray of shape (limits,)
+        The busy time of each limit, in seconds per byte of the vector.
+    prices : ndarray of shape (limits,)
+        The dual price of each limit.
+    """
 
     parents: IntArray
     shares: FloatArray
@@ -35,7 +47,7 @@ class Solution(NamedTuple):
 
     @property
     def byte_seconds(self) -> float:
-        """Seconds per byte of the busiest limit."""
+        """The busy time of the busiest limit, in seconds per byte of the vector."""
         return float(self.load.max())
 
 
@@ -71,12 +83,12 @@ def best_shares(parents: IntArray, capacities: Capacities) -> Solution:
 
 
 class Pool:
-    """The trees found so far, and the best prices: those that prove the highest lower bound.
+    """The state of column generation: the trees found so far, and the dual prices with the best lower bound.
 
     Parameters
     ----------
     delays : ndarray of shape (n, n)
-        The seconds that each edge adds to a piece's way up and down.
+        The delay of each edge in seconds, summed over both directions.
     """
 
     def __init__(self, capacities: Capacities, delays: FloatArray) -> None:
@@ -88,11 +100,14 @@ class Pool:
         self._random = np.random.default_rng(0)
 
     def delay_of(self, parents: IntArray) -> FloatArray:
-        """Return the delay of the slowest path of each tree; infinite if the network lacks one of its edges."""
+        """Return each tree's largest delay from the root to a node; infinite if the network lacks one of its edges."""
         return longest_paths(parents, self.delays[np.arange(self.capacities.nodes), parents])
 
     def add(self, parents: IntArray) -> int:
-        """Add trees, keeping the best root for each set of edges, and return the number of new or improved trees."""
+        """Add trees to the pool, and return how many were new or better.
+
+        Of trees with the same edges, only the one whose root gives the smallest delay is kept.
+        """
         nodes = np.arange(self.capacities.nodes)
         edges = np.where(parents < 0, -1, np.minimum(parents, nodes) * nodes.size + np.maximum(parents, nodes))
         added = 0
@@ -107,16 +122,16 @@ class Pool:
         return np.array([tree for delay, tree in self._trees.values() if delay <= most_delay])
 
     def offer_prices(self, prices: FloatArray) -> None:
-        """Keep prices if they prove a higher bound than the best prices so far."""
+        """Store these dual prices if they prove a higher lower bound than the best prices so far."""
         bound = price_bound(self.capacities, prices)
         if bound > self.bound:
             self.bound = bound
             self.prices = prices / prices.sum()
 
     def guess_prices(self, load: FloatArray) -> None:
-        """Offer one price per byte for all limits of one type that are nearly saturated.
+        """Try heuristic dual prices: an equal price per byte for all nearly saturated limits of one type.
 
-        Optimal prices often have this form, and with thousands of links the program's own prices take long to find it.
+        Optimal prices often have this form. With thousands of links, column generation needs many rounds to find them.
         """
         tightest = self.capacities.tightest
         parts = np.array([self.capacities.limits[k].part for k in tightest])
@@ -128,7 +143,10 @@ class Pool:
                 self.offer_prices(prices)
 
     def solve(self, rounds: int, most_delay: float = np.inf) -> Solution:
-        """Run column generation on the trees with a delay of at most `most_delay`. One such tree must exist."""
+        """Run up to `rounds` rounds of column generation, and return the best shares.
+
+        Only trees with a delay of at most `most_delay` are used. The pool must contain at least one such tree.
+        """
         trees = self.within(most_delay)
         solution = best_shares(trees, self.capacities)
         self.offer_prices(solution.prices)

@@ -64,7 +64,10 @@ class TreeBounds:
 
 @dataclass(frozen=True)
 class TreeProof:
-    """The number of trees, their largest depth, and their bounds if the schedule holds its network."""
+    """The result of verifying a schedule of trees: their number, their largest depth, and bounds on their time.
+
+    `bounds` is None if the schedule does not store the network that it was designed for, or has only one node.
+    """
 
     trees: int
     depth: int

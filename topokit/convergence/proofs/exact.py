@@ -43,7 +43,10 @@ IntMatrix: TypeAlias = Any  # sparse.csr_array of int64: the stubs know float ma
 
 
 def exact_rounds(rounds: Sequence[MixingMatrix]) -> list[MixingMatrix] | None:
-    """Return the rounds with exact weights, or None if some weight is known in floating point only."""
+    """Return the rounds with their weights as exact fractions, or None if some weight is not exact.
+
+    Floats that are multiples of 2^-20 count as exact.
+    """
     result = []
     for matrix in rounds:
         if matrix.is_exact:
@@ -58,7 +61,7 @@ def exact_rounds(rounds: Sequence[MixingMatrix]) -> list[MixingMatrix] | None:
 
 
 class Budget:
-    """A budget of multiplications."""
+    """A counter of multiplications that enforces the limit `max_work`, or no limit if that is None."""
 
     def __init__(self, max_work: float | None) -> None:
         self.max_work, self.work = max_work, 0.0
@@ -113,12 +116,12 @@ class ExactProducts:
 
     @cached_property
     def prime(self) -> int:
-        """The largest of the primes, for random vectors."""
+        """The largest usable prime, which is the modulus for tests with random vectors."""
         return next(self._primes())
 
     @cached_property
     def residues(self) -> list[IntMatrix]:
-        """The rounds modulo that prime."""
+        """The mixing matrices of the rounds modulo `prime`, as sparse integer matrices."""
         return [self._modulo(t, self.prime) for t in range(len(self.rounds))]
 
     def _modulo(self, t: int, prime: int) -> IntMatrix:
@@ -137,11 +140,11 @@ class ExactProducts:
         ]
 
     def column(self, run: Sequence[int], j: int) -> list[Fraction]:
-        """Compute column j of a product."""
+        """Compute column j of the product of the rounds in `run`, exactly."""
         return _fractions(*self._times(run, np.eye(self.rows, 1, -j, dtype=object)))
 
     def row(self, run: Sequence[int], i: int) -> list[Fraction]:
-        """Compute row i of a product."""
+        """Compute row i of the product of the rounds in `run`, exactly."""
         return _fractions(*self._times(run[::-1], np.eye(self.rows, 1, -i, dtype=object), transposed=True))
 
     def _times(self, run: Sequence[int], state: Any, *, transposed: bool = False) -> tuple[Any, int]:
@@ -162,7 +165,7 @@ class ExactProducts:
 
     @cached_property
     def mean(self) -> list[Fraction]:
-        """A row of [J, 0], which every row of copy 0 must equal."""
+        """The row that averaging must produce: 1/n for each node's first copy, and 0 for any second copy."""
         return [Fraction(1, self.nodes)] * self.nodes + [Fraction(0)] * (self.rows - self.nodes)
 
     @cached_property
@@ -173,13 +176,17 @@ class ExactProducts:
         )
 
     def averages(self, run: Sequence[int]) -> bool:
-        """Prove or refute that a product is J; with two copies, that its first block row is [J, 0]."""
+        """Return whether the product of the rounds in `run` equals J, decided in exact arithmetic.
+
+        With two copies, its first block row must equal [J, 0].
+        """
         return self.equal_rows(run) and (self.doubly_stochastic or self.row(run, 0) == self.mean)
 
     def wrong_column(self, run: Sequence[int]) -> int | None:
-        """Find a column of a product that differs from [J, 0]; None is a proof that there is none.
+        """Return the index of a column in which the product of `run` differs from exact averaging, or None.
 
-        The first such column is returned, unless the random vectors miss it.
+        None proves that the product averages exactly. The first wrong column is returned, unless the random test
+        vectors miss it.
         """
         start = np.random.default_rng(0).integers(self.prime, size=(self.nodes, PROBES))
         state = np.zeros((self.rows, PROBES), dtype=np.int64)
@@ -196,7 +203,10 @@ class ExactProducts:
         return next(j for j, column in enumerate(columns) if set(column) != {self.mean[j]})
 
     def equal_rows(self, run: Sequence[int]) -> bool:
-        """Prove or refute that the rows of a product, those of copy 0, are all equal."""
+        """Return whether all rows of the product of `run` are equal, in exact arithmetic.
+
+        Only the first copy is checked.
+        """
         if self.rows * sum(self.rounds[t].nonzeros for t in run) <= SMALL:
             product, _ = self._times(run, np.eye(self.rows, dtype=object))
             return bool((product[: self.nodes] == product[0]).all())
@@ -286,7 +296,9 @@ def _unique_rows(factors: Sequence[IntMatrix], prime: int | None) -> list[IntMat
 
 
 class CirculantProducts(NamedTuple):
-    """Products of circulant rounds of rational weights or null filters, by the Fourier modes that each removes.
+    """The Fourier modes that each circulant round maps to zero, from which exact averaging can be decided.
+
+    The rounds must have rational weights or be null filters.
 
     Attributes
     ----------
@@ -301,7 +313,10 @@ class CirculantProducts(NamedTuple):
 
     @classmethod
     def of(cls, rounds: Sequence[MixingMatrix]) -> CirculantProducts | None:
-        """Return None if a round is not circulant, or its weights are known in floating point only."""
+        """Find the modes that each round removes.
+
+        Return None if a round is not circulant or its weights are not exact.
+        """
         removed, sums = [], []
         for W in rounds:
             if (found := _rational_zeros(W) if W.filter is None else _filter_zeros(W, W.filter)) is None:
@@ -311,7 +326,7 @@ class CirculantProducts(NamedTuple):
         return cls(np.array(removed), sums)
 
     def averages(self) -> bool:
-        """Prove or refute that the product of all rounds is J."""
+        """Return whether the product of all rounds is exactly J."""
         return prod(self.sums) == 1 and bool(self.removed[:, 1:].any(axis=0).all())
 
 

@@ -26,7 +26,10 @@ MAX_WORK = 5e9  # multiplications of an iterative norm
 
 
 def rounds_to_zero(errors: Iterable[float]) -> int | None:
-    """Count the rounds until an error falls from far above the tolerance to below it; None if it only decays."""
+    """Return the number of rounds after which the error drops abruptly to zero, up to rounding.
+
+    `errors` holds the error after each round. Return None if the error decays gradually or never reaches the tolerance.
+    """
     before = inf
     for count, error in enumerate(errors, start=1):
         if error <= TOLERANCE:
@@ -36,7 +39,10 @@ def rounds_to_zero(errors: Iterable[float]) -> int | None:
 
 
 def wrong_float_column(rounds: Rounds, tolerance: float, *, copies: int = 1) -> tuple[int, FloatArray] | None:
-    """Find the first column of a product that differs from [J, 0] by more than the tolerance, and its values."""
+    """Return the index and values of the first column in which the rounds' product differs from exact averaging.
+
+    Exact averaging is J, or [J, 0] with two copies. Return None if all differences are within `tolerance`.
+    """
     rows = rounds[0].nodes
     nodes = rows // copies
     # Random combinations of the rows show which columns to look at.

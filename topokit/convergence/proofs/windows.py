@@ -171,14 +171,17 @@ class _Runs:
         self._proofs: set[tuple[int, int]] = set()
 
     def candidates(self, start: int, limit: int) -> Iterator[int]:
-        """Yield the lengths, ascending, of the runs from a round on that may be exact: no other one is."""
+        """Yield, in ascending order, the run lengths from round `start` that may average exactly.
+
+        Every other length up to `limit` is certainly not exact, or cannot be proved exact.
+        """
         if self.circulant is not None:
             yield from self._by_modes(self.circulant, start, limit)
         elif self._products is not None:
             yield from self._by_vectors(self._products, start, limit)
 
     def proved_everywhere(self, length: int) -> bool:
-        """Say whether the runs of this length are proved exact from every start."""
+        """Return whether `length` consecutive rounds provably average exactly, from every start round."""
         return all(self.proved(start, length) for start in range(self._period))
 
     def _by_modes(self, circulant: CirculantProducts, start: int, limit: int) -> Iterator[int]:
@@ -206,7 +209,7 @@ class _Runs:
                 yield length
 
     def proved(self, start: int, length: int) -> bool:
-        """Decide about one run that may be exact."""
+        """Return whether a run that `candidates` has yielded provably averages exactly."""
         products, period = self._products, self._period
         if products is None or (start, length) in self._proofs:
             return True

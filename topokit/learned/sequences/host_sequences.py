@@ -201,7 +201,7 @@ class _HostSearch:
         return max(1, min(math.ceil(weight - 1e-9), *self.lanes[[a, b]].tolist())) if self.nonnegative else 1
 
     def _try(self, exchanges: Rounds) -> None:
-        """Make rounds of nodes of the exchanges of hosts."""
+        """Expand exchanges between hosts into rounds between nodes. Record them if they respect the degree limit."""
         lifted = [self._lifted(row) for row in exchanges]
         if all(int(W.in_degree.max()) <= self.most for W, _ in lifted):
             rounds = [*self.inside, *(part for W, _ in lifted for part in (W, *self.inside))]
@@ -256,7 +256,7 @@ class _HostSearch:
         return min(choices, key=lambda choice: (float(f"{choice[1]:.9g}"), len(choice[0])), default=((), 0.0))
 
     def _offer(self, rounds: tuple[MixingMatrix, ...], exchanges: list[list[tuple[str, str, float]]]) -> None:
-        """Offer rounds that mix, but for those after the last that is needed."""
+        """Record a converging sequence, without the rounds that a 1000-fold error reduction does not need."""
         if not rounds or period_norm(rounds) > 1 - STANDSTILL:
             return
         needed = worst_case_rounds(rounds)
