@@ -74,7 +74,7 @@ def make_algorithm(config: TrainConfig) -> Algorithm:
     if config.outer_every == 0:
         return algorithm
     lr, momentum = config.outer_constants()
-    assert lr is not None  # `TrainConfig` fills in both with --outer-every
+    assert lr is not None  # `TrainConfig` sets both if --outer-every is used
     assert momentum is not None
     return cast(Algorithm, OuterMomentum(algorithm, config.outer_every, momentum, lr))
 

@@ -77,7 +77,10 @@ class Algorithm(ABC):
         return {}
 
     def averages(self, nodes: Nodes) -> Averages:
-        """Return the averaged models to evaluate, as weights of this rank's nodes. Default: the mean of all nodes."""
+        """Return the averaged models to evaluate, each as a name and the averaging weights of this rank's nodes.
+
+        By default there is one model, the uniform mean of all nodes.
+        """
         return {"": nodes.uniform}
 
     def rounds(self, steps: int) -> int:
@@ -104,7 +107,7 @@ class Algorithm(ABC):
         return 1.0
 
     def place(self, nodes: Nodes, step: int) -> None:  # noqa: B027  # most leave every node in its row
-        """Assign nodes or models to rows (`Nodes.keys`), before the rows are filled."""
+        """Assign nodes or models to this rank's rows by setting `Nodes.keys`. Called before the rows are filled."""
 
 
 class Configured(Algorithm):

@@ -35,7 +35,7 @@ class ReducedGradients(LoopGradients):
         super().__init__(nodes.stacks, nodes.engine.loss, nodes.engine.random_key)
         inputs, targets = nodes.batches(step)
         here = self._reaches_all(inputs[0], targets[0])
-        # Some ranks may see a parameter go unused where others do not, and all must wait for the same messages.
+        # A parameter may be unused on some ranks only, and all ranks must still wait for the same messages.
         everywhere = all(nodes.world.gather(here))
         module = self.stacks.modules[0]
         # Each node keeps its own BatchNorm statistics, as in the other modes.
@@ -44,13 +44,13 @@ class ReducedGradients(LoopGradients):
         trained = {id(parameters[slot.name]) for slot in self.stacks.slots}
         for name, parameter in module.named_parameters(remove_duplicate=False):
             if id(parameter) not in trained:
-                left_alone += [name, f".{name}"]  # the wrapper writes names in the outermost module in both ways
+                left_alone += [name, f".{name}"]  # DDP spells names in the outermost module in both ways
         set_names_ignored_by_ddp(module, left_alone)
         self.wrapper = DistributedDataParallel(
             module,
-            init_sync=False,  # each node keeps its own start
+            init_sync=False,  # each node keeps its own initial weights
             find_unused_parameters=not everywhere,
-            gradient_as_bucket_view=False,  # the gradients lie in the stacks and are to stay there
+            gradient_as_bucket_view=False,  # the gradients must stay in the stacks
         )
         # Whoever releases a process group last joins its threads. The reducer would do that while holding the GIL, and
         # deadlock with a thread that needs it. The group's own Python object releases the GIL, so it must go last.
@@ -64,7 +64,7 @@ class ReducedGradients(LoopGradients):
                 self.stacks.buffers[name].copy_(buffer)
 
     def _reaches_all(self, x: Tensor, y: Tensor) -> bool:
-        """Whether every batch gives every parameter a gradient, as far as this can be told."""
+        """Return whether every batch is known to produce a gradient for every parameter."""
         model = copy.deepcopy(self.stacks.template)
         parameters = dict(model.named_parameters())
         trained = [parameters[slot.name] for slot in self.stacks.slots]
@@ -81,10 +81,10 @@ def _has_static_graph(model: nn.Module) -> bool:
     drawn = torch.get_rng_state(), random.getstate()
     try:
         with warnings.catch_warnings(action="ignore"):
-            fx.symbolic_trace(model)  # fails where the way depends on the data; layers are not run
-        # What is drawn in between would be part of the way.
+            fx.symbolic_trace(model)  # fails if the control flow depends on the data; layers are not run
+        # Random numbers drawn during tracing could affect the control flow.
         return torch.equal(torch.get_rng_state(), drawn[0]) and random.getstate() == drawn[1]
-    except Exception:  # whatever the model does with what is no tensor
+    except Exception:  # a model can raise anything when it gets proxies instead of tensors
         return False
     finally:
         random.setstate(drawn[1])

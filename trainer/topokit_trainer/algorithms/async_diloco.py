@@ -29,7 +29,7 @@ class AsyncDiloco(AsyncGossip):
         self.momentum = nodes.keep_zeros("outer momentum")
 
     def notes(self) -> list[str]:
-        """Add a note if the run has no local steps."""
+        """Return the notes for the user, with a hint if `local_steps` is 1."""
         usual = [] if self.local_steps > 1 else ["every step is an outer step: --local-steps 30 or more is usual"]
         return usual + super().notes()
 

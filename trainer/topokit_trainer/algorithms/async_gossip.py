@@ -142,13 +142,13 @@ class AsyncGossip(Configured):
         return totals
 
     def _mix(self, rows: Sequence[int], times: Sequence[float]) -> None:
-        """Bring the pairs of some nodes from when they were last mixed to a later time of the unit."""
+        """Advance the A²CiD² dynamics of the given rows to the given times within the current unit."""
         for row, time in zip(rows, times, strict=True):
             self.pairs[row].mix(time - float(self.mixed[row]))
             self.mixed[row] = time
 
     def _gradients(self, nodes: Nodes, wave: Events) -> None:
-        """Let the local nodes of a wave take their gradients."""
+        """Take the gradient steps of a wave that belong to this rank's nodes."""
         rows = wave.node - nodes.batches.local.start
         here = (rows >= 0) & (rows < len(self.pairs))
         if here.any():
@@ -162,7 +162,7 @@ class AsyncGossip(Configured):
         self._apply(nodes, rows)
 
     def _compute(self, nodes: Nodes, rows: list[int]) -> None:
-        """Leave in the stacks the gradients of some nodes, each on the next batch of its own."""
+        """Compute the gradients of the given rows into the stacks, each on its node's next batch."""
         numbers = self.tally[rows, GRADIENTS].tolist()
         inputs, targets = nodes.batches.of([nodes.batches.local[row] for row in rows], numbers)
         nodes.losses += nodes.engine.some(rows, inputs, targets, numbers)
@@ -170,13 +170,13 @@ class AsyncGossip(Configured):
             nodes.clip_gradients(slice(row, row + 1))
 
     def _apply(self, nodes: Nodes, rows: list[int]) -> None:
-        """Take the optimizer's step with the gradients in the stacks; the second copy keeps its lead."""
+        """Step the optimizer with the stored gradients. The second copy moves by the same amount."""
         self.optimizer.step_rows(rows)
         self.tally[rows, GRADIENTS] += 1
 
     @torch.no_grad()
     def _average(self, nodes: Nodes, wave: Events) -> None:
-        """Let the pairs of a wave average, first showing each other what has been mixed up to that moment."""
+        """Average the pairs of a wave. Each node first advances its dynamics to the time of the event."""
         share, first, rank = len(self.pairs), nodes.batches.local.start, nodes.world.rank
         inside: list[tuple[int, int]] = []
         across: dict[int, list[tuple[int, int]]] = {}  # by the other rank: rows here and there

@@ -30,7 +30,11 @@ from topokit_trainer.nodes import Nodes
 
 
 class Ceca(Algorithm):
-    """(x, x^)+ = W (x - eta u(z), x^ - eta u(z)), with z the copy that the round sends."""
+    """DSGD-CECA: decentralized SGD with two model copies per node, x and x^.
+
+    A step is ``(x, x^)+ = W (x - eta u(z), x^ - eta u(z))``, where z is the copy that the round sends, and u is the
+    optimizer's update direction.
+    """
 
     name = "DSGD-CECA"
 

@@ -86,7 +86,7 @@ class CompressedGossip(Configured):
             self.gamma = given
         elif config.consensus_step == "theory":
             self.gamma = theoretical_step(schedule.round(0), codec.contraction)
-        elif not self.resumed and nodes.world.rank == 0:  # the others are told before the first round
+        elif not self.resumed and nodes.world.rank == 0:  # the other ranks receive it before the first round
             self.gamma = tuned_step(schedule, codec, make, config.seed)
         (self.kept_gamma,) = nodes.keep("consensus step", [torch.full((share, 1), self.gamma, dtype=torch.float64)])
 

@@ -63,7 +63,10 @@ class Dsgd(Configured):
             require_momentum(optimizer, "mixed")
 
     def step(self, nodes: Nodes, step: int) -> None:
-        """Take a local step. A round mixes before its first step (CTA), after its last (ATC), or meanwhile (AWC)."""
+        """Take a local step, and mix if a round is due.
+
+        CTA mixes before the round's first local step, and ATC after its last. AWC communicates during the local steps.
+        """
         round_number = step // self.local_steps
         if step % self.local_steps == 0:
             if self.order == "cta":

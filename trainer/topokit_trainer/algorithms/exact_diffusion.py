@@ -36,9 +36,9 @@ from topokit_trainer.nodes import Nodes
 class ExactDiffusion(Algorithm):
     """Exact diffusion (D2) with one symmetric matrix.
 
-    The stored state is the correction d_t = x_t - psi_{t-1}, with phi_t = psi_t + d_t and d_{t+1} = d_t + (V - I)
-    phi_t. It sums to zero over the nodes, and is as small as one step. Storing psi instead would accumulate the models'
-    rounding errors into a permanent drift.
+    The stored state is the correction d_t = x_t - psi_{t-1}, with phi_t = psi_t + d_t and
+    ``d_{t+1} = d_t + (V - I) phi_t``. The correction sums to zero over the nodes, and has about the size of one step.
+    Storing psi instead would accumulate the models' rounding errors into a permanent drift.
     """
 
     name = "exact diffusion (D2)"
@@ -83,6 +83,9 @@ class ExactDiffusion(Algorithm):
 
 
 def least_eigenvalue(matrix: MixingMatrix) -> float:
-    """Return a lower bound on the smallest eigenvalue l of a symmetric W. If l < 0, 2 W - I has norm 1 - 2 l."""
+    """Return a lower bound on the smallest eigenvalue of a symmetric mixing matrix W.
+
+    The bound comes from the norm of 2 W - I, which is 1 - 2 l if the smallest eigenvalue l is negative.
+    """
     doubled = 2 * matrix.to_csr() - sparse.eye_array(matrix.nodes)
     return float(1 - spectrum(sparse.csr_array(doubled)).bounds.upper) / 2

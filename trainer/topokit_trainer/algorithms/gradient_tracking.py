@@ -49,7 +49,7 @@ class GradientTracking(Algorithm):
         nodes.compute_gradients(step)
         for g, c, y in zip(nodes.stacks.gradients, self.correction, self.tracker, strict=True):
             torch.add(g, c, out=y)
-            g.copy_(y)  # a copy for the optimizer, which may clip it or work in it
+            g.copy_(y)  # a copy, because the optimizer may clip or overwrite it
         nodes.apply_gradients()
 
         with nodes.measured():

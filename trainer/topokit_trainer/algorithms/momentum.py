@@ -19,7 +19,7 @@ BUFFER = "momentum_buffer"  # what torch's optimizers call it
 
 
 class Wrapper:
-    """A wrapper that forwards to another algorithm everything that it does not override."""
+    """Base class of algorithms that wrap another algorithm. Attributes that are not overridden come from `base`."""
 
     def __init__(self, base: Algorithm) -> None:
         self.base = base
@@ -43,7 +43,7 @@ class QuasiGlobalMomentum(Wrapper):
     T. Lin et al., Quasi-global momentum: accelerating decentralized deep learning on heterogeneous data, ICML 2021.
     """
 
-    start: list[Tensor] | None = None  # of the round under way
+    start: list[Tensor] | None = None  # the parameters at the start of the current round
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Refuse optimizers without momentum."""
@@ -152,7 +152,7 @@ def momentum_buffers(nodes: Nodes) -> list[Tensor]:
 
 
 def _setting(nodes: Nodes, name: str) -> list[float]:
-    """Return a number of the optimizer for each stack, as of the next step."""
+    """Return a hyperparameter of the optimizer for each stack, as the next step will use it."""
     return [float(nodes.optimizer.optimizer.param_groups[group][name]) for group in nodes.stacks.group_of]
 
 
@@ -171,7 +171,7 @@ def require_momentum(optimizer: NodeOptimizer, mixing: str) -> None:
 
 
 def _keeps_momentum(optimizer: StackedOptimizer) -> bool:
-    """Try a step of a copy on parameters of one element."""
+    """Return whether the optimizer has momentum buffers, by stepping a copy of it on one-element parameters."""
     small = {id(stack): nn.Parameter(torch.zeros(1, 1).to(stack.detach())) for stack in optimizer.stacks}
     # A copy of the optimizer that takes these for its parameters.
     trial = copy.deepcopy(optimizer.optimizer, dict(small))

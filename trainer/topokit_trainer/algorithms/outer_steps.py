@@ -23,7 +23,13 @@ from topokit_trainer.parameters.layout import Layout
 
 
 class OuterGossip(Configured):
-    """One of the methods with outer steps; `packed` compresses weights as CHOCO-SGD does."""
+    """Runs DiLoCo or a related method with outer steps in the trainer.
+
+    Attributes
+    ----------
+    packed : CompressedGossip or None
+        The CHOCO-SGD instance that compresses the weights, if the method and the compressor need one.
+    """
 
     uses_trees = True
 
@@ -36,7 +42,8 @@ class OuterGossip(Configured):
         lr, momentum = config.outer_constants()
         mixed = config.momentum_mixing == "mixed"
         self.name = config.algorithm
-        method = self.name.removeprefix("outer-")  # --algorithm auto is whatever the schedule asks for
+        # `auto` is named outer-auto here, because --algorithm auto has another meaning.
+        method = self.name.removeprefix("outer-")
         self.outer_step = OuterStep(method, lr, momentum, config.fragments, config.outer_overlap, mix_momentum=mixed)
         self.compressor = None if config.outer_compressor == "none" else config.outer_compressor
         self.packed: CompressedGossip | None = None
@@ -76,7 +83,7 @@ class OuterGossip(Configured):
             self.packed.prepare(nodes, step)
 
     def notes(self) -> list[str]:
-        """Add a note if the run has no local steps."""
+        """Return the notes for the user, with a hint if `local_steps` is 1."""
         usual = [] if self.local_steps > 1 else ["every step is an outer step: --local-steps 30 or more is usual"]
         return usual + (self.packed.notes() if self.packed is not None else [])
 

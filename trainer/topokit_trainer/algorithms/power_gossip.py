@@ -54,12 +54,18 @@ from topokit_trainer.mixing.consensus import sum_type
 from topokit_trainer.nodes import Nodes
 from topokit_trainer.transport.exchange import with_received
 
-RIGHT, LEFT = 0, 1  # the side of X on which a block stands: X V, X^T U
+RIGHT, LEFT = 0, 1  # the side from which a block multiplies X: X V, or X^T U
 NOISE = 64  # differences below this many units in the last place count as rounding noise
 
 
 class Blocks:
-    """Blocks of r directions for several matrices, with one row per link. `columns` locates each matrix's block."""
+    """The layout of the rank-r projection blocks of several matrices, in a tensor with one row per link.
+
+    Attributes
+    ----------
+    columns : list of slice
+        The columns that hold each matrix's block.
+    """
 
     def __init__(self, rank: int, lengths: Sequence[int], device: torch.device | None = None) -> None:
         ends = [0, *accumulate(rank * n for n in lengths)]
@@ -76,10 +82,16 @@ class Blocks:
             self._groups.append((index.to(device), index.to(device) < self.width))
 
     def turned(self, first: Tensor, second: Tensor, old: Tensor) -> Tensor:
-        """Return an orthonormal basis of the two ends' difference, by Gram-Schmidt. All shapes are (links, width).
+        """Return an orthonormal basis of ``second - first`` for each link and matrix, computed by Gram-Schmidt.
 
-        first, second: the messages of the two ends of each link; `first` is from the lower-numbered node
-        old: orthonormal vectors that replace directions in which the ends differ only by rounding
+        All tensors have shape (links, width).
+
+        Parameters
+        ----------
+        first, second : Tensor
+            The messages from the two ends of each link. `first` is from the lower-numbered node.
+        old : Tensor
+            Orthonormal vectors that replace any direction in which the two ends differ only by rounding noise.
         """
         result = torch.empty_like(first)
         zero = first.new_zeros((len(first), 1), dtype=torch.float64)
@@ -93,10 +105,10 @@ class Blocks:
 
 
 def _basis(vectors: Tensor, old: Tensor, noise: Tensor) -> Tensor:
-    """Make vectors orthonormal, shape (..., r, length), and take old ones where only noise (..., 1) is left of them.
+    """Orthonormalize vectors of shape (..., r, length). A vector with a residual below `noise` is replaced from `old`.
 
-    The one in the same place, unless another has more than twice as much to add: of r orthonormal vectors, one is at
-    least sqrt(1 / r) away from the span of fewer others.
+    The replacement is the old vector at the same index, unless another one has more than twice its residual. Among r
+    orthonormal vectors, at least one has a distance of sqrt(1 / r) or more from the span of any r - 1 vectors.
     """
     found: list[Tensor] = []
     for k in range(vectors.shape[-2]):
@@ -116,7 +128,7 @@ def _basis(vectors: Tensor, old: Tensor, noise: Tensor) -> Tensor:
 
 
 def _orthogonalized(v: Tensor, found: Sequence[Tensor]) -> Tensor:
-    """Take from vectors what they have in common with orthonormal ones; a second time, as rounding left some of it."""
+    """Subtract from `v` its components along the orthonormal vectors `found`, twice to remove rounding errors."""
     for _ in range(2 if found else 0):
         shares = [_sum(q * v) for q in found]
         for q, share in zip(found, shares, strict=True):
@@ -138,7 +150,7 @@ def _norm(values: Tensor) -> Tensor:
 
 
 class HalfStep:
-    """The local ends of the active links whose current block is on the same side of the matrix."""
+    """One rank's plan for a half step of PowerGossip, for the active links that project from the same `side`."""
 
     def __init__(self, side: int, links: LinkEnds, ends: IntArray, weights: FloatArray, device: torch.device) -> None:
         self.side = side
@@ -152,7 +164,10 @@ class HalfStep:
         self.weight, self.lower = (torch.from_numpy(x[ends]).unsqueeze(1).to(device) for x in (weights, lower))
 
     def look(self, models: Tensor, directions: Tensor, seen: Tensor) -> None:
-        """Project models (nodes, n, m) onto their ends' directions (ends, r * n), into `seen` (ends, r * m)."""
+        """Project each node's matrix onto the directions of each of its link ends, and write the result to `seen`.
+
+        `models` has shape (nodes, n, m), `directions` (ends, r * n), and `seen` (ends, r * m).
+        """
         n, m = models.shape[1:]
         kind = _product_type(directions.dtype)
         for nodes, ends in self._batches(models):
@@ -175,9 +190,9 @@ class HalfStep:
                 several.add_(torch.bmm(u.mT, v, out=u.new_empty((len(several), a, b))))
 
     def _batches(self, models: Tensor) -> Iterator[tuple[slice, slice]]:
-        """Yield nodes with the ends they have here: one by one or, on a GPU, all at once if they have equally many.
+        """Yield slices of nodes and of their link ends. On a GPU, nodes with equally many ends form one batch.
 
-        One by one because what a product of several gives depends, in its last bits, on how many they are.
+        Otherwise nodes are yielded one by one, because the last bits of a batched product depend on the batch size.
         """
         sizes = {ends.stop - ends.start for _, ends in self.spans}
         if models.is_cpu or len(sizes) > 1 or len(self.spans) < len(models):
@@ -187,7 +202,7 @@ class HalfStep:
 
 
 def _product_type(dtype: torch.dtype) -> torch.dtype:
-    """Return float64 where float32 products are not exact: TensorFloat-32 would leave nothing of small differences."""
+    """Return float64 if float32 products use TensorFloat-32, which would lose small differences; else `dtype`."""
     try:
         return dtype if torch.get_float32_matmul_precision() == "highest" else torch.float64
     except RuntimeError:  # the setting was made in a newer way that this function cannot express
@@ -195,9 +210,17 @@ def _product_type(dtype: torch.dtype) -> torch.dtype:
 
 
 class Matrices:
-    """The compressed parameters of one dtype. `kept` holds the right and the left blocks of all link ends.
+    """PowerGossip's state for the compressed parameters of one dtype.
 
-    normal: one random generator per end and matrix, from which the initial blocks are drawn
+    Parameters
+    ----------
+    normal : list of list of Generator
+        One random generator per link end and matrix, from which the initial blocks are drawn.
+
+    Attributes
+    ----------
+    kept : list of Tensor
+        The right and the left projection blocks of all link ends.
     """
 
     def __init__(
@@ -222,7 +245,7 @@ class Matrices:
             yield stacks[slot.stack][:, slot.columns].view(-1, *as_matrix(slot.shape)), columns
 
     def seen(self, stacks: Sequence[Tensor], half: HalfStep) -> Tensor:
-        """Return the ends' messages: their models projected onto their blocks, shape (ends, other side's width)."""
+        """Return the message of each link end: its node's matrices projected onto the end's current blocks."""
         block = self.kept[half.side][half.ends]
         result = block.new_empty((len(block), self.sides[1 - half.side].width))
         for X, columns in self._each(stacks):
@@ -230,7 +253,11 @@ class Matrices:
         return result
 
     def move(self, stacks: Sequence[Tensor], half: HalfStep, own: Tensor, other: Tensor) -> None:
-        """Add w_ij D V^T to the models, given both ends' messages, and compute the next blocks from D."""
+        """Apply a half step to the models, given each link's `own` and `other` message, and update the blocks.
+
+        With D = other - own and V the current block, each matrix gains w_ij D V^T. The next block is an orthonormal
+        basis of D.
+        """
         block, change = self.kept[half.side][half.ends], (other - own) * half.weight.to(own)
         right, left = (block, change) if half.side == RIGHT else (change, block)
         for X, columns in self._each(stacks):
@@ -259,7 +286,10 @@ class PowerGossip(LocalUpdates):
                 )
 
     def prepare(self, nodes: Nodes, step: int) -> None:
-        """Draw each link's initial blocks, equal at both ends, and register them and its half-step count as state."""
+        """Draw each link's initial projection blocks, identically at both ends.
+
+        The blocks and each link's count of half steps are registered as state.
+        """
         self._ends = ends = LinkEnds(nodes.schedule, nodes.world)
         self._made: dict[tuple[int, bytes], list[HalfStep]] = {}
         x, rank, seed = nodes.parameters, self.config.low_rank, self.config.seed
@@ -289,7 +319,7 @@ class PowerGossip(LocalUpdates):
 
     @torch.no_grad()
     def _half_step(self, nodes: Nodes, number: int, first: bool) -> None:
-        """Move the ends of open links by what their blocks show, and turn the blocks; first, mix what travels whole."""
+        """Exchange projections on the active links, and update models and blocks. If `first`, mix the rest too."""
         x, parts = nodes.parameters, self._open(nodes, number)
         sent = [(half, matrices, matrices.seen(x, half)) for half in parts for matrices in self._matrices]
         plan = nodes.plans(number)
@@ -301,7 +331,7 @@ class PowerGossip(LocalUpdates):
         for stack, values in whole.items():
             plan.mix_(values, next(received))
             x[stack][:, self._whole[stack]] = values
-        # A message for each end, with a row of what it sees and, if any, of what travels whole.
+        # Each link end sends one message: its projections and any uncompressed parameters.
         count = sum(len(half.ends) for half in parts)
         size = sum(values.nbytes for *_, values in sent)
         size += count * sum(values.shape[1] * values.element_size() for values in whole.values())
@@ -312,7 +342,7 @@ class PowerGossip(LocalUpdates):
             self._turns[half.ends.cpu()] += 1
 
     def _open(self, nodes: Nodes, number: int) -> list[HalfStep]:
-        """Return the open links of a round by their side, as they have not all been open equally often."""
+        """Group a round's active links by their current side, which depends on how often each link has been active."""
         period, sides, links = nodes.schedule.period, self._turns.numpy()[:, 0] % 2, self._ends
         key = (number if period is None else number % period, sides.tobytes())
         if key not in self._made:

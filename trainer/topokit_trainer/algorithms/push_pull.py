@@ -41,7 +41,10 @@ TOLERANCE = 1e-12
 
 
 class PushPull(Algorithm):
-    """y = C y + g - g_before; x = R (x - eta u(y / n))."""
+    """Push-pull gradient tracking: models mix with a row-stochastic R, and trackers y with a column-stochastic C.
+
+    A step is ``y = C y + g - g_previous``, followed by ``x = R (x - eta u(y / n))``.
+    """
 
     name = "push-pull"
 
@@ -107,7 +110,7 @@ class PushPull(Algorithm):
         self._next = step + 1
 
     def averages(self, nodes: Nodes) -> Averages:
-        """Return u^T x, with u the Perron vector of the pull rounds."""
+        """Return the weights of the averaged model u^T x, where u is the left Perron vector of the pull rounds."""
         shares = self._pulled[self._next % len(self._pulled)][list(nodes.keys)]
         return {"": torch.from_numpy(shares).to(nodes.world.device)}
 
@@ -124,11 +127,14 @@ def _parts(matrix: MixingMatrix) -> tuple[MixingMatrix, MixingMatrix]:
 
 
 def perron_vectors(rounds: Sequence[sparse.csr_array]) -> list[FloatArray] | None:
-    """Return the left Perron vector of the period that begins with each round; None if it reaches no consensus."""
+    """Return the left Perron vector of the product over one period, for each round at which the period can start.
+
+    Return None if repeating the period does not lead to consensus.
+    """
     period = np.eye(rounds[0].shape[0])
     for matrix in rounds:
         period = matrix @ period
-    for _ in range(40):  # of the period: what has not settled after a trillion rounds counts as never settling
+    for _ in range(40):  # each pass squares the product; give up after about a trillion periods
         largest = np.abs(period).max()
         if np.ptp(period, axis=0).max() < TOLERANCE or largest > 1 / TOLERANCE:  # negative weights may let it grow
             break

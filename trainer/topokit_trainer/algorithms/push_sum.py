@@ -38,7 +38,10 @@ AHEAD = 300  # rounds of weights to check before training; on graphs that mix, t
 
 
 class PushSum(LocalUpdates):
-    """Push-sum, with the ratios z in the stacks. With doubly stochastic rounds, it reduces to D-SGD."""
+    """Push-sum (stochastic gradient push). With doubly stochastic rounds, it reduces to D-SGD.
+
+    The stacks hold the de-biased models z = x / w, where w is each node's push-sum weight.
+    """
 
     name = "push-sum"
     weights: FloatArray | None = None  # w of all nodes, from the first round on; `own` has those of this rank
@@ -63,13 +66,13 @@ class PushSum(LocalUpdates):
             ]
 
     def prepare(self, nodes: Nodes, step: int) -> None:
-        """Start from w = 1."""
+        """Initialize each node's push-sum weight to 1."""
         self.uneven = nodes.schedule.mixing == "column-stochastic"
         if self.uneven:
             ones = torch.ones((nodes.stacks.rows, 1), dtype=torch.float64, device=nodes.world.device)
             (self.own,) = nodes.keep("weight", [ones])
             self.start = [torch.empty_like(x) for x in nodes.parameters]
-            # Weights settle: then they repeat to the bit, and so do plans.
+            # The weights converge and then repeat exactly, so the plans can be cached.
             self.plan = lru_cache(4 * (nodes.schedule.period or 1))(partial(_plan, nodes.schedule, nodes.world))
 
     def _descend(self, nodes: Nodes, step: int) -> None:

@@ -44,7 +44,7 @@ from topokit_trainer.transport.exchange import with_received
 
 
 def rooted_tree(matrix: MixingMatrix, name: str) -> tuple[IntArray, IntArray]:
-    """Return the tree of a matrix, rooted at node 0: the parent of each node, and the size of its subtree."""
+    """Return each node's parent and subtree size, for the matrix's graph as a tree rooted at node 0."""
     n, adjacency = matrix.nodes, abs(matrix.to_csr()).sign()
     if not is_symmetric(adjacency) or not is_symmetric(matrix, tolerance=1e-9):
         raise InputError(f"RelaySGD needs symmetric weights, because messages go both ways; those of {name} are not")
@@ -62,7 +62,10 @@ def rooted_tree(matrix: MixingMatrix, name: str) -> tuple[IntArray, IntArray]:
 
 
 class Relay(LocalUpdates):
-    """x_i+ = 1/n sum_j x_j(t + 1/2 - delay of j at i), by messages along the edges of a tree."""
+    """RelaySGD: nodes relay messages along the edges of a tree, so that each averages the models of all nodes.
+
+    The model of a node that is d edges away enters the mean with a delay of d - 1 rounds.
+    """
 
     name = "RelaySGD"
 
@@ -72,7 +75,7 @@ class Relay(LocalUpdates):
         rooted_tree(schedule.round(0), schedule.name)
 
     def prepare(self, nodes: Nodes, step: int) -> None:
-        """Create the last received message of each edge, initialized with the node's own model."""
+        """Create a buffer per edge for the last received message, initialized with the receiving node's model."""
         schedule, device, ends = nodes.schedule, nodes.world.device, LinkEnds(nodes.schedule, nodes.world)
         parent, size = rooted_tree(schedule.round(0), schedule.name)
         # The number of nodes on the neighbour's side of each edge.

@@ -43,7 +43,11 @@ from topokit_trainer.transport.exchange import with_received
 
 
 class Relocation:
-    """One rank's plan for a round, given each token's rank before and after it. Tokens are in ascending order."""
+    """One rank's plan for mixing the tokens (models) in a round, and for moving them to their next ranks.
+
+    `before` and `after` hold the rank of each token before and after the round. On each rank, tokens are stored in
+    ascending order.
+    """
 
     def __init__(self, matrix: MixingMatrix, before: IntArray, after: IntArray, rank: int) -> None:
         target, source, weight = off_diagonal(matrix)

@@ -56,9 +56,9 @@ class Gossip:
         self._begin(self._ask_neighbours)
 
     def credit(self, averagings: float) -> None:
-        """Add credit for averagings, after a gradient."""
+        """Allow this node to take part in `averagings` more averagings. Call this after each gradient."""
         with self._turn:
-            self._credit = min(self._credit + averagings, max(4.0, 2 * averagings))  # averagings that may pile up
+            self._credit = min(self._credit + averagings, max(4.0, 2 * averagings))  # the cap on unused credit
             self._turn.notify_all()
 
     def stop(self) -> None:
@@ -91,7 +91,7 @@ class Gossip:
 
     @contextmanager
     def _engagement(self) -> Iterator[None]:
-        """Around what a node does with one neighbour at a time, after it has engaged itself."""
+        """Mark this node as free again when the exchange with a neighbour ends."""
         try:
             yield
         finally:
@@ -126,7 +126,7 @@ class Gossip:
 
     @contextmanager
     def _ask(self, rank: int, purpose: str) -> Iterator[tuple[bool, Link]]:
-        """Connect to a rank and ask it for something; give whether it accepts."""
+        """Connect to a rank and send a request. Yield whether it accepted, and the link."""
         with closing(Link(socket.create_connection(self.peers.address_of(rank), ANSWER))) as link:
             link.send_json({"token": self.peers.token, "rank": self.peers.rank, "purpose": purpose})
             accepted = link.receive_json()["accepted"]
@@ -134,7 +134,7 @@ class Gossip:
             yield accepted, link
 
     def _next(self) -> int | None:
-        """Engage this node to ask a neighbour, when there is credit; None when it is told to stop."""
+        """Wait for credit, mark this node as busy, and return the neighbour to ask. Return None once stopped."""
         with self._turn:
             while not self._stopping:
                 pause = self._resume_at - time.monotonic()
@@ -145,7 +145,7 @@ class Gossip:
                 elif (rank := self._choose()) is not None:
                     self._engaged = True
                     return rank
-                else:  # a pass in vain
+                else:  # all neighbours have declined
                     self._refused.clear()
                     self._resume_at = time.monotonic() + self._backoff * self.draw.uniform(0.5, 1.5)
                     self._backoff = min(2 * self._backoff, LONGEST_BACKOFF)
@@ -190,7 +190,7 @@ class Gossip:
                     self._average(link, pays=not self.late)
 
     def _engage_with(self, rank: int) -> bool:
-        """Engage this node with a neighbour that asks, if it is free and has not had its share."""
+        """Mark this node as busy with `rank` and return True, unless it is busy already or is out of credit."""
         with self._turn:
             busy, spent = self._engaged or self._stopping, not self.late and self._credit <= -1
             if busy or spent or rank not in self.rates:

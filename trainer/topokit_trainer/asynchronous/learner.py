@@ -21,7 +21,10 @@ from topokit_trainer.record.evaluation import MEASURED
 
 
 class Learner:
-    """The node of this rank. Without outer steps, each local step is added to its state unchanged."""
+    """Trains this rank's node: takes local steps, and adds their result to the state that the averaging threads share.
+
+    With outer steps, the outer optimizer transforms the change of the local steps first.
+    """
 
     def __init__(self, assembly: Assembly, algorithm: AsyncGossip) -> None:
         self.nodes, self.evaluator = assembly.nodes, assembly.evaluator
@@ -41,7 +44,7 @@ class Learner:
         return [stack[0] for stack in self.nodes.parameters]
 
     def gradient(self) -> None:
-        """Take one local step, and update the state after the last step of an interval."""
+        """Take one local step. After every `local_steps` steps, apply their total change to the shared state."""
         if not self._began:
             self._began = self.state.snapshot()
             self._show(self._began)

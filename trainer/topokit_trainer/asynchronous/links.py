@@ -70,5 +70,5 @@ class Link:
 
     def _write(self, data: Any) -> None:
         left = memoryview(data)
-        while left:  # the time-out of `sendall` would be for the whole, not for silence
+        while left:  # `sendall` would time out on the whole transfer, not on silence
             left = left[self.connection.send(left) :]

@@ -42,7 +42,7 @@ class Recorder:
     def __init__(self, schedule: Schedule, config: TrainConfig, out: Path, evaluator: Evaluator, epoch: int) -> None:
         self.schedule, self.config, self.out, self.evaluator, self.epoch = schedule, config, out, evaluator, epoch
         self.snapshots, self.folder = Snapshots(out), RunFolder(out)
-        self._averaged = -1  # the step whose mean is in the averaged model
+        self._averaged = -1  # the step whose mean the averaged model currently holds
 
     def open(self, store: Store, rank: int, engine: str, given: Mapping[str, str]) -> bool:
         """Let rank 0 prepare the folder, only once even if ranks restart. Return whether the run is resumed."""
@@ -87,7 +87,10 @@ class Recorder:
         return rows[-1]["step"] if rows else -1
 
     def evaluate(self, step: int, ranks: Sequence[int]) -> Metrics | None:
-        """Evaluate the living ranks at a step. Return None if another rank already has, or there is no snapshot."""
+        """Evaluate the mean of the snapshots of `ranks` at `step`, record the metrics, and return them.
+
+        Return None if another rank has already evaluated this step, or if there is no snapshot.
+        """
         row = self._row(step, ranks)
         if row is None or self.last() >= step:  # this process may have been stopped for any time meanwhile
             return None
@@ -176,7 +179,7 @@ class Recorder:
         self.evaluator.average.load_state_dict(state)
 
     def log(self, by: int, kind: str, rank: int, **details: int) -> str:
-        """Log an event that one rank observed about another, and return it as a sentence."""
+        """Log that rank `by` observed an event of the given `kind` for `rank`. Return the event as a sentence."""
         (self.out / "ranks").mkdir(exist_ok=True)
         entry = {"time": round(time.time(), 3), "kind": kind, "rank": rank, "by": by, **details}
         append_line(self.out / "ranks" / f"rank-{by:05d}.jsonl", entry)

@@ -25,7 +25,13 @@ Snapshot = dict[str, Any]
 
 
 class Snapshots:
-    """The snapshots of a run, in ``out/marks``. ``planned`` is the original number of steps of a resumed run."""
+    """The snapshots of an asynchronous run, stored in ``out/marks``.
+
+    Attributes
+    ----------
+    planned : int
+        For a resumed run, the number of steps that it was configured with before resuming.
+    """
 
     def __init__(self, out: Path) -> None:
         self.out, self.folder, self.planned = out, out / "marks", 0
@@ -71,7 +77,7 @@ class Snapshots:
                 if last or path.parent.exists():
                     raise
         if step is not None:
-            self._file(rank, None).unlink(missing_ok=True)  # what is there is the newest
+            self._file(rank, None).unlink(missing_ok=True)  # a "stopped" file must always be the newest snapshot
 
     def newest(self, rank: int) -> Snapshot | None:
         """Return a rank's newest snapshot, or None if there is none."""
@@ -87,7 +93,10 @@ class Snapshots:
         return None
 
     def prune(self, keep: int, evaluated: int) -> None:
-        """Remove all but the newest `keep` evaluated steps. Each rank's newest snapshot is always kept."""
+        """Delete the snapshots of the steps up to `evaluated`, except for the last `keep` of those steps.
+
+        Each rank's newest snapshot is never deleted.
+        """
         old = [step for step in self.steps() if step <= evaluated][:-keep]
         for step in old:
             folder = self.folder / f"{step:08d}"

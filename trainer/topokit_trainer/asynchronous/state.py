@@ -17,7 +17,7 @@ SMOOTHING = 0.5  # of the duration of a gradient, the unit of time
 
 
 class NodeState:
-    """The pair (x, x~) of one node on a real clock; every method is atomic."""
+    """One node's parameters x and its second A²CiD² copy x~, on a real clock. Every method is thread-safe."""
 
     def __init__(
         self, start: Sequence[Tensor], dynamics: Dynamics, clock: Callable[[], float] = time.monotonic
@@ -49,7 +49,7 @@ class NodeState:
 
     @contextmanager
     def paused(self) -> Iterator[None]:
-        """Stop the clock of the dynamics, for work that is not part of training."""
+        """Pause the continuous mixing of x and x~ within this context, for work that is not training."""
         with self._now():
             self._paused = True
         try:
@@ -82,7 +82,7 @@ class NodeState:
 
     @torch.no_grad()
     def adopt(self, x: Sequence[Tensor], tilde: Sequence[Tensor]) -> None:
-        """Replace the pair with another node's. If `tilde` is empty, x~ starts at x."""
+        """Replace x and x~ by the values of another node. If `tilde` is empty, x~ is set to x."""
         with self._now() as pair:
             for mine, values in zip(pair.x, x, strict=True):
                 mine.copy_(values)

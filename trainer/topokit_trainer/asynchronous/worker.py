@@ -64,7 +64,10 @@ def check_real_clock(schedule: Schedule, config: TrainConfig, ranks: int) -> Pat
 
 
 class Worker:
-    """One rank of the run. It needs a world without a process group: ``open_world(config, grouped=False)``."""
+    """One rank of an asynchronous run.
+
+    `world` must have no process group: create it with ``open_world(config, grouped=False)``.
+    """
 
     def __init__(
         self, schedule: Schedule, config: TrainConfig, world: World, given: Overrides, report: Reporter | None
@@ -87,12 +90,12 @@ class Worker:
         rule, self.late = algorithm.clocks.kind, algorithm.partners
         edges = zip(rule.edges.tolist(), map(float, rule.rates), strict=True)
         self.near = dict(sorted((u + v - self.rank, rate) for (u, v), rate in edges if self.rank in (u, v)))
-        # Averagings that an average node is to take part in for each of its gradients.
+        # The target number of averagings per gradient, for an average node.
         self.rate = 2.0 if self.late else 2 * float(sum(rule.rates)) / schedule.nodes / config.local_steps
         epoch = assembly.nodes.batches.batches_per_epoch
         self.recorder = Recorder(schedule, config, self.out, assembly.evaluator, epoch)
         self.snapshots = self.recorder.snapshots
-        self.counts = [0] * world.size  # gradients of each rank; those of a lost rank stay done
+        self.counts = [0] * world.size  # gradients per rank; those of a lost rank still count
         self.step = -1  # of the last snapshot
         self.seconds, self.averagings = 0.0, 0  # of former starts
         self._known = 0  # gradients of all ranks
@@ -124,7 +127,7 @@ class Worker:
         return self._result()
 
     def _join(self, resumed: bool) -> None:
-        """Take one's place among the others, and begin to average."""
+        """Announce this rank to the others, and start averaging."""
         config, count = self.config, self.learner.count
         self.evaluated, self._since = self.recorder.last(), time.monotonic()
         self.peers.publish(count=count, step=self.step, phase="training")
@@ -178,7 +181,7 @@ class Worker:
         return self._known >= self.goal or self._finished_elsewhere()
 
     def _finished_elsewhere(self) -> bool:
-        """Say whether the others have finished the run; where they cannot be heard, their summary tells."""
+        """Return whether the other ranks have finished the run. If some are unreachable, check for the summary."""
         if self._reached("done"):
             return True
         now = time.monotonic()
@@ -188,7 +191,7 @@ class Worker:
         return self.recorder.finished
 
     def _end(self) -> bool:
-        """Leave the last snapshot and wait until it is evaluated, by this rank or another; say whether by this one."""
+        """Write the last snapshot, and wait until a rank has evaluated it. Return whether this rank did."""
         self._save_if_due()
         self.peers.publish(phase="trained")
         while not (self._reached("done") or self.recorder.finished):
@@ -226,7 +229,7 @@ class Worker:
                 self._log(kind, rank, gradients=self.counts[rank])
 
     def _tell_of_averagings(self) -> None:
-        """Say so if there were far fewer averagings than asked for, which the gradients never wait for."""
+        """Report if there were far fewer averagings than requested; gradients never wait for averagings."""
         found = self.recorder.rows()[-1]["averagings_per_gradient"]
         if found is not None and found < 0.8 * self.rate:
             self.report(
@@ -240,7 +243,7 @@ class Worker:
         return RunResult(rows, self.recorder.evaluator.average, rows[-1]["seconds"], self.engine)
 
     def _save_if_due(self) -> None:
-        """Where a snapshot is due, leave it; it takes the time of going through the test set."""
+        """Write a snapshot if one is due. This includes an evaluation on the test set."""
         done = self._known // self.schedule.nodes
         due = self.config.steps if self._known >= self.goal else done - done % self.config.eval_every
         if due > self.step:
@@ -260,7 +263,7 @@ class Worker:
         }
 
     def _evaluate(self) -> None:
-        """Evaluate the next step, if its snapshots are there and this rank leads."""
+        """Evaluate the next step, if its snapshots exist and this is the lowest living rank."""
         every, steps = self.config.eval_every, self.config.steps
         heard = max(self.peers.status_of(rank).get("evaluated", -1) for rank in range(self.world.size))
         if heard > self.evaluated:
@@ -278,7 +281,7 @@ class Worker:
                     observe(dict(row))
 
     def _is_ready(self, step: int) -> bool:
-        """Say whether the living have left their snapshots of a step, or have had their time."""
+        """Return whether all living ranks have written their snapshots of a step, or the wait has timed out."""
         living, size, waited = self._living(), self.world.size, time.monotonic() - self._since
         # A rank that hears fewer than half of the ranks may be cut off from a majority that is still evaluating.
         if 2 * len(living) < size or (2 * len(living) == size and living[0] > 0):

@@ -246,7 +246,10 @@ class Share:
         self._nodes = nodes
 
     def stages(self) -> Stages:
-        """Sum towards the root, and then forward the root's message."""
+        """Reduce to the root, and then broadcast the mean.
+
+        For each stage, this generator yields the sends and receives to start. The caller sends back the received data.
+        """
         route = self._route
         receives = iter(route.receives(self.codec.size))
         for ascent in route.ascents:

@@ -54,9 +54,12 @@ def take_by_name(model: nn.Module) -> None:
 
 
 def answer(outputs: Any) -> Outputs:
-    """Extract the logits from a model's output, together with the loss if the output has one.
+    """Extract the logits from a model's output. Return (logits, loss) if the output also has a loss.
 
-    outputs: logits, a pair (logits, loss), or an object with a `loss` attribute and optionally `logits`
+    Parameters
+    ----------
+    outputs : Any
+        Logits, a pair (logits, loss), or an object with a `loss` attribute and optionally `logits`.
     """
     if isinstance(outputs, Tensor):
         return outputs

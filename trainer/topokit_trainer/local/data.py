@@ -145,7 +145,10 @@ def hold_out_fifth(images: Tensor, labels: Tensor) -> Data:
 
 
 def split_validation(data: Data) -> Data:
-    """Hold out 10 % of the training set for validation, at most the test set's size, for any seed."""
+    """Split the training set into a smaller training set and a validation set, which replaces the test set.
+
+    The validation set has 10 % of the samples, but no more than the test set. The split is the same for all seeds.
+    """
     order = keyed_generator(0, "validation").permutation(len(cast(Sized, data.train)))
     held = min(-(-len(order) // 10), len(cast(Sized, data.test)))
 

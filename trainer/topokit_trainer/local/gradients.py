@@ -152,7 +152,10 @@ def choose_engine(
     random_key: Callable[[int, int], int],
     closures: bool = False,
 ) -> tuple[GradientEngine, str]:
-    """Return the engine for ``--gradients``, and why it was chosen. Set ``closures`` for optimizers like LBFGS."""
+    """Return the gradient engine for the ``--gradients`` option, and the reason for that choice.
+
+    Set `closures` for optimizers that evaluate the loss themselves, such as LBFGS.
+    """
     loop = LoopGradients(stacks, loss, random_key if traits.random else None)
     if wanted == "loop":
         return loop, "asked for"
@@ -201,14 +204,14 @@ def _vmap_obstacle(
 
 
 def _measure(engines: Sequence[GradientEngine], batch: tuple[Any, Tensor]) -> dict[str, float]:
-    """Time the engines in two to five turns; return the least seconds of each, as disturbances only add time."""
+    """Time each engine two to five times, and return its minimum in seconds, since noise only adds time."""
     times: dict[str, list[float]] = {engine.name: [] for engine in engines}
     started = time.perf_counter()
     for turn in range(5):
         if turn >= 2 and time.perf_counter() - started > 3.0:  # seconds
             break
         for engine in engines:
-            engine(*batch, 0)  # back in the caches, and the first time memory is allocated
+            engine(*batch, 0)  # warm up the caches and allocate memory
             before = seconds_when_done()
             engine(*batch, 0)
             times[engine.name].append(seconds_when_done() - before)

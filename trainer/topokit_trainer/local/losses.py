@@ -71,7 +71,7 @@ def _next(values: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def find_reading(outputs: Any, targets: Tensor, loss: LossFunction) -> Reading | None:
-    """Detect which logits a loss compares with which targets, by checking that a higher correct logit lowers it.
+    """Detect how a loss pairs logits with targets, and return a function that pairs them in the same way.
 
     The returned function flattens logits and targets into single predictions, and drops those whose target is not a
     class. The result is None if no layout fits.
@@ -82,7 +82,7 @@ def find_reading(outputs: Any, targets: Tensor, loss: LossFunction) -> Reading |
         return None
     with torch.enable_grad():
         if not (isinstance(outputs, tuple) and loss is cross_entropy):
-            # Where no class is preferred, no gradient vanishes.
+            # With uniform logits, no gradient vanishes.
             logits = outputs = torch.zeros_like(logits, requires_grad=True)
         (slopes,) = torch.autograd.grad(loss(outputs, targets), logits, allow_unused=True)
     if slopes is None:

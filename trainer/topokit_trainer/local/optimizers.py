@@ -185,7 +185,10 @@ def _require_in_place(stacks: NodeStacks, name: str) -> None:
 
 
 class StackedOptimizer(NodeOptimizer):
-    """One elementwise optimizer for all nodes on this rank; the template's groups get the stacks as parameters."""
+    """One elementwise optimizer for all nodes on this rank.
+
+    It reuses the optimizer `template`, and replaces the parameters of its groups by the stacks.
+    """
 
     def __init__(self, stacks: NodeStacks, template: Optimizer, scheduler: SchedulerFactory | None) -> None:
         self.stacks = stacks.stacks
@@ -228,7 +231,10 @@ class StackedOptimizer(NodeOptimizer):
         return [self.optimizer.state[stack][key] for stack, key in self._row_wise()]
 
     def take_rows(self, tensors: Iterable[Tensor]) -> None:
-        """Replace the tensors in `rows`; the number of rows may change. Surplus tensors are ignored."""
+        """Replace the state tensors in `rows` by `tensors`, which may have a different number of rows.
+
+        Extra items at the end of `tensors` are ignored.
+        """
         for (stack, key), rows in zip(self._row_wise(), tensors, strict=False):
             self.optimizer.state[stack][key] = rows
 

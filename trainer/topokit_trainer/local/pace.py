@@ -58,7 +58,7 @@ class Pace:
 
 
 def pace_of(config: TrainConfig, nodes: int, world: World) -> Pace:
-    """Return the slowdown of this rank's gradients, as if its nodes computed one after another."""
+    """Return the `Pace` that slows this rank down as if its nodes computed in turn, each at its ``--speeds``."""
     speeds = speeds_of(config.speeds, nodes).tolist()
     if max(speeds) > 1:
         raise InputError(

@@ -128,7 +128,7 @@ class NodeStacks:
         return [torch.cat(parts) for parts in rows]
 
     def views(self, tensors: Sequence[Tensor]) -> dict[str, Tensor]:
-        """Return each parameter's part of stack-shaped tensors, shape (rows, *parameter shape)."""
+        """Return a view of each parameter by name, of shape (rows, *parameter shape), into stack-shaped tensors."""
         return {s.name: tensors[s.stack].detach()[:, s.columns].view(-1, *s.shape) for s in self.slots}
 
     @property

@@ -18,7 +18,7 @@ from topokit.matrix import IntArray
 
 SUFFIXES = (".txt", ".md")
 UNKNOWN = "\ufffd"  # token 0, for characters that only the test part has
-TESTED = 1024  # samples: every evaluation goes through all of them, for every node
+TESTED = 1024  # the most test samples; every evaluation runs all of them on every node
 CODES = 0x110000  # of Unicode
 
 

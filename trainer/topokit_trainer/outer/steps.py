@@ -111,7 +111,7 @@ class OuterSteps:
         return divmod(steps // self.pace - 1, self.step.fragments)
 
     def _state_like(self, stack: Tensor) -> Tensor:
-        """Allocate at least float32, because outer steps are small against the values. Offloaded memory is pinned."""
+        """Allocate state in at least float32, because updates are tiny relative to the weights. Pin it if offloaded."""
         offloaded = self.step.offload and stack.is_cuda
         device = "cpu" if offloaded else stack.device
         return torch.empty(stack.shape, dtype=sum_type(stack.dtype), device=device, pin_memory=offloaded)
@@ -128,7 +128,7 @@ class OuterSteps:
 
     @torch.no_grad()
     def inherit(self, other: OuterSteps) -> None:
-        """Copy the state of the parameters that `other` has too, as after a layer was unfrozen."""
+        """Copy the state of the parameters that `other` also has, for example after a layer was unfrozen."""
         other.wait_for_device()
         self.rounds = other.rounds
         earlier = {entry.parameter: entry for entry in other.layout.entries}

@@ -80,7 +80,10 @@ class LoadedWeights:
         return stacks
 
     def resume(self, stacks: list[Tensor] | None) -> None:
-        """Restore what `peek` returned. Loads until the next step belong to the same checkpoint, and are ignored."""
+        """Restore a saved result of `peek`.
+
+        Further loads before the next step are ignored, because they belong to the same checkpoint.
+        """
         self.take()
         self._resumed = True
         if stacks is not None:

@@ -80,7 +80,7 @@ class Exchange:
         return messages
 
     def transport(self, state: Sequence[Tensor]) -> RankTransport:
-        """Return a transport on which several messages can be under way; they are computed from `state`."""
+        """Return a transport that allows several messages in flight. `state` is the tensors they are computed from."""
         return RankTransport(self.world, self.count)
 
     def count(self, size: int) -> None:

@@ -1,15 +1,15 @@
-"""Memory that the ranks of one host share: rows lie there to be read, instead of travelling.
+"""Exchange rows between the ranks of one host through shared memory, instead of through sockets.
 
-Through a socket, every row is copied twice by the kernel; on a host whose cores are all at work, that is most of what a
-round costs. Here a rank copies its rows into memory of its own that the others can read, and mixes from theirs.
+With a socket, the kernel copies every row twice. On a host whose cores are all busy, those copies are most of a round's
+cost. Here a rank copies its rows into memory that its peers can read, and mixes directly from its peers' memory.
 
-A rank has three slots, and uses them in turn, one an exchange. It writes down how many exchanges it has put there, and
-how many it has read of others; each of these two numbers has one writer. A slot is written again when all who were to
-read it have done so. Ranks sleep while they wait, and find out whether the one they wait for is still there: as long as
-it lives, it holds a lock on its memory.
+Each rank has three slots, and uses the next one for each exchange. It also has two counters, which only it writes: the
+number of exchanges that it has published, and the number that it has finished reading. A slot is reused once all its
+readers are done. A waiting rank sleeps, and checks that its peer is alive: each rank holds a lock on its memory until
+it exits.
 
-The memory is an anonymous file, which goes with the last process that has it open. Others find it among the open files
-of its owner, by a random name; in containers that do not see one another's processes they do not, and get messages.
+The memory is an anonymous file, which disappears when the last process closes it. Peers find it among the open files of
+its owner, and verify its random name. Ranks in containers that cannot see each other's processes use messages instead.
 """
 
 from __future__ import annotations
@@ -37,18 +37,18 @@ try:
 except ImportError:  # Windows
     fcntl = None  # type: ignore[assignment]
 
-FOLDER = Path("/proc")  # where Linux shows the open files of processes; without it, all travels in messages
+FOLDER = Path("/proc")  # where Linux lists the open files of processes; without it, only messages are used
 BOOT = Path("/proc/sys/kernel/random/boot_id")
 SLOTS = 3  # with two, a rank that is late now and then holds up the others for longer
 LINE = 64  # bytes in a cache line, on which rows start
-SHARE = 0.5  # of the free memory that may be taken
+SHARE = 0.5  # the largest fraction of the free memory that may be used
 CLOSE_ON_EXEC = 1
 BACKOFF = 5e-5, 1e-3  # seconds between two polls, at first and at most
-PUT, READ = 0, LINE // 8  # where the two numbers stand, each in a cache line of its own
+PUT, READ = 0, LINE // 8  # the indices of the two counters, each in its own cache line
 
 
 class Block:
-    """The memory of one rank: its two numbers, its slots, and the file by which its lock is asked for."""
+    """One rank's shared memory: two counters, the data slots, and the file whose lock shows that the rank is alive."""
 
     def __init__(self, file: int, size: int) -> None:
         self.file = file
@@ -57,23 +57,34 @@ class Block:
         self.slots = list(memory[2 * LINE :].split(_whole_lines(size)))
 
     def __del__(self) -> None:
-        """Let go of the file, and with one's own of the lock."""
+        """Close the file. For this rank's own block, that also releases the lock."""
         os.close(self.file)
 
 
 class SharedMemory:
-    """The slots of this rank, and those of its neighbours on the host, which may take so many seconds."""
+    """Exchanges tensors with the other ranks of this host through shared memory.
+
+    Parameters
+    ----------
+    blocks : dict
+        The memory of each rank that takes part, including this one.
+    timeout : float
+        The seconds to wait for another rank before raising `PeerLostError`.
+    """
 
     def __init__(self, rank: int, blocks: dict[int, Block], timeout: float) -> None:
         self.rank, self.timeout = rank, timeout
         self.peers = frozenset(blocks) - {rank}
         self._blocks, self._own = blocks, blocks[rank]
         self._turn = 0
-        self._readers: list[tuple[int, ...]] = [()] * SLOTS  # of what is in each slot
+        self._readers: list[tuple[int, ...]] = [()] * SLOTS  # the ranks that read each slot
 
     @classmethod
     def open(cls, world: World, size: int, timeout: float) -> SharedMemory | None:
-        """Share memory with other ranks of this host, for so many bytes an exchange; all ranks call this together."""
+        """Set up shared memory for exchanges of up to `size` bytes per rank. All ranks must call this.
+
+        Return None if this rank cannot share memory with any other rank.
+        """
         if world.backend != "gloo" or world.device.type != "cpu":
             return None
         name, length = f"topokit-{uuid4().hex}", _length(size)
@@ -99,13 +110,14 @@ class SharedMemory:
 
     @staticmethod
     def room_for(tensors: Iterable[Tensor]) -> int:
-        """Return the bytes that tensors take in a slot."""
+        """Return the number of bytes that the tensors occupy in a slot, including padding."""
         return sum(_whole_lines(tensor.nbytes) for tensor in tensors)
 
     def places(self, tensors: Sequence[Tensor], readers: Iterable[int]) -> list[Tensor]:
-        """Return memory in the next slot for copies of tensors, which some ranks will read after `put`.
+        """Return buffers in the next slot, shaped like `tensors`, which the ranks in `readers` will read after `put`.
 
-        Copies stay until the slot's turn comes again. Without readers there is no memory.
+        This waits until the slot's previous readers are done. The buffers stay valid until the slot is reused. If there
+        are no readers, the result is empty.
         """
         assert self._own.counts[READ] == self._turn, "the last exchange is not done"
         slot = self._turn % SLOTS
@@ -115,18 +127,18 @@ class SharedMemory:
         return self._places(self.rank, tensors, self._turn) if self._readers[slot] else []
 
     def put(self) -> None:
-        """Begin an exchange, with what lies in the next slot; all ranks do, with tensors of the same shapes."""
+        """Publish the next slot, which starts an exchange. All ranks must call this, with equally shaped tensors."""
         _fence()
         self._turn += 1
         self._own.counts[PUT] = self._turn
 
     def get(self, peer: int, like: Sequence[Tensor]) -> list[Tensor]:
-        """Return what another rank has put into the exchange under way, as soon as it is there."""
+        """Wait until `peer` has published the current exchange, and return views of its tensors, shaped as `like`."""
         self._wait(peer, PUT, self._turn)
         return self._places(peer, like, self._turn - 1)
 
     def done(self) -> None:
-        """Let others use their slots again: what they put into the exchange under way has been read."""
+        """Signal that this rank has finished reading the current exchange, so that peers may reuse their slots."""
         _fence()
         self._own.counts[READ] = self._turn
 
@@ -139,7 +151,7 @@ class SharedMemory:
         return places
 
     def _wait(self, peer: int, which: int, count: int) -> None:
-        """Sleep until a number of another rank has come so far."""
+        """Sleep until the counter `which` of `peer` has reached `count`."""
         block = self._blocks[peer]
         if block.counts[which] >= count:
             return
@@ -161,7 +173,7 @@ _order = Lock()
 
 
 def _fence() -> None:
-    """Have what was written before be seen before what is written next: taking a lock twice has that effect."""
+    """Make earlier writes visible before later ones. Acquiring a lock twice acts as such a memory fence."""
     with _order:
         pass
     with _order:
@@ -193,7 +205,7 @@ def _host() -> str:
 
 
 def _new_file(name: str) -> int | None:
-    """Make an anonymous file in memory, and lock it; None where there is no such thing."""
+    """Create and lock an anonymous in-memory file. Return None if the system does not support that."""
     try:
         # Pythons built for old systems, such as conda's, have no os.memfd_create.
         file = int(ctypes.CDLL(None).memfd_create(name.encode(), CLOSE_ON_EXEC))
@@ -206,7 +218,7 @@ def _new_file(name: str) -> int | None:
 
 
 def _is_reserved(file: int, length: int) -> bool:
-    """Take memory for a file, and say whether there was enough: one with holes could end a process that writes."""
+    """Reserve a file's memory, and return whether that succeeded. Writing to unreserved memory can kill a process."""
     try:
         os.posix_fallocate(file, 0, length)
     except OSError:
@@ -215,7 +227,7 @@ def _is_reserved(file: int, length: int) -> bool:
 
 
 def _open_file(place: str, name: str) -> int:
-    """Open another rank's memory; OSError where the place holds something else, or nothing."""
+    """Open another rank's memory. Raise OSError if `place` is missing, or is a different file."""
     path = FOLDER / place
     if os.readlink(path) != f"/memfd:{name} (deleted)":
         raise FileNotFoundError(path)

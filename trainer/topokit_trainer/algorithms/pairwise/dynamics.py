@@ -52,8 +52,8 @@ def dynamics_of(schedule: Schedule, accelerated: bool, local_steps: int = 1) -> 
 class Pair:
     """The parameters x of one node and its second copy x~, for both simulated and real clocks.
 
-    The second copy is stored as x~ = x + scale[0] lead; without acceleration there is no lead. So mixing changes only x
-    and one scalar, and a gradient changes only x. Neither makes more than one pass over the second copy.
+    The second copy is stored as ``x~ = x + scale[0] * lead``. Without acceleration, `lead` is empty. In this form,
+    mixing changes only x and one scalar, and a gradient step changes only x. Both need at most one pass over `lead`.
     """
 
     def __init__(self, dynamics: Dynamics, x: Sequence[Tensor], lead: Sequence[Tensor], scale: FloatArray) -> None:
@@ -68,16 +68,17 @@ class Pair:
         for x, lead in zip(self.x, self.lead, strict=True):
             x.add_(lead, alpha=scale * share)
         self.scale[0] = scale * (1 - 2 * share)
-        if self.scale[0] < 2.0**-10:  # scales below are multiplied out, long before leads overflow
+        if self.scale[0] < 2.0**-10:  # fold a small scale into the leads, long before they overflow
             for lead in self.lead:
                 lead.mul_(float(self.scale[0]))
             self.scale[0] = 1.0
 
     @torch.no_grad()
     def average(self, differences: Sequence[Tensor], sign: int = 1) -> None:
-        """Apply this node's half of an averaging, given its x minus the partner's (or the reverse, with sign -1).
+        """Apply this node's half of a pairwise averaging.
 
-        The differences refer to the values that were sent, so later gradient steps are preserved.
+        `differences` is this node's x minus the partner's x, or the reverse if `sign` is -1. It is computed from the
+        values that were sent, so gradient steps taken since then are preserved.
         """
         alpha, ahead = self.dynamics.alpha, self.dynamics.alpha_tilde - self.dynamics.alpha
         for x, m in zip(self.x, differences, strict=True):

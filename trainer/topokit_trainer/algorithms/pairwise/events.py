@@ -25,7 +25,10 @@ from topokit_trainer.local.seeding import keyed_generator
 
 @dataclass(frozen=True)
 class Events:
-    """The events of a unit of time, in order: gradients (whose partner is -1) and averagings of two nodes."""
+    """The events of one unit of simulated time, in chronological order.
+
+    Event k is an averaging of ``node[k]`` with ``partner[k]``, or a gradient of ``node[k]`` if the partner is -1.
+    """
 
     times: FloatArray
     node: IntArray
@@ -38,7 +41,7 @@ class Events:
 
 
 class Clocks:
-    """The clocks of a run. With H local steps per tick, all clocks tick H times more slowly."""
+    """The Poisson clocks that trigger a run's gradients and averagings. All rates are divided by `local_steps`."""
 
     def __init__(
         self, kind: Pairwise, speeds: FloatArray, seed: int, partners: bool = False, local_steps: int = 1
@@ -97,7 +100,7 @@ def waves(events: Events, nodes: int) -> list[Events]:
             stage[i] += 1
             turn[i] = 0
             continue
-        # Of two nodes in different stages the one behind has no more to do in its own.
+        # If the two nodes are in different stages, the earlier one has no events left in its stage.
         now = max(stage[i], stage[j])
         place = max(turn[node] for node in (i, j) if stage[node] == now)
         found.setdefault((now, place), []).append(k)

@@ -18,7 +18,10 @@ from topokit_trainer.local.stacks import NodeStacks
 
 
 class ElementwiseRows(NodeOptimizer):
-    """One elementwise optimizer with a parameter per row, built from an unused stacked optimizer."""
+    """One elementwise optimizer in which each node's row is a separate parameter, so that nodes can step individually.
+
+    It is built from a `StackedOptimizer` that has not taken a step yet.
+    """
 
     def __init__(self, stacks: NodeStacks, stacked: StackedOptimizer) -> None:
         self.optimizers, self.schedulers, self.made_with = stacked.optimizers, stacked.schedulers, stacked.made_with
@@ -55,7 +58,7 @@ class ElementwiseRows(NodeOptimizer):
 
 
 def row_optimizer(stacks: NodeStacks, optimizer: NodeOptimizer) -> ElementwiseRows | PerNodeOptimizer:
-    """Convert an unused optimizer for all nodes into one that can step nodes individually."""
+    """Convert an optimizer for all nodes, before its first step, into one that can step nodes individually."""
     if isinstance(optimizer, StackedOptimizer):
         return ElementwiseRows(stacks, optimizer)
     assert isinstance(optimizer, PerNodeOptimizer)
