@@ -56,7 +56,7 @@ class Overrides:
 
 @dataclass(frozen=True)
 class Assembly:
-    """The nodes of this rank, at their common starting point."""
+    """The result of `assemble`: this rank's data, nodes and evaluator. All nodes start from the same model."""
 
     data: Data
     nodes: Nodes
@@ -97,7 +97,10 @@ def misplaced(schedule: Schedule, world: World) -> str | None:
 def assemble(
     schedule: Schedule, config: TrainConfig, world: World, given: Overrides, algorithm: Algorithm, engine: str = ""
 ) -> Assembly:
-    """Build the nodes of this rank without waiting for other ranks. A resumed run passes its saved `engine`."""
+    """Build this rank's nodes, without communicating with other ranks.
+
+    Pass `engine`, the name of a gradient engine, to override ``config.gradients``, as a resumed run does.
+    """
     data = load_data(config) if given.data is None else given_data(given.data)
     make_optimizer = given.optimizer or configured_optimizer(config, schedule.nodes)
     make_scheduler = given.scheduler or configured_scheduler(config)
@@ -119,7 +122,8 @@ def assemble(
     template = make_optimizer(model)
     groups, copies = group_names(model, template), algorithm.copies(schedule)
     stacks = NodeStacks(model, rows, groups, traits.changing_buffers, copies)
-    known = given.optimizer is None and config.optimizer != "muon"  # the trial copies the model often, in float64
+    # Skips the trial, which makes several float64 copies of the model.
+    known = given.optimizer is None and config.optimizer != "muon"
     if known or is_elementwise(stacks, make_optimizer):
         optimizer: NodeOptimizer = StackedOptimizer(stacks, template, make_scheduler)
     else:

@@ -8,22 +8,22 @@ from typing import Literal
 
 @dataclass(frozen=True, kw_only=True)
 class AlgorithmFacts:
-    """What a user has to know to choose an algorithm."""
+    """The catalog entry of an algorithm: its purpose, requirements, memory and traffic."""
 
     home: str  # module:Class in `algorithms/`
     summary: str
-    needs: str  # of a schedule
-    options: tuple[str, ...] = ()  # settings of `TrainConfig` that it reads and not all others do
-    kept: int = 0  # models that a node keeps besides its parameters, its gradient and the state of its optimizer
-    kept_for: Literal["node", "neighbour"] = "node"  # whether that many are kept once, or for each neighbour
-    memory: str  # the same in words, and what options change
+    needs: str  # the requirements on the schedule
+    options: tuple[str, ...] = ()  # the `TrainConfig` settings that only some algorithms use
+    kept: int = 0  # model copies per node, besides parameters, gradient and optimizer state
+    kept_for: Literal["node", "neighbour"] = "node"  # whether `kept` counts per node or per neighbour
+    memory: str  # the extra memory in words, including the effect of options
     sent: int | None = None  # models in each message of a round; None without rounds, or where messages are compressed
-    traffic: str  # what a node sends, in words, and what options change
+    traffic: str  # the traffic per node in words, including the effect of options
     source: str
 
 
-OUTER_OPTIONS = ("local_steps", "outer_step", "outer_every", "outer_momentum", "outer_lr")  # of DiLoCo and its kind
-EXCHANGE_OPTIONS = ("fragments", "outer_overlap", "outer_compressor")  # of those among them that have rounds
+OUTER_OPTIONS = ("local_steps", "outer_step", "outer_every", "outer_momentum", "outer_lr")  # DiLoCo and relatives
+EXCHANGE_OPTIONS = ("fragments", "outer_overlap", "outer_compressor")  # for the synchronous ones among them
 
 ALGORITHMS: dict[str, AlgorithmFacts] = {
     "ad-psgd": AlgorithmFacts(
@@ -318,7 +318,7 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
 
 @dataclass(frozen=True, kw_only=True)
 class CompressorFacts:
-    """What a user has to know to choose a compressor."""
+    """The catalog entry of a compressor: its syntax, contraction and message size."""
 
     summary: str
     written: str  # its syntax in options

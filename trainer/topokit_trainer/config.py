@@ -56,14 +56,24 @@ def option(
 ) -> Any:
     """Declare a setting with its default, help text and validation rules.
 
-    text: the help text; if only a few algorithms use the setting, their names are put before it
-    at_least, above, below: bounds for a number
-    known: the accepted names
-    own: the form of a user-defined value, such as ``package.module:function``, which contains a colon
-    read: parses a text value, and raises an error if it is invalid
-    changeable: whether a run can resume with a different value, because the trajectory does not depend on it
-    group: starts a group with this heading in the help; by default the setting joins the previous group
-    everyday: whether `topokit train --help` shows the setting; `--help-all` shows all of them
+    Parameters
+    ----------
+    text : str
+        The help text. If only a few algorithms use the setting, their names are prepended.
+    at_least, above, below : float, optional
+        The bounds of a numeric setting.
+    known : collection of str
+        The accepted names.
+    own : str
+        The form of a user-defined value, such as ``package.module:function``. Such a value contains a colon.
+    read : callable, optional
+        Parses a text value, and raises an error if it is invalid.
+    changeable : bool
+        Whether a run can resume with a different value, because the training results do not depend on it.
+    group : str
+        Starts a group with this heading in the help. By default, the setting joins the previous group.
+    everyday : bool
+        Whether ``topokit train --help`` shows the setting. ``--help-all`` shows all settings.
     """
     rules = {"at_least": at_least, "above": above, "below": below, "known": known, "own": own, "read": read}
     shown = {"help": text, "group": group, "everyday": everyday}
@@ -368,7 +378,10 @@ class TrainConfig:
         return parse_outer_step(self.outer_step)
 
     def refuse_ignored(self, read: Collection[str]) -> None:
-        """Raise an error for a non-default setting that only other algorithms use; `read` lists this one's."""
+        """Raise `InputError` if a setting that the algorithm would ignore differs from its default.
+
+        `read` lists the algorithm-specific settings that the algorithm uses.
+        """
         for f in fields(self):
             if f.name not in read and getattr(self, f.name) != f.default and readers(f.name):
                 outer = f.name == "compressor" and "outer_compressor" in read
@@ -381,7 +394,7 @@ class TrainConfig:
         return {name: str(v) if isinstance(v, Path) else v for name, v in asdict(self).items()}
 
     def trajectory(self) -> dict[str, Any]:
-        """Return the settings that determine the trajectory. A run can only resume if they are unchanged."""
+        """Return the settings that determine the training results. A run can only resume if they are unchanged."""
         values = self.to_dict()
         return {f.name: values[f.name] for f in fields(self) if not f.metadata["changeable"]}
 
@@ -442,9 +455,10 @@ def _number(name: str, whole: bool, value: Any) -> float:
 
 
 def stored_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings that a run has stored, without the defaults that mean "not set".
+    """Return a run's stored settings, with unused SlowMo defaults replaced by None.
 
-    Run folders may hold SlowMo's defaults beside ``outer_every = 0``. DiLoCo must not mistake them for its own values.
+    A run folder may store SlowMo's default `outer_lr` and `outer_momentum` together with ``outer_every = 0``. If they
+    were kept, DiLoCo would treat them as values that the user chose.
     """
     unused = {"outer_every": 0, **SLOWMO}
     if all(stored.get(name) == value for name, value in unused.items()):

@@ -23,9 +23,9 @@ WORDS = {bool: "true or false", int: "a whole number", float: "a number", str: "
 
 
 def read_settings(path: str | Path) -> dict[str, Any]:
-    """Return the settings in a file by their names in `KEYS`, each a value or a list of values.
+    """Read a TOML settings file, and return a dict that maps names in `KEYS` to a value or a list of values.
 
-    ``methods`` maps the label of each ``[methods.LABEL]`` to the settings in that table.
+    If the file has ``[methods.LABEL]`` tables, the entry ``methods`` maps each label to that table's settings.
     """
     content = read_bytes(path)
     try:
@@ -125,5 +125,5 @@ def write_run(path: Path, config: TrainConfig, schedule: Path, processes: int) -
 
 
 def _line(key: str, value: Any) -> str:
-    r"""Return a line of TOML, whose strings, numbers and booleans are JSON's but for one character."""
+    r"""Return a line of TOML. Values are written as in JSON, except that TOML also needs DEL escaped."""
     return f"{key} = {json.dumps(value, ensure_ascii=False)}".replace("\x7f", "\\u007f")

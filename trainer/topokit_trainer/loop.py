@@ -259,7 +259,7 @@ class Trainer:
         if config.overwrite and config.out is not None and self.world.rank == 0:
             shutil.rmtree(config.out / "checkpoints", ignore_errors=True)
         if self.checkpoints and config.checkpoint_every:
-            self.checkpoints.open()  # first: a folder with metrics and no checkpoints is that of a run without them
+            self.checkpoints.open()  # do this first: a folder with metrics but no checkpoints cannot be resumed
         self.folder.open(config, self.schedule, self.progress.step, self.progress.engine, self.given, self.world.size)
         self.report(f"gradients: {self.engine_reason}")
         if self.world.why:

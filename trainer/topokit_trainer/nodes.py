@@ -65,11 +65,11 @@ class Nodes(RoundEngine):
     ) -> None:
         super().__init__(schedule, Exchange(world, timeout))
         self.stacks, self.engine, self.optimizer, self.batches = stacks, engine, optimizer, batches
-        self.schedule, self.clip = schedule, clip  # of the whole run; `rounds` are those of the nodes not `lost`
+        self.schedule, self.clip = schedule, clip  # `schedule` covers all nodes; `rounds` omits the `lost` ones
         self.losses = Losses()
         self.measure = False  # whether the next round is to measure its contraction
         self.contraction: float | None = None  # the factor by which that round shrank the consensus distance
-        self.keys: Sequence[int] = batches.local  # of the rows, in checkpoints: the local nodes, or their tokens
+        self.keys: Sequence[int] = batches.local  # each row's key in checkpoints: its node or its token
         self.draw: Callable[[int], tuple[Any, Tensor]] = batches  # the batches of a step, one for each row
         self.states: dict[str, State] = {}
         self.pace = Pace()
@@ -94,7 +94,10 @@ class Nodes(RoundEngine):
         return self.states[name].tensors
 
     def keep_zeros(self, name: str, wide: bool = False) -> list[Tensor]:
-        """Register and return zeros shaped like the parameters. `wide` uses float32 for half-precision models."""
+        """Create zero tensors shaped like the parameter stacks, register them as state, and return them.
+
+        With `wide`, their dtype is at least float32.
+        """
         return self.keep(
             name, [torch.zeros_like(x, dtype=sum_type(x.dtype) if wide else None) for x in self.parameters]
         )
@@ -217,10 +220,11 @@ class Nodes(RoundEngine):
 
 
 class Overlap:
-    """A mixing round in flight. `finish` adds its change, sum_j w_ij (x_j - x_i), for the values at its start.
+    """A gossip round that overlaps with the optimizer step.
 
-    The change is added after the optimizer step, instead of mixing before the step. This gives x+ = W x - eta u(x) for
-    every optimizer, even if the step depends on the parameters (weight decay), because the step still sees x.
+    `finish` adds the round's change, sum_j w_ij (x_j - x_i), computed from the values at the start of the round.
+    Because the change is added after the optimizer step, the step still sees the unmixed x. The result is
+    ``x+ = W x - eta u(x)`` for every optimizer, even one whose step depends on the parameters, as with weight decay.
     """
 
     def __init__(self, nodes: Nodes, round_number: int) -> None:

@@ -45,7 +45,10 @@ def is_file(schedule: str) -> bool:
 
 
 def schedule_for(schedule: str | Path | Schedule, size: int) -> Schedule | None:
-    """Return the schedule that a name, a file or a schedule means for `size` ranks; None for one rank."""
+    """Resolve a topology name, a file or a `Schedule` into a schedule for `size` ranks, and validate it.
+
+    Return None if there is only one rank.
+    """
     if isinstance(schedule, Path) or (isinstance(schedule, str) and is_file(schedule)):
         schedule = Schedule.load(schedule)
     if isinstance(schedule, str):

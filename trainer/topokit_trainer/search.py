@@ -57,7 +57,19 @@ class SearchPlan:
 
 @dataclass(frozen=True)
 class SearchResult:
-    """All candidates, ordered by active nodes, and the one with the lowest loss with its schedule and metrics."""
+    """The result of a search for the best number of active nodes.
+
+    Attributes
+    ----------
+    candidates : list of Candidate
+        All candidates, ordered by their number of active nodes.
+    best : Candidate
+        The candidate with the lowest loss.
+    schedule : Schedule
+        The schedule of the best candidate.
+    metrics : list of dict
+        The evaluations of the run that trained the best candidate.
+    """
 
     candidates: list[Candidate]
     best: Candidate

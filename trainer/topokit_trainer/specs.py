@@ -26,7 +26,7 @@ class Stage:
 
 @dataclass(frozen=True)
 class Number:
-    """A numeric argument of a stage: its requirement, as text for error messages and as a predicate."""
+    """The requirement on a numeric argument of a stage. `words` states it for error messages, and `fits` tests it."""
 
     words: str
     fits: Callable[[float], bool] = lambda value: value >= 0
@@ -75,7 +75,7 @@ def parse_compressor(text: str, option: str = "--compressor") -> tuple[Stage, ..
 
 
 def parse_dense_compressor(text: str, option: str = "--compressor") -> tuple[Stage, ...]:
-    """Read a compressor for any method but the sparse outer steps."""
+    """Parse a compressor, and reject ``sparse``, which only the sparse outer steps support."""
     stages = parse_compressor(text, option)
     if stages[0].name == "sparse":
         raise InputError(
@@ -89,9 +89,14 @@ def parse_dense_compressor(text: str, option: str = "--compressor") -> tuple[Sta
 class Sparsity:
     """The settings of sparse outer steps, written as the compressor ``sparse:DENSITY,BITS,DECAY``.
 
-    density: the fraction of the entries of each tile that is sent
-    bits: per value
-    decay: the factor by which the error buffer shrinks in each round
+    Attributes
+    ----------
+    density : float
+        The fraction of the entries of each tile that is sent.
+    bits : int
+        The number of bits per sent value.
+    decay : float
+        The factor by which the error buffer is multiplied in each round.
     """
 
     density: float = 0.03125
@@ -124,7 +129,11 @@ def parse_sparsity(text: str | None, option: str = "compressor") -> Sparsity:
 
 
 class Trigger(Stage):
-    """An event trigger: node i sends when ||x_i - hat x_i||^2 > c_t eta^2. `TRIGGERS` describes its numbers."""
+    """An event trigger: node i sends only when ||x_i - hat x_i||^2 > c_t eta^2.
+
+    hat x_i is the node's public estimate, eta is the learning rate, and c_t is `threshold`. `TRIGGERS` lists the
+    arguments of each kind of trigger.
+    """
 
     def threshold(self, step: int) -> float:
         """Return c_t after ``step`` gradient steps."""

@@ -44,14 +44,17 @@ def set_group_timeout(group: Any, timeout: timedelta) -> None:
 
 
 def register_gloo(group: Any, gloo: Any) -> None:
-    """Make gloo the backend of a process group that is written in Python, which keeps its name and time-out there."""
+    """Register gloo as the backend of a process group written in Python.
+
+    PyTorch stores the group's name and time-out in the backend.
+    """
     group._set_default_backend(group.BackendType.GLOO)
     for device in ("cpu", "cuda"):
         group._register_backend(torch.device(device), group.BackendType.GLOO, gloo)
 
 
 def completed_work(result: list[Tensor]) -> Any:
-    """Return the handle of a collective operation that is complete."""
+    """Return an already completed ``Work`` handle whose result is `result`."""
     from torch._C._distributed_c10d import _create_work_from_future  # type: ignore[attr-defined]
 
     future: torch.futures.Future[list[Tensor]] = torch.futures.Future()
@@ -83,7 +86,7 @@ def copy_each_(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
 
 
 def calls_step_hooks(optimizer: Optimizer) -> bool:
-    """Return whether an optimizer has step hooks; wrappers that skip ``Optimizer.__init__`` have none."""
+    """Return whether an optimizer supports step hooks. Wrappers that skip ``Optimizer.__init__`` do not."""
     return hasattr(optimizer, "_optimizer_step_post_hooks")
 
 
@@ -105,5 +108,5 @@ def is_ignored_by_ddp(tensor: Tensor) -> bool:
 
 
 def mark_as_stepped(optimizer: Optimizer) -> None:
-    """Keep a learning-rate scheduler from warning that it steps before this optimizer has."""
+    """Mark the optimizer as stepped, to suppress the warning about calling ``scheduler.step()`` first."""
     optimizer._opt_called = True  # type: ignore[attr-defined]

@@ -23,7 +23,7 @@ SILENCE = 2.0  # seconds that a launcher needs to notice that a rank has exited,
 
 
 def run_schedule(source: str | Schedule, config: TrainConfig, report: Reporter | None) -> list[Metrics]:
-    """Train with a schedule or schedule file, as the rank that the environment sets. Return the evaluations."""
+    """Train with a schedule or a schedule file, and return the evaluations. The environment sets the rank."""
     from topokit_trainer.assembly import Overrides
     from topokit_trainer.asynchronous.worker import Worker, on_real_clock
     from topokit_trainer.loop import Trainer

@@ -50,7 +50,10 @@ def die_with_parent() -> None:
 
 
 def end_with(parent: int) -> None:
-    """Exit when the parent is gone. Otherwise an orphan would keep writing to the files of a restarted run."""
+    """Start a thread that exits this process when the process `parent` is gone.
+
+    Otherwise an orphaned rank would keep writing to the files of a restarted run.
+    """
 
     def watch() -> None:
         while os.getppid() == parent:
@@ -61,7 +64,7 @@ def end_with(parent: int) -> None:
 
 
 def _run(words: Sequence[str], environment: dict[str, str], launcher: int) -> None:
-    os.setsid()  # a terminal's Ctrl-C reaches the launcher alone, which tells the ranks
+    os.setsid()  # so that Ctrl-C reaches only the launcher, which notifies the ranks
     os.environ.clear()
     os.environ.update(environment)
     end_with(os.getppid() if LINUX else launcher)  # a spawned process starts slowly: it may be an orphan already

@@ -16,9 +16,10 @@ from topokit_trainer.record.runs import read_record
 
 
 def gradient_spread(folder: Path, batches: int = 16) -> dict[str, float]:
-    """Estimate sigma and zeta at the averaged model of a finished run, on the CPU, from `batches` per node.
+    """Estimate the gradient noise sigma and the heterogeneity zeta at the averaged model of a finished run.
 
-    sigma^2 = E||g_i - grad f_i||^2 and zeta^2 = ||grad f_i - grad f||^2, both averaged over the nodes i.
+    ``sigma^2 = E||g_i - grad f_i||^2`` and ``zeta^2 = ||grad f_i - grad f||^2``, both averaged over the nodes i. The
+    estimate runs on the CPU, and uses `batches` batches per node.
     """
     run = read_record(folder)
     if not run.finished or run.schedule is None or run.given:

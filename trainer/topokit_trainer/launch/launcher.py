@@ -33,7 +33,15 @@ MARGIN = 1.0  # seconds beyond --lost-after that a stopped rank has to come back
 
 
 class Survival(NamedTuple):
-    """The maximum restarts per rank, and the seconds after which a stopped rank is killed."""
+    """How the launcher treats failed ranks when ``--survive`` is set.
+
+    Attributes
+    ----------
+    restarts : int
+        The maximum number of restarts per rank.
+    kill_stopped_after : float or None
+        The seconds after which a rank that is suspended, as by SIGSTOP, is killed. None waits until the run ends.
+    """
 
     restarts: int = 0
     kill_stopped_after: float | None = None
@@ -61,7 +69,10 @@ def start_ranks(
 def check_launch(
     schedule: Schedule, config: TrainConfig, processes: int, survive: bool, restarts: int | None
 ) -> Survival | None:
-    """Raise an error if these processes cannot do the run. Return the `Survival` policy, or None."""
+    """Raise `InputError` if the run cannot be launched with these options.
+
+    Return the `Survival` policy if `survive` is set, and otherwise None.
+    """
     kind_of_device(config)
     algorithm = algorithm_for(schedule) if config.algorithm == "auto" else config.algorithm
     survival = survival_of(algorithm, config, processes, restarts) if survive else None
@@ -98,7 +109,10 @@ def survival_of(algorithm: str, config: TrainConfig, processes: int, restarts: i
 
 
 class Launcher:
-    """Supervises the ranks of a run. With a ``survival`` it writes its ``events`` to ``launcher.jsonl``."""
+    """Starts and supervises the rank processes of a run.
+
+    With a `survival` policy, it continues after failures, and logs its `events` to ``launcher.jsonl``.
+    """
 
     def __init__(
         self, words: Sequence[str], processes: int, config: TrainConfig, survival: Survival | None, report: Reporter

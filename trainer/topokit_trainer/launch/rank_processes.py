@@ -49,7 +49,13 @@ class Exit(NamedTuple):
 
 
 class RankProcesses:
-    """Processes that all run ``python WORDS``. ``running`` holds those that `exits` has not yet reported."""
+    """The local processes of a run, each running ``python WORDS``.
+
+    Attributes
+    ----------
+    running : dict
+        The process of each rank whose exit has not yet been reported by `exits`.
+    """
 
     def __init__(self, words: Sequence[str], size: int) -> None:
         require_ranks()

@@ -22,17 +22,21 @@ from topokit_trainer.ranks.measure import StepCost
 from topokit_trainer.ranks.world import World
 
 WARM_UP = 3  # steps
-STEPS = 5  # that are timed at least
-SECONDS = 2.0  # and for how long
+STEPS = 5  # the minimum number of timed steps
+SECONDS = 2.0  # the minimum total time of the timed steps
 RECENT = 4  # the running average of the weights spans about the last 1/RECENT of the steps
-BATCHES = 256  # whose gradients are compared
+BATCHES = 256  # the maximum number of gradients from which the noise is estimated
 
 
 def measure_step(config: TrainConfig, world: World, noise_seconds: float = 0.0) -> StepCost:
-    """Time the steps of one node on each rank, with all ranks computing at the same time.
+    """Time the training steps of one node on each rank, with all ranks computing at the same time.
 
-    config: sets the data, model, optimizer and batch size
-    noise_seconds: the time limit for measuring the gradient noise scale; 0 skips it
+    Parameters
+    ----------
+    config : TrainConfig
+        Sets the data, model, optimizer and batch size.
+    noise_seconds : float
+        The time limit for measuring the gradient noise scale. 0 skips that measurement.
     """
     alone = Schedule.cyclic([MixingMatrix.from_matrix(np.ones((1, 1)))])
 
@@ -84,11 +88,17 @@ def _pass_seconds(nodes: Nodes) -> float:
 
 
 def noise_ratio(nodes: Nodes, steps: int, seconds: float) -> float | None:
-    """Train one node, and return the variance of a batch's gradient divided by the true gradient's squared norm.
+    """Train one node briefly, and return its gradient noise scale in batches.
 
-    This is the simple noise scale of McCandlish et al. (2018), in batches, but measured at a running average of the
-    weights. At the latest weights, most of the true gradient only undoes the noise of the last steps. The result is
-    None if the run diverges, or if noise hides the mean gradient.
+    The noise scale is the variance of a batch's gradient divided by the squared norm of the full-data gradient: the
+    simple noise scale of McCandlish et al. (2018). Training takes at most `steps` steps, and the whole measurement
+    about `seconds` at most.
+
+    The gradients are measured at a running average of the weights, not at the final weights. The final weights are
+    displaced by the noise of the last few steps. The full-data gradient there mostly points back against that
+    displacement, so its norm would overstate the useful signal.
+
+    Return None if training diverges, or if the mean gradient cannot be distinguished from noise.
     """
     began = time.monotonic()
     averages = [x.detach().to(torch.float32, copy=True) for x in nodes.parameters]

@@ -19,26 +19,29 @@ POLL = 0.05  # seconds between two liveness probes
 
 
 class Outcome(NamedTuple):
-    """The result of an agreement."""
+    """What the surviving ranks have agreed on after a failure."""
 
-    generation: int  # of the group that they make now
+    generation: int  # the number of the process group that they create next
     members: tuple[int, ...]  # by their original ranks
     done: int  # how many operations are known to be done by all
     finished: bool = False  # whether another rank has seen the end of the run
 
 
 class Agreement:
-    """One rank's part in agreeing on the survivors."""
+    """Runs this rank's side of the protocol by which the surviving ranks agree on who is left."""
 
     def __init__(self, peers: Peers) -> None:
         self.peers = peers
 
     def is_broken(self, members: Sequence[int], generation: int) -> bool:
-        """Return whether a generation's group has ended: a member is lost, or wants the next generation."""
+        """Return whether the process group is broken: a member is lost, or has requested a later `generation`."""
         return any(not self._present(rank) or self._generation_of(rank) > generation for rank in self._others(members))
 
     def reach(self, members: Sequence[int], generation: int, done: int) -> Outcome:
-        """Agree with the other survivors of a broken group. Living ranks are awaited without a time-out."""
+        """Agree with the other survivors of a broken group on the members of the next group.
+
+        `done` is the number of operations that this rank knows to be committed. There is no time-out for living ranks.
+        """
         outcome = None
         while outcome is None:
             latest = max((self._generation_of(rank) for rank in self._others(members)), default=0)
@@ -47,7 +50,7 @@ class Agreement:
         return outcome
 
     def _try(self, members: Sequence[int], generation: int, done: int) -> Outcome | None:
-        """Try to agree on one generation; None where others are at a later one, or do not say the same."""
+        """Try to agree on one generation. Return None if other ranks are at a later one, or list other members."""
         others = self._others(members)
         self.peers.publish(generation=generation, done=done, members=None)
         self._wait(lambda: [rank for rank in others if self._generation_of(rank) < generation])
@@ -66,7 +69,7 @@ class Agreement:
         return Outcome(generation, tuple(left), max(self.peers.status_of(rank)["done"] for rank in left))
 
     def _wait(self, missing: Callable[[], list[int]]) -> None:
-        """Wait until no rank is missing that may still speak."""
+        """Wait until every rank that `missing` returns is lost or has finished."""
 
         def awaited() -> list[int]:
             return [rank for rank in missing() if self._present(rank) and not self._finished(rank)]
@@ -76,7 +79,7 @@ class Agreement:
                 self.peers.probe(rank)
 
     def _require_not_left_behind(self, others: Sequence[int], generation: int) -> None:
-        """Refuse to go on where others have agreed on a group without this rank."""
+        """Raise an error if the other ranks have agreed on a group without this rank."""
         for rank in others:
             group, theirs = self._group_of(rank), self._generation_of(rank)
             if not group or self.peers.rank in group or theirs < generation:

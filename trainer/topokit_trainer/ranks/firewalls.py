@@ -44,15 +44,29 @@ def _connects(address: tuple[str, int]) -> bool:
 
 
 class Reachability:
-    """Which ranks of a group gloo can connect.
+    """Describes which pairs of ranks gloo can connect, given firewalls and NAT.
 
-    reaches: entry (i, j) is true if rank i can open a TCP connection to rank j
-    hidden: ranks that accept no connections, and announce the loopback address to gloo. That address is higher than
-        their own, so gloo lets them open more connections.
-    opens: entry (i, j) is true if rank i opens the connection to rank j, which is on another host
-    beside: which pairs are on the same host
-    linked: which pairs gloo can connect
-    tree: a spanning tree of the links, with shortest paths from rank 0
+    Parameters
+    ----------
+    hosts : sequence of str
+        The IP address of each rank.
+    reaches : ndarray of bool
+        Entry (i, j) is true if rank i can open a TCP connection to rank j.
+
+    Attributes
+    ----------
+    hidden : ndarray of bool
+        The ranks that accept no connections from other hosts, and so announce the loopback address to gloo. gloo
+        connects from the higher address to the lower. The loopback address is higher than the real address of such a
+        rank, so the rank gets to open more of its connections itself.
+    opens : ndarray of bool
+        Entry (i, j) is true if rank i opens the connection to rank j, which is on another host.
+    beside : ndarray of bool
+        Entry (i, j) is true if the two ranks are on the same host.
+    linked : ndarray of bool
+        Entry (i, j) is true if gloo can connect the two ranks.
+    tree : networkx.Graph
+        A spanning tree of the links, with shortest paths from rank 0.
     """
 
     def __init__(self, hosts: Sequence[str], reaches: BoolArray, hidden: BoolArray | None = None) -> None:

@@ -29,7 +29,11 @@ def is_loopback(host: str) -> bool:
 
 
 def own_host(towards: str | None = None) -> str:
-    """Return the configured interface's address, or else the address that routes to a host or ``MASTER_ADDR``."""
+    """Return this machine's address for other ranks to use.
+
+    That is the address of the interface in ``GLOO_SOCKET_IFNAME``, if set. Otherwise it is the local address that
+    routes to the host `towards`, which defaults to ``MASTER_ADDR``.
+    """
     return _address_of(given_interface()) or _address_towards(towards or os.environ.get("MASTER_ADDR", "127.0.0.1"))
 
 

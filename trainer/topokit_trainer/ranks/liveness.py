@@ -65,11 +65,16 @@ class _Peer:
 
 
 class Peers:
-    """Tracks the other ranks by their heartbeats. A rank is lost after ``lost_after`` seconds without one.
+    """Tracks the other ranks by their heartbeats. A rank is lost after `lost_after` seconds without one.
 
-    token: identifies the messages of this run
-    incarnation: how often this rank has been restarted in this run
-    events: the changes of other ranks so far, as (change, rank) pairs
+    Attributes
+    ----------
+    token : str
+        A random string that identifies the messages of this run.
+    incarnation : int
+        The number of times that this rank has been restarted in this run.
+    events : list of (str, int)
+        The observed changes of other ranks, as pairs such as ``("lost", 3)``.
     """
 
     def __init__(self, rank: int, size: int, store: Store, *, lost_after: float = 3.0, timeout: float = 60.0) -> None:
@@ -138,7 +143,10 @@ class Peers:
             return frozenset(rank for rank, peer in self._peers.items() if peer.condition == "ended")
 
     def was_dropped(self) -> bool:
-        """Return whether a majority has newly marked this rank as lost, which means that this rank was absent."""
+        """Return whether a majority of the ranks has marked this rank as lost since this last returned True.
+
+        If so, this rank was unreachable for a while.
+        """
         with self._changed:
             living = [self._peers[rank] for rank in self.living()]
             if 2 * sum(peer.drops > peer.known_drops for peer in living) <= self.size:
@@ -167,7 +175,10 @@ class Peers:
                 peer.condition = "ended"
 
     def wait(self, predicate: Callable[[], bool], timeout: float) -> bool:
-        """Wait until a predicate holds, and return whether it does. It is called on each change, under the lock."""
+        """Wait up to `timeout` seconds for `predicate` to become true, and return its last value.
+
+        The predicate is evaluated with the lock held, whenever a rank's status changes.
+        """
         with self._changed:
             return self._changed.wait_for(predicate, timeout)
 
@@ -268,9 +279,10 @@ class Peers:
 
 @contextmanager
 def explain_failures(world: World) -> Iterator[None]:
-    """Wrap a run, to name the lost rank that ends it, or to tell the other ranks why this one failed.
+    """Wrap a run so that its errors name their cause.
 
-    Only the first cause is stored. Otherwise a rank that exits because another was lost would be blamed next.
+    If a rank is lost, the raised error says which one. If this rank fails, its reason is put in the store for the other
+    ranks. Only the first cause is stored, so that a rank that exits because of another's failure is not blamed.
     """
     store = world.store
     assert store is not None

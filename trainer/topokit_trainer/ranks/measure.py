@@ -31,7 +31,7 @@ SECONDS = 0.2  # that the largest message takes, if there is time
 LEAST_SECONDS = 0.005
 LARGEST = 64e6  # bytes of a message, unless asked for
 FAN = 8  # hosts that one host talks to at once under load
-NOTICEABLE = 1.1  # times the predicted time: what all hosts together cannot do is blamed on what lies between them
+NOTICEABLE = 1.1  # a shared bottleneck is assumed if all hosts together take this many times the predicted time
 DIGITS = 4
 
 Pair = tuple[int, int]
@@ -59,7 +59,7 @@ class MeasureSettings:
 
 
 class StepCost(NamedTuple):
-    """What a training step costs without messages."""
+    """The measured cost of one training step, excluding communication."""
 
     step_seconds: float  # on the slowest rank
     model_bytes: int
@@ -67,7 +67,7 @@ class StepCost(NamedTuple):
     speeds: tuple[float, ...] = ()  # of each rank, relative to the slowest
     frozen_bytes: int = 0  # of the parameters that are not trained, which `model_bytes` leaves out
     jitter: float = 0.0  # the standard deviation of a step's time over its mean, on the slowest rank
-    pass_seconds: float | None = None  # to multiply the trained parameters by a number, on the slowest rank
+    pass_seconds: float | None = None  # the time to scale the trained parameters once, on the slowest rank
 
 
 @dataclass(frozen=True)
@@ -169,7 +169,10 @@ def measure(world: World, settings: MeasureSettings, report: Callable[[str], Non
 def _measure_between_sites(
     network: Network, pairs: Sequence[Pair], probes: Probes, seconds: float, limit: float
 ) -> dict[Pair, PairTime]:
-    """Time one pair alone for every two sites, for all pairs between them: pairs timed at once shared the uplinks."""
+    """Time one pair of ranks alone for every two sites, and use the result for all pairs between those sites.
+
+    The earlier times are unreliable, because pairs that were timed concurrently shared the uplinks.
+    """
     sites_of = {(a, b): (int(network.site_of[a]), int(network.site_of[b])) for a, b in pairs}
     chosen = {ends: pair for pair, ends in sites_of.items() if ends[0] != ends[1]}
     turns = pair_steps([[k] for k in range(len(network.sites))], True)
@@ -192,11 +195,11 @@ def _notes(world: World, fabric: float) -> tuple[str, ...]:
 
 
 def pair_steps(hosts: Sequence[Sequence[int]], every_pair: bool) -> list[list[Pair]]:
-    """Schedule the (sender, receiver) pairs of ranks in steps, with each host in at most one pair per step.
+    """Plan the order in which (sender, receiver) pairs of ranks are timed. Each host is in at most one pair per step.
 
-    Host pairs follow the circle method: for H hosts, H - 1 rounds (H if H is odd) of disjoint pairs cover each pair
-    once. Without ``every_pair``, a host's first rank represents it towards other hosts. Inside a host, all pairs are
-    included.
+    Hosts are paired as in a round-robin tournament: for H hosts, H - 1 rounds (H if H is odd) cover each pair of hosts
+    once. Between hosts, only each host's first rank is timed, unless `every_pair` is set. Within a host, all pairs of
+    ranks are timed.
     """
     steps: list[list[Pair]] = []
 
@@ -219,7 +222,7 @@ def pair_steps(hosts: Sequence[Sequence[int]], every_pair: bool) -> list[list[Pa
 
 
 def _place() -> tuple[str, str]:
-    """Return the name of this host, and its machine and network namespace: ranks that agree in these share a card."""
+    """Return this host's name, and an identifier that is equal for ranks that share a network card."""
     name = socket.gethostname().split(".")[0]
     machine, namespace = name, ""
     with suppress(OSError):
@@ -299,7 +302,7 @@ def _links(hosts: dict[str, list[int]], alone: dict[Pair, PairTime], every_pair:
 
 
 def _measure_hosts(network: Network, probes: Probes, seconds: float, size: float) -> Network:
-    """Find what each host sends, receives, does of both, and does inside, with several ranks at once."""
+    """Measure each host's capacity under load: sending, receiving, both at once, and between its own ranks."""
     hosts = []
     for k, host in enumerate(network.hosts):
         send = receive = both = inside = math.inf
@@ -316,7 +319,7 @@ def _measure_hosts(network: Network, probes: Probes, seconds: float, size: float
 
 
 def _measure_uplinks(network: Network, probes: Probes, seconds: float, size: float) -> Network:
-    """Find what each site of several hosts sends to all others, receives, and does of both."""
+    """Measure the uplink of each site with several hosts: sending, receiving, and both at once."""
     sites = []
     for site in network.sites:
         if len(set(network.host_of[list(site.nodes)])) > 1:
@@ -334,7 +337,7 @@ def _measure_uplinks(network: Network, probes: Probes, seconds: float, size: flo
 
 
 def _under_load(network: Network, probes: Probes, pairs: list[Pair], seconds: float, size: float) -> tuple[float, ...]:
-    """Return what a card or an uplink sends, receives, and does of both: at least what a single link through it did."""
+    """Return the send, receive and combined rates of a card or uplink, each at least that of its fastest link."""
     out, into = (_flows(network, some, seconds, size) for some in (pairs, [(b, a) for a, b in pairs]))
     send, receive = (max(probes.load(flows), _alone_rates(network, flows).max()) for flows in (out, into))
     both = max(probes.load([*out, *into]), send, receive)
@@ -358,7 +361,7 @@ def _pairs(network: Network, k: int, peers: list[int]) -> list[Pair]:
 
 
 def _flows(network: Network, pairs: Sequence[Pair], seconds: float, size: float) -> list[Flow]:
-    """Return flows that together take about so long; sizes follow the links, so that a slow one holds up no other."""
+    """Return flows that take about `seconds` in total, sized by link rate so that a slow link delays no other."""
     rates, latency = network.link([a for a, _ in pairs], [b for _, b in pairs])
     total = min(max(seconds, 2 * TRIPS * latency.max()) * rates.max(), size)
     return [Flow(a, b, int(total * rate / rates.sum())) for (a, b), rate in zip(pairs, rates.tolist(), strict=True)]
@@ -379,9 +382,9 @@ def _alone_rates(network: Network, flows: Sequence[Flow | Pair]) -> FloatArray:
 
 
 def _measure_fabric(network: Network, probes: Probes, seconds: float, size: float) -> float:
-    """Find what all hosts together can send; infinite where that is what their network cards can.
+    """Measure the total rate at which all hosts can send at once. Return infinity if only their cards limit it.
 
-    Each host sends to the opposite one. In an all-to-all, incast at the receivers would pass for a slow switch.
+    Each host sends to one other host. In an all-to-all, congestion at the receivers would look like a slow switch.
     """
     if len(network.hosts) < 3:
         return math.inf
@@ -396,7 +399,7 @@ def _measure_fabric(network: Network, probes: Probes, seconds: float, size: floa
 
 
 def _measure_overhead(ranks: int, probes: Probes) -> float:
-    """Find what each further message costs a rank, when all have several: a round of k peers has 2k messages a rank."""
+    """Measure the seconds that each additional message costs a rank. With k peers, a rank handles 2 k messages."""
     most = min(FAN, ranks - 1)
     if most < 2:
         return 0.0

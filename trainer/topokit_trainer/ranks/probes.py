@@ -25,7 +25,7 @@ GROWTH = 8.0  # at most, from one trial to the next
 
 
 class Flow(NamedTuple):
-    """A message from one rank to another, in bytes."""
+    """A test message of `size` bytes from rank `source` to rank `target`."""
 
     source: int
     target: int
@@ -40,11 +40,11 @@ class PairTime(NamedTuple):
 
 
 def rate(sizes: Sequence[float], seconds: Sequence[float], constant: float) -> float:
-    """Estimate bytes per second from the times of messages of increasing size.
+    """Estimate a link's bytes per second from the transfer times of messages of increasing size.
 
-    The slope of the times removes the fixed cost per message. The result is capped by the rate of the largest message,
-    after subtracting the `constant` time of an empty one and allowing 10 % for a slow start. A higher rate would be
-    noise in the small messages.
+    The estimate is the inverse slope of time against size, which excludes the fixed cost per message. Noise in the
+    small messages can make it too high, so it is capped at 1.1 times the rate of the largest message. That rate is
+    computed after subtracting `constant`, the time of an empty message. The extra 10 % allows for TCP's slow start.
     """
     x, y = np.asarray(sizes, dtype=float), np.asarray(seconds, dtype=float)
     x = x - x.mean()
@@ -54,7 +54,7 @@ def rate(sizes: Sequence[float], seconds: Sequence[float], constant: float) -> f
 
 
 class Probes:
-    """Times messages of zeros between ranks: each size ``repeats`` times, none above ``largest`` bytes."""
+    """Times test messages between ranks. Each size is sent `repeats` times, and no message exceeds `largest` bytes."""
 
     def __init__(self, world: World, repeats: int, largest: float) -> None:
         self.world, self.repeats, self.largest = world, repeats, int(largest)
@@ -100,7 +100,10 @@ class Probes:
     # is N round trips, and 0 is the end.
 
     def pair(self, peer: int, seconds: float) -> PairTime:
-        """Time this rank's messages to a peer, which calls `answer`. The largest takes about `seconds`."""
+        """Measure the bandwidth and latency to `peer`, which must call `answer` at the same time.
+
+        The largest test message is sized to take about `seconds`.
+        """
         small, trips = self._bytes(8), list[float]()
         while len(trips) < PINGS and sum(trips) < seconds:
             self._send(self._numbers([-BURST]), peer)

@@ -61,10 +61,13 @@ def count_ranks() -> int:
 
 @contextmanager
 def open_world(config: TrainConfig, grouped: bool = True) -> Iterator[World]:
-    """Join the ranks of the program's process group, or those that a launcher announces in the environment.
+    """Connect this process to the other ranks, and yield its `World`.
 
-    Without either, the world has a single rank and no process group. The same holds for one launched rank, unless a
-    backend is requested. With ``grouped=False``, ranks share only the store, so each can leave and rejoin on its own.
+    The program's existing process group is used if there is one. Otherwise a group is created from the launcher's
+    environment variables. With neither, the world has one rank and no process group. A single launched rank also gets
+    no process group, unless a backend is requested.
+
+    With ``grouped=False``, the ranks share only the store, so that each can leave and rejoin independently.
     """
     record_errors()
     device, guest, size = _device_of_rank(config), dist.is_initialized(), count_ranks()
@@ -106,7 +109,10 @@ def _group_of_launcher(config: TrainConfig, device: torch.device) -> Iterator[Wo
 
 
 def make_group(device: torch.device, asked: str = "auto", timeout: float = 600.0, needs_all: str = "") -> World:
-    """Create the default process group. ``needs_all`` names a feature that needs all pairs of ranks connected."""
+    """Create the default process group with the backend `asked`, and return its `World`.
+
+    If `needs_all` names a feature, raise `InputError` for that feature unless all pairs of ranks can connect.
+    """
     launched = launcher_store(timeout)
     rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
     run = agree_on_run(launched, timeout)
@@ -146,7 +152,9 @@ def _require_routing(found: Reachability, needs_all: str) -> None:
 
 
 def choose_backend(asked: str, devices: Sequence[str]) -> tuple[str, str]:
-    """Return the backend for the ranks' devices, and the reason if it was chosen automatically for GPUs.
+    """Choose a backend for the ranks' devices, and return it with the reason for the choice.
+
+    The reason is empty if the user chose the backend, or if no rank has a GPU.
 
     Examples
     --------
@@ -223,7 +231,7 @@ def _store_of_program(timeout: float) -> Store:
 
 
 def tcp_connections(besides: Collection[int] = ()) -> frozenset[int]:
-    """Return the file descriptors of this process's TCP connections, except on the ports `besides`. Linux only."""
+    """Return the file descriptors of this process's TCP connections, skipping the ports in `besides`. Linux only."""
     found = set()
     for descriptor in (int(path.name) for path in Path("/proc/self/fd").glob("*")):
         with suppress(OSError):

@@ -59,7 +59,11 @@ def require_recoverable(config: TrainConfig, world: World) -> None:
 class Recovery:
     """Runs collective operations so that they survive the loss of ranks.
 
-    adopt: called after a loss with the new world, the surviving nodes' rounds, and the seconds that recovery took
+    Parameters
+    ----------
+    adopt : callable
+        Called after a loss with three arguments: the new world, the rounds for the surviving nodes, and the seconds
+        that recovery took.
     """
 
     def __init__(
@@ -81,7 +85,10 @@ class Recovery:
         self._lock, self._connections, self._closing = Lock(), world.connections, False
 
     def round(self, act: Callable[[], None], values: Sequence[Tensor]) -> None:
-        """Run an operation that changes values in place. Until `settle`, it may be rolled back and repeated."""
+        """Run a collective operation `act` that changes `values` in place.
+
+        If a rank is lost before `settle` returns, the values may be restored and the operation repeated.
+        """
         self.settle()
         self._act, self._values = act, values
         if values and [(x.shape, x.dtype) for x in values] != [(x.shape, x.dtype) for x in self._copies]:
@@ -99,7 +106,10 @@ class Recovery:
         return results[-1]
 
     def settle(self) -> bool:
-        """Wait for the commit, before values change again. Return whether the operation had to be repeated."""
+        """Wait until all ranks have committed the last operation, and return whether it had to be repeated.
+
+        Call this before changing the values again.
+        """
         again = False
         while self._commit is not None:
             commit, self._commit = self._commit, None
@@ -126,7 +136,7 @@ class Recovery:
             with collective("the end of a round"):
                 self._commit = dist.all_reduce(torch.zeros(1), async_op=True)
         except PeerLostError:
-            return False  # the error, which holds the messages of the broken group, is forgotten before it is replaced
+            return False  # drop the error first, because it keeps the broken group's messages alive
         return True
 
     def _recover(self) -> bool:

@@ -74,8 +74,12 @@ def _create_group(everyone: Reachability, run_store: Store, options: Any, _: Any
 class Handshakes:
     """Synchronizes the two ends of a new connection. gloo alone would wait forever for a peer that has died.
 
-    store: the group's store
-    run_store: the run's store, in which ranks report failures
+    Parameters
+    ----------
+    store : Store
+        The process group's store.
+    run_store : Store
+        The run's store, in which ranks report failures.
     """
 
     def __init__(
@@ -103,7 +107,10 @@ class Handshakes:
 
 
 class RoutedGroup(dist.ProcessGroup):
-    """A process group that uses only the existing links. Its collectives are synchronous."""
+    """A process group for ranks behind firewalls, which routes collectives over the pairs that can connect.
+
+    Its collectives are synchronous.
+    """
 
     def __init__(self, gloo: ProcessGroupGloo, handshakes: Handshakes) -> None:
         self.reachability = handshakes.reachability
@@ -181,7 +188,7 @@ class RoutedGroup(dist.ProcessGroup):
 
     @torch.no_grad()
     def allgather(self, outputs: list[list[Tensor]], tensors: list[Tensor], options: Any = None) -> Any:  # type: ignore[override]
-        """Copy the tensor of each rank to its place in a list."""
+        """All-gather each tensor into the corresponding list of `outputs`, in rank order."""
         for places, tensor in zip(outputs, tensors, strict=True):
             for place, value in zip(places, self._gathered(tensor), strict=True):
                 place.copy_(value.view(place.shape))
@@ -189,7 +196,7 @@ class RoutedGroup(dist.ProcessGroup):
 
     @torch.no_grad()
     def all_gather_single(self, output: Tensor, tensor: Tensor, options: Any = None) -> Any:
-        """Copy the tensor of each rank to its part of one tensor."""
+        """All-gather `tensor` into the single tensor `output`, in rank order."""
         output.copy_(self._gathered(tensor).view(output.shape))
         return torch_private.completed_work([output])
 

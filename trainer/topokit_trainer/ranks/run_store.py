@@ -30,8 +30,8 @@ _runs = itertools.count()  # that this process has opened a store for without ag
 def open_store(timeout: float) -> Store:
     """Connect to the launcher's store, for a run whose ranks may leave and rejoin.
 
-    A restarted rank rejoins the run that it left. torchrun restarts either all ranks or none, so under torchrun the
-    ranks agree on a new run.
+    A restarted rank normally rejoins the run that it left. torchrun restarts all ranks together, so under torchrun the
+    ranks start a new run instead.
     """
     store = launcher_store(timeout)
     if "TORCHELASTIC_RUN_ID" in os.environ:
@@ -41,7 +41,7 @@ def open_store(timeout: float) -> Store:
 
 
 def gather(store: Store, name: str, rank: int, size: int, value: Any) -> list[Any]:
-    """Return the JSON values of all ranks, before there is a process group. All ranks call this."""
+    """All-gather a JSON-serializable value through the store, without a process group. All ranks must call this."""
     store.set(f"{name} {rank}", json.dumps(value))
     return [json.loads(one) for one in store.multi_get([f"{name} {other}" for other in range(size)])]
 

@@ -10,9 +10,9 @@ from threading import Event, current_thread, main_thread
 
 @contextmanager
 def stop_request(*numbers: int) -> Iterator[Event]:
-    """Yield an event that the first of these signals sets. A second signal raises `KeyboardInterrupt`.
+    """Catch the given signals, and yield an event that is set when one arrives.
 
-    Outside the main thread, no handlers are installed.
+    A second signal raises `KeyboardInterrupt`. Outside the main thread, no handlers are installed.
     """
     stop = Event()
 

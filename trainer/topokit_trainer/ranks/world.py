@@ -78,21 +78,29 @@ def name_ranks(ranks: Sequence[int]) -> str:
 
 @dataclass
 class Traffic:
-    """The bytes that one rank has sent to the others; collective operations count as ring algorithms."""
+    """The bytes that one rank has sent. Collective operations are counted as if they used ring algorithms."""
 
     bytes: float = 0.0
 
 
 @dataclass(frozen=True)
 class World:
-    """One process among the ranks of the run.
+    """The rank of this process, the number of ranks, and the collective operations among them.
 
-    backend: the backend for tensors on ``device``; None in a world of one rank
-    why: the reason for that backend, if it was chosen automatically
-    store: for waits that may exceed the time-out of the process group
-    connections: file descriptors of the process group's connections
-    group: None for the default group
-    firewalled: which pairs of ranks can connect; None if all can
+    Attributes
+    ----------
+    backend : str or None
+        The backend for tensors on `device`. None if there is no process group.
+    store : Store or None
+        The run's key-value store, used for waits that may exceed the process group's time-out.
+    connections : frozenset of int
+        The file descriptors of the process group's connections.
+    group : ProcessGroup or None
+        The process group. None means the default group.
+    why : str
+        The reason for the backend, if it was chosen automatically.
+    firewalled : Reachability or None
+        Which pairs of ranks can connect. None if all can.
     """
 
     rank: int = 0
@@ -128,7 +136,10 @@ class World:
 
     @property
     def crowded(self) -> bool:
-        """Whether other groups, such as FSDP's, also use NCCL. Only one group may then have messages in flight."""
+        """Whether this NCCL group covers only some ranks, so that other groups, such as FSDP's, may use NCCL too.
+
+        Only one group may then have messages in flight at a time.
+        """
         return self.backend == "nccl" and self.group is not None and self.size < dist.get_world_size()
 
     def nodes_of(self, rank: int, nodes: int) -> range:
@@ -230,7 +241,10 @@ class World:
 
     @contextmanager
     def agreed(self) -> Iterator[None]:
-        """Raise the error of the lowest failing rank on all ranks, so that none waits for a rank that has failed."""
+        """Wrap a block so that an error on any rank is raised on all ranks. All ranks must enter the block.
+
+        If several ranks fail, the lowest rank's error is reported. This keeps ranks from waiting for a failed one.
+        """
         failure: str | None = None
         try:
             yield

@@ -46,11 +46,19 @@ class Progress:
 
 
 class Checkpoints:
-    """The latest checkpoints of a run. Resuming requires the same settings and schedule (``trajectory``)."""
+    """Saves and loads the checkpoints of a run.
+
+    Parameters
+    ----------
+    trajectory : dict
+        The settings and the schedule's hash. A run only resumes from checkpoints with matching values.
+    keep : int
+        The number of recent checkpoints to keep.
+    """
 
     def __init__(self, folder: Path, world: World, trajectory: dict[str, Any], keep: int) -> None:
         self.folder, self.world, self.trajectory, self.keep = folder, world, trajectory, keep
-        self.planned = trajectory["steps"]  # of the run in the folder, once `progress` has read it
+        self.planned = trajectory["steps"]  # the steps configured for the saved run, once `progress` has read them
 
     def open(self) -> None:
         """Create the folder and check that all ranks share it. Its existence marks the run as resumable."""
@@ -123,7 +131,10 @@ class Checkpoints:
         return Progress(**header["progress"])
 
     def load(self, nodes: Nodes) -> list[int]:
-        """Load the checkpoint that `progress` found. Return the lost nodes, which restart from the others' mean."""
+        """Load the checkpoint that `progress` found, and return the nodes that had been lost before it was saved.
+
+        Those nodes restart from the mean of the other nodes.
+        """
         path, header, advice = self._newest
         places: dict[str, list[int]] = header["places"]
         revived: list[int] = header.get("lost", [])

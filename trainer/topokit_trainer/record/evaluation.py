@@ -31,7 +31,10 @@ TARGETS_AT_ONCE = 4096  # their logits are in memory together
 
 
 def figures(average: Tensor, nodes: Tensor) -> dict[str, float]:
-    """Name the metrics that `Evaluator.measure` returned for the averaged model and for the nodes' models."""
+    """Return a dict of named metrics from the output of `Evaluator.measure`.
+
+    For each metric, it has the averaged model's value, the mean over the nodes, and the worst node's value.
+    """
     found = {}
     for name, value, values in zip(MEASURED, average, nodes.T, strict=False):
         found[name] = float(value)
@@ -57,7 +60,7 @@ class Evaluator:
 
     @torch.no_grad()
     def __call__(self, averages: Averages) -> dict[str, dict[str, float]]:
-        """Evaluate each averaged model and its nodes. All ranks get the metrics and the consensus distance."""
+        """Return the test metrics and the consensus distance for each averaged model. All ranks must call this."""
         models = [self.average, *(copy.deepcopy(self.average) for _ in range(len(averages) - 1))]
         means = [self.load_average(weights, model) for weights, model in zip(averages.values(), models, strict=True)]
         measured = self.measure([*self.nodes, *models], shared=len(models))
@@ -95,7 +98,10 @@ class Evaluator:
 
     @torch.no_grad()
     def own_figures(self, taken: Collection[str]) -> dict[str, float]:
-        """Return the averaged model's validation loss and the user's metrics, whose names must not be in `taken`."""
+        """Return the averaged model's validation loss, and the metrics of the user's `evaluate` function.
+
+        Raise `InputError` if a user's metric has one of the names in `taken`.
+        """
         held = {}
         if self.validation is not None:
             held["validation_loss"] = float(self.measure([self.average], dataset=self.validation)[0, 0])

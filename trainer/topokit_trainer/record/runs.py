@@ -23,9 +23,16 @@ OLD_COLUMNS = {"MB sent a node": "MB sent per node"}  # earlier names that `Runs
 
 @dataclass(frozen=True)
 class Record:
-    """A run with its evaluations; ``given`` names the data, model and functions that a script passed.
+    """A training run with its evaluations.
 
-    ``method`` names its row of the table; without it, the row is named after the run.
+    Attributes
+    ----------
+    rows : sequence of dict
+        The metrics of each evaluation.
+    given : dict or None
+        The names of the data, model and functions that a script passed to the trainer.
+    method : str
+        The label of the run's row in the comparison table. If it is empty, the run's name is used.
     """
 
     name: str

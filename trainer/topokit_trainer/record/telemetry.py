@@ -118,7 +118,7 @@ class RunFolder:
             self._write_table(self.path / "metrics.csv")
 
     def take_over(self, path: Path | None, step: float = inf) -> None:
-        """Start writing to a folder, and keep the complete evaluations that it holds up to `step`."""
+        """Start writing to the folder `path`. Keep its existing evaluations up to `step`, and drop later ones."""
         self.path = path
         if step and path is not None and (path / "metrics.jsonl").exists():
             self.rows = read_metrics(path)
