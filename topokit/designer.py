@@ -110,7 +110,7 @@ def design(
 def _reweighted(
     kind: Kind, topology: str, rule: Weighting, options: Mapping[str, Any] | None, provenance: dict[str, Any]
 ) -> Cyclic:
-    """Optimise the weights of a period's rounds, where that makes sense; their edges stay what they are."""
+    """Optimise the weights of a period's rounds on their existing edges. Raise if the topology does not allow that."""
     refusal = f"{topology} does not accept weights (got {rule.name}): its construction fixes the weights"
     if isinstance(kind, Trees) or not isinstance(kind, Cyclic) or kind.copies > 1 or kind.mixing != "doubly-stochastic":
         raise InputError(refusal)
@@ -171,7 +171,7 @@ def design_graph(
 def _weighted(
     graph: GraphLike, rule: Weighting, options: Mapping[str, Any] | None, provenance: dict[str, Any]
 ) -> Schedule:
-    """Weigh a graph; weights that come with a proof leave it in the provenance."""
+    """Apply a weighting to a graph, and return the schedule. An optimality proof is stored in the provenance."""
     provenance["weights"] = rule.name
     if not rule.sparse and not isinstance(graph, nx.Graph):
         graph = nx.from_scipy_sparse_array(graph, create_using=nx.DiGraph if _is_directed(graph) else nx.Graph)

@@ -77,7 +77,7 @@ def count(number: int, noun: str) -> str:
 
 
 def factor(value: float) -> str:
-    """Format a contraction factor with four digits, such that a factor below 1 is never printed as 1.
+    """Format a contraction factor with four digits. A factor just below 1 is written as ``1 - gap``, not as 1.
 
     Examples
     --------

@@ -24,7 +24,7 @@ Row: TypeAlias = "tuple[int, list[str]]"  # the line on which it begins, and its
 
 
 class Table(NamedTuple):
-    """Rows of a table without trailing empty cells, the separator, and notes on skipped lines."""
+    """A parsed text table: its rows (without trailing empty cells), its separator, and notes on skipped lines."""
 
     rows: list[Row]
     separator: str
@@ -131,7 +131,9 @@ def read_table(text: str) -> Table:
 
 
 def matrix_rows(rows: list[Row], first: int = 0) -> list[Row]:
-    r"""Return the rows of a matrix with row and column names that begins at row `first`, or [] if there is none.
+    r"""Detect a matrix with row and column names whose header is ``rows[first]``, and return its data rows.
+
+    Return an empty list if there is no such matrix.
 
     The rows are sorted in the order of the column names.
 

@@ -299,7 +299,7 @@ class _Request(NamedTuple):
     fewest: Fewest
 
     def place(self, candidate: Candidate) -> tuple[object, ...]:
-        """Return the key by which candidates are ordered."""
+        """Return the sort key of a candidate in the ranking; smaller is better."""
         return (
             not candidate.ranked,
             candidate.ranked and self.all_to_all(candidate),
@@ -322,7 +322,10 @@ class _Request(NamedTuple):
         return candidate.max_degree == self.nodes - 1 > 2 and candidate.rounds == 1
 
     def of_family(self, entry: Topology) -> Iterator[Candidate]:
-        """Yield a candidate for each number of peers to try, using the largest degree up to the default that fits."""
+        """Yield the candidates of one topology family, one for each number of peers that is worth trying.
+
+        If the family has a ``degree`` parameter, the largest feasible degree up to its default is used.
+        """
         parameters: dict[str, Any] = {"seed": self.seed} if "seed" in entry.parameters else {}
         if "degree" in entry.parameters:
             usual = int(entry.parameters["degree"])
@@ -339,7 +342,10 @@ class _Request(NamedTuple):
             yield self.candidate(entry, {**parameters, "peers": peers})
 
     def shortest(self, entry: Topology, least: int) -> list[int]:
-        """Return the smallest number of peers for each period that an exact family can have, except all-to-all."""
+        """Return the numbers of peers to try when minimising rounds: the smallest for each achievable exact period.
+
+        All-to-all exchanges are excluded.
+        """
         found: dict[int, int] = {}  # by period
         for peers in range(least, min(self.nodes - 2, self.max_degree or self.nodes) + 1):
             if entry.obstacle(self.nodes, peers=peers) is None and entry.promise is not None:
@@ -349,7 +355,10 @@ class _Request(NamedTuple):
         return list(found.values())
 
     def searched(self) -> list[Candidate]:
-        """Search for short sequences that no family provides. `topokit design --learn` reproduces them."""
+        """Return candidates from a short search for exact sequences; only for small numbers of nodes.
+
+        `topokit design --learn` reproduces them.
+        """
         found = []
         for degree in range(1, min(MAX_PEERS, self.max_degree or MAX_PEERS) + 1 if self.nodes <= SEARCHED else 1):
             short = learn_sequence(self.nodes, degree=degree, seed=self.seed, steps=STEPS)
@@ -360,7 +369,10 @@ class _Request(NamedTuple):
         return found
 
     def packed_trees(self, network: Network, message_bytes: str | float) -> Candidate:
-        """Design trees for the network, unless it is too large or not connected both ways."""
+        """Return the candidate of trees designed for the network.
+
+        It is not ranked if the network is too large, or is not connected by links in both directions.
+        """
         try:
             schedule = design(TREE_PACKING, self.nodes, network=network, message_bytes=message_bytes)
         except (GraphError, LinkError) as error:
@@ -368,7 +380,7 @@ class _Request(NamedTuple):
         return self.judged(_measured(TREE_PACKING, {}, schedule))
 
     def candidate(self, entry: Topology, parameters: dict[str, Any]) -> Candidate:
-        """Measure a topology, unless it does not exist or would take long."""
+        """Build and evaluate one topology. It is not ranked if it does not exist or would take too long to evaluate."""
         name = entry.label(parameters)
         fixed = () if entry.numbered is None else (entry.numbered.parameter,)
         shown = {key: value for key, value in parameters.items() if key not in fixed}
@@ -390,7 +402,7 @@ class _Request(NamedTuple):
             return Candidate(name, shown, False, str(error))
 
     def judged(self, found: Candidate) -> Candidate:
-        """Add the explanation to a candidate, and exclude the candidate from the ranking if it does not fit."""
+        """Check a candidate against the user's limits, and return it with `ranked` and `why` set accordingly."""
         schedule, most, against = found.schedule, found.max_degree or 0, None
         if schedule is not None and (schedule.copies > 1 or schedule.mixing != "doubly-stochastic"):
             what = f"keeps {schedule.copies} copies of the model" if schedule.copies > 1 else f"is {schedule.mixing}"

@@ -107,7 +107,10 @@ class Promise:
 
 @dataclass(frozen=True)
 class Numbered:
-    """A number in a name, equal to `parameter` plus `offset`. For example, ``base-3`` is ``base`` with ``peers=2``."""
+    """The rule for topology names that end in a number: the number equals the value of `parameter` plus `offset`.
+
+    For example, ``base-3`` is ``base`` with ``peers=2``.
+    """
 
     parameter: str
     offset: int
@@ -252,7 +255,11 @@ class Topology:
         return hint
 
     def nearest(self, nodes: int, **parameters: Any) -> list[int]:
-        """Return the nearest smaller and larger supported sizes, at most twice the size and half a million away."""
+        """Return the nearest smaller and the nearest larger number of nodes for which the family exists.
+
+        The search stops at about twice `nodes`, and at a distance of 500,000, so the list may have fewer than two
+        entries.
+        """
         least, most = max(2, nodes - MAX_TRIED), min(2 * max(nodes, 4), nodes + MAX_TRIED)
         below = next((m for m in range(nodes - 1, least - 1, -1) if self.obstacle(m, **parameters) is None), None)
         above = next((m for m in range(nodes + 1, most) if self.obstacle(m, **parameters) is None), None)

@@ -33,7 +33,7 @@ class Progress(Protocol):
 
 @dataclass(frozen=True)
 class News:
-    """Progress as text."""
+    """A progress report of a search: a message, and the seconds since the search began."""
 
     seconds: float
     text: str
@@ -44,12 +44,15 @@ class News:
 
 
 def in_words(tell: Tell | None, words: str) -> TellValue | None:
-    """Return a callback that formats a value into `words` and passes the text to `tell`."""
+    """Return a progress callback that formats each new value with the template `words` and passes it to `tell`.
+
+    Return None if `tell` is None.
+    """
     return None if tell is None else lambda value, seconds: tell(News(seconds, words.format(value)))
 
 
 def deadline_of(time_limit: float | None) -> float:
-    """Return the value of `time.monotonic` at which a time limit that begins now is over."""
+    """Convert a time limit in seconds, starting now, to a `time.monotonic` deadline. None gives infinity."""
     if time_limit is None:
         return math.inf
     if not (isinstance(time_limit, (int, float)) and time_limit > 0):
@@ -79,7 +82,7 @@ class Search(Generic[T]):
 
     @property
     def time_left(self) -> float | None:
-        """Seconds until the deadline, as the time limit of a nested search: positive, or None without a deadline."""
+        """The seconds until the deadline, or None if there is none. Always positive, so it is a valid time limit."""
         return None if self.deadline == math.inf else max(self.deadline - time.monotonic(), 1e-9)
 
     @property
@@ -99,13 +102,17 @@ class Search(Generic[T]):
         return True
 
     def say(self, text: str) -> None:
-        """Report progress."""
+        """Pass a progress message to the `tell` callback, if there is one."""
         if self.tell is not None:
             self.tell(News(self.seconds, text))
 
     @contextmanager
     def running(self, order: int) -> Iterator[None]:
-        """Context for a search on `order` x `order` matrices. Ctrl-C ends it cleanly once there is a solution."""
+        """Return a context manager to run the search in, which records why the search stopped.
+
+        Ctrl-C ends the search cleanly once there is a solution. BLAS threads are limited to suit matrices of size
+        `order` x `order`.
+        """
         try:
             with few_threads(order):
                 yield
@@ -134,5 +141,8 @@ def local_search(
 
 
 def unless_worse(state: Any, neighbour: Any, done: float) -> Any:
-    """Accept a neighbour whose `cost` is not larger: hill climbing that crosses plateaus."""
+    """Return the neighbour unless its `cost` is higher than the state's.
+
+    This is the acceptance rule of hill climbing.
+    """
     return neighbour if neighbour.cost <= state.cost else state

@@ -60,7 +60,7 @@ def to_csv(columns: Sequence[str], rows: Sequence[Mapping[str, object]]) -> str:
 
 
 def to_latex(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
-    r"""Write a table for the package booktabs; headings are LaTeX already, cells are escaped.
+    r"""Return a LaTeX table in booktabs style. Cells are escaped, but headings are not: they must be LaTeX.
 
     Examples
     --------
@@ -97,7 +97,7 @@ def _cell(value: object) -> str:
 
 
 def to_html(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
-    """Write a table for a notebook."""
+    """Return an HTML table, for display in a notebook."""
     lines = [("th", headings), *(("td", [show(value) for value in row]) for row in rows)]
     cells = ("".join(f"<{tag}>{escape(text)}</{tag}>" for text in line) for tag, line in lines)
     return f"<table>{''.join(f'<tr>{line}</tr>' for line in cells)}</table>"

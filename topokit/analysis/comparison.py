@@ -286,7 +286,11 @@ def _shown_columns(
 
 
 def incomparable(reports: Iterable[tuple[str, Report | None]]) -> list[str]:
-    """Return the names of reports whose transient bound spans several rounds, if other bounds span a single round."""
+    """Return the names of the reports whose transient iterations cannot be compared with the others.
+
+    These are the reports whose bound spans several rounds. The list is empty unless another report has a bound over a
+    single round.
+    """
     times = [(name, report.mixing_time) for name, report in reports if report and report.transient]
     several = [name for name, found in times if found and found.period > 1]
     return list(dict.fromkeys(several)) if len(several) < len(times) else []
@@ -330,7 +334,7 @@ def _family(
 
 
 def _finished(schedule: Schedule) -> Schedule:
-    """Refuse what Ctrl-C has cut short: it could be better, and would compare nothing."""
+    """Return the schedule, or raise `KeyboardInterrupt` if Ctrl-C interrupted its optimisation."""
     if was_interrupted(schedule):
         raise KeyboardInterrupt
     return schedule
@@ -339,7 +343,7 @@ def _finished(schedule: Schedule) -> Schedule:
 def _designed(
     families: Sequence[_Family], weight_options: Mapping[str, Any] | None, tell: Callable[[str, int], None]
 ) -> tuple[list[tuple[_Family, str | None, Schedule]], list[str]]:
-    """Design what exists, and say what does not; a family of which nothing exists is an error."""
+    """Design all schedules that exist, and list those that do not. Raise an error if a family has none at all."""
     made: list[tuple[_Family, str | None, Schedule]] = []
     left_out = []
     for family in families:

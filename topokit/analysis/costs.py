@@ -121,7 +121,7 @@ class Costs(Rates):
         return simulated_rounds(self._rule, FACTOR, dim=SIMULATED_DIM, seed=self.seed)
 
     def _too_long_to_simulate(self) -> bool:
-        """Without a shortcut by modes every round is computed; the worst case bounds how many there are."""
+        """Return whether simulating consensus round by round would exceed the work limit."""
         worst, period = min(self.worst_case_rounds or 20_000, 20_000), len(self._cycle)
         if self.exact_averaging is not None and self.exact_averaging.status != "false":
             worst = min(worst, period)

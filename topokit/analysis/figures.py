@@ -64,7 +64,7 @@ class Figure(NamedTuple):
     say: Callable[[Any], str] | None
 
     def text(self, report: Any) -> str | None:
-        """Return this metric's line in a report, or None if it has no value."""
+        """Return the text that a report prints for this metric, or None if the metric has no value."""
         value = getattr(report, self.attribute)
         if value is None or isinstance(value, str):
             return value
@@ -77,7 +77,10 @@ FIGURES: list[Figure] = []
 
 
 def figure(label: str, *columns: Column, say: Callable[[Any], str] | None = None) -> Callable[[MethodT], MethodT]:
-    """Register a property as a line of the report. `say`, or else the value's ``sentence`` method, formats it."""
+    """Return a decorator that registers a property as a metric, with its `label` and its comparison `columns`.
+
+    The value is formatted by `say` if given, and otherwise by its own ``sentence`` method if it has one.
+    """
 
     def register(method: MethodT) -> MethodT:
         FIGURES.append(Figure(method.__name__, label, " ".join((method.__doc__ or "").split()), columns, say))

@@ -82,7 +82,10 @@ class Rates:
 
     @classmethod
     def of(cls, rule: Kind, **known: Any) -> Self:
-        """Return a report that computes each metric on first access. `known` sets attributes directly."""
+        """Create a lazy report for a rule, which computes each metric on first access.
+
+        Keyword arguments set attributes of the report directly.
+        """
         r = object.__new__(cls)
         vars(r).update(known, _rule=rule, nodes=rule.nodes, kind=rule.name, copies=rule.copies, mixing=rule.mixing)
         if not isinstance(rule, Cyclic):
@@ -103,7 +106,7 @@ class Rates:
             vars(self)["notes"] = (*self.notes, text)
 
     def _attempt(self, what: str, find: Callable[P, ValueT], *values: P.args, **named: P.kwargs) -> ValueT | None:
-        """Call a function, or note that `what` is not known."""
+        """Call `find`. If it raises `ConvergenceError`, add a note that `what` is not known, and return None."""
         try:
             return find(*values, **named)
         except ConvergenceError as error:
@@ -118,7 +121,10 @@ class Rates:
 
     @cached_property
     def faults(self) -> Mapping[str, str]:
-        """For each of ``symmetric``, ``doubly_stochastic``, ``nonnegative`` and ``connected``, the first violation."""
+        """A description of the first violation of each property that does not hold, by the property's name.
+
+        The properties are ``symmetric``, ``doubly_stochastic``, ``nonnegative`` and ``connected``.
+        """
         found = {what: fault for what in EXPECTED if (fault := first_fault(self._cycle, what)) is not None}
         try:
             if self._cycle:
@@ -200,7 +206,7 @@ class Rates:
 
     @cached_property
     def spectrum(self) -> Spectrum | None:
-        """SLEM and beta with their bounds."""
+        """The SLEM and beta with their bounds, if the period is one round; otherwise None."""
         found = self._spectra[0] if len(self._cycle) == 1 else None
         if found is not None and found.slem is None:
             self._note(
@@ -210,7 +216,10 @@ class Rates:
 
     @cached_property
     def eigenvalues(self) -> tuple[float | complex, ...] | None:
-        """Eigenvalues of the product of a period, with 1 first. None if it is not normal, or above 1,000 nodes."""
+        """The eigenvalues of the product of a period, starting with 1.
+
+        None if the product is not normal, or if there are more than 1,000 nodes.
+        """
         values = eigenvalues(self._cycle) if self._cycle and self._plain and self.nodes <= DENSE_LIMIT else None
         if values is None:
             return None
@@ -242,7 +251,7 @@ class Rates:
 
     @cached_property
     def rounds(self) -> tuple[RoundReport, ...]:
-        """The rounds of the period. Empty for random schedules."""
+        """The metrics of each round of the period. Empty for random schedules."""
         return tuple(map(_round_report, self._flows, self._spectra, map(self._rule.messages, range(self.period or 0))))
 
     @property
@@ -272,7 +281,10 @@ class Rates:
 
     @cached_property
     def contraction(self) -> float | None:
-        """||W^(tau-1) ... W^(0) - J||_2. For random schedules, the square root of `expected_contraction`."""
+        """The worst-case factor by which one period multiplies the consensus error, ||W^(tau-1) ... W^(0) - J||_2.
+
+        For random schedules, it is the square root of `expected_contraction`.
+        """
         if self.expectation is not None:
             return sqrt(self.expectation.value)
         found = None if self.exact_averaging is None else self.exact_averaging.contraction
@@ -284,7 +296,7 @@ class Rates:
 
     @cached_property
     def contraction_per_round(self) -> float | None:
-        """The tau-th root of the contraction."""
+        """The geometric mean of the contraction per round, ``contraction ** (1 / period)``."""
         if self.contraction is None or self.period is None:
             return self.contraction
         status = self.exact_averaging and self.exact_averaging.status
@@ -334,7 +346,7 @@ class Rates:
 
     @cached_property
     def exact_averaging(self) -> AveragingProof | None:
-        """Whether the product of a period is J."""
+        """The result of checking whether one period averages exactly, that is, whether its product is J."""
         prove = partial(prove_exact_averaging, self._cycle, copies=self.copies, max_work=MAX_PROOF_WORK)
         return self._attempt("exact averaging", prove) if self._averages else None
 

@@ -25,7 +25,10 @@ EIGENVALUES = Column("eigenvalues", "eigenvalues", "eigenvalues", "_eigenvalues_
 
 @dataclass(frozen=True)
 class Compared:
-    """One row of a comparison: a schedule, its report and additional cells. An all-reduce has only cells."""
+    """One row of a comparison: a schedule, its report and additional cells.
+
+    The row of an all-reduce baseline has neither a schedule nor a report; all its values are in `cells`.
+    """
 
     name: str
     cells: dict[str, Cell]
@@ -103,7 +106,7 @@ class Comparison:
         return to_html(*self._over_seeds())
 
     def _over_seeds(self, *, latex: bool = False) -> tuple[list[str], list[list[Cell]]]:
-        """Return the headings but the seed's, and one row for the schedules that differ in nothing else."""
+        """Return the headings and rows of the table, with rows that differ only in their seed merged."""
         columns = [column for column in self.columns if column.key != "seed"]
         groups: dict[Any, list[dict[str, Cell]]] = {}
         for place, compared in enumerate(self.compared):

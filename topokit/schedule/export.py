@@ -90,7 +90,7 @@ def to_send_receive(schedule: Schedule, rounds: Iterable[int] | None = None) -> 
 
 
 def _chosen(schedule: Schedule, rounds: Iterable[int] | None) -> list[int]:
-    """Take the rounds asked for; by default those of a period, of which a random schedule has none."""
+    """Return the indices of the rounds to export. The default is one period, which a random schedule does not have."""
     chosen = list(range(len(schedule.rounds))) if rounds is None else list(rounds)
     if not chosen or min(chosen) < 0:
         raise InputError(f"expected at least one round to export, numbered from 0; got {chosen}")
@@ -155,7 +155,10 @@ def materialise(schedule: Schedule, rounds: Iterable[int]) -> Schedule:
 
 
 def render(schedule: Schedule, to: str, rounds: Iterable[int] | None = None) -> dict[int | None, bytes]:
-    """Return the file contents of `export` by round. Formats with all rounds in one file use the key None."""
+    """Return the bytes that `export` would write, as a dict from round number to file content.
+
+    Formats that store all rounds in one file use the single key None.
+    """
     if to not in FORMATS:
         raise InputError(f"cannot export to {to!r}; known: {', '.join(FORMATS)}")
     chosen = _chosen(schedule, rounds)

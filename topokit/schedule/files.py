@@ -72,7 +72,10 @@ def _readable(value: Any, indent: str) -> str:
 
 
 def from_bytes(data: bytes, path: Path) -> tuple[ScheduleFile, Kind]:
-    """Read a schedule file in any of its formats: its fields, and the rule of its rounds."""
+    """Parse the bytes of a schedule file in any format.
+
+    Return the file's fields, and the rule that generates rounds.
+    """
     if data.startswith(ZIP_MAGIC):
         file, stored = decode(data)
         return file, _rule(file, stored)
@@ -91,7 +94,7 @@ def from_bytes(data: bytes, path: Path) -> tuple[ScheduleFile, Kind]:
 
 
 def from_text(text: str | bytes) -> tuple[ScheduleFile, Kind]:
-    """Read the JSON text of a schedule file: its fields, and the rule of its rounds."""
+    """Parse the JSON text of a schedule file. Return the file's fields, and the rule that generates rounds."""
     file = parse(read_json(as_text(text) if isinstance(text, bytes) else text))
     return file, _rule(file, None)
 

@@ -294,7 +294,7 @@ def json_schema() -> dict[str, Any]:
 
 
 def parse(document: Any) -> ScheduleFile:
-    """Turn a JSON value into the file model of its kind."""
+    """Validate a parsed JSON document, and return it as the pydantic model of its schedule kind."""
     if not isinstance(document, dict):
         raise ScheduleError(f"a mixing schedule must be a JSON object, got {_shown(document)}")
     for key, expected in (("format", "topokit-schedule"), ("version", 1)):
@@ -313,7 +313,10 @@ def parse(document: Any) -> ScheduleFile:
 
 
 def _sentence(error: ValidationError, document: Any) -> str:
-    """Say the first fault in words; unknown keys first, because a misspelt key also looks like a missing one."""
+    """Describe the first validation error.
+
+    Unknown keys come first, because a misspelt key also looks like a missing one.
+    """
     faults = error.errors(include_url=False)
     faults.sort(key=lambda fault: fault["type"] != "extra_forbidden")
     # A weight fails once as a whole number, once as a number and once as text: that is one fault, not three.

@@ -345,7 +345,7 @@ class Schedule:
 
 
 def _check_sums(rule: Kind) -> None:
-    """Check the matrices that come from outside; those that a kind makes itself are right by construction."""
+    """Check the row and column sums of stored rounds. Generated rounds are correct by construction."""
     for t, W in enumerate(rule.rounds if isinstance(rule, Cyclic | Sampled) else ()):
         if (fault := mixing_fault(W, rule.mixing, rule.copies)) is not None:
             raise ScheduleError(f"round {t}: {fault}")
@@ -390,7 +390,10 @@ def _sha256(content: Content) -> str:
 
 
 def canonical_text(content: Content) -> Iterator[str]:
-    """Yield compact JSON with sorted keys in pieces, because the text of a large schedule takes gigabytes."""
+    """Yield the canonical JSON text of a schedule (compact, sorted keys) in chunks, for hashing.
+
+    The whole text of a large schedule would take gigabytes.
+    """
     arrays: list[tuple[MixingMatrix, str]] = []
 
     def apart(W: MixingMatrix) -> dict[str, Any]:

@@ -68,11 +68,11 @@ class _Weights:
             self._targets[source].add(target)
 
     def from_others(self, node: int) -> Any:
-        """Return the sum of the weights that a node gives to other nodes."""
+        """Return the total weight that a node gives to the values of other nodes, excluding its self weight."""
         return sum(weight for source, weight in self._rows[node].items() if source != node)
 
     def eliminate(self, node: int) -> None:
-        """Pass what a node receives straight to the nodes that receive from it."""
+        """Remove a node by connecting its senders directly to its receivers (one step of the stochastic complement)."""
         total = self.from_others(node)
         incoming = {source: weight for source, weight in self._rows[node].items() if source != node}
         outgoing = {target: self._rows[target].pop(node) for target in self._targets[node] if target != node}
@@ -91,7 +91,7 @@ class _Weights:
                 self._targets[source].add(target)
 
     def among(self, living: Sequence[int]) -> list[tuple[int, int, Any]]:
-        """Return target, source and weight of the nonzero entries between some nodes, which are numbered from 0."""
+        """Return the nonzero entries between the `living` nodes as (target, source, weight), renumbered from 0."""
         number = {node: i for i, node in enumerate(living)}
         return [(number[i], number[j], w) for i in living for j, w in self._rows[i].items() if w and j in number]
 
@@ -107,7 +107,10 @@ def _checked(nodes: int, lost: Iterable[int]) -> IntArray:
 
 
 class Survivors:
-    """The rounds of a schedule without the `lost` nodes. Row i corresponds to node ``living[i]`` of the schedule."""
+    """The rounds of a schedule after removing the `lost` nodes, computed on demand.
+
+    Row i of each round corresponds to node ``living[i]`` of the original schedule.
+    """
 
     def __init__(self, schedule: Schedule, lost: Iterable[int]) -> None:
         if schedule.mixing != "doubly-stochastic" or schedule.copies != 1 or schedule.kind == "teleport":
@@ -172,14 +175,17 @@ class Survivors:
 
 
 def _shown(part: Sequence[int | str]) -> str:
-    """Name nodes, the middle of a long list left out."""
+    """Format a list of nodes for a message, abbreviating long lists."""
     if len(part) > 8:
         return f"{part[0]}, {part[1]} ... {part[-1]} ({len(part)} nodes)"
     return " and ".join(filter(None, (", ".join(map(str, part[:-1])), str(part[-1]))))
 
 
 def survivors(schedule: Schedule, lost: Iterable[int]) -> Schedule:
-    """Return the schedule of the survivors, renumbered in order. Pairwise edges with a lost node are dropped."""
+    """Return the schedule without the `lost` nodes, with the remaining nodes renumbered in order.
+
+    In a pairwise schedule, the edges of lost nodes are dropped. Other rounds become their stochastic complements.
+    """
     left = Survivors(schedule, lost)
     rule, provenance = schedule.rule, dict(schedule.provenance) | {"without": list(left.lost)}
     provenance.pop("optimality", None)  # of the weights before

@@ -138,7 +138,11 @@ class ActiveNodes:
 
 
 def best_of(found: Sequence[ActiveNodes]) -> ActiveNodes:
-    """Return the best result. The complete graph wins only if it is the only option: an all-reduce is cheaper."""
+    """Return the result with the lowest bound, among the results for several inner topologies.
+
+    A result with inactive nodes must win by the factor `EQUAL`. The complete graph is chosen only if there is no other
+    topology, because an all-reduce would be cheaper.
+    """
     sparse = [one for one in found if one.inner != "complete"] or found
     return min(sparse, key=lambda one: one.bound * (1 if one.active == one.nodes else EQUAL))
 

@@ -46,7 +46,7 @@ def _node_sets(nodes: int, base: int) -> list[_NodeSet]:
 
 
 def _step(node_set: _NodeSet, factors: Sequence[int], t: int) -> list[Part]:
-    """Let a set run round t of the hyper-hypercube with these factors, over and over."""
+    """Return the entries of round t of a hyper-hypercube with these factors on one set. The period repeats."""
     if not factors:
         return []
     t %= len(factors)

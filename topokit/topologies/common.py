@@ -32,9 +32,10 @@ def path_edges(first: int, last: int) -> IntArray:
 
 
 def circulant(nodes: int, offsets: ArrayLike, numerator: ArrayLike = 1, denominator: int | None = None) -> MixingMatrix:
-    """Return the round in which node i weighs node i + offset (mod n) by numerator / denominator.
+    """Return the circulant mixing matrix with W[i, (i + offset) mod n] = numerator / denominator for each offset.
 
-    By default, the round takes the unweighted mean of these nodes. The offsets must be distinct modulo n.
+    `numerator` is one number, or one per offset. By default, all offsets have the same weight, and the weights sum to
+    1. The offsets must be distinct modulo n.
     """
     distance = np.asarray(offsets)
     own = np.arange(nodes)
@@ -70,13 +71,16 @@ def too_few_for_peers(nodes: int, peers: int = 1, **_: Any) -> str | None:
 
 
 def tree_degree(nodes: int, arity: int) -> int:
-    """Return the largest degree of a complete tree: that of the root, or of its first child."""
+    """Return the largest degree in a complete tree of `nodes` nodes with `arity` children per node."""
     root = min(arity, nodes - 1)
     return max(root, 1 + min(arity, nodes - 1 - root))
 
 
 def rectangle(nodes: int, first: int | None = None, second: int | None = None) -> tuple[int, int]:
-    """Fill in the missing sides of a rectangle of nodes. Default: the two closest factors, the smaller first."""
+    """Return the two sides of a rectangle of `nodes` nodes, deriving any side that is not given.
+
+    If neither is given, they are the two factors of `nodes` closest to each other, the smaller first.
+    """
     if first is None:
         square = (side for side in range(isqrt(nodes), 0, -1) if nodes % side == 0)
         first = next(square) if second is None else nodes // second

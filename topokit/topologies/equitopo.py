@@ -44,7 +44,7 @@ def _number_of_shifts(nodes: int, shifts: int | None) -> int:
 
 
 def _equistatic_promise(nodes: int, shifts: int | None, neighbours_per_shift: int) -> Promise:
-    """W is J only if every peer is hit equally often: always, never, or by luck."""
+    """Return the guarantees of EquiStatic. It is exact only if every peer is drawn equally often."""
     hits = neighbours_per_shift * _number_of_shifts(nodes, shifts)
     always = nodes - 1 <= neighbours_per_shift
     by_luck = hits % (nodes - 1) == 0

@@ -18,12 +18,18 @@ from topokit.registry import Promise, topology
 
 
 def cliques(size: int, side: int, stride: int) -> IntArray:
-    """Return the groups of numbers below `size` that differ only in one digit (radix `side`), one group per row."""
+    """Group the numbers 0 to `size` - 1 that differ only in one mixed-radix digit, with one group per row.
+
+    The digit has the radix `side` and the place value `stride`.
+    """
     return np.arange(size).reshape(-1, side, stride).swapaxes(1, 2).reshape(-1, side)
 
 
 def hyper_cuboid_rounds(sides: Sequence[int], stride: int = 1) -> tuple[MixingMatrix, ...]:
-    """Build the rounds of a hyper-cuboid, lowest digit first, among groups of `stride` consecutive nodes."""
+    """Build the rounds of a hyper-cuboid with the given sides, starting with the lowest digit.
+
+    With `stride` above 1, that many interleaved copies run in parallel: node i belongs to copy ``i % stride``.
+    """
     nodes = stride * prod(sides)
     groups = (cliques(nodes, side, stride * prod(sides[:t])) for t, side in enumerate(sides))
     return tuple(round_of_parts(nodes, means_within(of_round)) for of_round in groups)

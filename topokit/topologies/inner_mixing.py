@@ -24,7 +24,9 @@ ITERATIVE_FROM = 100  # nodes from which norms are found by iteration
 
 @lru_cache(maxsize=32)
 def inner_mixing(name: str, nodes: int, seed: int = 0) -> tuple[FloatArray, tuple[int, ...]]:
-    """Return the effective mixing times h_1 ... h_n of a topology, and the sizes that would take too long.
+    """Return a topology's effective mixing time for each size from 1 to `nodes`, and the sizes that were skipped.
+
+    Sizes are skipped if they would take too long to compute.
 
     A mixing time is infinite if the topology does not exist for that size, does not contract, or was skipped. Powers of
     two and n are computed first, then the other sizes in ascending order.

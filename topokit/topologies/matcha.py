@@ -31,7 +31,7 @@ ROUNDING = 1e-13  # on eigenvalues, relative to the largest degree
 
 
 def _connected(matchings: Sequence[Any], nodes: int, probabilities: Sequence[float]) -> Matchings:
-    """Refuse what are no matchings, or do not connect the nodes."""
+    """Validate the matchings, and raise an error if those with positive probability do not connect the nodes."""
     kind = Matchings(nodes, matchings, probabilities, 1, seed=0)
     require_connected(adjacency_of_edges(nodes, kind.edges[kind.chances > 0]))
     return kind
