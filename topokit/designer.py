@@ -234,7 +234,7 @@ def _is_directed(graph: GraphLike) -> bool:
 
 
 def _labels(graph: object) -> dict[str, Any]:
-    """Keep the names that the nodes of a user's graph have: they must not be lost when nodes are numbered."""
+    """Return the node names of a user's graph as a provenance entry, so that they survive the numbering."""
     labels: dict[Any, Any] = dict(graph.nodes(data="label")) if isinstance(graph, nx.Graph) else {}
     if all(label is None for label in labels.values()):
         return {}

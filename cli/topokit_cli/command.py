@@ -89,7 +89,7 @@ class Command(TyperCommand):
 
 
 def plain_record(record: tuple[str, str]) -> tuple[str, str]:
-    """Remove list types and numeric bounds from Typer's name and explanation of an option."""
+    """Simplify an option's (name, help text) pair from Typer, by removing list types and numeric bounds."""
     name, text = record
     name = name.replace("<list[", "<").replace("]>", ">")
     text = re.sub(rf"  \[{BOUNDS}\]$", "", text)

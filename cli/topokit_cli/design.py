@@ -122,7 +122,7 @@ def _report(schedule: Schedule, options: DesignOptions, ranking: Recommendation 
 
 
 def _made(nodes: int, options: DesignOptions, graph: Graph | None, network: Network | None) -> Schedule:
-    """Design what is named: a topology, or weights for a graph."""
+    """Design the schedule of the named topology, or apply weights to the user's graph."""
     weighted = dict(options.weight_options)
     if weighted and network is not None and not options.place:
         weighted |= {"network": network, "message_bytes": options.network.model_size}
@@ -235,7 +235,7 @@ def _facts(schedule: Schedule, file: str | None, ranking: Recommendation | None)
 
 
 def _describe(schedule: Schedule, say: Callable[[str], None]) -> None:
-    """Say in a line or two what a schedule is."""
+    """Print a short description of the schedule with `say`."""
     from topokit.weights.optimal.recheck import check_optimality
 
     say(schedule.sentence())

@@ -33,7 +33,7 @@ NO_NETWORK = "predicting seconds requires a network: pass --model-size, and --li
 
 @dataclass(frozen=True, kw_only=True)
 class DesignOptions:
-    """The options, in the order of the help."""
+    """The options of `topokit design`, in the order in which the help lists them."""
 
     nodes: int | None = option(
         None, "--nodes -n", "Number of nodes (default: all nodes in --links).", "N", "Topology", min=2
@@ -310,7 +310,7 @@ class DesignOptions:
 
     @property
     def shares(self) -> tuple[float | None, float | None]:
-        """The time limits in seconds of the search and of the placement that follows it."""
+        """The split of ``--time-limit``: the seconds for the search, and for the placement that follows it."""
         if self.time_limit is not None and self.place and (self.learn or self.weight_options):
             return SEARCH_SHARE * self.time_limit, (1 - SEARCH_SHARE) * self.time_limit
         return self.time_limit, self.time_limit

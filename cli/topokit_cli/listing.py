@@ -134,7 +134,7 @@ def _topology(entry: Topology) -> dict[str, Any]:
 
 
 def _explained(build: Callable[..., Any]) -> dict[str, str]:
-    """Take what the docstring of a builder (numpydoc) says of each parameter."""
+    """Return the description of each parameter from a builder's numpydoc docstring."""
     section = re.search(r"Parameters\n-+\n(.*?)(?:\n\n[A-Z]\w+\n-+\n|\Z)", inspect.getdoc(build) or "", re.DOTALL)
     found = re.findall(r"^(\w.*?) : .*\n((?: +.*\n?|\n)*)", section[1] if section else "", re.MULTILINE)
     return {name.strip(): " ".join(text.split()) for names, text in found for name in names.split(",")}

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class NetworkOptions:
-    """A network of equal hosts, or one from a file."""
+    """The options that describe a network: either identical hosts, or a links file."""
 
     model_size: str | None = option(
         None, "--model-size", "Size of the trained parameters, and so of a message: 100MB.", "SIZE", "Network"
@@ -42,7 +42,7 @@ class NetworkOptions:
 
     @property
     def given(self) -> str | None:
-        """The option that describes the links; None if there is no network."""
+        """The flag by which the user gave a network, ``"--links"`` or ``"--bandwidth"``, or None if there is none."""
         return "--links" if self.links else "--bandwidth" if self.bandwidth else None
 
     def read(self, nodes: int | None) -> Network | None:
@@ -114,7 +114,7 @@ class NetworkOptions:
         return replace(network, sites=sites)
 
     def load_links(self, nodes: int | None = None) -> Network:
-        """Return the network of --links with all its hosts, completed by --bandwidth or --latency."""
+        """Load the network from --links, ignoring --avoid. --bandwidth or --latency supplies what the file lacks."""
         from topokit.network import Network
 
         assert self.links is not None

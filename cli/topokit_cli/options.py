@@ -23,8 +23,12 @@ def option(
 ) -> Any:
     """Declare an option with its flags, its help text and the placeholder for its value.
 
-    heading: starts a group in the help, which holds this option and the following ones
-    limits: ``min`` and ``max`` of a number
+    Parameters
+    ----------
+    heading : str, optional
+        Starts a group in the help, which holds this option and the following ones.
+    **limits
+        Further arguments of `typer.Option`, such as the ``min`` and ``max`` of a number.
     """
     shown = limits.pop("show_default", default != [])
     return typer.Option(

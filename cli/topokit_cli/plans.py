@@ -23,7 +23,7 @@ HOST_NAME = re.compile(r"[A-Za-z0-9][\w.-]*", re.ASCII)  # or an IPv4 address
 
 
 def show_plans(options: DesignOptions) -> None:
-    """Print the best plans, how to run the first, and whether it pays off."""
+    """Print the ranked training plans, the instructions for running the best one, and its speed-up over one machine."""
     script = _words(options.script, "--script") or ["train.py"]
     settings = _words(options.train_options, "--train-options")
     plans = _plans(options)
@@ -220,6 +220,6 @@ def _plans(options: DesignOptions) -> Plans:
 
 
 def numbered(names: Sequence[object], most: int = 8) -> str:
-    """Return the first `most` names with their numbers, as text."""
+    """Format the first `most` names with their indices, as in ``0 = oslo, 1 = lima``."""
     shown = [f"{node} = {name}" for node, name in enumerate(names[:most])]
     return ", ".join([*shown, "..."] if len(names) > most else shown)

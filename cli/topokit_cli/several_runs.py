@@ -36,7 +36,7 @@ def check_all(runs: Sequence[Run], check: Callable[[Run], None]) -> None:
 
 
 def _settled(run: Run) -> TrainConfig:
-    """Return the configuration as the run's folder has it: with the algorithm by its name."""
+    """Return the run's configuration as it is stored in its folder, with ``auto`` resolved to an algorithm."""
     from topokit_trainer.algorithms import algorithm_for
 
     if run.config.algorithm == "auto":

@@ -24,7 +24,7 @@ FLAGS = {"upper": "--max-weight", "self_loops": "--no-self-loops", "time_limit":
 
 
 def topologies() -> TopologyRegistry:
-    """Return the registry of topologies; filling it is too slow for ``--help``, so it is imported here."""
+    """Return the registry of topologies. It is imported lazily, to keep ``--help`` fast."""
     import topokit.designer  # noqa: F401
     from topokit.registry import TOPOLOGIES
 
@@ -60,7 +60,7 @@ def read_schedule(source: str) -> topokit.Schedule:
 
 
 def is_name(source: str) -> bool:
-    """Return whether a source is a topology name. An existing file of the same name has priority."""
+    """Return whether a source is a topology name. If a file of that name exists, the source is the file."""
     if source == "-" or Path(source).is_file():
         return False
     if Path(source).is_dir() and not topologies().knows(source):
@@ -95,7 +95,10 @@ def resolve(source: str, nodes: int | None = None, weights: str | None = None, s
 
 
 def resolve_all(sources: Sequence[str], nodes: int | None, weights: str | None, seed: int) -> list[topokit.Schedule]:
-    """Resolve several sources. `weights` applies to the named graphs; if there are none, `resolve` rejects it."""
+    """Return the schedule for each topology name, file or ``-``.
+
+    `weights` applies only to the sources that name a graph. Passing it without any such source is a usage error.
+    """
     if sources.count("-") > 1:
         raise InputError("standard input (-) can be read only once, but was passed more than once")
     weighted = [source for source in sources if takes_weights(source)] or sources
@@ -103,7 +106,10 @@ def resolve_all(sources: Sequence[str], nodes: int | None, weights: str | None, 
 
 
 def name_or_file(name: str) -> str | Path | topokit.Schedule:
-    """Return a topology name unchanged, a file as a path, and ``-`` as the schedule on standard input."""
+    """Classify an argument: return a topology name unchanged, and a file name as a `Path`.
+
+    For ``-``, read and return the schedule on standard input.
+    """
     topology, colon, _ = name.partition(":")
     if topology == "learned" or topologies().knows(topology):
         return name
@@ -120,7 +126,10 @@ def name_or_file(name: str) -> str | Path | topokit.Schedule:
 
 
 def read_own_graph(path: str, nodes: int | None = None, directed: bool = False, weights: str | None = None) -> Graph:
-    """Read a user's graph, and print notes on anything ambiguous. `weights` is the weighting it will get."""
+    """Read the user's graph file, and print notes on anything ambiguous in it.
+
+    `weights` is the name of the weighting that will be applied. A note is printed if it ignores the file's edge values.
+    """
     graph = topokit.read_graph(path, directed=directed or None)
     graph.name = Path(path.removesuffix(".gz")).stem
     for note in graph.graph["notes"]:
@@ -189,7 +198,10 @@ def check_labels(labels: Sequence[str], schedules: int) -> None:
 def labelled(
     schedules: Sequence[topokit.Schedule], sources: Sequence[str], labels: Sequence[str] = ()
 ) -> dict[str, topokit.Schedule]:
-    """Key each schedule by its label or name. Duplicate keys are told apart by their source."""
+    """Return the schedules as a dict by label, or by name if there are no labels.
+
+    Duplicate keys get their source appended.
+    """
     check_labels(labels, len(schedules))
     names = list(labels) or [schedule.name for schedule in schedules]
     return dict(zip(distinct(names, [Path(source).name for source in sources]), schedules, strict=True))

@@ -29,7 +29,7 @@ LAST = ("lr", "seed")  # runs that differ in these alone are one row of the tabl
 
 @dataclass(frozen=True, eq=False)
 class Run:
-    """One run of a command."""
+    """One training run of a ``topokit train`` command: its names, its schedule and its configuration."""
 
     name: str  # also of its folder, where there are several
     method: str  # its row in the table
@@ -40,7 +40,11 @@ class Run:
 
 @dataclass(frozen=True)
 class Method:
-    """The values of each option, for one ``[methods.LABEL]`` table of a settings file or for a whole command."""
+    """A set of runs to sweep over, given as the list of values of each option.
+
+    It comes from one ``[methods.LABEL]`` table of a settings file, or from the whole command if there are no such
+    tables.
+    """
 
     label: str
     values: dict[str, list[Any]]
@@ -59,7 +63,11 @@ class Method:
 
 
 def methods_of(file: Mapping[str, Any], given: Mapping[str, Any]) -> list[Method]:
-    """Merge the settings. The command line overrides a method's table, which overrides the rest of the file."""
+    """Merge a settings file with the command-line options, and return one `Method` per ``[methods]`` table.
+
+    The command line overrides a method's table, which overrides the rest of the file. A file without such tables gives
+    a single method.
+    """
     shared = {name: value for name, value in file.items() if name != "methods"}
     methods = []
     for label, own in (file.get("methods") or {"": {}}).items():
@@ -80,13 +88,16 @@ def _holds_mnist(folders: Sequence[str]) -> bool:
 
 
 class Schedules:
-    """The schedules of a command, each read or designed once."""
+    """A cache of the schedules of a sweep, so that each is read or designed only once."""
 
     def __init__(self) -> None:
         self._made: dict[tuple[str, int | None, str | None, bool], Schedule] = {}
 
     def of(self, options: Mapping[str, Any]) -> Schedule:
-        """Return the schedule of a run. Asynchronous algorithms use the edges of a named graph as their pairs."""
+        """Return the schedule for a run's options.
+
+        For an asynchronous algorithm, a named graph becomes a pairwise schedule on that graph's edges.
+        """
         source = options["schedule"]
         nodes = options.get("nodes")
         weights = options.get("weights")
@@ -120,7 +131,7 @@ def _in_pairs(source: str, schedule: Schedule) -> Schedule:
 
 
 def plan(methods: Sequence[Method]) -> list[Run]:
-    """Return the runs of a command: every combination of each method, once."""
+    """Expand the methods into runs, with one run per distinct combination of option values."""
     schedules = Schedules()
     combinations = [(method, options) for method in methods for options in method.combinations()]
     validate = any(method.varies("lr") for method in methods)  # for all, so that all train on the same data

@@ -23,7 +23,10 @@ NUMBERS = {int: "a whole number, or several such as 0,1,2", float: "a number, or
 
 
 def values_of(name: str, given: Any) -> list[Any]:
-    """Return the values of an option, from its text on the command line or its entry in a file of settings."""
+    """Return the list of values that an option takes in a sweep.
+
+    `given` is the option's text on the command line, or its entry in a settings file.
+    """
     if name == "nodes":
         return parse_sizes([str(each) for each in (given if isinstance(given, list) else [given])])
     if isinstance(given, list):

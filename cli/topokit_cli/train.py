@@ -37,7 +37,10 @@ FILE = "topokit.train.settings"  # in the context of the command: what its file 
 
 
 def settings_options(only: Collection[str] = ()) -> type:
-    """Return a dataclass with an option for each field of `TrainConfig`, or for `only` some, which default to None."""
+    """Build a dataclass with one command-line option per field of `TrainConfig`.
+
+    If `only` is given, the class has just those fields, and each defaults to None.
+    """
     hints = get_type_hints(TrainConfig)
     made = []
     for f in fields(TrainConfig):
@@ -169,7 +172,7 @@ def _read_run(context: typer.Context, sources: list[str]) -> list[str]:
 
 
 def _read_settings(context: typer.Context, file: str | None) -> None:
-    """Keep the settings of the runs in the context; those of the command become the defaults of its options."""
+    """Store a settings file's run settings in the context, and use its other entries as defaults of the options."""
     if file is None or context.resilient_parsing:
         return
     settings = read_settings(file)

@@ -191,7 +191,7 @@ def prove_exact_averaging(
 
 
 def _ends_abruptly(rounds: Sequence[MixingMatrix], copies: int) -> bool:
-    """Say whether a round removes the error of some columns of the product, instead of it decaying gradually."""
+    """Return whether the error of some probed columns drops to zero in one round, instead of decaying gradually."""
     nodes = rounds[0].nodes // copies
     state, errors = np.eye(nodes * copies, min(nodes, PROBED_COLUMNS)), []
     for matrix in rounds:
@@ -215,7 +215,7 @@ def _wrong_column(
 
 
 def _witness(nodes: int, column: int, values: Sequence[Fraction | float]) -> Witness:
-    """Return the first entry of a column that is visibly wrong, or that which is most wrong."""
+    """Return the first entry of a column that exceeds the tolerance, or else the entry with the largest error."""
     copy, source = divmod(column, nodes)
     expected = Fraction(1, nodes) if copy == 0 else Fraction(0)
     errors: list[Any] = [abs(value - expected) for value in values]  # fractions where the values are

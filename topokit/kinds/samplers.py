@@ -142,7 +142,7 @@ def peer_weight(nodes: int, eta: Any) -> Fraction:
 
 
 def _exchanged(nodes: int, target: IntArray, source: IntArray, eta: Any) -> MixingMatrix:
-    """Let each target give its source the weight of a peer, and itself the rest."""
+    """Return the round in which each target mixes its own value with its source's, using EquiDyn's peer weight."""
     share = peer_weight(nodes, eta)
     return round_of_parts(nodes, [(target, source, share), (target, target, 1 - share)])
 

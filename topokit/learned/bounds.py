@@ -109,7 +109,7 @@ def ball_slem(nodes: int, degree: int, edges: int) -> tuple[float, int]:
 
 @lru_cache(maxsize=256)
 def _regular_cost(name: str, nodes: int, degree: int, pieces: int) -> float:
-    """Bound an objective of connected regular graphs that are no rings and not complete."""
+    """Return a lower bound on an objective for connected regular graphs other than rings and complete graphs."""
     lowest = float(max(-degree, degree - nodes))  # eigenvalues of L are at most 2 d, and n
     close = max(CLOSE / 10, 2.0**-pieces)
     if name == "fiedler":
@@ -150,7 +150,7 @@ def _least_slem(nodes: int, degree: int, first: float, count: int) -> float:
 
 
 def _least_high(nodes: int, degree: int, low: float, least: float, most: float, close: float) -> float:
-    """Return nearly the smallest second eigenvalue that is possible where the smallest one is `low`; never more."""
+    """Return a lower bound on the second largest adjacency eigenvalue, given that the smallest is at least `low`."""
     return _largest(lambda high: _excluded(nodes, degree, low, high), least, most, close)
 
 

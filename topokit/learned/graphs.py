@@ -28,8 +28,9 @@ from topokit.search import ENDINGS, News, Stopped, Tell, deadline_of
 
 # Pairs of (maximum number of nodes, number of restarts), used if there is no time limit.
 SEARCHES = ((5, 16), (12, 48), (32, 16), (64, 8), (256, 4), (sys.maxsize, 2))
-FEWER = ("laplacian", "metropolis-hastings", "eigenratio", "mixing-time")  # objectives that an edge more can spoil
-SMALL, MEDIUM = 32, 256  # nodes above which every other search, and every search, tries symmetry
+# objectives that can get worse when an edge is added
+FEWER = ("laplacian", "metropolis-hastings", "eigenratio", "mixing-time")
+SMALL, MEDIUM = 32, 256  # above SMALL nodes every second search tries symmetry, above MEDIUM every search
 LARGE = 1500  # nodes above which only every other search refines its graph: a step takes seconds
 MOST = 4000  # nodes of local searches, which handle dense matrices
 SYMMETRIC_SHARE = 0.75  # of the time that the search for graphs with symmetry may take
@@ -248,7 +249,7 @@ class _Searches:
         try:
             start = random_start(limits, rng)
         except GraphError:
-            if number:  # others had more luck
+            if number:  # rely on the other restarts
                 return
             raise
         for state, cost in barrier_search(

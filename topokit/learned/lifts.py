@@ -115,7 +115,7 @@ class Climb:
             self._levels = self._levels_around(low, high)
 
     def _inset(self, distances: FloatArray) -> float:
-        """Return a soft minimum of the eigenvalues' distances from an end: the fewer are near, the larger it is."""
+        """Return a soft minimum of the eigenvalues' distances from one end of the spectrum."""
         near = self.symmetry.copies @ np.exp(-distances / self._softness).sum(axis=1)
         return float(-self._softness * math.log(near / self.symmetry.group.nodes))
 
@@ -128,7 +128,10 @@ class Climb:
         return least, most
 
     def _within_levels(self, arcs: IntArray) -> bool:
-        """Screen the blocks one by one. Most graphs fail at the first, which is the one that failed last."""
+        """Return whether all blocks have their eigenvalues within the levels.
+
+        The block that failed last is tested first.
+        """
         if not self._orbits:
             return True
         for place, block in enumerate(self._screened):

@@ -112,7 +112,7 @@ class _Room:
         return True
 
     def fill(self) -> None:
-        """Add edges to the tree at random until no more fit."""
+        """Add random edges to the spanning tree until the limits allow no more."""
         for _ in range(self.limits.nodes - 1, self.limits.most_edges):
             # In a regular graph, nodes of which most is missing come first: else the last have only each other left.
             need = self.shape * self.left + self.rng.random(self.left.size)

@@ -136,7 +136,7 @@ def _check_complete(table: str, names: Sequence[str], skipped: Sequence[str]) ->
 
 
 def _meant(table: str, name: str) -> str:
-    """Guess what an unknown column stands for: ``speed`` for a bandwidth, ``send_mbps`` or ``upload`` for ``send``."""
+    """Guess the intended name of an unknown column, such as ``bandwidth`` for ``speed``, or ``send`` for ``upload``."""
     if table == "from":
         return "bandwidth" if name in VAGUE else name
     words = re.split(r"[\s_.-]+", name)

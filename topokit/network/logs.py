@@ -51,7 +51,7 @@ def read_log(text: str, measurements: Measurements) -> None:
 
 
 def _split(line: str) -> tuple[str, str]:
-    """Return the host that printed a line, or nothing, and the line without it."""
+    """Split a line into the host prefix (empty if there is none) and the remaining text."""
     found = PREFIX.fullmatch(line)
     return (found[1], found[2].strip()) if found else ("", line.strip())
 
@@ -110,14 +110,14 @@ def _read_report(report: Any, line: int, measurements: Measurements) -> None:
 
 @dataclass
 class _Run:
-    """The run of ping or iperf3 whose output a host is printing."""
+    """The parser state for the run of ping or iperf3 that one host is printing."""
 
     pair: tuple[str, str] | None = None
     reverse: bool = False
     summed: dict[tuple[str, str], int] = field(default_factory=dict)  # where this run's rate stands, by direction
 
     def read(self, text: str, host: str, line: int, measurements: Measurements) -> None:
-        """Read one line. Lines that say nothing about a link are skipped."""
+        """Parse one line of output. Lines without a link measurement are skipped."""
         if found := PING.match(text):
             name, address, source = found.groups()
             self.pair = _ping_pair(host, name) if host or not source else (_without_colon(source), address)

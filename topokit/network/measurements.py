@@ -126,7 +126,7 @@ class Measurements:
         raise InputError(f"line {self.header}: the table of links is empty; expected rows such as *,*,1Gbit/s,50us")
 
     def _latencies(self, pair: Pair) -> list[float]:
-        """Return the latencies of a pair, else those of the way back."""
+        """Return the latencies of a pair or, if it has none, those of the reverse direction."""
         back = self.pairs.get(pair[::-1], Measured(0))
         return self.pairs[pair].latencies or back.latencies
 

@@ -13,7 +13,10 @@ CHANGED = {"labels", "of", "optimality", "packing", "search", "without"}
 
 
 def design_command(schedule: Schedule) -> str | None:
-    """Return the command that reproduces a schedule, or None if its provenance records more than a named design."""
+    """Return the ``topokit design`` command that reproduces a schedule, or None if there is no simple one.
+
+    That is the case unless the schedule is a named topology that was not optimised, searched or modified.
+    """
     told = schedule.provenance
     name, given, seed = (told.get(key) for key in ("topology", "parameters", "seed"))
     if not isinstance(name, str) or not isinstance(given, dict) or told.keys() & CHANGED or not TOPOLOGIES.knows(name):

@@ -208,7 +208,7 @@ def _glossary(labels: Collection[str]) -> str:
 
 
 def text(value: object) -> str:
-    """Escape anything for use as text or in a quoted attribute."""
+    """Convert a value to a string, and escape it for use in HTML text or in a quoted attribute."""
     # Control characters (and halves of pairs) are not allowed in HTML.
     shown = "".join(c if c.isprintable() or c in "\n\t" else "\ufffd" for c in str(value))
     return escape(shown, quote=True)
@@ -224,7 +224,7 @@ def value_text(value: Any) -> str:
 
 
 def identifier(term: str) -> str:
-    """Return the anchor of a term."""
+    """Return the HTML id of a term's entry in the glossary."""
     return "term-" + "".join(c if c.isalnum() else "-" for c in term.lower())
 
 
@@ -248,6 +248,6 @@ def fact_table(facts: Iterable[tuple[str, str]], caption: str) -> str:
 
 
 def mapping_table(values: Mapping[str, Any], caption: str) -> str:
-    """Return a table of names and values that come from a file."""
+    """Return an HTML table of a mapping's keys and values. Both are escaped, because they come from a file."""
     facts = ((text(str(key).replace("_", " ")), text(value_text(value))) for key, value in values.items())
     return fact_table(facts, caption)

@@ -27,7 +27,10 @@ def band_title(band: Band, seeds: Collection[int]) -> str:
 
 
 def draw_mean(axes: Axes, x: Sequence[float], samples: Sequence[Sequence[float]], band: Band, **style: Any) -> Line2D:
-    """Draw the mean of the samples at each x. A curve that overlaps earlier ones gets larger, hollow markers."""
+    """Plot the mean of the samples at each x with a band for their spread, and return the line.
+
+    A curve that overlaps earlier ones gets larger, hollow markers.
+    """
     mean, low, high = np.array([_spread(values, band) for values in samples]).T
     earlier = (dict(np.asarray(line.get_xydata()).tolist()) for line in axes.lines)
     covered = sum(np.isclose(mean, [y.get(at, np.nan) for at in x], rtol=1e-3, atol=0).mean() > 0.5 for y in earlier)

@@ -49,7 +49,9 @@ def plot_comparison(
 
 
 def short_labels(schedules: Mapping[str, Schedule]) -> tuple[str, dict[str, Schedule]]:
-    """Move what the default labels of all schedules share into a title: the number of nodes, and the topology.
+    """Shorten the schedules' default labels, and return (title, schedules by short label).
+
+    What all labels have in common moves into the title: the number of nodes, and the topology if it is the same.
 
     Examples
     --------

@@ -118,7 +118,7 @@ def draw_consensus(
 
 
 def _distances(schedule: Schedule, horizon: int, seed: int) -> FloatArray:
-    """Simulate consensus; of push-sum, the ratios of values and weights are measured against the mean at the start."""
+    """Simulate the consensus distance per round. For push-sum, measure the debiased values against the initial mean."""
     if schedule.mixing != "column-stochastic":
         return simulate_consensus(schedule.rule, horizon, seed=seed)
     X = np.random.default_rng(seed).standard_normal((schedule.nodes, 64))

@@ -36,7 +36,11 @@ def edges_of(W: MixingMatrix, copies: int = 1) -> Edges:
 
 
 def curves_of(pairs: IntArray, layout: Layout, point: float, disc: float) -> FloatArray:
-    """Return quadratic curves (start, control point, end), shape (m, 3, 2), bent around nodes; units as in `Panel`."""
+    """Return a quadratic Bezier curve for each edge, bent to avoid other nodes, shape (m, 3, 2).
+
+    Each curve is (start, control point, end). `point` is the length of a typographic point in layout coordinates, and
+    `disc` is the node diameter in points.
+    """
     start, end = layout.at[pairs[:, 0]], layout.at[pairs[:, 1]]
     middle = (start + end) / 2
     if layout.name == "circle":
@@ -54,7 +58,7 @@ def curves_of(pairs: IntArray, layout: Layout, point: float, disc: float) -> Flo
 
 
 def _bend_around(curves: FloatArray, pairs: IntArray, at: FloatArray, gap: float) -> None:
-    """Bend the straight lines that come nearer than `gap` to a node that is not theirs, as little as keeps clear."""
+    """Bend each edge that passes within `gap` of another node, by the smallest amount that clears it."""
     for curve, pair in zip(curves, pairs, strict=True):
         start, _, end = curve.copy()
         others = np.delete(at, pair, axis=0)
@@ -77,14 +81,17 @@ def _on_curve(curve: FloatArray, count: int) -> FloatArray:
 
 
 def paths_of(curves: FloatArray) -> list[FloatArray]:
-    """Return the points of each line. A straight line has only two."""
+    """Convert Bezier curves to polylines for drawing. A straight edge keeps only its two end points."""
     start, control, end = curves.swapaxes(0, 1)
     bent = np.abs(control - (start + end) / 2).max(axis=1, initial=0) > 1e-9
     return [_on_curve(curve, 17) if curved else curve[::2] for curve, curved in zip(curves, bent.tolist(), strict=True)]
 
 
 def heads_of(curves: FloatArray, length: float, gap: float, *, back: bool) -> FloatArray:
-    """Return arrowheads as triangles, with tips at the receiving node or, if `back`, at most 4/5 along the edge."""
+    """Return an arrowhead for each curve, as the three corners of a triangle.
+
+    The tip stops `gap` short of the receiving node. If `back` is true, it lies at most 4/5 of the way along the edge.
+    """
     start, control, end = curves.swapaxes(0, 1)
     size = np.linalg.norm(end - start, axis=1, keepdims=True)
     # On short edges heads are smaller rather than longer than the edge.

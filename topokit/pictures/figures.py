@@ -120,7 +120,7 @@ def canvas(ax: Any, width: float, height: float, panels: int = 1, columns: int =
 
 
 def font_size(axes: Axes) -> float:
-    """Return the size of the labels of axes, in points."""
+    """Return the font size of the axis labels, in points."""
     return float(axes.xaxis.label.get_fontsize())
 
 
@@ -194,7 +194,7 @@ def fitted(text: str, inches: float, size: float, lines: int = 2) -> str:
 
 
 def inches_of(text: str, size: float) -> float:
-    """Return the width of a line of text at a font size."""
+    """Return the width in inches of a line of text, at a font size in points."""
     from matplotlib.font_manager import FontProperties
     from matplotlib.textpath import text_to_path
 

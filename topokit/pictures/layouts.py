@@ -66,7 +66,10 @@ def _suiting(schedule: Schedule, edges: IntArray) -> str:
 
 
 def union_edges(schedule: Schedule) -> IntArray:
-    """Return the undirected edges of all rounds, shape (m, 2), sorted; empty if any pair can be drawn."""
+    """Return the sorted undirected edges that any round can use, shape (m, 2).
+
+    The result is empty for random schedules without a fixed graph, such as random matchings.
+    """
     n, keys = schedule.nodes, [np.zeros(0, dtype=np.int64)]
     for W in schedule.rule.connections() or ():
         u, v = W.target[W.weight != 0] % n, W.source[W.weight != 0] % n
@@ -118,7 +121,7 @@ def grouped(n: int, hosts: Sequence[IntArray]) -> FloatArray:
 
 
 def _spring(graph: nx.Graph[int]) -> dict[int, Any]:
-    """Fit distances on paper to those in the graph; in large graphs, balance springs."""
+    """Return a Kamada-Kawai layout, or a force-directed layout if the graph is large or disconnected."""
     if len(graph) <= STRESS_LIMIT and nx.is_connected(graph):
         return dict(nx.kamada_kawai_layout(graph))
     return dict(nx.spring_layout(graph, pos=nx.spectral_layout(graph), iterations=100, seed=0))

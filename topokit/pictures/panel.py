@@ -27,7 +27,7 @@ STEPS = (1, 2, 4, 5, 8, 10, 16, 20, 25, 32, 40, 50, 64, 80, 100, 125, 128, 200, 
 
 
 class Panel:
-    """Axes of `side` inches, with the hosts of a layout."""
+    """A square plot area of `side` inches, in which one round is drawn. Each host is shown as a shaded disc."""
 
     def __init__(self, axes: Axes, layout: Layout, side: float) -> None:
         self.axes, self.layout, at = axes, layout, layout.at
@@ -74,7 +74,7 @@ class Panel:
         self.axes.add_collection(PolyCollection(list(heads), facecolors=COLOURS[0], linewidths=0, **look))
 
     def draw_handovers(self, pairs: IntArray) -> None:
-        """Draw the arrows along which models go from their old holders to the new ones."""
+        """Draw TELEPORTATION's hand-overs, as arrows from each model's old node to its new node."""
         if not len(pairs):
             return
         curves = curves_of(pairs, self.layout, self.point, self.disc)
@@ -119,7 +119,7 @@ class Panel:
 
 
 def teleportation_marks() -> dict[str, Line2D]:
-    """Return the entries of the legend of TELEPORTATION's rounds."""
+    """Return the legend handles for a plot of TELEPORTATION's rounds, by label."""
     return {
         "active": Line2D([], [], color=INK, marker="o", markersize=7, linestyle="none"),
         "hand-over": Line2D([], [], color=HANDOVER, marker=">", linewidth=1),

@@ -109,7 +109,7 @@ def save_figure(figure: Figure, path: str | Path) -> None:
 
 
 def figure_bytes(figure: Figure, kind: str) -> bytes:
-    """Return the content of the file of a figure; the same figure gives the same bytes."""
+    """Render a figure as "png", "svg" or "pdf", and return the bytes. The output is deterministic."""
     buffer = BytesIO()
     with styled(), warnings.catch_warnings():
         # Names may be written in letters that the font lacks: boxes say so well enough.

@@ -23,7 +23,19 @@ CAPTION = "Lines carry a share of the vector both ways; wider means a larger sha
 
 
 class TreePanel(NamedTuple):
-    """Edges (m, 2), the share of the vector that each carries, the roots, and the text below."""
+    """The content of one panel in a plot of trees.
+
+    Attributes
+    ----------
+    pairs : ndarray of shape (m, 2)
+        The edges.
+    shares : ndarray of shape (m,)
+        The fraction of the vector that each edge carries.
+    roots : ndarray
+        The root nodes.
+    text : str
+        The label below the panel.
+    """
 
     pairs: IntArray
     shares: FloatArray
@@ -52,7 +64,11 @@ def _panel_of(tree: Tree) -> TreePanel:
 
 
 def network_layout(schedule: Schedule, layout: str) -> tuple[Layout, IntArray]:
-    """Return node positions, grouped by site or host if known, and the network's links if it is not complete."""
+    """Return the node positions for a plot of trees, and the network's links to draw in the background.
+
+    Nodes are grouped by site or host if the schedule stores its network. No links are returned if the network is
+    unknown or all its pairs are linked.
+    """
     stored = stored_design(schedule)
     links = np.zeros((0, 2), dtype=np.int64)
     if stored is None:
@@ -68,7 +84,7 @@ def network_layout(schedule: Schedule, layout: str) -> tuple[Layout, IntArray]:
 
 
 def draw_trees(panel: Panel, trees: TreePanel, largest_share: float) -> None:
-    """Draw edges with widths in proportion to their shares, and the text below them."""
+    """Draw the edges of a tree panel, with line widths proportional to their shares, and label the panel."""
     from matplotlib.collections import LineCollection
 
     curves = curves_of(trees.pairs, panel.layout, panel.point, panel.disc)

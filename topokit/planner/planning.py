@@ -175,7 +175,7 @@ def _checked_task(optimizer: str, heterogeneity: float, noise_scale: float, iter
 
 
 def _all_plans(whole: Cluster, pace: FloatArray, schedules: Sequence[Schedule] | None, room: float) -> list[Plan]:
-    """Return the plans of one machine, of all machines, of fewer, and of sites."""
+    """Return the plans for a single machine, all machines, subsets of them, and sites as replicas."""
     found = [whole.alone(), *whole.plans(whole.schedules(FAMILIES) if schedules is None else schedules)]
     if len(found) == 1:
         raise InputError(_why_nothing(whole.network))

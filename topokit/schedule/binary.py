@@ -53,7 +53,7 @@ def encode(content: Content) -> bytes:
 
 
 def _narrowed(values: NDArray[Any]) -> NDArray[Any]:
-    """Return 32-bit integers where they hold all values: they compress twice as fast, and are as good to read."""
+    """Convert an integer array to 32 bits if all values fit, which makes compression twice as fast."""
     fits = values.dtype.kind == "i" and values.min(initial=0) >= -(2**31) and values.max(initial=0) < 2**31
     return values.astype(np.int32) if fits else values
 
@@ -87,7 +87,7 @@ def decode(data: bytes) -> tuple[ScheduleFile, Stored]:
 
 
 def _rounds_of(document: Any) -> list[dict[str, Any]]:
-    """Find the rounds of a file in their order; what is no round is left to the parser."""
+    """Return the rounds of a parsed header in order. Malformed entries are left for the validator to report."""
     if not isinstance(document, dict):
         return []
     teams = document.get("teams")

@@ -140,7 +140,7 @@ def _shown(value: float) -> str:
 
 
 def _where(kind: Kind, name: str) -> str:
-    """Say where a schedule does not have a property."""
+    """Describe where a schedule violates a claimed property, as a suffix for an error message."""
     if name in EXPECTED and not isinstance(kind, Drawn):
         fault = first_fault(_stored(kind), name)
         return "" if fault is None else f": {fault}; expected {EXPECTED[name]}"
@@ -156,7 +156,7 @@ def averages(kind: Kind) -> bool:
 
 
 def _proof(kind: Cyclic) -> AveragingProof | None:
-    """Find out about exact averaging and the contraction; None where that would take more than seconds."""
+    """Check exact averaging and compute the contraction. Return None if that would take more than seconds."""
     rows = kind.nodes * kind.copies
     if rows > MAX_ITERATED_ROWS and _falls_short(kind) and squared_symbols(kind.rounds) is None:
         return AveragingProof("false", kind.nodes, kind.period, witness=None, contraction=None)

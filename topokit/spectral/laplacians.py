@@ -222,7 +222,7 @@ def _has_small_separators(L: sparse.csr_array) -> bool:
 
 
 def _by_inverse(L: sparse.csr_array, largest: float, goal: Goal) -> Interval | None:
-    """Bound the second smallest eigenvalue by the largest one of the inverse; None where the factorisation fails."""
+    """Bound mu_2 by Lanczos on the inverse Laplacian. Return None if the factorisation fails."""
     # Row and column 0 hold nothing that the others do not, as rows sum to 0: without them the matrix is definite.
     factors = factorised(L[1:, 1:])
     if factors is None:

@@ -196,7 +196,7 @@ def beta(matrix: MatrixLike) -> float:
 
 
 def _by_symbol(W: sparse.csr_array, shape: tuple[int, ...], symmetric: bool) -> Spectrum:
-    """Take the Fourier transform; the mode of the constant vector has the eigenvalue of the row sum."""
+    """Compute the spectrum of a translation-invariant matrix by a Fourier transform."""
     symbol = group_symbol(W, shape).ravel()
     symbol[0] -= 1
     moduli = np.abs(symbol)
@@ -217,7 +217,7 @@ def _by_symbol(W: sparse.csr_array, shape: tuple[int, ...], symmetric: bool) -> 
 
 
 def _dense(W: sparse.csr_array, symmetric: bool, normal: bool, error: float, apart: float) -> Spectrum:
-    """Decompose W - J."""
+    """Compute the spectrum from a dense decomposition of W - J."""
     nodes = W.shape[0]
     matrix = W.toarray() - 1 / nodes
     ends = None
@@ -273,7 +273,7 @@ def _by_square(W: sparse.csr_array, normal: bool, error: float, goal: Goal) -> S
 
 
 def _is_wide(norm: Interval, tolerance: float, size: float) -> bool:
-    """Compare the distance of the bounds with that of the norm from 1, and with rounding errors."""
+    """Return whether the bounds are wider than both `tolerance` times the gap and the rounding errors."""
     return norm.width > max(tolerance * min(abs(1 - norm.lower), abs(1 - norm.upper)), 64 * EPS * size)
 
 
@@ -301,7 +301,7 @@ def _around(norm: float, error: float, how: str) -> Bounds:
 def _result(
     norm: float, bounds: Bounds, normal: bool, method: str, gap: float | None = None, ends: Any = None
 ) -> Spectrum:
-    """Put a result together; a small gap is taken as it is, because subtraction would lose its digits."""
+    """Assemble a `Spectrum`. A small `gap` is used directly, because 1 - SLEM would lose its digits."""
     if not normal:
         return Spectrum(None, None, norm, normal, method, reason=NOT_NORMAL, bounds=bounds)
     own = gap is not None and 0 < gap < SMALL_GAP

@@ -70,7 +70,7 @@ def _pairs(nodes: int, shift: int) -> IntArray:
 
 @lru_cache
 def _factors(number: int) -> tuple[int, ...]:
-    """Split a number into factors whose cuts are fewest together."""
+    """Factorise a number so that the total number of rounds for its factors is smallest."""
     if number == 1:
         return ()
     splits = [_factors(a) + _factors(number // a) for a in range(isqrt(number), 1, -1) if number % a == 0]
@@ -93,7 +93,7 @@ def _cuts(ring: int) -> tuple[Step, ...]:
 
 
 def _subtractions(x: IntArray, y: IntArray) -> IntArray:
-    """Count the subtractions of Euclid's algorithm that make two numbers 1 and 1; too many where they never are."""
+    """Count the subtractions in which Euclid's algorithm reaches (1, 1); a huge value if x and y are not coprime."""
     total = np.full(x.size, -1)
     while y.any():
         left = y > 0

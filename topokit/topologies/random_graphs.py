@@ -27,7 +27,9 @@ Seed = int | np.random.Generator
 
 
 def regular_edges(nodes: int, degree: int, rng: np.random.Generator) -> IntArray:
-    """Draw the sorted edges of a simple regular graph, of a degree up to n/4; it need not be connected.
+    """Draw a random simple regular graph, and return its sorted edges.
+
+    The degree must be at most n/4. The graph may be disconnected.
 
     The configuration model gives each node `degree` stubs, and pairs the stubs at random. Self-loops and duplicate
     edges are then broken up, together with equally many random edges, and their stubs are paired again until the graph
@@ -45,10 +47,10 @@ def regular_edges(nodes: int, degree: int, rng: np.random.Generator) -> IntArray
 
 
 def binomial_edges(nodes: int, probability: float, rng: np.random.Generator) -> IntArray:
-    """Draw every pair of nodes as an edge with the same probability below 1, in time linear in the edges.
+    """Draw the edges of an Erdos-Renyi graph, in time linear in their number. `probability` must be below 1.
 
-    The number of pairs from one edge to the next, in the order (0, 1), (0, 2), (1, 2), (0, 3), ..., is geometric
-    (Batagelj, Brandes 2005).
+    With the pairs in the order (0, 1), (0, 2), (1, 2), (0, 3), ..., the gaps between edges are geometrically
+    distributed (Batagelj, Brandes 2005).
     """
     pairs = nodes * (nodes - 1) // 2
     expected = pairs * probability

@@ -24,7 +24,10 @@ from topokit.topologies.common import tree_degree
 
 
 def _digits(nodes: int) -> Iterator[tuple[int, int]]:
-    """Go through the binary digits of n - 1 from the top, each with the number that the digits before it make."""
+    """Yield (prefix, digit) for each binary digit of n - 1, most significant first.
+
+    The prefix is the number formed by the earlier digits.
+    """
     for shift in range((nodes - 1).bit_length() - 1, -1, -1):
         others = (nodes - 1) >> shift
         yield others >> 1, others & 1

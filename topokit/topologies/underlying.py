@@ -25,7 +25,10 @@ def graph_obstacle(nodes: int, graph: str | Graph) -> str | None:
 
 
 def underlying_graph(nodes: int, graph: str | Graph, seed: int, what: str) -> Graph:
-    """Check a graph, or build the topology of that name; `what` names its use in messages."""
+    """Return a validated undirected graph: the given one, or the named topology on `nodes` nodes.
+
+    `what` names the caller in error messages.
+    """
     if isinstance(graph, str):
         entry, parameters = _graph_family(graph)
         built = entry.build(nodes, **entry.arguments(parameters, seed))

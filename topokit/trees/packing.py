@@ -208,7 +208,7 @@ class _Search:
         return min(close, key=lambda candidate: (len(candidate.shares), candidate.depth, candidate.seconds))
 
     def _try_few_trees(self, least_delay: float) -> None:
-        """Grow 1, 2, 4, ... trees with equal shares, while more trees still gain."""
+        """Try 1, 2, 4, ... trees with equal shares, as long as more trees reduce the time."""
         transfer = self.pool.bound * self.size
         balances = list(BALANCES)
         before = np.inf
@@ -257,7 +257,7 @@ class _Search:
 
 
 def _edge_delays(capacities: Capacities, size: float) -> FloatArray:
-    """Return the seconds that each edge adds to the way of the smallest piece up and down, shape (n, n)."""
+    """Return the delay of each edge for the smallest piece, summed over both directions, shape (n, n)."""
     byte_seconds = capacities.byte_seconds[capacities.used].max(axis=0)
     one_way = capacities.latency + min(size, SMALLEST_PIECE) * byte_seconds + 2 * handling_seconds(capacities.network)
     delays: FloatArray = one_way + one_way.T

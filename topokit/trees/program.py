@@ -171,7 +171,7 @@ class Pool:
         return costs
 
     def _grow(self, solution: Solution, most_delay: float) -> IntArray:
-        """Grow the cheapest tree at a solution's prices, and others at prices that swing less from round to round."""
+        """Generate new trees: the cheapest at the solution's dual prices, and others at smoothed, perturbed prices."""
         fullness = np.exp(8 * (solution.load / solution.byte_seconds - 1))
         steady = (self.prices + fullness / fullness.sum()) / 2
         exact = self.capacities.edge_costs(solution.prices / solution.byte_seconds)

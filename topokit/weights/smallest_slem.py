@@ -19,7 +19,7 @@ from topokit.registry import Optimised, weighting
 from topokit.search import in_words
 from topokit.weights.optimal import NetworkWeights, OptimalWeights, network_weights, optimal_weights
 
-WORTH = 1.01  # times the rounds of negative weights, that nonnegative ones may need
+WORTH = 1.01  # nonnegative weights are preferred up to this multiple of the rounds of unconstrained ones
 OPTION_NAMES = {
     "upper": "a bound on weights (--max-weight)",
     "self_loops": "disabling self-loops (--no-self-loops)",
@@ -55,9 +55,9 @@ def _auto(graph: GraphLike, time_limit: float | None = None, **options: Any) -> 
         nonnegative = _smallest("fmmc", graph, **half)
     except KeyboardInterrupt:
         return replace(free, stopped="interrupt")
-    except (ConvergenceError, GraphError):  # what weights of any sign can do, these need not
+    except (ConvergenceError, GraphError):  # nonnegative weights may fail where unconstrained ones succeed
         return free
-    # Rounds, or on a network seconds, of nonnegative weights for each of free ones.
+    # The ratio of the rounds (on a network: seconds) of nonnegative weights to those of unconstrained ones.
     more = nonnegative.seconds / free.seconds if "network" in options else log(free.slem) / log(nonnegative.slem)
     if more <= WORTH:
         return nonnegative

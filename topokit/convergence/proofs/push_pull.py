@@ -131,7 +131,7 @@ def prove_push_pull(rounds: Sequence[MixingMatrix]) -> PushPullProof:
 
 
 def _settled(period: Sequence[MixingMatrix], part: Part, limit: int) -> Settled | Mismatch:
-    """Find the smallest number of rounds whose product has equal rows, or columns, or two that differ in the end."""
+    """Find the fewest rounds whose product has equal rows (pull) or columns (push), or else two that stay different."""
     rounds = [push_pull_block(W, part) for W in period]
     exact, rng, size = exact_rounds(rounds), np.random.default_rng(0), (rounds[0].nodes, PROBES)
     if exact is None:

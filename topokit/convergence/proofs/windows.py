@@ -185,7 +185,7 @@ class _Runs:
         return all(self.proved(start, length) for start in range(self._period))
 
     def _by_modes(self, circulant: CirculantProducts, start: int, limit: int) -> Iterator[int]:
-        """Take the runs whose circulant rounds together remove every mode but the mean."""
+        """Yield the run lengths whose circulant rounds together remove every Fourier mode except the mean."""
         removed, total = np.zeros_like(circulant.removed[0]), Fraction(1)
         for length in range(1, limit + 1):
             t = (start + length - 1) % self._period
@@ -197,7 +197,7 @@ class _Runs:
 
     @staticmethod
     def _by_vectors(products: ExactProducts, start: int, limit: int) -> Iterator[int]:
-        """Take the runs after which random vectors, mixed modulo a prime, are at their means."""
+        """Yield the run lengths after which random vectors, mixed modulo a prime, equal their means."""
         nodes, prime = products.nodes, products.prime
         state = np.random.default_rng(0).integers(prime, size=(products.rows, PROBES))
         mean = state[:nodes].sum(axis=0) % prime

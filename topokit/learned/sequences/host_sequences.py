@@ -174,7 +174,7 @@ class _HostSearch:
                 self._try(exchanges_of(best.best.rounds, range(hosts), self.masses))
 
     def _seconds(self, exchanges: tuple[Exchange, ...]) -> float:
-        """Predict a round of exchanges between hosts, each by the fastest link there is, and the averages inside."""
+        """Predict the seconds of a round of exchanges between hosts, plus the averaging inside the hosts."""
         if not exchanges:
             return 0.0
         hosts, lanes = np.array([(a, b) for a, b, _ in exchanges]), list(map(self._lanes, exchanges))
@@ -196,7 +196,7 @@ class _HostSearch:
         return int(one[i]), int(other[j])
 
     def _lanes(self, exchange: Exchange) -> int:
-        """Return the messages each way that an exchange needs."""
+        """Return the number of messages per direction that an exchange between hosts needs."""
         a, b, weight = exchange
         return max(1, min(math.ceil(weight - 1e-9), *self.lanes[[a, b]].tolist())) if self.nonnegative else 1
 

@@ -150,7 +150,7 @@ def exact_weights(
 
 
 def _most_movable(D: FloatArray, w: FloatArray, free: BoolArray) -> tuple[int, int] | None:
-    """Return the weight that moves most along the solutions, or None if they are isolated."""
+    """Return the weight that varies most along the family of solutions, or None if the solution is isolated."""
     which = np.flatnonzero(free)
     values, vectors = np.linalg.eigh(_linearised(D, w[None])[0][0][np.ix_(which, which)])
     null = vectors[:, values < 1e-10]

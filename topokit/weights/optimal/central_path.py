@@ -34,8 +34,8 @@ from topokit.matrix import EPS, FloatArray
 Matrices: TypeAlias = "Sequence[FloatArray]"
 
 MOST = 100  # steps
-PATIENCE, STUCK = 8, 0.5  # steps in which products have to shrink to this part, or only rounding errors are left
-BOUNDARY = 0.98  # part of the way to the boundary that a step goes
+PATIENCE, STUCK = 8, 0.5  # stop unless the duality gap shrinks by the factor STUCK in PATIENCE steps
+BOUNDARY = 0.98  # step length, as a fraction of the distance to the boundary
 SHORTER = 0.8 ** np.arange(40)  # backtracking, as the distance to the boundary is estimated
 
 
@@ -142,7 +142,7 @@ def _step(program: Program, point: Point, least: float) -> Point:
     a, b = min(1.0, BOUNDARY * guess.primal), min(1.0, BOUNDARY * guess.dual)
     after = _products(_along(point.matrices, guess.matrices, a), _along(point.duals, guess.duals, b))
     after += float((z + a * guess.slacks) @ (y + b * guess.multipliers))
-    # The shorter the steps, the more is left to do for the second direction before it can go towards the optimum.
+    # If the predictor's steps are short, the corrector aims more at centrality and less at the optimum.
     ratio = min(max(after / point.products, 1e-6), 1.0) ** max(1.0, 3 * min(a, b) ** 2)
     mu = max(ratio * point.products, least) / (sum(map(len, inverses)) + z.size)
     second = [_symmetric(X @ (D @ dY)) for X, D, dY in zip(inverses, guess.matrices, guess.duals, strict=True)]
@@ -205,7 +205,7 @@ def _longest_definite(factor: FloatArray, direction: FloatArray) -> float:
         return np.asarray(linalg.lapack.dtrtrs(factor, right, lower=1, trans=transposed)[0])
 
     n = len(direction)
-    if n <= 160:  # order up to which all eigenvalues cost less than one
+    if n <= 160:  # up to this size, a dense decomposition is faster than Lanczos
         smallest = np.linalg.eigvalsh(solve(solve(direction).T))[0]
     else:
         scaled = sparse.linalg.LinearOperator((n, n), lambda v: solve(direction @ solve(v, 1)), dtype=np.float64)

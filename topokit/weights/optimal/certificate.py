@@ -28,10 +28,10 @@ from topokit.matrix import EPS, FloatArray
 from topokit.weights.optimal.problem import WeightProblem
 
 ALLOWED = 32  # rounding errors, besides one for each column
-LARGE = 2_000_000  # numbers from which on they are stored in single precision
+LARGE = 2_000_000  # arrays with at least this many entries are stored in single precision
 UNUSED = 1e-6  # weights that solvers leave on edges that the optimum does not use
-LOSS = 0.05  # of the distance to the upper bound, that may be lost for fewer columns
-NOTHING = 1e-8  # of the spectral gap, that may be lost in any case
+LOSS = 0.05  # fraction of the duality gap that truncating a certificate may cost
+NOTHING = 1e-8  # fraction of the spectral gap that truncation may always cost
 
 
 def width(upper: float, lower: float) -> float:
@@ -92,7 +92,7 @@ class Certificate:
 
         `slem` is a SLEM that some feasible weights achieve. It limits the range of weights that the bound has to cover.
         """
-        # Whatever rounding leaves of the columns less their means, they are the factors of some Y.
+        # Centring the columns causes rounding errors, but any factors define a valid Y.
         left, right = self.left - self.left.mean(axis=0), self.right - self.right.mean(axis=0)
         norm = float(np.linalg.norm(left, axis=0) @ np.linalg.norm(right, axis=0))
         if not 0 < norm < np.inf:
@@ -221,5 +221,5 @@ def compact(certificate: Certificate, upper: float) -> Certificate:
 
     reached = with_columns(len(values)).bound(upper)
     enough = reached - max(LOSS * (upper - reached), NOTHING * (1 - upper))
-    # Fewer columns prove less, as a rule.
+    # The bound usually grows with the number of columns, so bisection applies.
     return with_columns(bisect_left(range(len(values)), True, 1, key=lambda k: with_columns(k).bound(upper) >= enough))

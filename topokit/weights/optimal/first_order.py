@@ -61,7 +61,7 @@ class _Repair:
     def __init__(self, problem: WeightProblem) -> None:
         self.problem = problem
         self.start = np.zeros(len(problem.edges))
-        self.fixed = np.zeros(len(problem.edges), dtype=np.bool_)  # edges that the limits leave no choice
+        self.fixed = np.zeros(len(problem.edges), dtype=np.bool_)  # edges whose weight the constraints force to a bound
         simple = simple_weights(problem)
         if simple is not None:  # saves a linear program, which takes seconds on thousands of nodes
             self.start = simple[0]

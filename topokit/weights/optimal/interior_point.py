@@ -22,8 +22,8 @@ from topokit.weights.optimal.central_path import LinearLimits, Point, central_pa
 from topokit.weights.optimal.certificate import Certificate, Iterate, compact, dual_bound
 from topokit.weights.optimal.problem import WeightProblem, no_weights
 
-ROOM = 0.1  # part of a bound that a start keeps away from it
-TOLERANCE = 1e-10  # of linear programs, and of the room that they find
+ROOM = 0.1  # relative margin between the initial weights and their bounds
+TOLERANCE = 1e-10  # of the linear programs, and on the slack that they find
 MOST_NODES, MOST_EDGES = 1000, 5000  # of directed graphs, whose matrices are all dense
 
 
@@ -47,7 +47,7 @@ def _undirected(problem: WeightProblem) -> Iterator[Iterate]:
     program = Laplacians(problem, _limits(problem, fixed), both=True)
     if problem.self_weights == "zero":
         program.basis = linalg.null_space(np.vstack((problem.sums.toarray(), np.eye(fixed.size)[fixed])))
-    # A start without self-weights may not mix at all: the path begins a good way above its SLEM then.
+    # Initial weights without self weights may not mix at all, so start well above their SLEM.
     above = 0.1 if problem.self_weights == "zero" else 0.0
     for point in central_path(program, start, problem.dense_slem(start) - 1 + above):
         yield _iterate(problem, program, point)
@@ -63,7 +63,7 @@ def _iterate(problem: WeightProblem, program: Laplacians, point: Point) -> Itera
     prices = np.zeros(problem.nodes)
     if problem.self_weights == "nonnegative":
         prices = program.limits.prices(point.multipliers) * scale
-    elif problem.self_weights == "zero":  # the best bound that Y allows: the most that weights are worth to it
+    elif problem.self_weights == "zero":  # a linear program gives the best multipliers for this Y
         found: Any = _without_self_weights(problem, -worth, *problem.box(upper))
         prices = -found.eqlin.marginals
     lower = dual_bound(problem, float(positive - negative) * scale, worth, prices, upper)
@@ -84,7 +84,7 @@ def weights_inside(problem: WeightProblem) -> tuple[FloatArray, BoolArray]:
         return np.asarray(np.minimum(safe, most), dtype=np.float64), fixed
     low, high = problem.box(1.0)
     while True:
-        # Maximise t with x >= low + t and x <= high - t. Where t is 0, its multipliers tell limits that always bind.
+        # Maximise t with low + t <= x <= high - t. If t is 0, the multipliers show which bounds are always active.
         rows = sparse.eye_array(fixed.size, format="csr")[~fixed]
         room = sparse.vstack((-rows, rows))
         found: Any = _without_self_weights(

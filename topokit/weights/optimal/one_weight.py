@@ -10,8 +10,8 @@ from topokit.spectral import laplacian_extremes, slem
 from topokit.weights.optimal.certificate import Certificate, Iterate
 from topokit.weights.optimal.problem import WeightProblem
 
-SAME = 1e-9  # relative distance of eigenvalues that are one
-KEPT = 1e-12  # what a limit may be missed by
+SAME = 1e-9  # eigenvalues within this relative distance count as equal
+KEPT = 1e-12  # tolerance on constraint violations
 
 
 def one_weight(problem: WeightProblem) -> Iterate:

@@ -175,7 +175,7 @@ def period_weights(
 
 
 def _start_matrices(rounds: Schedule | Sequence[RoundLike], nodes: int | None) -> tuple[MixingMatrix, ...]:
-    """Return each round as a matrix whose weights are the start."""
+    """Return each round as a mixing matrix that holds the initial weights."""
     if isinstance(rounds, Schedule):
         rule = rounds.rule
         if not isinstance(rule, Cyclic) or rule.copies != 1 or rule.mixing != "doubly-stochastic":
@@ -339,7 +339,7 @@ class _Descent:
                 break  # smaller gains are left: weights that are optimal already stay as they are
 
     def _snap(self) -> None:
-        """Round weights near 0 or a limit to it, where that costs nothing: edges of weight 0 send no messages."""
+        """Snap weights that are close to 0 or to a bound, unless the norm grows. Edges of weight 0 send no messages."""
         trial = self.weights
         for value in (self.low, 0.0, self.high):
             trial = np.where(np.abs(trial - value) < NOTHING, value, trial)
@@ -378,7 +378,7 @@ class _Descent:
         return trial, least, bound
 
     def _region(self, free: BoolArray, radius: float) -> LinearLimits:
-        """Return the limits of some weights within a trust region."""
+        """Return the constraints on the `free` weights, restricted to a trust region of the given radius."""
         w, sums = self.weights[free], self.sums[:, free]
         sums = sums[sums.sum(axis=1) > 1]  # where a node has one edge, `high` limits its sum
         low, high = np.maximum(self.low, w - radius), np.minimum(self.high, w + radius)

@@ -22,8 +22,8 @@ from topokit.weights.optimal.problem import WeightProblem
 KEY = "optimality"  # in the provenance
 SEARCHED = ("network", "period")  # weights that were searched, with metrics that no certificate proves
 STOPPED = {**ENDINGS, "end": "; the solver could do no better"}
-HUGE = 1e6  # what no SLEM of a file can be
-NARROW = 1e-6  # width that is near enough, however the solver ended
+HUGE = 1e6  # larger values in a file are rejected as malformed
+NARROW = 1e-6  # below this certificate width, the reason for stopping is not shown
 TOLERANCE = 1e-9  # on limits, bounds and claims
 
 

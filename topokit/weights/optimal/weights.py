@@ -21,9 +21,10 @@ from topokit.weights.optimal.one_weight import simple_weights
 from topokit.weights.optimal.problem import WeightProblem, weight_problem
 
 WIDTH = 1e-6
-NEVER, HARDLY = 1e-10, 1e-5  # distance of the bound from 1 at which it is 1; the same where no weights were found
-MANY_NUMBERS = 1_500_000  # in a certificate, from which on it is worth while to look for fewer: megabytes of a file
-ROUNDED = 1e-9  # of the spectral gap, that leaving tiny weights out may cost
+# a lower bound within NEVER of 1 counts as 1; within HARDLY if no converging weights were found
+NEVER, HARDLY = 1e-10, 1e-5
+MANY_NUMBERS = 1_500_000  # larger certificates take megabytes in a file, and are compacted
+ROUNDED = 1e-9  # fraction of the spectral gap that dropping tiny weights may cost
 
 Stop = Literal["width", "end", "time", "interrupt"]
 
