@@ -203,7 +203,10 @@ def _ends_abruptly(rounds: Sequence[MixingMatrix], copies: int) -> bool:
 def _wrong_column(
     rounds: Sequence[MixingMatrix], copies: int, max_work: float | None
 ) -> tuple[int, Sequence[Fraction | float]] | None:
-    """Find a column of a product of exact rounds that is wrong, and its values; floats where that is too much work."""
+    """Return a column in which the exact product differs from J, with its values.
+
+    The values are floats if fractions would take too long.
+    """
     products, period = ExactProducts(rounds, copies, max_work), range(len(rounds))
     column = products.wrong_column(period)
     if column is None:

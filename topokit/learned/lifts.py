@@ -182,7 +182,7 @@ class Climb:
                 free.remove(end)
 
     def _below(self, bound: int) -> int:
-        """Draw an integer by `random`, the one method whose sequence Python keeps across versions."""
+        """Draw an integer below `bound`. Only `random` has a sequence that is stable across Python versions."""
         return int(self.rng.random() * bound)
 
 

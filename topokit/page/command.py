@@ -13,9 +13,9 @@ CHANGED = {"labels", "of", "optimality", "packing", "search", "without"}
 
 
 def design_command(schedule: Schedule) -> str | None:
-    """Return the ``topokit design`` command that reproduces a schedule, or None if there is no simple one.
+    """Return the ``topokit design`` command that reproduces a schedule, or None.
 
-    That is the case unless the schedule is a named topology that was not optimised, searched or modified.
+    A command is returned only for a named topology that was not optimised, searched or modified.
     """
     told = schedule.provenance
     name, given, seed = (told.get(key) for key in ("topology", "parameters", "seed"))

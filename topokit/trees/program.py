@@ -166,7 +166,10 @@ class Pool:
         return solution
 
     def _costs(self, trees: IntArray, solution: Solution) -> FloatArray:
-        """Return what trees cost at the prices of a solution: 1 for its own, less for those that improve it."""
+        """Return each tree's relative cost at a solution's dual prices.
+
+        A tree that costs less than 1 improves the solution.
+        """
         costs: FloatArray = solution.prices @ self.capacities.loads(trees) / solution.byte_seconds
         return costs
 
