@@ -320,7 +320,7 @@ def outer_steps(run: ByHand) -> np.ndarray:
             if "iso" in method:
                 g = isotropic_gradients(run, g, error, slots)
             if config.algorithm == "outer-auto":
-                outer.momentum = (1 - len(X) ** -0.5) * turn / (turn + 2)
+                outer.momentum = (1 - len(X) ** -0.5) * turn / (turn + 2) * min(config.local_steps / 15, 1)
             under_way = step, part, X[:, part].copy()
             outer(outer.phi - g, run.schedule.round(turn).to_dense(), part)
         if under_way is not None and (not config.outer_overlap or step == run.steps):

@@ -60,7 +60,7 @@ def by_equations(method, number, slow_weights, quorums):
     """Return one parameter after three rounds in which the weights of the mean are 1 / n."""
     kept = slow_weights if method == "gasloc" else np.zeros_like(slow_weights)
     for first, sites in zip(range(0, 3 * EVERY, EVERY), quorums, strict=True):
-        momentum = (1 - len(sites) ** -0.5) * first / (first + 2 * EVERY)
+        momentum = (1 - len(sites) ** -0.5) * first / (first + 2 * EVERY) * EVERY / 15
         step = OuterStep("diloco", 1.0, momentum) if method == "auto" else OuterStep(method)
         gradients = []
         for site in sites:

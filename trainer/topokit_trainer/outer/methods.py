@@ -44,6 +44,8 @@ from typing import ClassVar, Literal
 
 from torch import Tensor
 
+SHORT_ROUND = 15  # local steps; an inner momentum of 0.9 lasts about 10 steps
+
 
 @dataclass(frozen=True)
 class OuterOptimizer(ABC):
@@ -171,19 +173,26 @@ class Method:
     isotropy: Literal["none", "own", "mean"] = "none"
 
 
-def momentum_for(nodes: int, earlier_rounds: int) -> float:
+def momentum_for(nodes: int, earlier_rounds: int, local_steps: int) -> float:
     """Return the outer momentum of ``auto``.
 
     Averaging independent errors shortens the outer gradient by sqrt(nodes). A momentum of 1 - 1/sqrt(nodes) lengthens
-    the step by the same factor, so that the inner learning rate keeps its meaning. The momentum starts at zero, as in
-    Nesterov's method: in the first rounds all nodes move far and in the same direction, and momentum would overshoot.
+    the step by the same factor, so that the inner learning rate keeps its meaning. Two factors reduce this momentum:
+
+    - It starts at zero, as in Nesterov's method. In the first rounds, all nodes move far and in the same direction, and
+      momentum would overshoot.
+    - It is smaller in rounds of fewer than `SHORT_ROUND` steps. The inner optimizer's momentum already carries over
+      from one such round to the next, and the two together would be unstable.
 
     Examples
     --------
-    >>> [momentum_for(4, rounds) for rounds in (0, 2, 8)]
+    >>> [momentum_for(4, rounds, local_steps=30) for rounds in (0, 2, 8)]
     [0.0, 0.25, 0.4]
+    >>> momentum_for(4, 2, local_steps=3)
+    0.05
     """
-    return (1 - 1 / sqrt(nodes)) * earlier_rounds / (earlier_rounds + 2)
+    warm_up = earlier_rounds / (earlier_rounds + 2)
+    return (1 - 1 / sqrt(nodes)) * warm_up * min(1.0, local_steps / SHORT_ROUND)
 
 
 METHODS = {  # the defaults of diloco, noloco and gasloc are as published, the others as tuned

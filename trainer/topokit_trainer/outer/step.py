@@ -32,10 +32,10 @@ class OuterStep:
         and ``"gasloc"``. ``"sparseloco"`` and ``"sparse-isoloco"`` send 3.125 % of the entries in 2 bits each; pass
         ``compressor="sparse:DENSITY,BITS,DECAY"`` to the mixer to change that.
     lr, momentum : float, optional
-        The settings of the outer optimizer. For auto they are 1 and (1 - 1/sqrt(n)) t / (t + 2), on n nodes after t
-        rounds. Other defaults: 1 and 0 for average, 0.7 and 0.9 for diloco, 0.7 and 0.5 for noloco and gasloc. The
-        sparse methods have a learning rate of 1, and cannot have momentum. The others have a momentum of 0.7, and a
-        learning rate of 1 (gossip-diloco), 1.3 (isotropic) or 1.7 (isoloco, gossip-isoloco).
+        The settings of the outer optimizer. auto has a learning rate of 1, and its momentum grows from 0 towards
+        1 - 1/sqrt(n) on n nodes. Other defaults: 1 and 0 for average, 0.7 and 0.9 for diloco, 0.7 and 0.5 for noloco
+        and gasloc. The sparse methods have a learning rate of 1, and cannot have momentum. The others have a momentum
+        of 0.7, and a learning rate of 1 (gossip-diloco), 1.3 (isotropic) or 1.7 (isoloco, gossip-isoloco).
     fragments : int
         The number of parts into which the model is split. One part is exchanged at a time, in rotation.
     overlap : int
@@ -87,9 +87,9 @@ class OuterStep:
         """The method's optimizer, default settings and kind of averaging."""
         return METHODS[self.method]
 
-    def optimizer(self, nodes: int, earlier_rounds: int) -> OuterOptimizer:
-        """Return the outer optimizer for a round with `nodes` nodes that follows `earlier_rounds` earlier rounds."""
-        momentum = momentum_for(nodes, earlier_rounds) if self.momentum is None else self.momentum
+    def optimizer(self, nodes: int, earlier_rounds: int, local_steps: int) -> OuterOptimizer:
+        """Return the outer optimizer for one round. Only the momentum of ``auto`` depends on the arguments."""
+        momentum = momentum_for(nodes, earlier_rounds, local_steps) if self.momentum is None else self.momentum
         return self.kind.optimizer(self.rate, momentum)
 
     @property

@@ -104,7 +104,7 @@ class OuterSteps:
     def _choose_optimizer(self, nodes: int, turn: int) -> None:
         """Set the rule of the present exchange, which may depend on its nodes and on its fragment's earlier turns."""
         self._nodes = nodes
-        self._optimizer = self.step.optimizer(nodes, turn)
+        self._optimizer = self.step.optimizer(nodes, turn, self.pace * self.step.fragments)
 
     def _turn_and_fragment(self, steps: int) -> tuple[int, int]:
         """Return how often the fragment that is due after these local steps has been exchanged, and its index."""
