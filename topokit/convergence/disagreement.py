@@ -70,7 +70,7 @@ def disagreement(rule: Kind | None, nodes: int) -> Disagreement:
     if rule is None or nodes == 1:
         return Disagreement(nodes, 0.0, 0.0, 0.0)
     if rule.copies > 1:
-        raise InputError("nodes with two states are not simulated; expected a schedule with one state per node")
+        raise InputError("cannot simulate a schedule with two states (model copies) per node, such as ceca-2p")
     period: list[Any] = [W.to_csr() for W in rule.rounds] if isinstance(rule, Cyclic) else []
     random, directions = np.random.default_rng(0), min(DIRECTIONS, -(-ENTRIES // nodes))
     pull = random.standard_normal((nodes, directions))

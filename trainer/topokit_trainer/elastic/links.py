@@ -122,8 +122,8 @@ def measured_network(sites: Sequence[str], rates: LinkRates, relayed: frozenset[
     known = {pair: rate for pair in rates.measured if set(pair) <= set(sites) and (rate := rates.likely(pair))}
     if not known:
         raise InputError(
-            f"the log has no transfer that measured a link; that needs {LARGE // 1024} KiB between two sites in one "
-            "round, because smaller transfers measure only latency"
+            "the log has no transfer that is large enough to measure a bandwidth; two sites must exchange at least "
+            f"{LARGE // 1024} KiB in one round, because smaller transfers measure only latency"
         )
     links = []
     unmeasured = []
