@@ -39,7 +39,10 @@ class Losses:
 
 @dataclass(frozen=True)
 class State:
-    """An algorithm's state other than the parameters, and the rows of it that belong to each local node."""
+    """Per-node tensors that an algorithm keeps besides the parameters.
+
+    ``rows[k]`` is the slice of each tensor that belongs to the k-th local node.
+    """
 
     tensors: list[Tensor]
     rows: list[slice]

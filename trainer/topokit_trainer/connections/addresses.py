@@ -1,4 +1,4 @@
-"""Hosts and ports as users write them."""
+"""Parse and format host names and ports."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ Address: TypeAlias = tuple[str, int]
 
 HOST = r"[A-Za-z0-9_.:%-]{1,253}"
 LAST_PORT = 65535
-INVITATION = r"(?i)topokit-[a-z2-7]{24}"  # how one begins; it would pass for the name of a host
+INVITATION = r"(?i)topokit-[a-z2-7]{24}"  # the start of an invitation, which would also match HOST
 
 
 def split_address(text: str, what: str, default_port: int | None = None) -> Address:
@@ -47,7 +47,7 @@ def joined_address(address: Address) -> str:
 
 
 def is_local(host: str) -> bool:
-    """Say whether a name or an address is one of loopback."""
+    """Return whether `host` is ``localhost`` or a loopback address."""
     try:
         return ip_address(host).is_loopback
     except ValueError:
@@ -55,7 +55,10 @@ def is_local(host: str) -> bool:
 
 
 def interfaces_for(host: str) -> str:
-    """Return the address to listen at in order to be reached as `host`, which may be that of a router."""
+    """Return the address to bind to, so that peers can reach this machine as `host`.
+
+    Unless `host` is local, that is the wildcard address, because `host` may be a router that forwards the port.
+    """
     if is_local(host):
         return host
     try:

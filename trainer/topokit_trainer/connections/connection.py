@@ -22,7 +22,7 @@ from topokit_trainer.connections.tls import Tls
 T = TypeVar("T")
 Message = TypeVar("Message", bound=BaseModel)
 
-PATIENCE = 600.0  # seconds of waiting for a peer that lives and does not deliver, or does not read
+PATIENCE = 600.0  # seconds to wait for a peer that is alive, but does not send or read
 MESSAGE_SECONDS = 10.0  # from the first byte of a message to its last
 LONGEST_WAIT = 5.0  # seconds of one system call, which may miss that another thread has closed the socket
 RELAY_BUFFER = 1 << 16
@@ -39,9 +39,10 @@ Selector = getattr(selectors, "PollSelector", selectors.SelectSelector)
 
 
 class Connection:
-    """A socket whose failures, time-outs and malformed messages all raise OSError.
+    """A TCP socket, with or without TLS, that several threads can use.
 
-    OpenSSL allows one call at a time. So calls never block and hold a lock, and threads wait outside of the lock.
+    Failures, time-outs and malformed messages all raise OSError. OpenSSL allows only one call at a time, so each socket
+    call is non-blocking and made under a lock. Threads wait for the socket without holding that lock.
     """
 
     def __init__(self, connected: socket.socket) -> None:
@@ -55,7 +56,7 @@ class Connection:
                 connected.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
     def secure(self, context: ssl.SSLContext, deadline: float) -> None:
-        """Do the handshake of TLS."""
+        """Upgrade the connection to TLS. The handshake must complete by `deadline`, a ``time.monotonic`` value."""
         is_server = context.protocol == ssl.PROTOCOL_TLS_SERVER
         with self._lock:
             secured = context.wrap_socket(self._socket, server_side=is_server, do_handshake_on_connect=False)
@@ -88,7 +89,7 @@ class Connection:
             selector.select(min(seconds, LONGEST_WAIT))
 
     def read_into(self, buffer: memoryview, deadline: float = math.inf) -> int:
-        """Read at least one byte, and return their number. Deadlines are times of ``time.monotonic``."""
+        """Read at least one byte into `buffer`, and return the count. `deadline` is a ``time.monotonic`` value."""
         size = self._complete(self._socket.recv_into, selectors.EVENT_READ, deadline, buffer)
         if not size:
             raise ConnectionError("the peer has closed the connection")
@@ -126,7 +127,7 @@ class Connection:
             raise ConnectionError("a message is malformed") from None
 
     def await_acceptance(self, deadline: float) -> None:
-        """Wait for the answer to a greeting; close the connection if none comes."""
+        """Wait for the peer to accept this side's greeting. Otherwise, close the connection and raise OSError."""
         try:
             if self.read(1, deadline) != ACCEPTED:
                 raise ConnectionError("the peer is no site of this run")
@@ -139,11 +140,11 @@ class Connection:
         try:
             self.read(1, deadline=0)
         except OSError as error:
-            return isinstance(error, TimeoutError) and error.errno is None  # the kernel's own has a number
+            return isinstance(error, TimeoutError) and error.errno is None  # a time-out from the kernel has an errno
         return False
 
     def close(self) -> None:
-        """Close the connection, also for threads that wait on it, and for forked processes that have a copy."""
+        """Close the connection. This also wakes waiting threads, and ends it in forked processes that inherited it."""
         with self._lock:
             with suppress(OSError):
                 socket.socket.shutdown(self._socket, socket.SHUT_RDWR)  # that of `ssl` would switch to plain text
@@ -156,7 +157,7 @@ def after(seconds: float) -> float:
 
 
 def dial(address: Address, tls: Tls | None, greeting: Greeting | None, timeout: float) -> Connection:
-    """Connect to a listener and greet it."""
+    """Connect to a listener, do the TLS handshake if `tls` is given, and send `greeting` if there is one."""
     try:
         connection = Connection(socket.create_connection(address, timeout))
     except (UnicodeError, OverflowError) as error:
@@ -200,7 +201,7 @@ def _pass_on(source: Connection, target: Connection) -> None:
 
 
 def in_background(work: Callable[[], T]) -> Future[T]:
-    """Run a function in a daemon thread, which does not keep a process from ending as those of an executor do."""
+    """Run a function in a daemon thread, and return its future. Unlike an executor, this never delays exit."""
     future: Future[T] = Future()
 
     def run() -> None:

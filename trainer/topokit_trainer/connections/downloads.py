@@ -13,14 +13,23 @@ from topokit_trainer.connections.pool import Pool
 from topokit_trainer.connections.uploads import END, FRAME, LARGEST_FRAME, SMALLEST_FRAME
 
 AHEAD = 1 << 25  # bytes that are received before the reader asks for them
-RETRY_SHARE = 1 / 3  # of the time-out, after which unanswered connections get a new one next to them
+RETRY_SHARE = 1 / 3  # after this fraction of the time-out without an answer, a new connection is tried
 
 
 class Download:
-    """A stream from a peer. One thread reads it with `fill`, and each connection has a thread of its own.
+    """A byte stream that is downloaded from a peer over one or more connections.
 
-    timeout: seconds of silence after which the stream counts as broken
-    clock: the seconds for which bytes were under way
+    One thread reads the stream with `fill`. Each connection has its own receiving thread.
+
+    Parameters
+    ----------
+    timeout : float
+        The seconds without data after which the stream counts as broken.
+
+    Attributes
+    ----------
+    clock : FlowClock
+        Measures the time during which bytes were in transit.
     """
 
     def __init__(self, pool: Pool, path: str, timeout: float) -> None:
@@ -50,7 +59,7 @@ class Download:
     # The reader
 
     def fill(self, buffer: memoryview) -> None:
-        """Fill a buffer with the next bytes; raise OSError if the stream ends or breaks before."""
+        """Fill `buffer` with the next bytes of the stream. Raise OSError if the stream ends or breaks first."""
         while buffer:
             if not self._rest:
                 self._rest = self._next_frame()
@@ -87,7 +96,7 @@ class Download:
         self._changed.wait(min(self._timeout - silence, RETRY_SHARE * self._timeout))
 
     def close(self) -> None:
-        """Stop reading. Connections return to the pool when the stream ends, unless they bring more bytes."""
+        """Stop reading. Each connection returns to the pool if the stream ends, or is closed if more data arrives."""
         with self._changed:
             self._closed = True
             self._frames.clear()

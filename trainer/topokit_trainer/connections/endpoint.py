@@ -20,14 +20,22 @@ from topokit_trainer.connections.uploads import Pieces, Uploads
 
 
 class Endpoint:
-    """Streams from and to the ranks of other sites.
+    """One rank's network endpoint: it serves streams to the ranks of other sites, and downloads streams from them.
 
-    name: of this rank, as its peers know it
-    bind: where to listen; port 0 lets the system choose
-    answer: returns the stream for a path that a peer asks for
-    timeout: seconds of silence after which a download is given up
-    invitation: without one, connections are plain, and only direct
-    public: the address that peers dial, if it is not `bind`; port 0 stands for the port of `bind`
+    Parameters
+    ----------
+    name : str
+        The name by which peers know this rank.
+    bind : Address
+        The address to listen at. Port 0 lets the system choose.
+    answer : callable
+        Returns the stream for a path that a peer requests.
+    timeout : float
+        The seconds without data after which a download fails.
+    invitation : Invitation, optional
+        Enables TLS and relaying. Without it, connections are unencrypted and must be direct.
+    public : Address, optional
+        The address that peers connect to, if it differs from `bind`. Port 0 means the listening port.
     """
 
     def __init__(
@@ -58,7 +66,7 @@ class Endpoint:
 
     @property
     def bytes_sent(self) -> int:
-        """The bytes of this rank's own streams, without those that it has relayed."""
+        """The bytes that this rank has sent in its own streams. Bytes relayed for other ranks are not counted."""
         return self._uploads.bytes_sent
 
     def _admit(self, connection: Connection, greeting: Greeting) -> None:
@@ -88,19 +96,19 @@ class Endpoint:
         return Download(pool, path, self._timeout)
 
     def set_peers(self, peers: Collection[Peer]) -> None:
-        """Say who is in the run now. Connections to the others, and through them, are given up."""
+        """Set the peers that are currently in the run. Drop the connections to or through any other peer."""
         with self._lock:
             for peer, pool in list(self._pools.items()):
                 relay = None if pool.route is None else pool.route.relay
                 if peer not in peers or (relay is not None and relay not in peers):
                     self._pools.pop(peer).close()
             ways = {peer: pool.route.way for peer, pool in self._pools.items() if pool.route is not None}
-        # A relay must accept connections: first come those that are known to, then those that were never tried.
+        # A relay must accept incoming connections. Prefer peers that are known to do so, and then untried ones.
         candidates = [peer for peer in peers if ways.get(peer, DIRECT) == DIRECT]
         self._dialer.relays = sorted(candidates, key=lambda peer: peer not in ways)
 
     def relayed(self) -> dict[str, str]:
-        """Return the sites that are reached through a relay, with the site that relays, or "" for the gateway."""
+        """Map each site that is reached through a relay to the relaying site, or to "" if the gateway relays."""
         with self._lock:
             routes = {peer.site: pool.route for peer, pool in self._pools.items() if pool.route is not None}
         by_gateway = {site: "" for site, route in routes.items() if route.way == GATEWAY_RELAY}

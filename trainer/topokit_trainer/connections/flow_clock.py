@@ -13,7 +13,7 @@ from threading import Lock
 
 
 class FlowClock:
-    """The clock of one stream. The threads of all its connections call it."""
+    """Measures how long one stream's bytes are in transit, excluding the sender's pauses. It is thread-safe."""
 
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
         self._now = now
@@ -38,18 +38,18 @@ class FlowClock:
             self._stop_if_idle()
 
     def sender_pauses(self, offset: int) -> None:
-        """Note that the sender has nothing beyond an offset. Earlier frames may be under way on other connections."""
+        """Record that the sender has paused at `offset`. Earlier frames may still arrive on other connections."""
         with self._lock:
             self._paused_at = max(self._paused_at, offset)
             self._stop_if_idle()
 
     def stop(self) -> None:
-        """Stop until the next frame begins, because the receiver itself holds the stream up."""
+        """Stop the clock until the next frame begins. Call this when the receiver itself delays the stream."""
         with self._lock:
             self._stop()
 
     def take(self) -> float:
-        """Return the seconds since the last call."""
+        """Return the transit time in seconds that has accumulated since the last call, and reset it."""
         with self._lock:
             seconds = self._seconds
             self._seconds = 0.0

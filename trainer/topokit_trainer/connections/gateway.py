@@ -18,9 +18,14 @@ RETURN_SECONDS = 3.0  # for which a call waits for its callee, who may be regist
 
 
 class Gateway:
-    """Listens at an address for the holders of an invitation.
+    """The lighthouse's public port, which admits only holders of the invitation.
 
-    lighthouse: where torchft listens, on loopback
+    It forwards connections to torchft, passes connection requests between ranks, and relays their data.
+
+    Parameters
+    ----------
+    lighthouse : Address
+        The loopback address at which torchft's lighthouse listens.
     """
 
     def __init__(self, address: Address, tls: Tls, lighthouse: Address) -> None:

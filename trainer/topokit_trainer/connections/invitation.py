@@ -45,14 +45,14 @@ class Invitation:
     secret: bytes = field(default_factory=lambda: secrets.token_bytes(SECRET_BYTES), repr=False)
 
     def text(self) -> str:
-        """Return the invitation as one word, secret included."""
+        """Return the invitation as a string without spaces. The string contains the secret."""
         host, port = self.address
         body = FIXED_PART.pack(VERSION, self.secret, port) + host.encode("ascii")
         return PREFIX + base64.b32encode(body + _checksum(body)).decode().rstrip("=").lower()
 
     @classmethod
     def parse(cls, text: str) -> Invitation:
-        """Read `text`, also after a chat has wrapped or quoted it."""
+        """Parse the text of an invitation. Line breaks and quotes, as a chat program may add, are ignored."""
         word = _bare(text)
         if not word.startswith(PREFIX):
             raise InputError(f"the invitation does not begin with {PREFIX!r}; {REMEDY}")
@@ -71,7 +71,7 @@ class Invitation:
 
     @classmethod
     def read(cls, given: str | Path) -> Invitation:
-        """Read an invitation, or the file that holds one."""
+        """Read an invitation from `given`, which is either its text or the path of a file that contains it."""
         path = os.path.expanduser(given) if "\0" not in str(given) else ""
         if not os.path.exists(path):
             if _bare(str(given)).startswith(PREFIX) and "." not in str(given):
@@ -89,7 +89,7 @@ class Invitation:
             raise InputError(f"{path} holds no complete invitation; {REMEDY}") from None
 
     def save(self, path: Path) -> None:
-        """Write a file that only its owner can read, at any moment."""
+        """Write the invitation to a file atomically. Only the owner can read the file, even while it is written."""
         try:
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=".invitation")  # of mode 0600
@@ -119,7 +119,10 @@ def default_file(port: int) -> Path:
 
 
 def kept_invitation(path: Path, address: Address, *, renew: bool) -> Invitation:
-    """Return an invitation to an address, with the secret in a file; a missing file, or `renew`, makes a new one."""
+    """Return an invitation for `address` that reuses the secret saved at `path`.
+
+    A new secret is generated if the file does not exist, or if `renew` is set. The file is not written.
+    """
     if not path.exists():
         return Invitation(address)
     kept = Invitation.read(path)  # also with `renew`, which must not overwrite a file of another kind

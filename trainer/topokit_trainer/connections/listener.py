@@ -1,4 +1,4 @@
-"""A port that admits members, and limits what strangers can take of the process."""
+"""A listening port that admits a run's members, and limits the resources that unauthenticated clients can use."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ POLL = 0.5  # seconds after which the thread that accepts looks whether the port
 
 
 class Port:
-    """Accepts TCP connections, and calls `accepted` with each and with its origin, all in one thread."""
+    """Accepts TCP connections in one background thread, and calls ``accepted(connection, remote_address)`` for each."""
 
     def __init__(self, address: Address, accepted: Callable[[Connection, Address], None]) -> None:
         family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET
@@ -52,9 +52,14 @@ class Port:
 
 
 class Listener:
-    """Calls `admit` with each connection that has greeted, in a thread of its own; `admit` has to close it.
+    """Accepts connections, reads their greeting, and calls ``admit(connection, greeting)`` in a new thread for each.
 
-    tls: without it, anybody who greets is admitted
+    `admit` is responsible for closing the connection.
+
+    Parameters
+    ----------
+    tls : Tls or None
+        Authenticates clients. With None, any client that sends a greeting is admitted.
     """
 
     def __init__(self, address: Address, tls: Tls | None, admit: Callable[[Connection, Greeting], None]) -> None:
@@ -73,7 +78,7 @@ class Listener:
         Thread(target=self._greet, args=(connection,), daemon=True).start()
 
     def _make_room(self) -> None:
-        """Drop the oldest stranger of the host that has most. Refusing the newest would let one host lock all out."""
+        """Drop the oldest pending connection of the host with the most, so that one host cannot lock out the rest."""
         busiest, _ = Counter(self._strangers.values()).most_common(1)[0]
         oldest = next(connection for connection, host in self._strangers.items() if host == busiest)
         del self._strangers[oldest]

@@ -1,4 +1,4 @@
-"""Where a rank that cannot be reached meets the rank that wants to fetch from it: both know a token."""
+"""Rendezvous by token: a rank that accepts no connections dials out to meet the rank that downloads from it."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ MEETING_SECONDS = 10.0  # for which one end waits for the other
 
 
 class Meetings:
-    """The connections that have been offered at one listener."""
+    """Pairs up connections at one listener: a rank offers a connection under a token, and its peer claims it."""
 
     def __init__(self) -> None:
         self._changed = Condition()
         self._offered: dict[str, Connection] = {}
 
     def offer(self, token: str, connection: Connection) -> None:
-        """Hold a connection until it is taken; close it if nobody comes."""
+        """Hold a connection under `token` until `take` claims it. Close it if that takes over `MEETING_SECONDS`."""
         with self._changed:
             if token not in self._offered:
                 self._offered[token] = connection
@@ -36,5 +36,5 @@ class Meetings:
             return self._offered.pop(token)
 
     def relay(self, token: str, connection: Connection) -> None:
-        """Pass bytes between a connection and the one that is offered with its token, until either ends."""
+        """Forward bytes between `connection` and the connection offered under `token`, until either one closes."""
         splice(connection, self.take(token, MEETING_SECONDS))

@@ -14,13 +14,18 @@ ACCEPTED = b"+"  # from the rank that was asked for, or from the gateway
 
 
 class Greeting(BaseModel):
-    """The first message of the end that has dialed.
+    """The first message on a connection, sent by the side that opened it.
 
-    fetch: requests follow, for the rank `name`
-    ask: as fetch, for the rank that comes to this listener with the token `name`
-    offer: that rank, which will answer the requests
-    register: calls follow, from and for the rank `name`; only at the gateway
-    lighthouse: torchft's protocol follows; only at the gateway
+    Attributes
+    ----------
+    purpose : str
+        ``"fetch"``: the sender will request streams from the rank `name`. ``"ask"``: the sender will request streams
+        from the rank that connects to this listener with the token `name`. ``"offer"``: the sender is the rank with the
+        token `name`, and will answer those requests. ``"register"``: the sender is the rank `name`, and will send and
+        receive `Call` messages. ``"lighthouse"``: the connection carries torchft's protocol. Only the gateway accepts
+        the last two.
+    name : str
+        A rank's name or a token, depending on `purpose`.
     """
 
     purpose: Literal["fetch", "ask", "offer", "register", "lighthouse"]
@@ -28,9 +33,9 @@ class Greeting(BaseModel):
 
 
 class Call(BaseModel):
-    """Tells the rank `callee` to dial a listener and offer a token. Without a host, the listener is the gateway.
+    """Asks the rank `callee` to connect to the listener at `host` and `port`, and to present `token` there.
 
-    Without a callee, it is a sign of life.
+    If `host` is empty, the listener is the gateway. If `callee` is empty, the message is only a keep-alive.
     """
 
     callee: str = ""
@@ -40,7 +45,7 @@ class Call(BaseModel):
 
 
 class Request(BaseModel):
-    """Asks for a stream. All connections that send the same `transfer` share it."""
+    """Requests the stream at `path`. The stream is split over all connections that send the same `transfer` ID."""
 
     transfer: str = Field(max_length=32)
     path: str

@@ -12,7 +12,13 @@ SPARE = 2  # idle connections beyond those of one transfer, for small requests n
 
 
 class Pool:
-    """Idle connections to a peer, and the `route` by which new ones are made; None before the first."""
+    """Keeps idle connections to one peer for reuse.
+
+    Attributes
+    ----------
+    route : Route or None
+        The route that new connections use. None until the first connection is made.
+    """
 
     def __init__(self, peer: Peer, dialer: Dialer) -> None:
         self.peer = peer
@@ -39,7 +45,7 @@ class Pool:
             raise
 
     def take(self) -> list[Connection]:
-        """Return idle connections for a transfer: as many as are wanted, or fewer."""
+        """Remove up to ``width.wanted`` idle connections from the pool, and return them for use in a transfer."""
         taken: list[Connection] = []
         with self._lock:
             while self._idle and len(taken) < self.width.wanted:
@@ -51,7 +57,7 @@ class Pool:
         return taken
 
     def put(self, connection: Connection) -> None:
-        """Keep a connection whose transfer has ended."""
+        """Return a connection to the pool after its transfer. Close it instead if the pool is full or closed."""
         with self._lock:
             if self._closed or len(self._idle) >= self.width.wanted + SPARE:
                 connection.close()

@@ -22,9 +22,12 @@ NO_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LON
 
 
 class Registration:
-    """Registers a rank, and does so again whenever the connection breaks.
+    """Keeps a rank registered with the gateway, and reconnects whenever the connection breaks.
 
-    called: gets each call for this rank, in a thread of its own
+    Parameters
+    ----------
+    called : callable
+        Called in a new thread with each `Call` that is addressed to this rank.
     """
 
     def __init__(self, gateway: Address, tls: Tls, name: str, called: Callable[[Call], None]) -> None:
@@ -43,7 +46,10 @@ class Registration:
         return dial(self.gateway, self._tls, greeting, DIAL_SECONDS)
 
     def wait(self, timeout: float) -> bool:
-        """Wait until the rank is registered; raise InputError if the invitation does not fit the gateway."""
+        """Wait up to `timeout` seconds for the registration, and return whether it has succeeded.
+
+        Raise `InputError` if the gateway has a different invitation, or does not use TLS.
+        """
         with self._changed:
             self._changed.wait_for(lambda: self._connection or self._refusal, timeout)
             if self._refusal:
@@ -51,7 +57,7 @@ class Registration:
             return self._connection is not None
 
     def send(self, call: Call, timeout: float) -> None:
-        """Have the gateway forward a call."""
+        """Send a `Call` to the gateway, which forwards it to the rank that it names."""
         with self._changed:
             self._changed.wait_for(lambda: self._connection or self._closed, timeout)
             if self._connection is None:
@@ -99,7 +105,7 @@ class Registration:
 
 
 def _refusal_in(error: OSError) -> str:
-    """Explain an error that waiting does not cure; return nothing for others."""
+    """Return an explanation if retrying cannot fix the error, and otherwise an empty string."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return "has another invitation than this site; set TOPOKIT_INVITE to the one that it printed when it started"
     if getattr(error, "reason", None) in NO_TLS:

@@ -32,7 +32,11 @@ DIRECT, REVERSED, SITE_RELAY, GATEWAY_RELAY = range(4)
 
 
 class Peer(NamedTuple):
-    """A rank of another site. Its `name` is new at every start; private addresses may repeat among sites."""
+    """A rank of another site.
+
+    Its `name` is unique and changes at every restart. Its `address` may not be unique, because different sites can use
+    the same private addresses.
+    """
 
     site: str
     name: str
@@ -40,17 +44,29 @@ class Peer(NamedTuple):
 
 
 class Route(NamedTuple):
-    """One of the four ways; `relay` belongs to the third."""
+    """How to connect to a peer.
+
+    Attributes
+    ----------
+    way : int
+        `DIRECT`, `REVERSED` (the peer connects to this rank), `SITE_RELAY` or `GATEWAY_RELAY`.
+    relay : Peer or None
+        The rank that relays, for `SITE_RELAY`.
+    """
 
     way: int
     relay: Peer | None = None
 
 
 class Dialer:
-    """Makes connections on which a peer answers requests.
+    """Opens connections for downloading from a peer: directly, in reverse, or through a relay.
 
-    own: the address that this rank announces, where `meetings` are held
-    timeout: seconds for each step of making a connection
+    Parameters
+    ----------
+    own : Address
+        The address that this rank announces. Peers connect to it on the reversed route.
+    timeout : float
+        The time limit in seconds for each step of opening a connection.
     """
 
     def __init__(
@@ -85,7 +101,11 @@ class Dialer:
         return dial((host, port), self._tls, Greeting(purpose="ask", name=token), self._timeout)
 
     def find(self, peer: Peer) -> tuple[Route, Connection]:
-        """Try all routes at once, since a firewall answers with silence; return the best, with a connection."""
+        """Find the best working route to a peer, and return it with an open connection.
+
+        The direct route gets a short head start. Then all routes are tried concurrently, because a firewall drops
+        packets silently, and each failed attempt would take a whole time-out.
+        """
         direct = Route(DIRECT)
         if self._registration is None:
             return direct, self.connect(peer, direct)

@@ -17,20 +17,20 @@ from typing import NamedTuple
 from topokit.errors import TopokitError
 from topokit_trainer.connections.invitation import Invitation
 
-# Any clock is between these.
+# The validity period is so long that even a wrong system clock falls within it.
 VALID_FROM = datetime(1960, 1, 1, tzinfo=UTC)
 VALID_UNTIL = datetime(9999, 12, 31, tzinfo=UTC)
 
 
 class Tls(NamedTuple):
-    """The settings for the end that dials, and for the end that accepts."""
+    """The TLS contexts for outgoing (`client`) and incoming (`server`) connections."""
 
     client: ssl.SSLContext
     server: ssl.SSLContext
 
 
 def tls_of(invitation: Invitation) -> Tls:
-    """Return the settings that admit the holders of an invitation, and nobody else."""
+    """Return TLS contexts that accept only peers with the same invitation."""
     password = secrets.token_hex(32).encode()
     try:
         certificate, key = _certificate_and_key(invitation, password)

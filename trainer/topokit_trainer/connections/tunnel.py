@@ -19,7 +19,10 @@ ESTABLISHED = "01"
 
 
 class Tunnel:
-    """Passes on the connections of this user, and of no other user of the machine."""
+    """A local port that forwards connections to the lighthouse through its TLS gateway.
+
+    On Linux, connections from other users of the machine are rejected.
+    """
 
     def __init__(self, registration: Registration) -> None:
         self._registration = registration
@@ -52,7 +55,7 @@ class Tunnel:
 
 
 def owner_of(origin: Address, port: int) -> int | None:
-    """Return the user whose socket at `origin` is connected to a port of 127.0.0.1."""
+    """Return the user ID that owns the socket at `origin` that is connected to 127.0.0.1:`port`, or None."""
     ends = [_as_listed(origin), _as_listed(("127.0.0.1", port)), ESTABLISHED]
     for line in SOCKETS.read_text().splitlines():
         fields = line.split()

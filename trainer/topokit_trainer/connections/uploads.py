@@ -61,9 +61,12 @@ class _Stream:
 
 
 class Uploads:
-    """The streams that a rank is sending.
+    """Serves the streams that peers request from this rank.
 
-    answer: returns the stream for a path
+    Parameters
+    ----------
+    answer : callable
+        Returns the stream for a requested path.
     """
 
     def __init__(self, answer: Callable[[str], Pieces]) -> None:

@@ -20,7 +20,13 @@ LEAST_MEASURED_SECONDS = 0.25
 
 
 class Width:
-    """The number of connections that is `wanted` for one peer. Measurements add up over transfers."""
+    """Tunes the number of parallel connections to one peer, from the throughput measured across transfers.
+
+    Attributes
+    ----------
+    wanted : int
+        The number of connections that a transfer should use now.
+    """
 
     def __init__(self) -> None:
         self.wanted = 1
@@ -38,7 +44,10 @@ class Width:
         self._round_trip = min(self._round_trip, seconds)
 
     def count(self, connections: int, size: int, seconds: float) -> None:
-        """Note that bytes arrived in some seconds, during which the sender never waited for anything but the link."""
+        """Record that `size` bytes arrived over `connections` connections in `seconds`.
+
+        Pass only intervals in which the link was the bottleneck, not those in which the sender paused.
+        """
         with self._lock:
             if connections != self.wanted or time.monotonic() < self._rests_until:
                 return
