@@ -1,5 +1,6 @@
 """Shares of the data with prefetching, gradient accumulation and streams: every sample counts once per epoch."""
 
+import random
 from collections import Counter, deque
 from contextlib import suppress
 from itertools import islice
@@ -14,7 +15,7 @@ from torch.utils.data import DataLoader, IterableDataset, WeightedRandomSampler
 
 from topokit.errors import InputError
 from topokit_trainer.elastic import ElasticMixer
-from topokit_trainer.elastic.loaders import IndexedSource
+from topokit_trainer.elastic.loaders import IndexedSource, StreamSource
 from topokit_trainer.elastic.quorum import Quorum, SiteReport
 from topokit_trainer.elastic.shares import Shares
 
@@ -28,6 +29,11 @@ class Stream(IterableDataset):
 
     def __iter__(self):
         return iter(self.numbers)
+
+
+class Doubling(DataLoader):
+    def __iter__(self):
+        return (2 * batch for batch in super().__iter__())
 
 
 def prefetching(batches, depth=7):
@@ -86,6 +92,8 @@ def test_a_wrong_accumulation_is_refused(declared, actual):
     [
         (DataLoader(range(4), sampler=WeightedRandomSampler([1] * 4, 4)), "sampler WeightedRandomSampler"),
         (DataLoader(range(4), batch_sampler=[[0, 1]]), "sampler list"),
+        (DataLoader(range(4), batch_size=None), "batch_size=None"),
+        (Doubling(range(4)), "__iter__ of Doubling"),
         (DataLoader(Stream(0)), "has no batch"),
         (DataLoader([]), "is empty"),
         ([1, 2], "not of a list"),
@@ -98,19 +106,19 @@ def test_what_cannot_be_shared_is_refused(loader, said):
 
 @pytest.mark.parametrize("seed", range(5))
 def test_prefetched_batches_stay_with_their_site(seed):
-    random = np.random.default_rng(seed)
+    generator = np.random.default_rng(seed)
     shares = Shares()
     prefetched = {}
     used = []
     for _ in range(40):
         reports = []
-        for site in [site for site in "abcd" if site == "a" or random.random() < 0.8]:
+        for site in [site for site in "abcd" if site == "a" or generator.random() < 0.8]:
             if site not in shares.dealt:
                 prefetched[site] = []
                 reports.append(SiteReport(site=site, replica=site, head=site))
                 continue
-            count = int(random.integers(0, 9))
-            ahead = int(random.integers(0, 12))
+            count = int(generator.integers(0, 9))
+            ahead = int(generator.integers(0, 12))
             queue = [shares.batch(site, place) for place in range(30)]
             assert queue[: len(prefetched[site])] == prefetched[site]
             used += queue[:count]
@@ -223,3 +231,37 @@ def test_a_site_with_another_stream_is_refused():
 
     sites = run_on(batches, lambda site: site.at("a", 2) and site.run.start("c"), failing="c")
     assert "first batch has the hash" in str(sites["c"])
+
+
+@pytest.mark.parametrize("library", [random, np.random])
+def test_the_order_of_a_stream_does_not_depend_on_the_scripts_random_numbers(library):
+    class Sampled(IterableDataset):
+        def __iter__(self):
+            while True:
+                yield library.random()
+
+    def batches(mixer, seed):
+        library.seed(0)
+        for batch in mixer.loader(DataLoader(Sampled()), steps=10):
+            library.seed(seed)  # as a Trainer does when it resumes
+            yield batch
+
+    first = seen_alone(lambda mixer: batches(mixer, 1))
+    assert seen_alone(lambda mixer: batches(mixer, 2)) == first
+    assert len(set(np.ravel(first))) == 10
+
+
+def test_a_joiner_does_not_keep_the_stream_that_one_site_has_trained_alone():
+    kept = []
+    read_batch = StreamSource._batch
+
+    def counting(source, *arguments):
+        batch = read_batch(source, *arguments)
+        kept.append(len(source._skipped))
+        return batch
+
+    with mock.patch.object(StreamSource, "_batch", counting):
+        sites = run_on(by_stream, lambda site: site.at("a", 18) and site.run.start("b"), names="a")
+    assert list(sites["b"].seen) == list(range(20, STEPS))
+    assert max(kept) <= 2 * elastic_threads.EVERY
+    assert assert_once_and_without_gap(sites, lost=set()) == set(range(2 * (STEPS + 4)))

@@ -52,6 +52,11 @@ def site_name(given: str | None) -> str:
     return name
 
 
+def only_joins(join_only: bool | None) -> bool:
+    """Return whether this site must never begin a run."""
+    return os.environ.get("TOPOKIT_JOIN_ONLY") == "1" if join_only is None else join_only
+
+
 def require_none_awaited(min_sites: int, join_only: bool) -> None:
     """Refuse to wait for other sites, for a site that has no lighthouse."""
     if min_sites > 1 or join_only:

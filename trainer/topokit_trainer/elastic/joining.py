@@ -232,6 +232,8 @@ class Joining:
         self._load_snapshot(snapshot)
         if late:
             self._catch_up(members, update)
+        # The others do the same at the next quorum. Until then, a stream would keep all these batches in memory.
+        self._state.shares.unshared.pop(self.donor, None)
         return True
 
     @torch.no_grad()

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Generator, Iterator, Mapping
 from copy import deepcopy
+from dataclasses import dataclass
 from hashlib import sha256
 from typing import Any, TypeAlias
 
@@ -34,6 +36,11 @@ class IndexedSource:
     """
 
     def __init__(self, loader: DataLoader[Any]) -> None:
+        if type(loader).__iter__ is not DataLoader.__iter__:
+            raise InputError(
+                f"sites load their shares with a plain DataLoader, which would ignore the __iter__ of "
+                f"{type(loader).__name__}; move that code into the dataset or collate_fn. {OWN_DATA}"
+            )
         self.loader = loader
         self._shuffle = _shuffles(loader)
         self._samples = len(loader.dataset)  # type: ignore[arg-type]
@@ -130,18 +137,18 @@ class StreamSource:
     def _rewind(self) -> None:
         self._stream = self._passes()
         self._position = 0
-        self._random_state = torch.Generator().manual_seed(0).get_state()
+        self._random_states = _RandomStates.seeded()
 
     def _read(self) -> Any:
-        """Return the next batch. The stream has its own random numbers, as those of PyTorch differ between sites."""
-        outside = torch.get_rng_state()
-        torch.set_rng_state(self._random_state)
+        """Return the next batch. The stream has its own random numbers, because the script's differ between sites."""
+        outside = _RandomStates.current()
+        self._random_states.restore()
         try:
             self._position += 1
             return next(self._stream)
         finally:
-            self._random_state = torch.get_rng_state()
-            torch.set_rng_state(outside)
+            self._random_states = _RandomStates.current()
+            outside.restore()
 
     def _passes(self) -> Iterator[Any]:
         epoch = 0
@@ -157,6 +164,29 @@ class StreamSource:
                     f"the training stream has no batch in pass {epoch + 1}; its __iter__ must start from the beginning"
                 )
             epoch += 1
+
+
+@dataclass(frozen=True)
+class _RandomStates:
+    """The states of the global random number generators."""
+
+    of_torch: Tensor
+    of_numpy: Any
+    of_python: Any
+
+    @staticmethod
+    def seeded() -> _RandomStates:
+        of_torch = torch.Generator().manual_seed(0).get_state()
+        return _RandomStates(of_torch, np.random.RandomState(0).get_state(), random.Random(0).getstate())
+
+    @staticmethod
+    def current() -> _RandomStates:
+        return _RandomStates(torch.get_rng_state(), np.random.get_state(), random.getstate())  # noqa: NPY002
+
+    def restore(self) -> None:
+        torch.set_rng_state(self.of_torch)
+        np.random.set_state(self.of_numpy)  # noqa: NPY002
+        random.setstate(self.of_python)
 
 
 Source: TypeAlias = IndexedSource | StreamSource
@@ -187,6 +217,8 @@ def _shuffles(loader: DataLoader[Any]) -> bool:
             return sampler.shuffle
         if type(sampler) is RandomSampler and len(sampler) == len(sampler.data_source):
             return True
+    if loader.batch_sampler is None:
+        raise InputError(f"sites cannot share a DataLoader with batch_size=None; set a batch size. {OWN_DATA}")
     custom = sampler if loader.batch_size is not None else loader.batch_sampler
     raise InputError(
         f"the run decides which site gets which samples, so it cannot use the sampler {type(custom).__name__}; create "

@@ -20,7 +20,13 @@ from torch.utils.data import DataLoader
 from topokit.errors import InputError, count
 from topokit.network import Network
 from topokit_trainer.elastic.access import Access
-from topokit_trainer.elastic.arguments import check_arguments, common_settings, require_none_awaited, site_name
+from topokit_trainer.elastic.arguments import (
+    check_arguments,
+    common_settings,
+    only_joins,
+    require_none_awaited,
+    site_name,
+)
 from topokit_trainer.elastic.averagings import QuorumAveragings
 from topokit_trainer.elastic.batches import BatchQueue, IndexBatches
 from topokit_trainer.elastic.lighthouse import PATIENCE, Lighthouse
@@ -154,7 +160,7 @@ class ElasticMixer:
             settings=common_settings(
                 model, self._ranks.shards, topology, int(every), outer, compressor, state, network
             ),
-            join_only=os.environ.get("TOPOKIT_JOIN_ONLY") == "1" if join_only is None else join_only,
+            join_only=only_joins(join_only),
         )
         if not self._address and not replayed:
             require_none_awaited(min_sites, identity.join_only)

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
+from topokit_trainer.elastic.arguments import only_joins
 from topokit_trainer.elastic.batches import BatchQueue
 from topokit_trainer.elastic.loaders import OWN_DATA, source_of
 from topokit_trainer.elastic.mixer import ElasticMixer
@@ -34,7 +35,7 @@ def joins_run(options: Mapping[str, Any]) -> bool:
 
 def fixed_rank_options(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options for `GossipMixer`. Refuse to train without other sites where the user expects some."""
-    if options.get("min_sites", 1) > 1 or options.get("join_only"):
+    if options.get("min_sites", 1) > 1 or only_joins(options.get("join_only")):
         raise InputError(
             "this site is told to wait for other sites, but it has no invitation; set TOPOKIT_INVITE to the invitation "
             "that `topokit lighthouse --invite HOST` prints"
@@ -76,9 +77,12 @@ class SharedLoader:
 
     def __iter__(self) -> Iterator[Any]:
         """Yield batches; libraries create the iterator before the site has joined."""
-        assert self._batches is not None
-        while True:  # `yield from` would close the batches together with this iterator
+        while self._batches is not None:  # `yield from` would close the batches together with this iterator
             yield next(self._batches)
+        raise InputError(
+            "in an elastic run, the Trainer's DataLoader has batches only during training; to look at the data, "
+            "iterate over your own DataLoader"
+        )
 
     def open(self, queue: BatchQueue) -> None:
         """Begin to follow a site's queue."""
@@ -88,6 +92,7 @@ class SharedLoader:
         """End the DataLoader's workers."""
         if self._batches is not None:
             self._batches.close()
+            self._batches = None
 
 
 class ElasticCallbackMixer(ElasticMixer):
@@ -118,6 +123,7 @@ class ElasticCallbackMixer(ElasticMixer):
         self.last_step = last_step
         self._loader: SharedLoader | None = None
         self._loss: Tensor | None = None  # of the batches of the present step
+        self._stepped_batches = 0  # of the present round, without those of an incomplete step
         self._unlogged_wait = 0.0
         self._logged_bytes = 0
 
@@ -163,6 +169,7 @@ class ElasticCallbackMixer(ElasticMixer):
             raise
         if self.step < resumed_at:
             self.warn(f"the run is at step {self.step}, so this site's checkpoint of step {resumed_at} is not used")
+        self._stepped_batches = self._state.position.used_batches
         self.use_loader(loader)
 
     def use_loader(self, loader: SharedLoader | None) -> None:
@@ -183,6 +190,21 @@ class ElasticCallbackMixer(ElasticMixer):
             self.report(loss=self._loss)
             self._loss = None
         self._unlogged_wait += self.mix().waited
+        self._stepped_batches = self._state.position.used_batches
+
+    def advance_schedulers(self) -> None:
+        """Step the learning-rate schedulers, for a step in which the library has not."""
+        self._state.advance_schedulers(1)
+
+    def checkpoint(self) -> dict[str, Any]:
+        """Return the mixer's part of a checkpoint. Accumulated gradients are not saved, so their batches are unused."""
+        position = self._state.position
+        used = position.used_batches
+        position.used_batches = min(used, self._stepped_batches)
+        try:
+            return self.state_dict(frozen=False)
+        finally:
+            position.used_batches = used
 
     def metrics(self) -> dict[str, float]:
         """Return the metrics to log for the time since the last call."""

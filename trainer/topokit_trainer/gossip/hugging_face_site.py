@@ -48,6 +48,8 @@ class TrainerSite:
             if not own_data:
                 self._replace("get_train_dataloader", partial(self._shared_loader, trainer.get_train_dataloader))
                 replace_attribute(self._patches, trainer.args, "ignore_data_skip", True)  # the run knows the position
+                if hasattr(trainer, "_init_training_state"):  # transformers 4 lacks it
+                    self._replace("_init_training_state", partial(_with_all_epochs, trainer._init_training_state))
             try:
                 yield
             except BaseException as error:
@@ -90,19 +92,27 @@ class TrainerSite:
             self.mixer.resume(trainer.state.global_step, read_state(checkpoint / STATE_FILE))
         if args.max_steps <= 0:
             self.mixer.explain_epochs(self._steps_per_epoch)
-        # The state of a scheduler, which a joiner receives, does not include its formula.
-        kind = getattr(args.lr_scheduler_type, "value", args.lr_scheduler_type)
-        warmup = args.get_warmup_steps(trainer.state.max_steps)
-        self.mixer.join(self._loader, {"learning-rate schedule": f"{kind} with {warmup} warmup steps"})
+        self.mixer.join(self._loader, {"learning-rate schedule": self._describe_scheduler()})
         self._follow_step()
         if not self.mixer.has_steps_left:
             self.mixer.leave()
             self._replace("get_batch_samples", lambda *_, **__: ([], None))  # the Trainer checks only after a step
 
+    def _describe_scheduler(self) -> str:
+        """Describe the scheduler's formula, which is not part of the state that a joiner receives."""
+        args = self._trainer.args
+        kind = getattr(args.lr_scheduler_type, "value", args.lr_scheduler_type)
+        description = f"{kind} with {args.get_warmup_steps(self._trainer.state.max_steps)} warmup steps"
+        for name, value in sorted((args.lr_scheduler_kwargs or {}).items()):
+            description += f", {name}={value}"
+        return description
+
     def end_step(self, control: TrainerControl) -> None:
         """Count a step. If the run's step jumps, do what the Trainer would have done at the steps in between."""
         state = self._trainer.state
         counted = state.global_step
+        if self._trainer.accelerator.optimizer_step_was_skipped:  # by gradient scaling, and only on this site
+            self.mixer.advance_schedulers()
         self.mixer.end_step()
         for step in range(counted + 1, self.mixer.step + 1):
             state.global_step = step
@@ -143,8 +153,14 @@ class TrainerSite:
 
     def save(self, folder: Path) -> None:
         """Add the mixer's state to a checkpoint; all ranks of the site call this together."""
-        state = self.mixer.state_dict(frozen=False)
+        state = self.mixer.checkpoint()
         if self._trainer.args.should_save:
             folder.mkdir(parents=True, exist_ok=True)
             with replacing(folder / STATE_FILE) as file:
                 torch.save(state, file)
+
+
+def _with_all_epochs(init_training_state: Callable[..., Any], *arguments: Any, **keywords: Any) -> tuple[int, int]:
+    """Have the Trainer skip no epoch or batch after a checkpoint: the run may be at an earlier step."""
+    init_training_state(*arguments, **keywords)
+    return 0, 0

@@ -224,7 +224,7 @@ class GossipCallback(Callback):
         if not trainer.interrupted:
             with self._communicating():
                 self._mix_if_stepped(trainer)  # a callback before this one may save at the end of a batch
-        checkpoint[SITE_KEY] = site.mixer.state_dict(frozen=False)
+        checkpoint[SITE_KEY] = site.mixer.checkpoint()
 
     def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
         """Keep this rank's state until training starts."""

@@ -77,6 +77,11 @@ class LightningSite:
         if trainer.max_steps < 0 and mixer.last_step:
             mixer.explain_epochs(self._steps_per_epoch)
         counts_epochs = any(config.interval == "epoch" for config in trainer.lr_scheduler_configs)
+        if counts_epochs and not self._steps_per_epoch and trainer.lightning_module.automatic_optimization:
+            mixer.warn(
+                "a scheduler steps once per epoch, but each site counts its own epochs, so the learning rates can "
+                'differ between sites; use a scheduler with "interval": "step"'
+            )
         mixer.join(self._loader, {"number of steps per epoch": self._steps_per_epoch} if counts_epochs else {})
         self.mixer = mixer
         self._follow_step()
