@@ -213,7 +213,7 @@ MISTAKES = {
     "another GPU": "the model is on cuda:1, and this process works on cuda:0",
     "a new layer": "the model's parameters were replaced after the mixer was created",
     "mix the average": "inside averaged() the model is the mean of all ranks",
-    "no finish": "the optimizer has stepped while a round was under way; call finish()",
+    "no finish": "the optimizer has stepped while a round was in progress; call finish()",
     "loaded too early": "the model that was loaded was replaced by that of rank 0 when the mixer was created",
     "average on one rank": "rank 1 has ended, and rank 0 waits for it: averaged(), average_state_dict() and",
 }
@@ -240,7 +240,7 @@ def test_other_arguments_are_refused(arguments, told):
 
 def test_another_state_is_refused():
     model = nn.Linear(2, 2)
-    with pytest.raises(InputError, match=r"not one that GossipMixer.state_dict\(\) gave"):
+    with pytest.raises(InputError, match=r"does not come from GossipMixer.state_dict\(\)"):
         GossipMixer(model, "ring").load_state_dict(model.state_dict())
 
 

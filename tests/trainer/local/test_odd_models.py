@@ -47,7 +47,7 @@ def test_compressed_rounds_leave_empty_parameters_out(found, compressor):
 @pytest.mark.dist
 def test_buffers_that_are_left_out_are_named_where_they_differ(found):
     (first,), second = found["different"]
-    assert "GossipMixer(model, ...) gives all ranks the buffers of rank 0" in first
+    assert "GossipMixer(model, ...) copies the buffers of rank 0 to all ranks" in first
     assert second == []
     assert found["alike"] == found["own"] == ([], [])
 

@@ -106,7 +106,7 @@ def test_the_mixer_takes_outer_steps_in_one_s_own_loop_and_goes_on(monkeypatch):
         np.testing.assert_allclose(found, by_hand(11, 3, method), rtol=0, atol=1e-12, err_msg=method)
     for whole, resumed in interrupted:  # in the middle of an exchange
         assert np.array_equal(whole, resumed)
-    assert all("the ranks have not gossiped yet: a round takes 10 calls of mix()" in warning for warning in said)
+    assert all("the ranks have not gossiped yet: a round needs 10 calls of mix()" in warning for warning in said)
 
 
 @pytest.mark.parametrize(

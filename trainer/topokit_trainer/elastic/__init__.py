@@ -1,4 +1,4 @@
-"""Elastic training: sites join and leave a run, and those that are there gossip."""
+"""Elastic training: sites join and leave a run, and the sites that are present average their models."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """The averaging of each quorum.
 
-Replicas of CHOCO-SGD and the periods of exact schedules do not survive a change of sites. Wherever fixed ranks would
-use them, sites take the exact mean of their outer gradients along trees instead.
+The public estimates of CHOCO-SGD and the periods of exact schedules do not survive a change of sites. Wherever fixed
+ranks would use them, sites use the exact mean of their outer gradients along trees instead.
 """
 
 from __future__ import annotations

@@ -60,7 +60,7 @@ class BatchQueue:
 
 
 class IndexBatches:
-    """Yields sample indices for a consumer that may prefetch, and cannot give batches back.
+    """Yields sample indices for a consumer that may prefetch, and cannot return unused batches.
 
     Batches count as used when the step ends, as the consumer does not say when it uses them.
     """
@@ -94,7 +94,7 @@ class IndexBatches:
         self._queue.use(self._accumulation)
 
     def after_round(self) -> None:
-        """Deal with prefetched batches that the round has made wrong or surplus."""
+        """Handle prefetched batches that now belong to other sites, or lie beyond the last step."""
         state = self._state
         if self._queue.is_outdated():
             outdated = len(state.prefetched)

@@ -1,4 +1,4 @@
-"""How a site gets the state of a run, while the others go on training.
+"""How a site gets the state of a run, while the others continue to train.
 
 After the round of a quorum, the donor publishes a snapshot. A joiner that has downloaded it before the next quorum
 trains from there. A slower one follows the run: it attends the quorums, so that nobody waits for it, and with an exact
@@ -55,7 +55,7 @@ def offer_state(members: QuorumMembers, state: RunState) -> None:
 
 
 def has_followers(members: QuorumMembers) -> bool:
-    """Say whether any site needs the result of this round from this one."""
+    """Return whether any site needs the result of this round from this one."""
     downloads = map(members.quorum.download_of, members.quorum.accepted)
     return any(download is not None and download.donor == members.site for download in downloads)
 
@@ -148,7 +148,7 @@ def _has_gap(value: Any) -> bool:
 
 
 class Joining:
-    """The download of a donor's snapshot, and the rounds that the run has taken since.
+    """The download of a donor's snapshot, and the rounds that the run has completed since.
 
     compressor: that of the run
     """

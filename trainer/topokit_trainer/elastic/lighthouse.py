@@ -56,7 +56,7 @@ def no_lighthouse_at(address: str, *, invited: bool) -> TopokitError:
 
 
 class Lighthouse:
-    """A replica's connection to the lighthouse, which is made anew whenever a heartbeat fails.
+    """A site's connection to the lighthouse, which is reopened whenever a heartbeat fails.
 
     registration: with the lighthouse's gateway, if the run has an invitation
     """

@@ -1,4 +1,4 @@
-"""`ElasticMixer`: outer steps among the sites that are there. `participant` has the protocol."""
+"""`ElasticMixer`: outer steps among the sites that are present. `participant` has the protocol."""
 
 from __future__ import annotations
 
@@ -56,7 +56,8 @@ class ElasticMixer:
     ----------
     model : Module
     topology : str
-        A name; each number of sites gets its schedule. ``"tree-packing"`` takes the exact mean along trees.
+        The name of a topology, which is built for the current number of sites. ``"tree-packing"`` computes the exact
+        mean along trees.
     state : sequence
         What a joining site needs besides the model: the optimizer, the scheduler, or any object with a ``state_dict``.
     every : int
@@ -64,7 +65,7 @@ class ElasticMixer:
     outer : OuterStep or str
         As for `GossipMixer`.
     compressor : str, optional
-        As for `GossipMixer`, such as ``"int:4"``. With any but ``"bf16"``, every method takes the exact mean.
+        As for `GossipMixer`, such as ``"int:4"``. With any but ``"bf16"``, every method uses the exact mean.
     master_weights : optional
         As for `GossipMixer`.
     seconds : float, optional
@@ -214,7 +215,7 @@ class ElasticMixer:
         if not self._address and not self._replay and not self._ranks.rank:
             print(f"{self.site} trains alone: neither TOPOKIT_INVITE nor TORCHFT_LIGHTHOUSE is set", file=sys.stderr)
         state = self._state
-        if not state.history:  # weights may have been loaded since the mixer was made
+        if not state.history:  # weights may have been loaded since the mixer was created
             state.outer.follow(state.stacks())
         with ExitStack() as self._open:
             identity = self._participant.identity
@@ -245,7 +246,7 @@ class ElasticMixer:
                 self._ask(SiteReport(site=self.site, replica=replica, protocol=PROTOCOL, leaves=reason))
 
     def _share_last_steps(self) -> None:
-        """Take a closing round if others may still need this site's steps. A site alone keeps its model as it is."""
+        """Run a closing round if others may still need this site's steps. A site alone keeps its model as it is."""
         steps = self._state.position.local_steps
         needed = self._replay.closes(steps) if self._replay else steps > 0 and len(self.sites) > 1
         if needed:
@@ -409,7 +410,7 @@ class ElasticMixer:
     def save_average(self, path: str | Path, *, frozen: bool = True) -> None:
         """Write the averaged model to a file: as safetensors by that suffix, else with ``torch.save``.
 
-        If this site has taken steps since the last round, it first waits for the others and takes a round with them,
+        If this site has run steps since the last round, it first waits for the others and runs a round with them,
         so that the file has the steps of all sites. With ``frozen=False``, parameters that were never trained are
         left out; load the file with ``strict=False``.
         """

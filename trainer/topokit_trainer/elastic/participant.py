@@ -240,7 +240,7 @@ class Participant:
         is_own = (saver, checkpoint.get("rank")) == (self._site, self._ranks.rank)
         has_steps_left = state.position.local_steps < state.outer.pace
         self._random_states = checkpoint["random"] if is_own and has_steps_left else None
-        if "rank" not in checkpoint:  # in topokit 0.1, the exchange under way has weights, whatever the method
+        if "rank" not in checkpoint:  # in topokit 0.1, the exchange in progress has weights, whatever the method
             averaging = state.outer.averaging
             state.outer.averaging = QuorumGossip(self.members, {self._site: {}}, half=False)
             self.finish_exchange()
@@ -330,7 +330,7 @@ class Participant:
                 self._after_advance()
 
     def finish_exchange(self) -> None:
-        """Complete the exchange that is under way, if there is one."""
+        """Complete the exchange that is in progress, if there is one."""
         if self._state.outer.under_way:
             self._state.outer.finish(self._state.stacks())
             self._after_advance()

@@ -29,7 +29,7 @@ class Download(BaseModel):
 
 
 class Transfer(NamedTuple):
-    """The bytes that arrived from a peer, and the seconds for which they were under way."""
+    """The bytes that arrived from a peer, and the seconds for which they were in progress."""
 
     size: int
     seconds: FiniteFloat

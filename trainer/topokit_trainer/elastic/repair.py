@@ -1,7 +1,7 @@
-"""Keeps the outer state of all sites equal when they take an exact mean.
+"""Keeps the outer state of all sites equal when they use an exact mean.
 
 Such sites exchange outer gradients, not weights, so a difference in their slow weights would stay for good. Each report
-therefore has fingerprints of segments of the slow weights and the momentum. Before the next exchange, a site takes the
+therefore has fingerprints of segments of the slow weights and the momentum. Before the next exchange, a site copies the
 segments in which it differs from the majority:
 
 - all of them after a lost message;
@@ -46,7 +46,7 @@ def segment_fingerprints(outer: OuterSteps, ranks: SiteRanks) -> str:
 
 
 def _needed(report: SiteReport, reference: SiteReport) -> list[int]:
-    """Return the segments that a site takes from the reference."""
+    """Return the segments that a site copies from the reference."""
     candidates = range(SEGMENTS) if report.stale or reference.stale else [report.quorums % SEGMENTS]
     spans = {k: slice(k * DIGITS, (k + 1) * DIGITS) for k in candidates}
     return [k for k, span in spans.items() if report.segments[span] != reference.segments[span]]
@@ -54,7 +54,7 @@ def _needed(report: SiteReport, reference: SiteReport) -> list[int]:
 
 @torch.no_grad()
 def repair(members: QuorumMembers, outer: OuterSteps, stacks: Sequence[Tensor]) -> None:
-    """Offer segments, or take them. If they do not arrive, the site is stale in its next report."""
+    """Offer segments, or fetch them. If they do not arrive, the site is stale in its next report."""
     reports = members.quorum.current
     counts = Counter(report.segments for report in reports.values())
     reference = max(reports.values(), key=lambda report: (counts[report.segments], not report.stale))

@@ -1,4 +1,4 @@
-"""All that a site needs to go on with a run: what a checkpoint holds, and what a joiner downloads."""
+"""Everything that a site needs to resume a run: what a checkpoint holds, and what a joiner downloads."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def _step_scheduler(scheduler: Any, steps: int) -> None:
 
 
 class RunState:
-    """The model, its outer steps, the user's optimizer and scheduler, and the run's books.
+    """The model, its outer steps, the user's optimizer and scheduler, and the run's position and history.
 
     objects: whatever the user has passed as ``state``
     history: one line of the log for each quorum

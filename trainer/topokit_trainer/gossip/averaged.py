@@ -24,9 +24,9 @@ def _weight(world: World, stacks: Sequence[Tensor]) -> Tensor:
 
 @contextmanager
 def averaged(rows: ParameterRows, buffers: Sequence[Tensor], world: World) -> Iterator[None]:
-    """Inside, parameters and buffers are the means over all ranks, as `GossipMixer.averaged` describes them.
+    """Replace parameters and buffers by their means over all ranks inside the block; see `GossipMixer.averaged`.
 
-    A rank whose values are not finite has no part in the mean, and keeps the mean afterwards.
+    A rank whose values are not finite is excluded from the mean, and keeps the mean afterwards.
     """
     stacks = rows.gather()
     differing = find_differing(world, buffers)  # tables and masks are the same everywhere, and can be large

@@ -79,7 +79,7 @@ class CallbackMixer(GossipMixer):
         self._checkpoint_bytes += count
 
     def metrics(self) -> dict[str, float]:
-        """Return what logs say of the time since the last call; all ranks call this together."""
+        """Return the metrics to log for the time since the last call; all ranks call this together."""
         distance = self.consensus_distance(sample=SAMPLE)  # first, so that its bytes are counted
         metrics = {
             "gossip_waited": self._unlogged_wait,
@@ -174,7 +174,7 @@ class CallbackMixer(GossipMixer):
 
         If any rank cannot use its state, all resume from the averaged model, and rank 0 warns.
 
-        steps: those that are done
+        steps: the number of completed steps
         state: from `rank_state`, or None if the checkpoint has none for this rank
         """
         if state is None and _is_alone():  # the library's checkpoint is complete
@@ -208,7 +208,7 @@ class CallbackMixer(GossipMixer):
         self.load_state_dict(state)
 
     def _obstacle(self, state: RankState | None) -> str | None:
-        """Say why this rank cannot use its state, if so."""
+        """Return why this rank cannot use its state, if so."""
         if state is None:
             return (
                 f"the checkpoint has no state of rank {dist.get_rank()} (it is from an older topokit, a single "

@@ -1,4 +1,4 @@
-"""For a checkpoint that is one file on rank 0: moving the ranks' states, and whether they can after an exception."""
+"""Move the ranks' states to and from a checkpoint that is one file on rank 0."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def load_or_fetch(load: Callable[[], dict[str, Any]]) -> tuple[dict[str, Any], i
 
 
 def all_stopped_at(run: str, position: str) -> bool:
-    """Say whether all ranks have stopped at the same position. All that ask get the same answer, however late.
+    """Return whether all ranks have stopped at the same position. All callers get the same answer.
 
     This uses the launcher's store, as the other ranks may have ended, or wait in a collective.
 

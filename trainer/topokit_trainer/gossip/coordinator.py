@@ -81,7 +81,7 @@ class Coordinator:
 
     @contextmanager
     def waiting(self, round_number: int) -> Iterator[None]:
-        """Around a wait for peers in a round (from 1): time it, and name the lost rank if it fails."""
+        """Time a wait for peers in a round (counted from 1), and name the lost rank if the wait fails."""
         if self._watchdog is None:
             self._watchdog = Thread(target=self._watch, name="topokit gossip: watchdog", daemon=True)
             self._watchdog.start()
@@ -98,11 +98,11 @@ class Coordinator:
             who = "another rank" if error.peer is None else f"rank {error.peer}"
             raise TopokitError(
                 f"in round {round_number} of gossip, rank {self.world.rank} waited for {who}, which has ended or does "
-                f"not answer ({error.reason}); it has failed, or taken fewer steps than the others"
+                f"not answer ({error.reason}); it has failed, or has run fewer steps than the others"
             ) from None
 
     def waited(self) -> float:
-        """Return the seconds of the waits that have come to an end since the last call."""
+        """Return the seconds of the waits that have ended since the last call."""
         seconds = 0.0
         while self._waits and self._waits[0][1].over:
             seconds += self._waits.popleft()[1].seconds
@@ -220,7 +220,7 @@ class Coordinator:
             raise InputError(f"rank {rank} has ended, and rank {self.world.rank} waits for it: {COLLECTIVE}")
 
     def require_same_step(self) -> None:
-        """Before the first step, make sure that all ranks go on from the same one."""
+        """Before the first step, make sure that all ranks resume from the same step."""
         if self._compared:
             return
         self._compared = True
@@ -272,7 +272,7 @@ def _check_arrivals(arrivals: Sequence[Arrival]) -> None:
     steps = [each.came for each in arrivals]
     if len(set(steps)) > 1 and JOIN not in reasons:
         warnings.warn(
-            f"ranks have taken different numbers of steps ({_by_steps(steps)}); those with fewer have taken part "
+            f"ranks have run different numbers of steps ({_by_steps(steps)}); those with fewer have taken part "
             "in the last rounds without a batch; if loops are uneven, wrap them in `with mixer.join():`",
             RuntimeWarning,
             stacklevel=6,
@@ -280,11 +280,11 @@ def _check_arrivals(arrivals: Sequence[Arrival]) -> None:
 
 
 def _left_behind(what: str, rank: int, steps: int, rounds: int, other: int) -> str:
-    """Say that a rank has left its loop after some steps and rounds, while another one trains on."""
+    """Explain that a rank has left its loop after some steps and rounds, while another one trains on."""
     if what in ON_ALL_RANKS:
         return _done_alone(what, rank, steps, other)
     return (
-        f"rank {other} waits for a message in a round of gossip that rank {rank} has not taken: after {rounds} rounds "
+        f"rank {other} waits for a message from rank {rank}, which has stopped gossiping: after {rounds} rounds "
         "it has left its training loop, or asked for the averaged model; run the same number of steps on all ranks, "
         f"or put the loop into `with mixer.join():`; {COLLECTIVE}"
     )
@@ -298,6 +298,6 @@ def _done_alone(what: str, rank: int, steps: int, other: int) -> str:
 
 
 def _by_steps(steps: Sequence[int]) -> str:
-    """Say which ranks have taken how many steps."""
+    """List the ranks by their number of steps."""
     ranks = {count: [rank for rank, own in enumerate(steps) if own == count] for count in sorted(set(steps))}
     return "; ".join(f"{name_ranks(those)}: {count}" for count, those in ranks.items())

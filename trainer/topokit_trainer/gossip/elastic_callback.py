@@ -253,7 +253,7 @@ class ElasticCallbackMixer(ElasticMixer):
             warnings.warn(message, RuntimeWarning, stacklevel=3)
 
     def explain_epochs(self, steps_per_epoch: int) -> None:
-        """Say what an epoch means, for a run whose length is set in epochs."""
+        """Print what an epoch means, for a run whose length is set in epochs."""
         self.tell(
             f"{self.site} trains for {self.last_step} steps, {steps_per_epoch} per epoch. N sites read the dataset N "
             "times in such an epoch; set max_steps to choose the length of the run directly"

@@ -1,4 +1,4 @@
-"""Gossip by hooks of the optimizer, for a loop that is not to be changed."""
+"""Gossip by hooks of the optimizer, so that the training loop needs no change."""
 
 from __future__ import annotations
 

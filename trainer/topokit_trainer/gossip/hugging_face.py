@@ -247,7 +247,7 @@ class _DDPHandler:
 
 
 def _has_unshared_disks(args: TrainingArguments) -> bool:
-    """Say whether the output folder of some node is not that of rank 0; all ranks call this together."""
+    """Return whether the output folder of some node is not that of rank 0; all ranks call this together."""
     if args.world_size == 1:
         return False
     marker = Path(args.output_dir, f".gossip-{from_all_ranks(uuid4().hex)[0]}")

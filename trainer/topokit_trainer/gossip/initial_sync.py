@@ -61,14 +61,14 @@ def verify_across_ranks(
             )
         if own_hash != first_hash:
             raise InputError(
-                f"rank {rank} has the schedule {name} ({own_hash}), rank 0 has {first_name} ({first_hash}); give all "
-                "ranks the same one"
+                f"rank {rank} has the schedule {name} ({own_hash}), rank 0 has {first_name} ({first_hash}); use the "
+                "same schedule on all ranks"
             )
         for what, value in own_settings.items():
             if value != first_settings[what]:
                 raise InputError(
-                    f"{what} is {value!r} on rank {rank}, and {first_settings[what]!r} on rank 0; give all ranks the "
-                    "same"
+                    f"{what} is {value!r} on rank {rank}, and {first_settings[what]!r} on rank 0; use the same "
+                    "value on all ranks"
                 )
         if list(own_forms.values()) != list(first_forms.values()):
             raise InputError(f"{_difference(own_forms, first_forms, rank)}; all ranks need the same shapes and dtypes")
@@ -90,7 +90,7 @@ def _difference(here: Forms, there: Forms, rank: int) -> str:
 
 @torch.no_grad()
 def broadcast_model(world: World, rows: ParameterRows, others: Iterable[Tensor]) -> Overwritten | None:
-    """Give all tensors the values of rank 0; if this rank's rows have changed, return how."""
+    """Copy the values of rank 0 into all tensors; if this rank's rows have changed, return how."""
     before = fingerprint_of(rows)
     tensors = [*(slot.place for slot in rows.slots), *plain_tensors(others)]
     copy_from_first(world, tensors, find_differing(world, tensors))
@@ -105,7 +105,7 @@ def warn_of_unequal_buffers(world: World, buffers: Sequence[Tensor]) -> None:
     if world.rank == 0 and any(theirs != everyone[0] for theirs in everyone):
         warnings.warn(
             "the ranks' models have different buffers, and keep them, because the mixer got only parameters; "
-            "GossipMixer(model, ...) gives all ranks the buffers of rank 0",
+            "GossipMixer(model, ...) copies the buffers of rank 0 to all ranks",
             RuntimeWarning,
             stacklevel=4,
         )

@@ -83,7 +83,7 @@ class GossipCallback(Callback):
         self._patches.close()
         self._resuming = False
         self._rank_state: RankState | None = None  # from the checkpoint, until training starts
-        self._checkpoint_bytes = 0  # sent before the mixer is made
+        self._checkpoint_bytes = 0  # sent before the mixer is created
         self._started = False
         self._can_communicate = True
 
@@ -241,7 +241,7 @@ class GossipCallback(Callback):
         return checkpoint
 
     def _all_ranks_save(self, trainer: Trainer) -> bool:
-        """Say whether the other ranks take part in this checkpoint: after an exception, they may not."""
+        """Return whether the other ranks take part in this checkpoint: after an exception, they may not."""
         if not trainer.interrupted or trainer.world_size == 1:
             return True
         # Once the exception has left `fit`, Lightning has moved the module to the CPU.

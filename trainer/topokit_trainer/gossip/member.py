@@ -36,14 +36,14 @@ from topokit_trainer.transport.exchange import CROWDED
 
 @dataclass
 class Progress:
-    """The optimizer steps and the rounds that are done."""
+    """The numbers of completed optimizer steps and rounds."""
 
     steps: int = 0
     rounds: int = 0
 
 
 class Member:
-    """Takes the rounds of one rank; `GossipMixer` documents the methods, and decides when they may be called."""
+    """Runs the rounds of one rank; `GossipMixer` documents the methods, and decides when they may be called."""
 
     def __init__(
         self,
@@ -95,7 +95,7 @@ class Member:
     # Rounds
 
     def mix(self, measure: bool) -> Round:
-        """Count a step, and take the round that is due after it."""
+        """Count a step, and run the round that is due after it."""
         self._add_unfrozen()
         self._follow_loaded()
         with self._step():
@@ -130,12 +130,12 @@ class Member:
             under_way.add_to(stacks, self._finite.mix_)
 
     def start(self) -> None:
-        """Begin the next round, unless one is under way."""
+        """Begin the next round, unless one is in progress."""
         steps = self._progress.steps
         if self.under_way is not None:
             if self._started[0] == steps and self._started[1] != self._version():
                 raise InputError(
-                    "the optimizer has stepped while a round was under way; call finish() before optimizer.step()"
+                    "the optimizer has stepped while a round was in progress; call finish() before optimizer.step()"
                 )
             self._started = steps, self._version()
             return
@@ -166,13 +166,13 @@ class Member:
         self._started = self._progress.steps, self._version()
 
     def finish(self, measure: bool) -> Round:
-        """Count a step, and end the round under way if it is due."""
+        """Count a step, and end the round in progress if it is due."""
         with self._step():
             if self._progress.steps % self._options.every:
                 return Round(self._progress.rounds)
             under_way = self.under_way
             if under_way is None:
-                raise InputError("no round is under way; call start() before the forward pass, or use mix() alone")
+                raise InputError("no round is in progress; call start() before the forward pass, or use mix() alone")
             stacks = self._stacks()
             self.under_way = None
             self._undone.before_round()
@@ -230,8 +230,8 @@ class Member:
             return
         if self.memory is not None:
             raise InputError(
-                "a layer was unfrozen after the mixer was made, and compressed rounds and outer steps keep a memory of "
-                "each parameter; create a new mixer, with broadcast=False"
+                "a layer was unfrozen after the mixer was created, and compressed rounds and outer steps keep a "
+                "memory of each parameter; create a new mixer, with broadcast=False"
             )
         self._join(UNFREEZE)
         kept = {slot.parameter for slot in self.rows.slots}
@@ -240,7 +240,7 @@ class Member:
         initial_sync.verify_across_ranks(self._world, self._schedule, self.rows, {}, self._tensors.model)
 
     def _follow_loaded(self) -> None:
-        """Let slow weights and replicas follow weights that were loaded since the last step."""
+        """Let slow weights and public estimates follow weights that were loaded since the last step."""
         memory = self.memory
         if memory is None:
             return
@@ -300,7 +300,7 @@ class Member:
 
     @torch.no_grad()
     def _shadow_step(self) -> int:
-        """Take a step without a batch; return the number of rounds."""
+        """Run a step without a batch; return the number of rounds."""
         self._shadowing = True
         try:
             take_step = self.mix if self.under_way is None else self.finish

@@ -1,4 +1,4 @@
-"""What a `GossipMixer` remembers of the weights between rounds: slow weights, and the replicas of compression."""
+"""What a `GossipMixer` remembers of the weights between rounds: slow weights, and CHOCO's public estimates."""
 
 from __future__ import annotations
 
@@ -100,8 +100,8 @@ class Memory:
                 stacks = self._rows.gather()
             if missing and not in_sync and self._world.rank == 0:
                 warnings.warn(
-                    f"weights were loaded after the mixer was made, but not on {name_ranks(missing)}; they will be "
-                    "averaged with the old ones. Load them on all ranks, or on rank 0 before the mixer is made",
+                    f"weights were loaded after the mixer was created, but not on {name_ranks(missing)}; they will be "
+                    "averaged with the old ones. Load them on all ranks, or on rank 0 before the mixer is created",
                     RuntimeWarning,
                     stacklevel=5,
                 )

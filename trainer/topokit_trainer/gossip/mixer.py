@@ -163,7 +163,7 @@ class GossipMixer:
             If a peer has ended, or does not answer.
         """
         if self.under_way:
-            raise InputError("a round is under way, which finish() ends; use mix() alone, or start() with finish()")
+            raise InputError("a round is in progress, and needs finish(); use mix() alone, or start() with finish()")
         member = self._member_for_step()
         return Round(self.rounds) if member is None else member.mix(measure)
 
@@ -268,7 +268,7 @@ class GossipMixer:
                 self._require_rest("the averaged model is asked for")
                 if not self.rounds and 0 < self._progress.steps < self.every:
                     warnings.warn(
-                        f"the ranks have not gossiped yet: a round takes {self.every} calls of mix(), one after each "
+                        f"the ranks have not gossiped yet: a round needs {self.every} calls of mix(), one after each "
                         f"optimizer step, and so far there were {self._progress.steps}",
                         RuntimeWarning,
                         stacklevel=3,
@@ -283,7 +283,7 @@ class GossipMixer:
     def average_state_dict(self, *, frozen: bool = True) -> dict[str, Any]:
         """Return the state dict of the averaged model, on the CPU; all ranks call this together.
 
-        Shards of FSDP are put together. With ``frozen=False``, parameters that were never trained are left out; load
+        FSDP shards are gathered. With ``frozen=False``, parameters that were never trained are left out; load
         the result with ``strict=False``.
         """
         if self.model is None:
@@ -317,7 +317,7 @@ class GossipMixer:
 
     def _require_rest(self, what: str) -> None:
         if self.under_way:
-            raise InputError(f"a round is under way; call finish() before {what}")
+            raise InputError(f"a round is in progress; call finish() before {what}")
 
     # Checkpoints
 
@@ -337,17 +337,17 @@ class GossipMixer:
         return state if self._member is None else state | self._member.state_dict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Resume from a saved state; load the model after the mixer was made, before or after this call.
+        """Resume from a saved state; load the model after the mixer was created, before or after this call.
 
         A warning names changes of ``every``, and of the outer learning rate, momentum or overlap.
 
         Raises
         ------
         InputError
-            If it is not a mixer's, or was saved with another schedule, outer step or compressor.
+            If the state is not a mixer's, or was saved with another schedule, outer step or compressor.
         """
         if not {"schedule", "steps", "rounds", "compressed"} <= state.keys():
-            raise InputError("the state is not one that GossipMixer.state_dict() gave")
+            raise InputError("the state does not come from GossipMixer.state_dict()")
         self._require_schedule(state)
         check_settings(state.get("settings"), self._settings())
         self._require_memory(state)

@@ -64,7 +64,7 @@ class SiteExchange(Exchange):
 
     def _site_that_sends(self, values: Sequence[Tensor]) -> World | None:
         """Return the ranks of this site if in each site all are about to send the same."""
-        if not self._searched:  # now, as the model may have been wrapped after the mixer was made
+        if not self._searched:  # now, as the model may have been wrapped after the mixer was created
             self._searched, self._site = True, self._find_site()
         site = self._site
         if site is None:
@@ -137,7 +137,7 @@ class SiteMessages(Messages):
         return _joined(self._site, self._shares.wait(), [tensor.shape[1] for tensor in self.start])
 
     def done(self) -> None:
-        """Let go of the received shares."""
+        """Release the received shares."""
         self._shares.done()
 
 
