@@ -105,9 +105,9 @@ def _solve(square: Tensor, right: Tensor) -> Tensor:
 def _contraction(share: float, rank: int, left: Compressor, right: Compressor) -> float:
     """Return the contraction, reduced by the largest error that rounding the factors can add.
 
-    P' differs from P by at most e = sqrt(r) times the relative error; what X has outside of the range of P' is then at
-    most sqrt(1 - c) + e sqrt(c), where c is the share inside of P. The error of Q is in the range of P', orthogonal to
-    that.
+    The rounded basis P' differs from P by at most e, which is sqrt(r) times the relative error. The part of X outside
+    the range of P' is then at most sqrt(1 - c) + e sqrt(c), where c is the share of X inside the range of P. The error
+    of Q lies in the range of P', so it is orthogonal to that part.
     """
     e, f = sqrt(max(1 - left.contraction, 0) * rank), sqrt(max(1 - right.contraction, 0))
     if e >= 1:

@@ -165,7 +165,7 @@ def _largest_of_row(bits: NDArray[np.signedinteger], k: int) -> NDArray[np.int64
 
 
 def _candidates(bits: NDArray[np.signedinteger], k: int) -> NDArray[np.int64] | None:
-    """Return the places of a few numbers more than the k largest, found by a sample; None if that fails."""
+    """Return the positions of slightly more than the k largest entries, using a sampled threshold; None on failure."""
     d, top = bits.size, np.iinfo(bits.dtype).max
     if d <= (1 << 18) or 4 * k > d:  # sampling would not save time
         return None

@@ -33,12 +33,18 @@ NOT_ENCRYPTED = (
 
 @dataclass(frozen=True)
 class Access:
-    """The way to a run; by default there is none, and the site trains alone.
+    """The addresses and credentials with which a site joins a run. With the defaults, the site trains alone.
 
-    lighthouse: HOST:PORT
-    port: at which rank 0 listens, and rank r at `port` + r; 0 lets the system choose
-    public: the address that peers dial to reach rank 0; port 0 stands for the port at which it listens
-    replays: whether the peers are those of a replay, which need no lighthouse
+    Attributes
+    ----------
+    lighthouse : str or None
+        The lighthouse's address, as HOST:PORT.
+    port : int
+        The port at which rank 0 listens. Rank r listens at ``port + r``. With 0, the system chooses.
+    public : Address or None
+        The address at which peers reach rank 0. Port 0 means the port at which it listens.
+    replays : bool
+        Whether this is a replay, whose sites connect without a lighthouse.
     """
 
     lighthouse: str | None = None
@@ -69,7 +75,11 @@ class Access:
         return cls(lighthouse, invitation, own_port, public)
 
     def open(self, name: str, rank: int, talks: bool, answer: Callable[[str], Pieces], timeout: float) -> Endpoint:
-        """Open the endpoint of a rank. One that never `talks` to other sites does not use the fixed ports."""
+        """Open the network endpoint of a rank.
+
+        `talks` says whether the rank communicates with other sites. If not, it listens at any free port, and not at a
+        configured one.
+        """
         if not self.lighthouse and not self.replays:
             answer = _refuse  # a site that trains alone has no peers, and its machine may have other users
         host = self._own_host()
@@ -97,7 +107,10 @@ class Access:
             raise InputError(f"there is no route to the lighthouse {self.lighthouse}: {_reason(error)}") from None
 
     def wait_for_admission(self, endpoint: Endpoint, site: str | None, timeout: float) -> None:
-        """Wait until the lighthouse has accepted the invitation, if there is one. A `site` says that it waits."""
+        """Wait until the lighthouse has accepted this site's invitation. Without an invitation, return at once.
+
+        If `site` is a name, a message with that name is printed when the wait takes longer than `timeout`.
+        """
         if endpoint.registration is None or endpoint.registration.wait(min(timeout, PATIENCE)):
             return
         if site is not None:

@@ -20,9 +20,14 @@ PHASES: tuple[Phase, ...] = ("joining", "steps", "quorum", "exchange")
 
 
 class Activity:
-    """The measurements of one rank. They are only reported, and no arithmetic of a round reads them directly.
+    """Collects one rank's loss, timings and transfer rates for its site's next report.
 
-    meters: by peer; the connections fill this mapping
+    The outer step never reads these values directly.
+
+    Parameters
+    ----------
+    meters : mapping
+        The meter of each peer. Entries are added as connections are made.
     """
 
     def __init__(self, ranks: SiteRanks, meters: Mapping[str, Meter]) -> None:
@@ -35,7 +40,7 @@ class Activity:
         self._losses = 0
 
     def add_loss(self, loss: Tensor | float) -> None:
-        """Add the loss of a step, without waiting for its device."""
+        """Record the loss of a step, without synchronizing with the GPU."""
         if isinstance(loss, Tensor) and loss.numel() == 1 and not loss.is_complex():
             self._loss_sum = self._loss_sum + loss.detach().float().reshape(())
         elif isinstance(loss, Real):
@@ -47,7 +52,7 @@ class Activity:
 
     @contextmanager
     def during(self, phase: Phase) -> Iterator[None]:
-        """Count the time inside towards a phase. While a site is joining, no other phase begins."""
+        """Attribute the time spent in this block to `phase`. While the site is joining, it counts as joining."""
         before = self._phase
         self._enter("joining" if before == "joining" else phase)
         try:

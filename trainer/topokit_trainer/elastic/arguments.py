@@ -58,7 +58,7 @@ def only_joins(join_only: bool | None) -> bool:
 
 
 def require_none_awaited(min_sites: int, join_only: bool) -> None:
-    """Refuse to wait for other sites, for a site that has no lighthouse."""
+    """Raise `InputError` if a site without a lighthouse is configured to wait for other sites."""
     if min_sites > 1 or join_only:
         wish = "is told only to join" if join_only else f"is to wait for {min_sites} sites"
         raise InputError(
@@ -76,7 +76,7 @@ def common_settings(
     state: Sequence[Any],
     network: Network | None,
 ) -> dict[str, str]:
-    """Return what all sites of a run, and its checkpoints, must have alike."""
+    """Return the settings that must be identical on all sites of a run, and in its checkpoints."""
     size = sum(parameter.numel() for parameter in model.parameters())
     layout = short_digest([(x.shape, x.dtype, x.requires_grad) for x in (*model.parameters(), *model.buffers())])
     return {

@@ -1,7 +1,7 @@
-"""The averaging of each quorum.
+"""Choose how the sites of each quorum average.
 
-The public estimates of CHOCO-SGD and the periods of exact schedules do not survive a change of sites. Wherever fixed
-ranks would use them, sites use the exact mean of their outer gradients along trees instead.
+CHOCO-SGD's public estimates and the periods of exact schedules both need a fixed set of sites. Where a run with fixed
+ranks would use either, an elastic run computes the exact mean of the outer gradients along trees instead.
 """
 
 from __future__ import annotations
@@ -23,9 +23,12 @@ from topokit_trainer.specs import parse_sparsity
 
 
 class QuorumAveragings:
-    """Chooses between gossip and an exact mean for a run, and makes the one of each quorum.
+    """Decides whether a run uses gossip or an exact mean, and builds the `Averaging` for each quorum.
 
-    numbers: in one fragment of the model
+    Parameters
+    ----------
+    numbers : int
+        The number of parameters in one fragment of the model.
     """
 
     def __init__(

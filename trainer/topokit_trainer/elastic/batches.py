@@ -29,11 +29,14 @@ class BatchQueue:
 
     @property
     def shares(self) -> Shares:
-        """The account of all sites' batches."""
+        """The run-wide record of which batches belong to which site."""
         return self.state.shares
 
     def restart(self, data: list[int | str]) -> None:
-        """Release the batches that were drawn and not used, and check that this site has the data of the run."""
+        """Release the batches that were drawn but not used.
+
+        `data` describes this site's dataset and batch size. Raise `InputError` if it differs from the run's.
+        """
         known = self.state.position.data
         if known and known != data:
             raise InputError(f"samples and batch size are {data}, and must be the run's: {known}")
@@ -41,18 +44,18 @@ class BatchQueue:
         self.state.prefetched.clear()
 
     def draw(self) -> int:
-        """Return the number of the next batch."""
+        """Reserve the next batch of this site's queue, and return its number."""
         number = self._number(len(self.state.prefetched))
         self.state.prefetched.append(number)
         return number
 
     def use(self, batches: int) -> None:
-        """Count the first batches of the queue as trained on."""
+        """Mark the first `batches` reserved batches as trained on, and remove them from the queue."""
         self.state.position.used_batches += batches
         del self.state.prefetched[:batches]
 
     def is_outdated(self) -> bool:
-        """Return whether the drawn batches now belong to others, because this site has left the run and rejoined."""
+        """Return whether the reserved batches were reassigned, which happens when this site drops out and rejoins."""
         return any(number != self._number(place) for place, number in enumerate(self.state.prefetched))
 
     def _number(self, place: int) -> int:
@@ -60,9 +63,10 @@ class BatchQueue:
 
 
 class IndexBatches:
-    """Yields sample indices for a consumer that may prefetch, and cannot return unused batches.
+    """Yields batches of sample indices for a consumer, such as a DataLoader, that may prefetch them.
 
-    Batches count as used when the step ends, as the consumer does not say when it uses them.
+    Prefetched batches cannot be recalled from the consumer. The consumer also does not report when it trains on a
+    batch, so `accumulation` batches are counted as used at the end of each step.
     """
 
     def __init__(self, queue: BatchQueue, accumulation: int, steps: int) -> None:
@@ -94,7 +98,10 @@ class IndexBatches:
         self._queue.use(self._accumulation)
 
     def after_round(self) -> None:
-        """Handle prefetched batches that now belong to other sites, or lie beyond the last step."""
+        """Handle prefetched batches that are no longer valid after a round.
+
+        If they were reassigned, warn. If the run has reached its last step, save the model for `undo_surplus_step`.
+        """
         state = self._state
         if self._queue.is_outdated():
             outdated = len(state.prefetched)
@@ -111,7 +118,10 @@ class IndexBatches:
             self._final_model = [x.clone() for x in (*state.stacks(), *state.buffers())]
 
     def undo_surplus_step(self) -> bool:
-        """Undo a step on a batch that was prefetched before a faster site ended the run; return whether it was one."""
+        """Restore the final model if the last step came after the end of the run, and return whether it did.
+
+        That happens when a faster site ends the run while this site still has prefetched batches.
+        """
         if self._final_model is None or not self._state.prefetched:
             return False
         self._state.put(self._final_model)

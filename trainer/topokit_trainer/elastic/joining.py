@@ -39,7 +39,7 @@ NEVER = "next-quorum"  # an item that nobody publishes: a request for it ends wh
 
 
 def offer_state(members: QuorumMembers, state: RunState) -> None:
-    """Publish what the joiners of this site need after the round."""
+    """Publish the training state after the round, for the joining sites that download it from this site."""
     quorum = members.quorum
     joiners = [site for site, donor in quorum.donors.items() if donor == members.site]
     try:
@@ -55,7 +55,7 @@ def offer_state(members: QuorumMembers, state: RunState) -> None:
 
 
 def has_followers(members: QuorumMembers) -> bool:
-    """Return whether any site needs the result of this round from this one."""
+    """Return whether a site is still downloading its state from this site, and so needs this round's result."""
     downloads = map(members.quorum.download_of, members.quorum.accepted)
     return any(download is not None and download.donor == members.site for download in downloads)
 
@@ -85,7 +85,7 @@ def trees_as_lists(trees: tuple[Tree, ...]) -> list[list[Any]]:
 
 
 def trees_of_lists(lists: list[list[Any]]) -> tuple[Tree, ...]:
-    """Return the trees of `trees_as_lists`."""
+    """Rebuild the trees from the output of `trees_as_lists`."""
     return tuple(Tree(Fraction(share), tuple(parents)) for share, parents in lists)
 
 
@@ -101,7 +101,7 @@ def _snapshot(state: RunState) -> dict[str, Any]:
 
 
 def _shapes_of_snapshot(state: RunState, unfrozen: list[int]) -> dict[str, Any]:
-    """Return what a joiner knows of the shapes in a snapshot, given the layers that the run has unfrozen."""
+    """Return a template of the shapes that a snapshot must have, given the layers that the run has unfrozen."""
     shapes: dict[str, Any] = {"model": None, "outer": None, "state": [None] * len(state.objects)}
     if not unfrozen and not state.unfrozen:  # otherwise the rows get their widths only when the snapshot is loaded
         shapes["model"] = [*state.stacks(), *state.buffers()]
@@ -148,9 +148,14 @@ def _has_gap(value: Any) -> bool:
 
 
 class Joining:
-    """The download of a donor's snapshot, and the rounds that the run has completed since.
+    """A joining site's download of the training state from another site, its donor.
 
-    compressor: that of the run
+    It also collects the results of the rounds that the run completes during the download, in order to catch up.
+
+    Parameters
+    ----------
+    compressor : str or None
+        The run's compressor.
     """
 
     def __init__(self, members: QuorumMembers, state: RunState, compressor: str | None) -> None:
@@ -187,11 +192,11 @@ class Joining:
         return snapshot
 
     def progress(self) -> Download:
-        """Return what this site reports of its download."""
+        """Return the status of the download, for this site's report."""
         return Download(donor=self.donor, complete=all(self._ranks.gather(self._download.done())))
 
     def wait(self, members: QuorumMembers, *, until_complete: bool) -> None:
-        """Wait for the download, or until the donor has gone to its next quorum."""
+        """Wait for the download. Unless `until_complete` is set, stop waiting when the donor enters its next quorum."""
         if until_complete:
             wait([self._download])
         elif self._ranks.talks:
@@ -201,7 +206,10 @@ class Joining:
                 wait([self._download], timeout=GRACE * self._ranks.timeout)
 
     def follow(self, members: QuorumMembers) -> bool:
-        """Collect the result of a round that this site takes no part in; return False if it has to start again."""
+        """Collect the result of a round that the other sites run while this site is still downloading.
+
+        Return False if catching up is no longer possible, so that the download must restart.
+        """
         missed_a_round = members.quorum.leader.head != self._head
         if missed_a_round or members.quorum.unfrozen != self._unfrozen:
             return False
@@ -213,7 +221,11 @@ class Joining:
         return True
 
     def load(self, members: QuorumMembers, *, late: bool) -> bool:
-        """Load the complete download, and catch up if it is `late`; return False if anything has not arrived."""
+        """Load the downloaded state, and return whether that succeeded.
+
+        `late` means that the run has continued since the snapshot was taken. This site then catches up with the rounds
+        that it has missed.
+        """
         snapshot = self._ranks.received(self._download.result())
         update = members.fetch("update", self.donor) if late and snapshot is not None else {}
         members.note("state", self.donor, snapshot is not None and update is not None)

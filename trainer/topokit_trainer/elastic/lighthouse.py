@@ -29,7 +29,7 @@ PATIENCE = 600.0  # seconds of waiting for a lighthouse that is gone
 
 
 def coordination() -> Any:
-    """Import torchft's lighthouse and client. Its telemetry belongs to its manager, which is not used."""
+    """Import and return ``torchft.coordination``. torchft's telemetry is part of its manager, which is not used."""
     os.environ.setdefault("RUST_LOG", "error")  # it would log every quorum
     try:
         import torchft.coordination
@@ -50,15 +50,20 @@ def host_and_port(address: str) -> tuple[str, int]:
 
 
 def no_lighthouse_at(address: str, *, invited: bool) -> TopokitError:
-    """Return the error of a site that has waited in vain."""
+    """Return the error to raise when no lighthouse answers at `address`."""
     command = "topokit lighthouse --invite HOST" if invited else "topokit lighthouse"
     return TopokitError(f"no lighthouse answers at {address}; start one there: {command}")
 
 
 class Lighthouse:
-    """A site's connection to the lighthouse, which is reopened whenever a heartbeat fails.
+    """A site's client of the lighthouse. It sends heartbeats, and reconnects whenever one fails.
 
-    registration: with the lighthouse's gateway, if the run has an invitation
+    Parameters
+    ----------
+    replica : str
+        The identifier of this site's current process, as in `SiteReport.replica`.
+    registration : Registration, optional
+        The registration with the lighthouse's gateway, if the run has an invitation.
     """
 
     def __init__(self, address: str, replica: str, timeout: float, registration: Registration | None = None) -> None:
@@ -96,7 +101,10 @@ class Lighthouse:
         self._client = None
 
     def quorum(self, report: SiteReport) -> list[SiteReport]:
-        """Wait for the reports of all sites that are there; a site that leaves does not wait for a lost lighthouse."""
+        """Send this site's report, and wait for the next quorum. Return the reports of all sites in it.
+
+        If this site is leaving and the lighthouse is unreachable, return only its own report after the time-out.
+        """
         answers: SimpleQueue[Any] = SimpleQueue()
 
         def ask(client: Any) -> None:  # in a thread: neither Ctrl-C nor a pulled cable ends this call
@@ -130,7 +138,7 @@ class Lighthouse:
                 told = True
 
     def _require_fitting_invitation(self, thoroughly: bool) -> None:
-        """Raise an error if waiting cannot help; `thoroughly` allows a connection of its own for finding that out."""
+        """Raise `InputError` if the invitation is wrong or missing. With `thoroughly`, probe the lighthouse for TLS."""
         if self._registration is not None:
             self._registration.wait(0)
         elif thoroughly and speaks_tls(self._dialed, PROBE_SECONDS):

@@ -33,9 +33,14 @@ def relayed_pairs(reports: Iterable[SiteReport]) -> frozenset[Pair]:
 
 
 def usable_links(sites: Sequence[str], relayed: frozenset[Pair], existing: BoolArray | None = None) -> BoolArray:
-    """Return which pairs a tree may use: the direct links, and relayed ones between sites that no direct path joins.
+    """Return a boolean matrix of the pairs of sites that a tree may use as edges.
 
-    existing: the pairs that have a link of either kind; by default all
+    All direct links are usable. A relayed link is usable only if no path of direct links joins its two sites.
+
+    Parameters
+    ----------
+    existing : ndarray of bool, optional
+        The pairs that have a direct or a relayed link. By default, all pairs do.
     """
     if existing is None:
         existing = ~np.eye(len(sites), dtype=bool)
@@ -46,7 +51,10 @@ def usable_links(sites: Sequence[str], relayed: frozenset[Pair], existing: BoolA
 
 
 def with_links(network: Network, usable: BoolArray, rate: Callable[[int, int], float | None] | None = None) -> Network:
-    """Return a network with only the usable links. Where `rate` returns a number, it replaces the bandwidth."""
+    """Return a copy of `network` with only the `usable` links.
+
+    If ``rate(source, target)`` returns a number, that number replaces the link's bandwidth.
+    """
     bandwidth, latency = replace(network, sites=()).link_matrices  # shared uplinks remain limits of their own
     links = []
     for source, target in np.argwhere(usable).tolist():
@@ -56,12 +64,15 @@ def with_links(network: Network, usable: BoolArray, rate: Callable[[int, int], f
 
 
 def measures_bandwidth(transfer: Transfer) -> bool:
-    """Return whether the rate of a transfer says more about a link than its latency."""
+    """Return whether a transfer is large or slow enough that its rate reflects bandwidth rather than latency."""
     return transfer.size >= LARGE or (transfer.size >= SMALLEST and transfer.seconds >= SLOW)
 
 
 class LinkRates:
-    """The recent rates of each link, in bytes per second. Transfers that ran together each measure their share."""
+    """The recently measured rates of each link, in bytes per second.
+
+    If transfers ran concurrently over a shared connection, each rate reflects only that transfer's share.
+    """
 
     def __init__(self) -> None:
         self._measured: dict[Pair, deque[Transfer]] = {}
@@ -89,12 +100,15 @@ class LinkRates:
         return last is not None and last.size < LARGE and transfer.size >= 0.9 * last.size
 
     def at_most(self, pair: Pair, transfers: int) -> float:
-        """Return the highest rate among the last few measured transfers, or infinity if there were too few."""
+        """Return the highest rate among a link's last `transfers` measurements, or infinity if it has fewer."""
         rates = _rates(self._measured.get(pair, ()))
         return max(rates[-transfers:]) if len(rates) >= transfers else math.inf
 
     def likely(self, pair: Pair) -> float | None:
-        """Return the rate to plan with. It follows a drop after two transfers, and a rise after five."""
+        """Return a cautious estimate of a link's rate, or None if the link was never measured.
+
+        The estimate reflects a slowdown after two transfers, but a speedup only after up to five.
+        """
         if pair not in self._measured:
             return None
         rates = _rates(self._measured[pair])
@@ -118,7 +132,10 @@ def _rates(transfers: Iterable[Transfer]) -> list[float]:
 
 
 def measured_network(sites: Sequence[str], rates: LinkRates, relayed: frozenset[Pair]) -> tuple[Network, list[Pair]]:
-    """Return the network of a links file for these sites, and the links in it whose rates are guessed."""
+    """Build a `Network` from the measured rates, for writing a links file.
+
+    Also return the pairs of sites whose rates were guessed because they were not measured.
+    """
     known = {pair: rate for pair in rates.measured if set(pair) <= set(sites) and (rate := rates.likely(pair))}
     if not known:
         raise InputError(

@@ -30,9 +30,12 @@ OWN_DATA = "If each site has its own data, pass own_data=True to the callback, o
 
 
 class IndexedSource:
-    """The batches of a map-style dataset. A new DataLoader with the user's settings loads only this rank's.
+    """Loads this rank's batches of a map-style dataset, using a new DataLoader with the settings of the user's one.
 
-    data: the description of the data, which all sites must have in common
+    Attributes
+    ----------
+    data : list
+        A description of the dataset and the batch size, which must be equal on all sites.
     """
 
     def __init__(self, loader: DataLoader[Any]) -> None:
@@ -84,11 +87,16 @@ class IndexedSource:
 
 
 class StreamSource:
-    """The batches of an iterable dataset, numbered by their position. Every rank reads all, and yields its own.
+    """Loads this rank's batches of an iterable dataset.
 
-    A stream that ends is read again. Skipped batches stay in memory for as long as this site may still get them.
+    Batches are numbered by their position in the stream. Every rank reads the whole stream, and yields only the batches
+    that are assigned to it. The stream restarts when it ends. A skipped batch stays in memory as long as it could still
+    be assigned to this site.
 
-    data: as in `IndexedSource`
+    Attributes
+    ----------
+    data : list
+        A description of the stream and the batch size, which must be equal on all sites.
     """
 
     def __init__(self, loader: DataLoader[Any]) -> None:

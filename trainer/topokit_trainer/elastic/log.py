@@ -11,19 +11,22 @@ from topokit_trainer.elastic.quorum import Entry, log_files, parse_entries
 
 
 class LogFile:
-    """Writes the lines of a history; `path` is None where nothing is written."""
+    """Writes a run's history to a log file, one line per quorum. If `path` is None, nothing is written."""
 
     def __init__(self, path: Path | None) -> None:
         self._path = path
         self._written = 0
 
     def require_new(self) -> None:
-        """Refuse to begin a run that would overwrite the log of another."""
+        """Raise `InputError` if starting a new run would overwrite an existing log."""
         if self._path is not None and not self._written and self._path.exists():
             raise InputError(f"a new run would replace {self._path}; use another log folder, or load a checkpoint")
 
     def write(self, history: Sequence[str], *, anew: bool = False) -> None:
-        """Append the new lines; `anew` replaces the file instead, for a history that came from another site."""
+        """Append the lines of `history` that have not been written yet.
+
+        With `anew`, rewrite the whole file, as is needed when the history was downloaded from another site.
+        """
         if self._path is None:
             return
         if anew or not self._written:
@@ -36,9 +39,14 @@ class LogFile:
 
 
 class LogFollower:
-    """Reads the lines that are added to a log, or to the longest log in a folder. The log need not exist yet.
+    """Reads a growing log incrementally, like ``tail -f``. The log need not exist yet.
 
-    lines: how many have been returned since the start of the log
+    If `path` is a folder, the longest log in it is followed.
+
+    Attributes
+    ----------
+    lines : int
+        The number of lines that have been read from the start of the log.
     """
 
     def __init__(self, path: Path) -> None:
@@ -53,7 +61,10 @@ class LogFollower:
         return [file.stem for file in self._cursors]
 
     def read(self) -> tuple[list[Entry], bool]:
-        """Return the new entries, and whether they begin at the start of the log, as they do after it was replaced."""
+        """Return the entries added since the last call, and whether they start at the first line of the log.
+
+        Reading restarts at the first line if the log has been replaced.
+        """
         if self._longest is not None and self._longest.is_replaced():
             self.lines = 0
             self._cursors = {}

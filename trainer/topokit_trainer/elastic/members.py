@@ -21,12 +21,22 @@ from topokit_trainer.transport.meter import Meter
 
 
 class QuorumMembers:
-    """The connections to the other sites, from one quorum to the next. Node k is the k-th current site by name.
+    """A site's connections to the other sites of one quorum, used as the `Membership` and `Transport` of a round.
 
-    fetched, lost_at: as in `SiteReport`
-    incomplete: whether any message was lost on its way to this site
-    channel: as in `Outbox`
-    meters: by peer; each quorum passes them on to the next
+    Node k is the k-th of the quorum's current sites, sorted by name.
+
+    Attributes
+    ----------
+    fetched : dict
+        For each kind of item and each peer, whether the item arrived.
+    lost_at : dict
+        For each peer whose stream broke, the index of the first transfer that was lost.
+    incomplete : bool
+        Whether any message was lost on its way to this site.
+    channel : str
+        Identifies the routing of this quorum's messages; see `Outbox`.
+    meters : dict
+        The meter of each peer. The next quorum reuses them.
     """
 
     def __init__(
@@ -55,7 +65,7 @@ class QuorumMembers:
         return self.meters[peer]
 
     def fetch(self, what: str, peer: str, like: Any = None) -> Any:
-        """Return what a site has published, or None if it does not arrive with the shapes of `like`."""
+        """Download the item `what` from the site `peer`. Return None if that fails, or if it does not match `like`."""
         value = None
         if not (self._replay and self._replay.has_lost(what, peer)):
             request = self.ranks.request(what, self.quorum.accepted[peer], self.meter(peer), like)
@@ -64,7 +74,7 @@ class QuorumMembers:
         return value
 
     def note(self, what: str, peer: str, arrived: bool) -> None:
-        """Record for the next report whether something has arrived."""
+        """Record, for the next report, whether the item `what` arrived from `peer`."""
         self.fetched.setdefault(what, {})[peer] = arrived
 
     def transport(self, state: Sequence[Tensor]) -> Transport:
@@ -133,10 +143,14 @@ class QuorumMembers:
 
 
 class QuorumGossip(Averaging):
-    """A round of gossip. If a message is lost, the receiver uses its own values in place of the sender's.
+    """A round of gossip between sites. If a message is lost, the receiver uses its own values instead.
 
-    weights: for each site, the weights that it gives its peers
-    half: whether to send bfloat16
+    Parameters
+    ----------
+    weights : mapping
+        For each site, the mixing weight that it gives to each of its peers.
+    half : bool
+        Whether to send bfloat16.
     """
 
     def __init__(self, members: QuorumMembers, weights: Mapping[str, Mapping[str, float]], half: bool) -> None:

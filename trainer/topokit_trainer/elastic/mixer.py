@@ -192,7 +192,7 @@ class ElasticMixer:
 
     @property
     def step(self) -> int:
-        """The run's step: the fastest site's steps in each past round, plus this site's since the last round."""
+        """The run's step count: the fastest site's steps in each past round, plus this site's steps since then."""
         return self._state.position.step
 
     @property
@@ -374,7 +374,7 @@ class ElasticMixer:
             self._indices.after_round()
 
     def _follow_loaded_weights(self) -> None:
-        """Restart the slow weights from weights that the script has loaded, which are no gradient."""
+        """Reset the slow weights to any weights that the script has loaded, so that they do not count as a gradient."""
         stacks = self._loaded.take()
         if stacks is not None:
             self._state.outer.follow(stacks)
@@ -440,7 +440,7 @@ class ElasticMixer:
         return copy
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load the checkpoint of any site, before ``with``. If the run is further on, the site joins it there."""
+        """Download a site's model and buffers, skipping those whose fingerprints match this site's."""
         if self._training or "settings" not in state:
             raise InputError("load the state_dict() of an ElasticMixer with the same model and settings, before 'with'")
         saved = {"compressor": "none"} | state["settings"]  # topokit 0.1 had no compressors

@@ -19,9 +19,16 @@ LEAST_DELAY = 0.05  # seconds per round
 
 @dataclass
 class SiteRow:
-    """One site. The two sums of seconds cover the whole run; a value is None if the log does not have it.
+    """One site's row in the table of ``topokit sites``. A value is None if the log does not contain it.
 
-    transfer_from, transfer: among the site's latest transfers, the one that took longest
+    Attributes
+    ----------
+    step_seconds, waited_seconds : float or None
+        The time spent on local steps, and on quorums and exchanges, summed over the whole run.
+    transfer : Transfer or None
+        The slowest of the incoming transfers that the site reported last.
+    transfer_from : str or None
+        The site that sent `transfer`.
     """
 
     site: str
@@ -51,7 +58,17 @@ class SiteRow:
 
 
 class Holdup(NamedTuple):
-    """What delays the rounds: one site, the two ends of a link, or nothing; and by how many seconds per round."""
+    """The bottleneck of a run.
+
+    Attributes
+    ----------
+    sentence : str
+        The explanation for the user.
+    sites : tuple of str
+        The slow site, or the two ends of the slow link. Empty if there is no bottleneck.
+    seconds : float
+        The delay that the bottleneck adds to each round.
+    """
 
     sentence: str
     sites: tuple[str, ...] = ()
@@ -59,9 +76,12 @@ class Holdup(NamedTuple):
 
 
 class Overview:
-    """Summarizes a log, one entry at a time.
+    """Summarizes a run's log, one entry at a time.
 
-    reports: the latest one of each site that has been a member
+    Attributes
+    ----------
+    reports : dict
+        The latest report of each site that has ever been a member.
     """
 
     last: Entry

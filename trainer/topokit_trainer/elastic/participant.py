@@ -38,19 +38,35 @@ MOST_REPAIRS = 10  # rounds in a row with NaN or Inf parameters, after which a s
 
 
 class Participant:
-    """Attends quorums, and does what each asks of this site.
+    """Runs one site's side of the protocol: attends each quorum, and then averages or downloads the state.
 
-    identity: the fields of this site's reports that never change
-    ask: returns the reports of all sites, given this one's; only rank 0 calls it
-    min_sites: to wait for before a new run begins
-    head: the digest of the last quorum that the state has gone through
-    members: the connections and losses since the last quorum
-    activity: the measurements for the next report
-    model: what this site has published after the last round
-    began: when the last round began
-    last_step: the step with which the run ends, if it is known
-    stale: whether the outer state may differ from that of the others
-    repaired: whether NaN or Inf parameters were replaced in the last round
+    Parameters
+    ----------
+    identity : SiteReport
+        The fields of this site's reports that stay the same from round to round.
+    ask : callable
+        Sends this site's report, and returns the reports of all sites. Only rank 0 calls it.
+    min_sites : int
+        The number of sites to wait for before a new run begins.
+
+    Attributes
+    ----------
+    head : str
+        The digest of the last quorum that this site's state includes.
+    members : QuorumMembers
+        The connections of the current quorum, and the record of lost messages.
+    activity : Activity
+        The measurements for the next report.
+    model : PublishedModel
+        The model that this site published after the last round.
+    began : float
+        The ``time.monotonic`` value at which the last round began.
+    last_step : int
+        The step at which the run ends, or 0 if that is unknown.
+    stale : bool
+        Whether the slow weights or the outer momentum may differ from those of the other sites.
+    repaired : bool
+        Whether NaN or Inf parameters were replaced in the last round.
     """
 
     model: PublishedModel
@@ -95,9 +111,14 @@ class Participant:
     # Quorums
 
     def round(self, *, closing: bool = False) -> None:
-        """Attend quorums until this site has the run's state and can begin its local steps.
+        """Take part in the next round. Return when this site has the run's state and can take local steps.
 
-        closing: whether all sites complete the exchange at once, without an overlap
+        A site that is joining may attend several quorums before that.
+
+        Parameters
+        ----------
+        closing : bool
+            Whether to ask all sites to complete the exchange at once, instead of overlapping it with local steps.
         """
         with self.activity.during("exchange" if self._live else "joining"):
             self._attend(closing)
@@ -135,7 +156,7 @@ class Participant:
         return f"{self._min_sites} sites" if len(quorum.members) < self._min_sites else ""
 
     def leave(self) -> None:
-        """Attend a last quorum, so that peers get their last messages."""
+        """Leave the run. This site attends one more quorum, so that its peers can receive its last messages."""
         with self.activity.during("exchange"):
             quorum = self._meet(leaves=FINISHED)
         if quorum.leader.head == self.head:
@@ -213,7 +234,7 @@ class Participant:
     # Checkpoints
 
     def saved(self, *, training: bool) -> dict[str, Any]:
-        """Return this site's own part of a checkpoint."""
+        """Return the checkpoint entries that are specific to this site, including random states if `training`."""
         on_gpu = [torch.cuda.get_rng_state()] if torch.cuda.is_initialized() else []
         return {
             "site": self._site,
@@ -247,7 +268,7 @@ class Participant:
             state.outer.averaging = averaging
 
     def _resume(self, quorum: Quorum) -> None:
-        """Continue the local steps of a checkpoint, as if nothing had happened."""
+        """Resume the local steps that a checkpoint interrupted, without running a round first."""
         earlier = self.members
         self._begin(quorum, f"{quorum.digest}-resumed")  # the next quorum may have the same digest
         self.members.fetched = earlier.fetched

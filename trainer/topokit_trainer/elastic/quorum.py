@@ -22,7 +22,7 @@ NAME = r"^[A-Za-z0-9][A-Za-z0-9_.-]*$"  # of a site, and of its log
 
 
 class Download(BaseModel):
-    """The state that a joiner downloads while the others train."""
+    """The status of a joining site's download of the training state from the site `donor`."""
 
     donor: str
     complete: bool = False
@@ -41,7 +41,7 @@ class Transfer(NamedTuple):
 
 
 class Routes(BaseModel):
-    """Trees that one site has designed for the measured rates of the links."""
+    """The spanning trees that one site proposes for the exact mean, designed for the measured link rates."""
 
     sites: list[str]  # sorted; node k of each tree is the k-th site
     trees: list[tuple[str, list[int]]] = []  # the share and the parents of each tree; empty for the default trees
@@ -54,37 +54,37 @@ class Routes(BaseModel):
 
 
 class SiteReport(BaseModel):
-    """What a site tells the others at the end of its local steps."""
+    """The status that a site sends to all other sites for a quorum, at the end of its local steps."""
 
     model_config = ConfigDict(ser_json_inf_nan="strings")  # JSON has no number for a loss that is NaN
 
     site: str = Field(pattern=NAME)
-    replica: str  # new at every start of the site
+    replica: str  # an identifier that changes whenever the site restarts
     protocol: int = 1  # 1 in the logs of topokit 0.1
     addresses: list[tuple[str, int]] = []  # of its ranks
     # For each peer that it cannot connect to directly: the site that relays the bytes, or "" for the lighthouse's host.
     relayed: dict[str, str] = {}
-    grouped: bool = False  # whether they have a process group
+    grouped: bool = False  # whether its ranks have a process group
     threads: int = 1
     settings: dict[str, str] = {}  # must be equal on all sites
     run: str = ""  # the identity of the run whose state it has: the digest of the first quorum
-    live: bool = False  # whether it has trained since it started, and does not just bring a checkpoint
+    live: bool = False  # whether it has trained since it started, as opposed to only loading a checkpoint
     join_only: bool = False
-    quorums: int = 0  # that its state has gone through
-    head: str = ""  # the digest of the last of them
-    steps: int = 0  # local steps since then
-    used_batches: int | None = None  # of its share of the data since then; None in older logs, for one per step
-    prefetched_batches: int = 0  # that it has loaded ahead, and keeps for the next round
-    fetched: dict[str, dict[str, bool]] = {}  # since then: what, from which site, and whether it arrived
+    quorums: int = 0  # the number of quorums that its state includes
+    head: str = ""  # the digest of the last of those quorums
+    steps: int = 0  # local steps since that quorum
+    used_batches: int | None = None  # batches used since that quorum; None in old logs, meaning one per step
+    prefetched_batches: int = 0  # batches that it has prefetched, and keeps for the next round
+    fetched: dict[str, dict[str, bool]] = {}  # for each item and peer, whether it arrived since that quorum
     lost_at: dict[str, int] = {}  # for each site whose message broke off, the first transfer that was lost
     fingerprint: str = ""  # of its parameters
     segments: str = ""  # with an exact mean, the fingerprints of the segments of its outer state
     stale: bool = False  # whether that state may differ from the others' by more than rounding
     unfrozen: list[int] = []  # the parameters that were frozen at the start and are trained now
     download: Download | None = None
-    closing: bool = False  # whether it ends its local steps to save the model, or to leave
+    closing: bool = False  # whether it requests an early round, in order to save the model or to leave
     resumes: bool = False  # whether it has just loaded its own checkpoint, and can continue its local steps
-    leaves: str = ""  # FINISHED, or an error
+    leaves: str = ""  # why it leaves: FINISHED or an error message; empty if it stays
     routes: Routes | None = None  # proposed for this quorum, by the first member of the previous one
     # Measured since its previous report. There are only durations, because the clocks of sites differ.
     loss: float | None = None  # the mean of what the script has passed to `ElasticMixer.report`
@@ -95,18 +95,30 @@ class SiteReport(BaseModel):
 
 
 class Quorum:
-    """The roles of the sites in a round.
+    """The role of each site in a round, derived from the reports of all sites.
 
-    leader: a report with the longest history of the run that continues; the majority breaks ties
-    current: the sites that share this history, and average
-    donors: for each site that joins now, the current site whose state it downloads
-    members: current sites and joiners, which take the next local steps
-    followers: for each site that is still downloading a state, its donor
-    refused: why a replica is none of these
-    closing: whether a site waits for the result of the round, so that no site overlaps it with local steps
-    routes: the trees that a current site proposes for exactly the current sites, if any
-    resuming: the current sites that would continue the local steps of their checkpoints. A quorum with any has no
-        round, and no line in the log.
+    Attributes
+    ----------
+    leader : SiteReport
+        The report that defines the run's state: one with the longest history of the run that continues. Ties go to the
+        history that most sites have.
+    current : dict
+        The reports of the sites that have the leader's history. These sites average in this round.
+    donors : dict
+        Maps each site that joins in this round to the current site from which it downloads the state.
+    members : dict
+        The reports of the sites that take the next local steps: the current sites and those that join now.
+    followers : dict
+        Maps each site that is still downloading the state to its donor.
+    refused : dict
+        Maps the `SiteReport.replica` of each rejected site to the reason.
+    closing : bool
+        Whether any site needs the round's result at once. No site then overlaps the exchange with local steps.
+    routes : Routes or None
+        The trees that a current site has proposed, if they are for exactly the current sites.
+    resuming : set of str
+        The current sites that want to resume the local steps of their checkpoints. If there are any, the quorum runs no
+        round and is not logged.
     """
 
     def __init__(self, reports: Iterable[SiteReport]) -> None:
@@ -169,12 +181,12 @@ class Quorum:
                 self.followers[site] = download.donor
 
     def download_of(self, site: str) -> Download | None:
-        """Return the download that a joiner began at an earlier quorum, unless its donor has gone."""
+        """Return the download that `site` began at an earlier quorum. None if it has none, or its donor has left."""
         download = self.accepted[site].download
         return download if download is not None and download.donor in self.current else None
 
     def events(self, before: Collection[str]) -> list[tuple[str, str]]:
-        """Return sites and what has happened to them, given the members of the quorum before."""
+        """Return this quorum's events as (site, description) pairs. `before` lists the previous quorum's members."""
         events = [(site, self._absence(site)) for site in before if site not in self.current]
         if not before:
             events += [(site, "began the run") for site in self.current]
@@ -213,7 +225,7 @@ def _leader(reports: Sequence[SiteReport]) -> SiteReport:
 
 
 class Entry(BaseModel):
-    """A quorum, and the rounds and steps of the run after it."""
+    """One line of the log: a quorum's reports and events, and the run's round and step counts after it."""
 
     model_config = SiteReport.model_config
 

@@ -38,7 +38,7 @@ def _end(width: int, number: int) -> int:
 
 
 def segment_fingerprints(outer: OuterSteps, ranks: SiteRanks) -> str:
-    """Return the fingerprints of all segments, joined."""
+    """Return the concatenated fingerprints of all `SEGMENTS` segments of the slow weights and outer momentum."""
     outer.wait_for_device()
     own = [b"".join(map(fingerprint, _segment([*outer.slow, *outer.kept], k))) for k in range(SEGMENTS)]
     shards = ranks.gather(own)[: ranks.shards]
@@ -54,7 +54,11 @@ def _needed(report: SiteReport, reference: SiteReport) -> list[int]:
 
 @torch.no_grad()
 def repair(members: QuorumMembers, outer: OuterSteps, stacks: Sequence[Tensor]) -> None:
-    """Offer segments, or fetch them. If they do not arrive, the site is stale in its next report."""
+    """Make this site's slow weights and outer momentum match those of the majority, segment by segment.
+
+    One site of the majority publishes the segments that other sites need, and those sites download them. If a download
+    fails, the site marks itself as stale in its next report.
+    """
     reports = members.quorum.current
     counts = Counter(report.segments for report in reports.values())
     reference = max(reports.values(), key=lambda report: (counts[report.segments], not report.stale))

@@ -26,7 +26,7 @@ REPLAY = "TOPOKIT_REPLAY"  # names a folder with the log, where the sites meet
 
 
 class Replay:
-    """The recorded quorums of one site."""
+    """Replaces the lighthouse for one site during a replay, by returning the quorums recorded in a log."""
 
     def __init__(self, folder: Path, site: str) -> None:
         self._folder = folder
@@ -40,7 +40,7 @@ class Replay:
 
     @property
     def ahead(self) -> SiteReport | None:
-        """The next report of this site; None if its steps until then were lost."""
+        """The report that this site sent next in the recorded run. None if its steps before then were discarded."""
         if self._next == len(self._quorums):
             return None
         quorum = self._quorums[self._next]
@@ -50,27 +50,33 @@ class Replay:
         return next((r for r in quorum.reports if (r.site, r.leaves, r.head) == ends), None)
 
     def is_due(self, steps: int) -> bool:
-        """Return whether the site's next round is due after this number of local steps."""
+        """Return whether, in the recorded run, this site's next regular round came after `steps` local steps."""
         ahead = self.ahead
         return ahead is None or (ahead.steps == steps and not ahead.leaves and not ahead.closing)
 
     def closes(self, steps: int) -> bool:
-        """Return whether the script asked for a round after these local steps, to save the model or to leave."""
+        """Return whether, in the recorded run, this site requested a closing round after `steps` local steps.
+
+        A site requests a closing round when it saves the averaged model, or before it leaves the run.
+        """
         return self.ahead is not None and self.ahead.closing and self.ahead.steps == steps
 
     def has_lost(self, what: str, peer: str) -> bool:
-        """Return whether an item that the site fetches before its next quorum was lost in the recorded run."""
+        """Return whether, in the recorded run, the item `what` from `peer` failed to arrive in the current round."""
         return self.ahead is not None and not self.ahead.fetched.get(what, {}).get(peer, True)
 
     def lost_at(self) -> dict[str, int]:
-        """Return, for each site whose next message broke off, the first transfer that was lost."""
+        """Map each peer whose stream broke in this recorded round to the index of the first lost transfer."""
         if self.ahead is None:
             return {}
         lost = [peer for peer, arrived in self.ahead.fetched.get("message", {}).items() if not arrived]
         return {peer: self.ahead.lost_at.get(peer, 0) for peer in lost}
 
     def quorum(self, report: SiteReport) -> list[SiteReport]:
-        """Check a report against the log, and wait for the next quorum of which the site was a member."""
+        """Return the recorded reports of this site's next quorum, once all replaying sites have reached it.
+
+        Raise `CheckError` if the parameter fingerprint in `report` differs from the one in the log.
+        """
         known = self.ahead
         if known and not (known.leaves and known.steps) and known.fingerprint != report.fingerprint:
             why = (
@@ -94,7 +100,10 @@ class Replay:
 
 
 def replay(entries: Sequence[Entry], script: Sequence[str]) -> None:
-    """Run a script with its arguments for each site of a log; raise CheckError if any parameters differ from it."""
+    """Replay a log by running `script`, a path and its arguments, once for each site.
+
+    Raise `CheckError` if any site's parameters differ from the fingerprints in the log.
+    """
     sites = {site: report for entry in entries for site, report in Quorum(entry.reports).members.items()}
     with TemporaryDirectory() as folder, ExitStack() as stack:
         Path(folder, "log.jsonl").write_text("".join(f"{e.model_dump_json()}\n" for e in entries), encoding="utf-8")

@@ -43,7 +43,10 @@ class Rerouter:
         self._paused_seconds = 0.0  # the predicted exchange time when the pause began
 
     def propose(self, history: Sequence[str]) -> Routes | None:
-        """Return the routes for this site's next report; None means the default trees, or that another site decides."""
+        """Return the trees to propose in this site's next report, given the lines of the run's log.
+
+        Return None if the default trees should be used, or if another site is responsible for proposing.
+        """
         if not history:
             return None
         last = _quorum_of(history[-1])
@@ -133,10 +136,14 @@ def _is_clearly_faster(seconds: float, *, than: float) -> bool:
 
 
 class _Options:
-    """Predicts and designs trees for the members of a quorum, at the measured rates.
+    """Predicts exchange times and designs trees for the members of a quorum, at the measured rates.
 
-    number: of the next quorum
-    last_exchange: its measured seconds, if they are known
+    Parameters
+    ----------
+    number : int
+        The number of the next quorum.
+    last_exchange : float or None
+        The measured seconds of the last exchange, if they are known.
     """
 
     def __init__(

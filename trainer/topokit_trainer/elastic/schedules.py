@@ -32,7 +32,11 @@ ASSUMED_LATENCY = 0.02  # seconds, without a links file; it keeps designed trees
 
 @cache
 def schedule_of(topology: str, sites: int) -> Schedule:
-    """Return a topology, or Euclid's sequence if the topology does not exist or stops being exact at this size."""
+    """Return the schedule of a named topology for `sites` nodes, falling back to the ``euclid`` topology.
+
+    The fallback is used if the topology does not exist at this size, or if it normally averages exactly but does not at
+    this size.
+    """
     with suppress(GraphError):
         schedule = as_schedule(topology, sites)
         schedule_for(schedule, sites)
@@ -42,9 +46,12 @@ def schedule_of(topology: str, sites: int) -> Schedule:
 
 
 class QuorumSchedules:
-    """The weights of gossip, and the trees of an exact mean, among changing sites.
+    """Provides the gossip weights, or the trees for an exact mean, for whichever sites are in a quorum.
 
-    gathers: whether the trees carry the sparse message of each site, instead of sums
+    Parameters
+    ----------
+    gathers : bool
+        Whether the trees forward each site's sparse message, instead of carrying sums.
     """
 
     def __init__(self, topology: str, network: Network | None, message_bytes: int, gathers: bool = False) -> None:
@@ -66,7 +73,11 @@ class QuorumSchedules:
             self._order(tuple(sorted(host.name for host in self._network.hosts)))
 
     def weights(self, number: int, site: str, steps: Mapping[str, int]) -> dict[str, float]:
-        """Return the weights that a site gives its peers in a round: W_ij h_j / sum_k W_ik h_k, for h_j local steps."""
+        """Return the mixing weights that `site` gives to its peers in round `number`.
+
+        Sites that took more local steps count more: site i gives peer j the weight ``W_ij h_j / sum_k W_ik h_k``, where
+        W is the round's mixing matrix and h_j is ``steps[j]``, or at least 1.
+        """
         return self.all_weights(number, steps)[site]
 
     def all_weights(self, number: int, steps: Mapping[str, int]) -> dict[str, dict[str, float]]:
@@ -82,7 +93,7 @@ class QuorumSchedules:
         return found
 
     def knows_links(self, sites: Collection[str]) -> bool:
-        """Return whether the links file has all these sites, and there are enough sites to leave a choice."""
+        """Return whether the links file can guide the design: it lists all `sites`, and there are at least three."""
         hosts = {host.name for host in self._network.hosts} if self._network else set()
         return len(sites) >= 3 and hosts.issuperset(sites)
 
@@ -104,7 +115,11 @@ class QuorumSchedules:
     # Trees. In all of them, node k is the k-th of the sorted sites.
 
     def trees(self, sites: tuple[str, ...], relayed: frozenset[Pair] = frozenset()) -> tuple[Tree, ...]:
-        """Return the default trees: those designed for the links file, or else the shallowest with equal shares."""
+        """Return the default trees for `sites`.
+
+        They are designed for the links file if it covers these sites. Otherwise they are the trees of least depth, with
+        equal shares.
+        """
         return self._default_trees(sites, relayed)
 
     def seconds(self, trees: Sequence[Tree], network: Network) -> float:
@@ -113,7 +128,7 @@ class QuorumSchedules:
         return predict(trees, network, self.message_bytes)
 
     def rerouted(self, quorum: Quorum) -> tuple[Tree, ...] | None:
-        """Return the trees that a quorum's reports prescribe, or None if it uses the default trees."""
+        """Return the adapted trees that a site has proposed for a quorum, or None if the default trees apply."""
         routes = quorum.routes
         if routes is None or routes.retry == quorum.leader.quorums:
             return None
@@ -122,7 +137,7 @@ class QuorumSchedules:
         return routes_as_trees(routes)
 
     def can_follow(self, routes: Routes, sites: tuple[str, ...], relayed: frozenset[Pair]) -> bool:
-        """Return whether routes have trees for these sites, with only links that are still usable."""
+        """Return whether `routes` contains trees for exactly these sites, and all their edges are still usable."""
         if not routes.trees or tuple(routes.sites) != sites:
             return False
         usable = self.network(sites, relayed).linked
@@ -157,12 +172,12 @@ class QuorumSchedules:
 
 
 def _without_window(network: Network) -> Network:
-    """Remove the limit of one TCP connection: sites may open several, and it would cap the rates that they measure."""
+    """Remove the window limit of one TCP connection. Sites can open several, so their rates may exceed it."""
     return replace(network, window=math.inf)
 
 
 def routes_as_trees(routes: Routes) -> tuple[Tree, ...]:
-    """Return the trees that a report carries."""
+    """Convert the trees in `routes` to `Tree` objects."""
     return tuple(Tree(Fraction(share), tuple(parents)) for share, parents in routes.trees)
 
 

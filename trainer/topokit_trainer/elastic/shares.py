@@ -18,7 +18,7 @@ from topokit_trainer.elastic.quorum import Quorum
 
 @dataclass
 class Shares:
-    """Which site has which batches; every site keeps the same account."""
+    """The assignment of batch numbers to sites. Every site keeps an identical copy."""
 
     dealt: dict[str, list[int]] = field(default_factory=dict)  # the start of each queue, in the order of dealing
     unshared: dict[str, list[int]] = field(default_factory=dict)  # trained on, but no peer has the result yet
@@ -26,7 +26,7 @@ class Shares:
     fresh: int = 0  # the first batch after all that were used or prefetched
 
     def batch(self, site: str, place: int) -> int:
-        """Return the number of the batch at a place in a site's queue."""
+        """Return the number of the batch at position `place` in a site's queue."""
         start = self.dealt[site]
         if place < len(start):
             return start[place]
@@ -36,7 +36,11 @@ class Shares:
         return self.fresh + card - len(self.returned)
 
     def deal(self, quorum: Quorum) -> None:
-        """Begin new queues. Batches that were not used, or whose result is lost, come first."""
+        """Reassign the batches among a quorum's members.
+
+        Each site keeps the batches that it has prefetched. Batches that were not used, or whose training result was
+        lost, are assigned before new ones.
+        """
         self._forget_shared(quorum)
         free = {*self.returned}.union(*self.dealt.values())
         claimed: set[int] = set()
@@ -65,7 +69,7 @@ class Shares:
                         self.unshared.pop(peer, None)
 
     def may_return(self, site: str) -> set[int]:
-        """Return the batches before `fresh` that a site may still get."""
+        """Return the batch numbers below `fresh` that could still be assigned to `site`."""
         of_others = [batches for name, batches in self.unshared.items() if name != site]
         return {*self.returned}.union(*self.dealt.values(), *of_others)
 

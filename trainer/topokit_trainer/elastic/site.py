@@ -28,10 +28,16 @@ T = TypeVar("T")
 
 
 class SiteRanks:
-    """The ranks of the default process group, or one process alone. All of them call each method together.
+    """The ranks of one site: those of the default process group, or a single process.
 
-    shards: the number of ranks that talk to other sites
-    timeout: seconds of silence after which a transfer is given up
+    All ranks of the site must call each method together.
+
+    Attributes
+    ----------
+    shards : int
+        The number of ranks that communicate with other sites: all ranks for a sharded model, and otherwise one.
+    timeout : float
+        The seconds without data after which a transfer fails.
     """
 
     outbox: Outbox
@@ -55,7 +61,7 @@ class SiteRanks:
     def connected(
         self, access: Access, identity: SiteReport, frozen: Callable[[list[int]], list[Tensor]]
     ) -> Iterator[list[Address]]:
-        """Answer other sites until the block ends; yield the addresses of all ranks."""
+        """Serve requests from other sites within this context. Yield the addresses of all ranks of this site."""
         self._site = identity.site
         self.outbox = Outbox(frozen, self.timeout)
         self.endpoint = access.open(self._name_in(identity), self.rank, self.talks, self.outbox.answer, self.timeout)
@@ -64,7 +70,7 @@ class SiteRanks:
             yield self.gather(self.endpoint.address)
 
     def begin(self, name: str, sites: Iterable[SiteReport]) -> None:
-        """Begin to publish for a quorum of some sites."""
+        """Start a new quorum: set its `sites` as this rank's peers, and reset the outbox under the key `name`."""
         others = [report for report in sites if report.site != self._site and self.rank < len(report.addresses)]
         self.endpoint.set_peers([self._peer_in(report) for report in others])
         self.outbox.begin(name)
@@ -77,29 +83,32 @@ class SiteRanks:
         return Peer(site.site, self._name_in(site), (host, port))
 
     def source(self, site: SiteReport, path: str) -> Source:
-        """Return the way to a stream of this rank's counterpart in another site."""
+        """Return the `Source` for downloading `path` from the rank of `site` that has this rank's index."""
         return Source(self.endpoint, self._peer_in(site), path)
 
     def relayed(self) -> dict[str, str]:
-        """Return `SiteReport.relayed`. A site counts as relayed if any rank reaches it so."""
+        """Return `SiteReport.relayed`. A peer counts as relayed if any rank of this site reaches it through a relay."""
         return {site: relay for routes in self.gather(self.endpoint.relayed()) for site, relay in routes.items()}
 
     def gather(self, value: T) -> list[T]:
-        """Return the small values of all ranks."""
+        """All-gather a small picklable value among the ranks of this site."""
         values = [value] * self.size
         if self.size > 1:
             dist.all_gather_object(values, value, self._group)
         return values
 
     def first(self, value: T) -> T:
-        """Return the small value of rank 0."""
+        """Broadcast a small picklable value from rank 0 of this site, and return it."""
         values = [value]
         if self.size > 1:
             dist.broadcast_object_list(values, 0, self._group)
         return values[0]
 
     def publish(self, what: str, value: Any, *, borrowed: bool = False) -> None:
-        """Offer a value to other sites: a copy, or the `borrowed` tensors, which must stay as they are meanwhile."""
+        """Offer `value` to other sites for download under the name `what`.
+
+        The value is copied, unless `borrowed` is set. Borrowed tensors must not change until the next quorum.
+        """
         if self.talks:
             encoded = encoding.encode(value)
             self.outbox.publish(what, encoded if borrowed else encoding.copied(encoded), borrowed)
@@ -112,12 +121,12 @@ class SiteRanks:
     def request(
         self, what: str, peer: SiteReport, meter: Meter | None = None, like: Any = None
     ) -> Future[Encoded | None]:
-        """Begin to fetch what a site has published for the present quorum; pass the result to `received`."""
+        """Start downloading the item `what` that `peer` published for this quorum. Pass the result to `received`."""
         path = f"/{self.outbox.digest}/{what}"
         return in_background(lambda: fetch(self.source(peer, path), meter, like) if self.talks else None)
 
     def received(self, encoded: Encoded | None) -> Any:
-        """Return the value on all ranks, or None unless it has reached all that talk."""
+        """Decode a download, and return it on all ranks of this site. Return None if it failed on any rank."""
         if not all(self.gather(encoded is not None or not self.talks)):
             return None
         if self.shards < self.size:
@@ -126,7 +135,10 @@ class SiteRanks:
         return encoding.decode(encoded, self._layouts)
 
     def shared(self, value: T) -> T:
-        """Return a value with tensors on the CPU: each rank's own if all talk, and otherwise that of rank 0."""
+        """Broadcast a value with CPU tensors from rank 0, if only rank 0 communicates with other sites.
+
+        If all ranks communicate with other sites, each gets its own value back.
+        """
         if self.shards == self.size:
             return value
         found: T = encoding.decode(self._broadcast(encoding.encode(value) if self.talks else None), {})

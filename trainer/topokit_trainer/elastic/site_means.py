@@ -17,7 +17,7 @@ from topokit_trainer.ranks.raw_bytes import fingerprint
 
 
 class PublishedModel:
-    """The model of this site after a round, which other sites fetch for the averaged model."""
+    """Publishes this site's model after a round, so that any site can compute the averaged model on its own."""
 
     def __init__(self, members: QuorumMembers, state: RunState) -> None:
         self._members = members
@@ -38,7 +38,11 @@ class PublishedModel:
         members.ranks.publish("fingerprints", self._fingerprints)
 
     def mean(self, own: Sequence[Tensor]) -> list[Tensor]:
-        """Return the mean of this site's present rows and buffers, and those of the others after the round."""
+        """Return the mean of `own` and the models that the other sites published after the last round.
+
+        `own` holds this site's current parameter rows and buffers. Sites whose models cannot be downloaded are left
+        out.
+        """
         members = self._members
         # A site that has just joined has its donor's model, and its own steps since.
         place = members.quorum.donors.get(members.site, members.site)
@@ -83,9 +87,12 @@ def average_unfrozen(members: QuorumMembers, state: RunState) -> None:
 def _mean(
     ranks: SiteRanks, own: Sequence[Tensor], everyone: Iterable[Sequence[Tensor] | None], checked: int
 ) -> list[Tensor]:
-    """Average the sites that have arrived; tensors of integers stay this site's own.
+    """Average the tensors of the sites whose values have arrived. Integer tensors keep this site's values.
 
-    checked: how many of the tensors must be finite for a site to count; buffers may hold masks with -inf
+    Parameters
+    ----------
+    checked : int
+        A site counts only if its first `checked` tensors are finite. The rest are buffers, which may hold -inf masks.
     """
     totals = [torch.zeros_like(x, dtype=sum_type(x.dtype), device="cpu") for x in own]
     count = 0

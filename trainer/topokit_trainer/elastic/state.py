@@ -28,14 +28,22 @@ from topokit_trainer.transport import encoding
 
 @dataclass
 class Position:
-    """How far a run is.
+    """The progress of a run, as seen by one site.
 
-    rounds: outer steps that have begun
-    earlier_steps: steps of the run until the last quorum, counting the fastest site in each round
-    local_steps: of this site since then
-    seed: of the site that began the run
-    data: the number of samples and the batch size, once the site has asked for batches
-    used_batches: of this site's share of the data since the last quorum
+    Attributes
+    ----------
+    rounds : int
+        The number of outer steps that have begun.
+    earlier_steps : int
+        The run's steps up to the last quorum. Each round counts the steps of its fastest site.
+    local_steps : int
+        This site's steps since the last quorum.
+    seed : int
+        The random seed of the site that began the run.
+    data : list
+        A description of the dataset and the batch size. Empty until the site requests batches.
+    used_batches : int
+        The number of batches that this site has trained on since the last quorum.
     """
 
     rounds: int = 0
@@ -53,7 +61,10 @@ class Position:
 
 @dataclass
 class PeriodicScheduler:
-    """A scheduler in ``state`` that steps once per `period` steps, such as once per epoch; 0 if that is unknown."""
+    """Wraps a learning-rate scheduler that steps once every `period` training steps, such as once per epoch.
+
+    `period` is 0 if the interval is unknown.
+    """
 
     scheduler: Any
     period: int
@@ -75,12 +86,18 @@ def _step_scheduler(scheduler: Any, steps: int) -> None:
 
 
 class RunState:
-    """The model, its outer steps, the user's optimizer and scheduler, and the run's position and history.
+    """A site's training state: the model, the outer optimizer, the user's objects, and the run's progress.
 
-    objects: whatever the user has passed as ``state``
-    history: one line of the log for each quorum
-    unfrozen: indices of the parameters that were frozen at the start, and are averaged now
-    prefetched: the numbers of the batches that this process has drawn and not used yet; they are not saved
+    Attributes
+    ----------
+    objects : sequence
+        The objects that the user passed as ``state``, such as the optimizer and the scheduler.
+    history : list of str
+        The run's log, with one line per quorum.
+    unfrozen : list of int
+        The indices of the parameters that were frozen at the start, and are now averaged.
+    prefetched : list of int
+        The numbers of the batches that this process has reserved but not yet used. Checkpoints omit them.
     """
 
     def __init__(
@@ -121,7 +138,7 @@ class RunState:
     # The model
 
     def stacks(self) -> list[Tensor]:
-        """Return the averaged parameters as rows; call `write_back` after changing them."""
+        """Return the parameters that sites average, as flat rows. Call `write_back` after changing the rows."""
         self.tensors.require_same()
         return self.rows.gather()
 
@@ -142,7 +159,7 @@ class RunState:
         self.write_back()
 
     def values_of(self, index: int) -> Tensor:
-        """Return a view of the values of a parameter that count: those of its master copy, if it has one."""
+        """Return a view of the master copy of parameter number `index`, or of the parameter itself if it has none."""
         parameter = self.tensors.parameters[index]
         master = None if self._masters is None else self._masters(parameter)
         return real_values(parameter if master is None else master)
@@ -169,7 +186,7 @@ class RunState:
         return {name: one for name, one in modules if type(one).get_extra_state is not nn.Module.get_extra_state}
 
     def trained_since_start(self) -> list[int]:
-        """Return `unfrozen`, and the parameters that the script has unfrozen since the last quorum."""
+        """Return the indices of the initially frozen parameters that are now trained, including newly unfrozen ones."""
         return [k for k, parameter in self._frozen.items() if parameter.requires_grad or k in self.unfrozen]
 
     def unfreeze(self, indices: Sequence[int]) -> None:
@@ -187,12 +204,12 @@ class RunState:
         return [parameter for k, parameter in self._frozen.items() if k not in trained]
 
     def frozen_tensors(self, indices: Iterable[int] | None = None) -> list[Tensor]:
-        """Return the memory of the parameters that were frozen at the start, or some of it."""
+        """Return writable views of the tensors of the initially frozen parameters, or only of those at `indices`."""
         tensors = plain_tensors(self._frozen.values())
         return tensors if indices is None else [tensors[index] for index in indices]
 
     def frozen_fingerprints(self) -> list[str]:
-        """Return a fingerprint for each of `frozen_tensors`; an empty one where the rows hold it now."""
+        """Return a fingerprint of each of `frozen_tensors`, or an empty string for those that are now averaged."""
         return [
             "" if k in self.unfrozen else digest(tensor).hex()
             for k, parameter in self._frozen.items()
@@ -211,7 +228,7 @@ class RunState:
                 _step_scheduler(one.scheduler, (now + steps) // one.period - now // one.period)
 
     def reset_optimizers(self) -> None:
-        """Clear the state of optimizers: what made the parameters infinite is in their momentum, too."""
+        """Clear the state of all optimizers, because NaN or Inf in the parameters also corrupts their momentum."""
         for one in self.objects:
             if isinstance(one, Optimizer):
                 one.state.clear()
@@ -219,7 +236,7 @@ class RunState:
     # Saving and loading
 
     def books(self) -> dict[str, Any]:
-        """Return the part of the state that has no tensors."""
+        """Return the run's bookkeeping: batch assignments, progress, log, and the indices of unfrozen parameters."""
         return {
             "shares": asdict(self.shares),
             "position": list(astuple(self.position)),
@@ -238,7 +255,7 @@ class RunState:
         self.history = list(saved["history"])
 
     def saved(self) -> dict[str, Any]:
-        """Return all but the frozen parameters; the tensors are the live ones."""
+        """Return the whole state except the frozen parameters. The tensors are not copied."""
         return self.books() | {
             "model": [*self.stacks(), *self.buffers()],
             "extra": self.extra_states(),
@@ -262,7 +279,11 @@ class RunState:
         self.advance_schedulers(0)
 
     def saved_frozen(self, *, whole: bool) -> list[Tensor | str]:
-        """Return `frozen_tensors`; unless `whole`, fingerprints replace all that no site has trained."""
+        """Return the checkpoint's entry for each of `frozen_tensors`.
+
+        The entry is the tensor itself if `whole` is set, or if it now requires gradients, and otherwise its
+        fingerprint. It is an empty string for a tensor that is already saved with the averaged parameters.
+        """
         saved: list[Tensor | str] = []
         for k, parameter in self._frozen.items():
             for tensor in plain_tensors([parameter]):
@@ -274,7 +295,7 @@ class RunState:
 
     @torch.no_grad()
     def load_frozen(self, saved: Sequence[Tensor | str]) -> None:
-        """Load what `saved_frozen` has returned; the model must already have the tensors that were left out."""
+        """Load the result of `saved_frozen`. Raise `InputError` if a saved fingerprint does not match the model."""
         saved = [value for value in saved if isinstance(value, str) or value.numel()]  # topokit 0.1 saved empty ones
         pairs = list(zip(self.frozen_tensors(), saved, strict=True))
         if any(isinstance(value, str) and value not in ("", digest(tensor).hex()) for tensor, value in pairs):

@@ -16,7 +16,7 @@ from topokit_trainer.ranks.world import World
 
 
 def _weight(world: World, stacks: Sequence[Tensor]) -> Tensor:
-    """Return the weight of this rank in the mean: zero if its values are not finite, and those of another rank are."""
+    """Return this rank's weight in the mean. A non-finite rank gets zero, unless all ranks are non-finite."""
     fine = finite_rows(stacks)[0].double() if stacks else torch.ones(1, dtype=torch.float64, device=world.device)
     ranks = float(world.sum(fine.clone()))
     return (fine / ranks if ranks else torch.full_like(fine, 1 / world.size)).cpu()
@@ -24,9 +24,10 @@ def _weight(world: World, stacks: Sequence[Tensor]) -> Tensor:
 
 @contextmanager
 def averaged(rows: ParameterRows, buffers: Sequence[Tensor], world: World) -> Iterator[None]:
-    """Replace parameters and buffers by their means over all ranks inside the block; see `GossipMixer.averaged`.
+    """Replace the parameters and buffers by their means over all ranks, and restore them on exit.
 
-    A rank whose values are not finite is excluded from the mean, and keeps the mean afterwards.
+    A rank whose values are not finite is left out of the mean, and keeps the mean on exit. See also
+    `GossipMixer.averaged`.
     """
     stacks = rows.gather()
     differing = find_differing(world, buffers)  # tables and masks are the same everywhere, and can be large

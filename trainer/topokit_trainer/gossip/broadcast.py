@@ -26,7 +26,7 @@ def form_of(tensor: Tensor) -> str:
 
 
 def find_differing(world: World, tensors: Sequence[Tensor]) -> dict[int, tuple[int, ...]]:
-    """Map the index of each tensor that differs somewhere to the ranks on which it differs from rank 0."""
+    """Compare tensors across ranks. Map the index of each unequal tensor to the ranks that differ from rank 0."""
     forms = [form_of(tensor) for tensor in tensors]
     everyone = world.gather((sha256(repr(forms).encode()).digest(), digests(tensors)))
     if len({all_forms for all_forms, _ in everyone}) > 1:
@@ -45,7 +45,7 @@ def _refuse_forms(everyone: list[list[str]]) -> None:
 
 
 def copy_from_first(world: World, tensors: Sequence[Tensor], receivers: Mapping[int, tuple[int, ...]]) -> None:
-    """Overwrite tensors with those of rank 0, on the ranks that `find_differing` has named."""
+    """Overwrite tensors with rank 0's values, on the ranks listed in `receivers`, the result of `find_differing`."""
     groups: dict[tuple[int, ...], list[Tensor]] = {}
     for index, ranks in receivers.items():
         groups.setdefault((0, *ranks), []).append(tensors[index])
@@ -85,7 +85,7 @@ def _binomial_steps(rank: int, members: tuple[int, ...]) -> list[Route]:
 
 
 def _linked_steps(world: World, members: tuple[int, ...]) -> list[Route]:
-    """Return the same on the tree of the links that exist. A rank that is no member has the values, and sends them."""
+    """Like `_binomial_steps`, on the tree of working links. Non-members already have the values, and only send."""
     assert world.firewalled is not None
     parent, children = world.firewalled.parent_and_children(world.rank)
     steps = [Route({child: ONLY_ROW}, {}) for child in children if child in members]

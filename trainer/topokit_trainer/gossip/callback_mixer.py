@@ -29,10 +29,17 @@ RankState: TypeAlias = dict[str, Any]
 
 
 class CallbackMixer(GossipMixer):
-    """A `GossipMixer` whose model is this rank's own or the average, as a callback asks for it.
+    """A `GossipMixer` for trainer callbacks, which can switch the model between this rank's weights and the average.
 
-    optimizers: returns those whose state is cleared when the model was not finite, and has been replaced
-    shows_average: whether the model holds the average now
+    Parameters
+    ----------
+    optimizers : callable
+        Returns the optimizers whose state is cleared after non-finite parameters have been replaced.
+
+    Attributes
+    ----------
+    shows_average : bool
+        Whether the model currently holds the averaged weights.
     """
 
     model: nn.Module
@@ -58,7 +65,7 @@ class CallbackMixer(GossipMixer):
         self._logged_bytes = 0
 
     def mix(self, *, measure: bool = False) -> Round:
-        """Average as `GossipMixer.mix` does, and count for `metrics`."""
+        """Call `GossipMixer.mix`, and record the waiting time for `metrics`."""
         self._note_trained()
         done = super().mix(measure=measure)
         self._unlogged_wait += done.waited
@@ -93,7 +100,7 @@ class CallbackMixer(GossipMixer):
     # The averaged model
 
     def show_average(self) -> None:
-        """Make the model the mean of all ranks' models, until `show_own`; all ranks call this together."""
+        """Load the mean of all ranks' models into the model, until `show_own` is called. All ranks must call this."""
         if self.shows_average:
             return
         if not _is_alone():
@@ -107,7 +114,7 @@ class CallbackMixer(GossipMixer):
         self._set_shows_average(True)
 
     def show_own(self) -> None:
-        """Make the model this rank's own again, if it is not."""
+        """Restore this rank's own weights after `show_average`. Otherwise, do nothing."""
         self._write(self._own_values)
         self._own_values = {}
         self._set_shows_average(False)
@@ -119,7 +126,10 @@ class CallbackMixer(GossipMixer):
             self._member.memory.loaded.suspended = shows
 
     def end_training(self) -> None:
-        """Leave the average in the model, or what was loaded since `show_average`; all ranks call this together."""
+        """Leave the averaged weights in the model at the end of training. All ranks must call this.
+
+        Weights that were loaded after `show_average`, such as a best checkpoint, are kept instead.
+        """
         self.state_dict()  # waits for an overlapped outer step, whose messages must not outlive the process group
         self.show_average()
 
@@ -148,11 +158,15 @@ class CallbackMixer(GossipMixer):
     # Checkpoints
 
     def rank_state(self, stateful: Mapping[str, Any]) -> RankState:
-        """Return what this rank needs to resume besides the averaged model; all ranks call this together.
+        """Return the state that this rank needs to resume, in addition to the averaged model.
 
-        Call it after `show_average` for the same step. Frozen parameters and constant buffers are left out.
+        All ranks must call this, after `show_average` for the same step. Frozen parameters and constant buffers are
+        omitted.
 
-        stateful: optimizers, schedulers and gradient scalers by name
+        Parameters
+        ----------
+        stateful : mapping
+            The optimizers, schedulers and gradient scalers, by name.
         """
         own = self._own_values if self.shows_average else _copies(self._changing_tensors())
         weights = {name: own[name] for name in self._trained_parameters()}
@@ -170,12 +184,16 @@ class CallbackMixer(GossipMixer):
         }
 
     def resume(self, steps: int, state: RankState | None, stateful: Mapping[str, Any]) -> None:
-        """Resume after the library has loaded its checkpoint; all ranks call this together.
+        """Restore this rank's state after the trainer has loaded its checkpoint. All ranks must call this.
 
-        If any rank cannot use its state, all resume from the averaged model, and rank 0 warns.
+        If any rank cannot use its state, all ranks resume from the averaged model, and rank 0 warns.
 
-        steps: the number of completed steps
-        state: from `rank_state`, or None if the checkpoint has none for this rank
+        Parameters
+        ----------
+        steps : int
+            The number of completed steps.
+        state : dict or None
+            The saved result of `rank_state`, or None if the checkpoint has none for this rank.
         """
         if state is None and _is_alone():  # the library's checkpoint is complete
             self.skip_to(steps)
@@ -197,7 +215,7 @@ class CallbackMixer(GossipMixer):
             )
 
     def skip_to(self, steps: int) -> None:
-        """Continue the schedule after this many steps, from the weights that the model has now."""
+        """Set the step and round counters as if `steps` steps had been taken. The weights are not changed."""
         if not steps:
             return
         state = self.state_dict()
@@ -243,10 +261,13 @@ class CallbackMixer(GossipMixer):
 
 
 def ranks_beside(mesh: DeviceMesh | None) -> dist.ProcessGroup:
-    """Return the group at this rank's place on the gossip axis, which averages gradients; all call this together.
+    """Create the process group within which this rank's gradients are averaged. All ranks must call this.
 
-    Without a mesh, that is this rank alone. DistributedDataParallel is constructed on this group, as its constructor
-    broadcasts the whole model, including a frozen base. Between the ranks that gossip, the mixer sends what differs.
+    The group consists of the ranks that have the same index along the gossip axis `mesh`. Without a mesh, it contains
+    only this rank.
+
+    DistributedDataParallel is built on this group because its constructor broadcasts the whole model, including frozen
+    weights. Between gossiping ranks, the mixer instead sends only the tensors that differ.
     """
     if mesh is None:
         groups = [[rank] for rank in range(dist.get_world_size())]
@@ -258,7 +279,7 @@ def ranks_beside(mesh: DeviceMesh | None) -> dist.ProcessGroup:
 
 
 def from_all_ranks(value: Any) -> list[Any]:
-    """Return a small value of each rank; all ranks call this together."""
+    """All-gather a small picklable value. All ranks must call this."""
     if _is_alone():
         return [value]
     values = [None] * dist.get_world_size()

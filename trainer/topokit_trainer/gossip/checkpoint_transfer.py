@@ -20,7 +20,10 @@ PATIENCE = timedelta(seconds=10)  # for the other ranks after an exception
 
 
 def gather_states(state: RankState) -> tuple[dict[int, RankState], int]:
-    """Return all ranks' states on rank 0 and none elsewhere, and the bytes sent; all ranks call this together."""
+    """Gather all ranks' states on rank 0. All ranks must call this.
+
+    Return the states by rank (an empty dict on the other ranks), and the bytes that this rank sent.
+    """
     states = {0: state} if dist.get_rank() == 0 else {}
     sent = 0
     # One after the other: with NCCL, a collective would need room for all of them on the GPU.
@@ -33,7 +36,10 @@ def gather_states(state: RankState) -> tuple[dict[int, RankState], int]:
 
 
 def load_or_fetch(load: Callable[[], dict[str, Any]]) -> tuple[dict[str, Any], int]:
-    """Return a checkpoint and the bytes sent: ranks without the file get it from rank 0; all call this together."""
+    """Load a checkpoint with `load`. Ranks that lack the file receive it from rank 0. All ranks must call this.
+
+    Return the checkpoint, and the bytes that this rank sent.
+    """
     checkpoint: dict[str, Any] = {}
     try:
         checkpoint = load()
@@ -55,11 +61,15 @@ def load_or_fetch(load: Callable[[], dict[str, Any]]) -> tuple[dict[str, Any], i
 
 
 def all_stopped_at(run: str, position: str) -> bool:
-    """Return whether all ranks have stopped at the same position. All callers get the same answer.
+    """Return whether all ranks have stopped at the same `position`.
 
-    This uses the launcher's store, as the other ranks may have ended, or wait in a collective.
+    The first answer is stored, so every rank gets the same one, however late it asks. This uses the launcher's store,
+    because other ranks may have exited or be blocked in a collective.
 
-    run: a name that all ranks have, and no earlier run
+    Parameters
+    ----------
+    run : str
+        An identifier that is the same on all ranks, and unique to this run.
     """
     store = default_store()
     verdict_key = f"topokit stopped {run}"

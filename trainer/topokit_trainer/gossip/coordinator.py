@@ -43,7 +43,7 @@ BACKOFF = 1e-3, 0.1  # seconds between two polls of the store, at first and at m
 
 
 class Counters(NamedTuple):
-    """The steps and the measurements of the consensus distance that a rank has begun."""
+    """The number of steps, and of consensus-distance measurements, that a rank has started."""
 
     steps: int = 0
     measured: int = 0
@@ -51,7 +51,17 @@ class Counters(NamedTuple):
 
 
 class Arrival(NamedTuple):
-    """A rank that has left its loop: its counters now, what it joins for, and its steps when it left."""
+    """The record that a rank publishes when it leaves its training loop to wait for the other ranks.
+
+    Attributes
+    ----------
+    begun : Counters
+        The rank's current counters.
+    what : str
+        Why it waits: `AVERAGE`, `JOIN`, `UNFREEZE` or `LOAD`.
+    came : int
+        Its number of steps when it left the loop.
+    """
 
     begun: Counters
     what: str
@@ -59,7 +69,7 @@ class Arrival(NamedTuple):
 
 
 class Coordinator:
-    """The keys of one mixer in the launcher's store, and the thread that polls them."""
+    """Coordinates a mixer's ranks through the launcher's store, to handle uneven loops and ranks that have exited."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -81,7 +91,7 @@ class Coordinator:
 
     @contextmanager
     def waiting(self, round_number: int) -> Iterator[None]:
-        """Time a wait for peers in a round (counted from 1), and name the lost rank if the wait fails."""
+        """Wrap a wait for peers in round `round_number` (from 1). Time the wait, and name the lost rank on failure."""
         if self._watchdog is None:
             self._watchdog = Thread(target=self._watch, name="topokit gossip: watchdog", daemon=True)
             self._watchdog.start()
@@ -137,7 +147,7 @@ class Coordinator:
     # Leaving a loop
 
     def begin(self, steps: int) -> None:
-        """Note that this rank begins a step of this number."""
+        """Record that this rank is starting step number `steps`."""
         self._note(self._own._replace(steps=steps))
 
     def measure(self, sample: int | None) -> None:
@@ -145,17 +155,27 @@ class Coordinator:
         self._note(self._own._replace(measured=self._own.measured + 1, sample=sample))
 
     def resume(self, steps: int) -> None:
-        """Resume from a saved number of steps, which is compared with the others' before the next step."""
+        """Set the step counter from a checkpoint. Before the next step, all ranks check that their counters agree."""
         self._own, self._compared = self._own._replace(steps=steps), False
         self._publish()
 
     def join(
         self, what: str, rounds: int, take_step: Callable[[], int], measure: Callable[[int | None], object]
     ) -> bool:
-        """Shadow the other ranks until all have left their loops; return whether one asks for the averaged model.
+        """Wait until all ranks have left their training loops, taking part in their remaining rounds meanwhile.
 
-        take_step: takes a step without a batch, and returns the number of rounds that are done
-        measure: measures the consensus distance from a sample of some size
+        Return whether any rank has requested the averaged model.
+
+        Parameters
+        ----------
+        what : str
+            Why this rank waits: `AVERAGE`, `JOIN`, `UNFREEZE` or `LOAD`.
+        rounds : int
+            The number of rounds that this rank has completed.
+        take_step : callable
+            Takes a step without a batch, and returns the number of completed rounds.
+        measure : callable
+            Measures the consensus distance, given a sample size or None.
         """
         self._joins += 1
         name = f"arrived {self._joins}"
@@ -220,7 +240,7 @@ class Coordinator:
             raise InputError(f"rank {rank} has ended, and rank {self.world.rank} waits for it: {COLLECTIVE}")
 
     def require_same_step(self) -> None:
-        """Before the first step, make sure that all ranks resume from the same step."""
+        """Raise `InputError` unless all ranks start from the same step. This checks once per start or resume."""
         if self._compared:
             return
         self._compared = True
@@ -232,7 +252,7 @@ class Coordinator:
             )
 
     def publish(self, name: str, text: str) -> None:
-        """Store a text of this rank for `collect`."""
+        """Store this rank's `text` under `name`, so that `collect` can read it."""
         with suppress(dist.DistError, RuntimeError):  # whoever held the store has ended, which the next round reports
             self._store.set(f"note {name} {self.world.rank}", text)
 

@@ -34,7 +34,10 @@ def joins_run(options: Mapping[str, Any]) -> bool:
 
 
 def fixed_rank_options(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options for `GossipMixer`. Refuse to train without other sites where the user expects some."""
+    """Return the callback's options that `GossipMixer` accepts, for a run that is not elastic.
+
+    Raise `InputError` if the options ask to wait for other sites.
+    """
     if options.get("min_sites", 1) > 1 or only_joins(options.get("join_only")):
         raise InputError(
             "this site is told to wait for other sites, but it has no invitation; set TOPOKIT_INVITE to the invitation "
@@ -52,11 +55,15 @@ def fixed_rank_options(options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 class SharedLoader:
-    """Replaces a library's training DataLoader by this rank's share of its batches.
+    """Stands in for a trainer's DataLoader, and yields only the batches that are assigned to this rank.
 
-    The library ends each epoch after ``len()`` batches. The next iterator continues where the last one has stopped.
+    The trainer ends each epoch after ``len()`` batches. The next epoch's iterator continues where the previous one
+    stopped.
 
-    endless_length: the length to report for a stream that has none
+    Parameters
+    ----------
+    endless_length : int
+        The value of ``len()`` for an iterable dataset that has no length.
     """
 
     def __init__(self, loader: Any, ranks: int, endless_length: int) -> None:
@@ -85,7 +92,7 @@ class SharedLoader:
         )
 
     def open(self, queue: BatchQueue) -> None:
-        """Begin to follow a site's queue."""
+        """Start loading the batches that `queue` assigns to this site."""
         self._batches = self.source.batches(queue)
 
     def close(self) -> None:
@@ -96,10 +103,14 @@ class SharedLoader:
 
 
 class ElasticCallbackMixer(ElasticMixer):
-    """An `ElasticMixer` that is driven by a library's hooks, and not by a ``with`` block.
+    """An `ElasticMixer` that a trainer's callback drives through hooks, instead of a ``with`` block.
 
-    options: those of the callback
-    last_step: the step with which the run ends; 0 if there is none
+    Parameters
+    ----------
+    options : mapping
+        The options that the user passed to the callback.
+    last_step : int
+        The step at which the run ends, or 0 if there is no limit.
     """
 
     def __init__(
@@ -138,7 +149,7 @@ class ElasticCallbackMixer(ElasticMixer):
         return not self.last_step or self.step < self.last_step
 
     def resume(self, step: int, saved: dict[str, Any] | None) -> None:
-        """Load the mixer's part of a checkpoint that the library has loaded, before `join`."""
+        """Restore the mixer from `saved`, its part of the checkpoint that the trainer loaded. Call before `join`."""
         if saved is not None:
             self.load_state_dict(saved)
         elif step:
@@ -149,10 +160,14 @@ class ElasticCallbackMixer(ElasticMixer):
             )
 
     def join(self, loader: SharedLoader | None, settings: Mapping[str, Any]) -> None:
-        """Join the run, or begin it.
+        """Join the elastic run, or start it if this is the first site.
 
-        loader: None if each site has its own data
-        settings: of the library, which all sites must have in common, but which may change when a run is resumed
+        Parameters
+        ----------
+        loader : SharedLoader or None
+            The shared training data, or None if each site has its own data.
+        settings : mapping
+            The trainer's settings that must be equal on all sites. They may change when a run is resumed.
         """
         common = {"number of steps": self.last_step, "own_data": loader is None, **settings}
         identity = self._participant.identity
@@ -173,7 +188,7 @@ class ElasticCallbackMixer(ElasticMixer):
         self.use_loader(loader)
 
     def use_loader(self, loader: SharedLoader | None) -> None:
-        """Have a loader follow this site's share of the data, instead of the loader before."""
+        """Close the previous loader, and make `loader` yield this site's batches."""
         if self._loader is not None:
             self._loader.close()
         self._loader = loader
@@ -181,11 +196,11 @@ class ElasticCallbackMixer(ElasticMixer):
             loader.open(self._queue)
 
     def add_loss(self, loss: Tensor) -> None:
-        """Add the loss of a batch, already divided by the number of accumulated batches, to that of its step."""
+        """Add a batch's loss to the current step's loss. It must already be divided by the accumulation count."""
         self._loss = loss.detach() if self._loss is None else self._loss + loss.detach()
 
     def end_step(self) -> None:
-        """Count a step, and run a round if one is due. Afterwards `step` may have jumped to that of a faster site."""
+        """Count a step, and run a round if one is due. A round can advance `step` to the count of a faster site."""
         if self._loss is not None:
             self.report(loss=self._loss)
             self._loss = None

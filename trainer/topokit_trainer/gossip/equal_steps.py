@@ -20,10 +20,16 @@ EQUAL = (
 
 
 class EqualSteps:
-    """Compares a few values between ranks in some of the first steps; no rank waits for another.
+    """Warns if all ranks hold identical parameters after a local step, which means that gossip has no effect.
 
-    publish: stores this rank's text under a name
-    collect: returns the texts of all ranks under a name, or None if one is missing. None on ranks that do not warn.
+    It compares a small sample of values at a few early steps. No rank waits for another.
+
+    Parameters
+    ----------
+    publish : callable
+        Stores this rank's text under a name.
+    collect : callable or None
+        Returns the texts of all ranks under a name, or None if one is missing. Pass None on ranks that should not warn.
     """
 
     def __init__(

@@ -66,7 +66,7 @@ class GossipCallback(TrainerCallback):
 
     @property
     def mixer(self) -> CallbackMixer | ElasticCallbackMixer:
-        """The mixer of the present or the last run."""
+        """The mixer of the current or most recent training run."""
         return self._mixer if self._site is None else self._site.mixer
 
     def on_train_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
@@ -103,12 +103,12 @@ class GossipCallback(TrainerCallback):
             self._mixer.show_average()
 
     def on_step_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
-        """Continue with the rank's own model."""
+        """Restore this rank's own weights, if the model holds the average."""
         if self._site is None:
             self._mixer.show_own()
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
-        """Average with the peers, also where gradient scaling has skipped the optimizer's step."""
+        """Average with the peers, even if the gradient scaler skipped the optimizer step."""
         if self._site is None:
             self._mixer.mix()
         else:
@@ -119,13 +119,13 @@ class GossipCallback(TrainerCallback):
         self._show_average_if_asked(control)
 
     def on_epoch_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
-        """Have the averaged model evaluated and saved."""
+        """Load the averaged weights into the model if the Trainer is about to evaluate or save it."""
         if self._site is not None:
             self._site.leave_if_asked(control)
         self._show_average_if_asked(control)
 
     def on_train_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
-        """Leave the averaged model, or the best one where that has been loaded."""
+        """Leave the averaged weights in the model, unless the Trainer has loaded its best checkpoint."""
         if self._site is not None:
             self._site.end_training()
             return
@@ -201,7 +201,7 @@ class GossipCallback(TrainerCallback):
     # Checkpoints
 
     def _stateful(self) -> dict[str, Any]:
-        """Return what differs between ranks: gradient scaling also skips the scheduler's step on one rank alone."""
+        """Return the objects whose state differs between ranks. The scheduler can, if a scaler skips a step."""
         trainer = self.trainer
         named = {
             "optimizer": trainer.optimizer,

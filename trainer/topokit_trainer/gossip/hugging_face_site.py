@@ -22,7 +22,7 @@ STATE_FILE = "elastic_state.pt"  # in the folder of a checkpoint
 
 
 class TrainerSite:
-    """Keeps the Trainer's step, epoch and data in line with those of the run, during one call of ``train``."""
+    """Keeps the Trainer's step, epoch and data in sync with the elastic run, during one call of ``train``."""
 
     mixer: ElasticCallbackMixer
 
@@ -36,7 +36,10 @@ class TrainerSite:
 
     @contextmanager
     def training(self) -> Iterator[None]:
-        """Wrap ``Trainer.train``: callbacks can neither replace the DataLoader nor see an exception."""
+        """Wrap a call of ``Trainer.train``, to replace its DataLoader and to leave the run on an exception.
+
+        A callback alone can do neither.
+        """
         trainer = self._trainer
         own_data = self._options.get("own_data")
         if trainer.args.auto_find_batch_size:
@@ -108,7 +111,7 @@ class TrainerSite:
         return description
 
     def end_step(self, control: TrainerControl) -> None:
-        """Count a step. If the run's step jumps, do what the Trainer would have done at the steps in between."""
+        """Count a step. If a round advances the run's step, trigger the logging, evaluation and saving it skipped."""
         state = self._trainer.state
         counted = state.global_step
         if self._trainer.accelerator.optimizer_step_was_skipped:  # by gradient scaling, and only on this site
@@ -125,13 +128,13 @@ class TrainerSite:
         self.leave_if_asked(control)
 
     def leave_if_asked(self, control: TrainerControl) -> None:
-        """Leave before the Trainer's last evaluation and checkpoint, so that they have the final model."""
+        """Leave the run if training is about to stop, so that the last evaluation and save use the final model."""
         if control.should_training_stop:
             self.mixer.leave()
             self._follow_step()
 
     def end_training(self) -> None:
-        """Leave the run, unless this site has already."""
+        """Leave the run, if this site has not left it yet."""
         trainer = self._trainer
         self.mixer.leave()
         if trainer.args.load_best_model_at_end and trainer.state.best_model_checkpoint is not None:

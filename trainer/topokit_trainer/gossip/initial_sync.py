@@ -28,7 +28,10 @@ class Overwritten(NamedTuple):
     after: str
 
     def require_not_lost(self, rows: ParameterRows, state: dict[str, Any]) -> None:
-        """Refuse to resume from a mixer's state if the broadcast has overwritten the weights that belong to it."""
+        """Raise `InputError` if the initial broadcast overwrote the weights that were saved with `state`.
+
+        That happens if each rank loads its model before the mixer is created.
+        """
         belonged = state.get("weights", self.before) == self.before  # old states do not say
         if state["rounds"] and belonged and fingerprint_of(rows) == self.after:
             raise InputError(
@@ -90,7 +93,10 @@ def _difference(here: Forms, there: Forms, rank: int) -> str:
 
 @torch.no_grad()
 def broadcast_model(world: World, rows: ParameterRows, others: Iterable[Tensor]) -> Overwritten | None:
-    """Copy the values of rank 0 into all tensors; if this rank's rows have changed, return how."""
+    """Overwrite the parameter rows and `others` with the values of rank 0.
+
+    If this rank's rows changed, return their fingerprints from before and after. Otherwise return None.
+    """
     before = fingerprint_of(rows)
     tensors = [*(slot.place for slot in rows.slots), *plain_tensors(others)]
     copy_from_first(world, tensors, find_differing(world, tensors))

@@ -76,7 +76,7 @@ class GossipCallback(Callback):
 
     @property
     def mixer(self) -> CallbackMixer | ElasticCallbackMixer:
-        """The mixer of the present or the last run."""
+        """The mixer of the current or most recent training run."""
         return self._mixer if self._site is None else self._site.mixer
 
     def _reset(self) -> None:
@@ -103,7 +103,7 @@ class GossipCallback(Callback):
         )
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Take over from DistributedDataParallel."""
+        """Create the mixer, and disable DistributedDataParallel's all-reduce between the ranks that gossip."""
         strategy = trainer.strategy
         if trainer.world_size > 1 and not isinstance(strategy.model, DistributedDataParallel):
             raise InputError(
@@ -139,25 +139,25 @@ class GossipCallback(Callback):
         replace_attribute(self._patches, strategy, "lightning_module_state_dict", average)
 
     def on_train_batch_end(self, trainer: Trainer, pl_module: LightningModule, outputs: Any, *_: Any) -> None:
-        """Average with the peers, also where gradient scaling has skipped the optimizer's step."""
+        """Average with the peers, even if the gradient scaler skipped the optimizer step."""
         if self._site is not None:
             self._site.add_loss(outputs)
         with self._communicating():
             self._mix_if_stepped(trainer)
 
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Have the averaged model validated."""
+        """Load the averaged weights into the model for validation."""
         if trainer.state.fn == "fit" and self._site is None:
             with self._communicating():
                 self._mixer.show_average()
 
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Continue with the rank's own model."""
+        """Restore this rank's own weights after validation."""
         if trainer.state.fn == "fit" and self._site is None:
             self._mixer.show_own()
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Leave the averaged model."""
+        """Leave the averaged weights in the model at the end of training."""
         with self._communicating():
             if self._site is None:
                 self._mixer.end_training()
@@ -171,7 +171,7 @@ class GossipCallback(Callback):
             self._site.close(exception)
 
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
-        """Restore the Trainer, also if it had no step left to train."""
+        """Undo the changes to the Trainer, even if it had no steps left to train."""
         if self._site is not None and stage == "fit":
             self._site.close()
 
@@ -192,7 +192,7 @@ class GossipCallback(Callback):
 
     @contextmanager
     def _communicating(self) -> Iterator[None]:
-        """Around messages: an exception inside leaves some of them unmatched, so that no others may follow."""
+        """Wrap communication. If it raises, messages may be left unmatched, so all later communication is disabled."""
         self._can_communicate = False
         yield
         self._can_communicate = True
@@ -200,7 +200,7 @@ class GossipCallback(Callback):
     # Checkpoints
 
     def state_dict(self) -> dict[str, Any]:
-        """Return what a checkpoint keeps for all ranks."""
+        """Return the callback's state that is the same on all ranks: the number of steps."""
         return {"steps": self.steps}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -227,7 +227,7 @@ class GossipCallback(Callback):
         checkpoint[SITE_KEY] = site.mixer.checkpoint()
 
     def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
-        """Keep this rank's state until training starts."""
+        """Read this rank's state from the checkpoint, and keep it until training starts."""
         if trainer.state.fn != "fit":
             return
         if self._site is not None:
@@ -277,7 +277,7 @@ def _barrier_afterwards() -> Iterator[None]:
 
 
 def _stateful(trainer: Trainer) -> dict[str, Any]:
-    """Return what differs between ranks; the precision plugin has the gradient scaler."""
+    """Return the objects whose state differs between ranks. The precision plugin holds the gradient scaler."""
     optimizers = {f"optimizer {number}": each for number, each in enumerate(trainer.optimizers)}
     schedulers = {f"scheduler {number}": each.scheduler for number, each in enumerate(trainer.lr_scheduler_configs)}
     return optimizers | schedulers | {"precision": trainer.precision_plugin}

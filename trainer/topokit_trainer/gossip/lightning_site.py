@@ -26,9 +26,12 @@ SITE_KEY = "topokit_elastic"  # in a checkpoint
 
 
 class LightningSite:
-    """Keeps the Trainer's step, epoch and data in line with those of the run, during one call of ``fit``.
+    """Keeps the Trainer's step, epoch and data in sync with the elastic run, during one call of ``fit``.
 
-    saved: the mixer's part of the checkpoint that Lightning has loaded
+    Attributes
+    ----------
+    saved : dict or None
+        The mixer's part of the checkpoint that Lightning has loaded.
     """
 
     mixer: ElasticCallbackMixer
@@ -48,7 +51,7 @@ class LightningSite:
 
     @property
     def has_joined(self) -> bool:
-        """Whether the site has a mixer, also if it has left the run since."""
+        """Whether this site has ever joined the run. It stays true after the site leaves."""
         return hasattr(self, "mixer")
 
     def _shared_loader(self, get_loader: Callable[[], Any]) -> SharedLoader:
@@ -132,7 +135,7 @@ class LightningSite:
             mixer.leave()  # before the last validation and checkpoint, so that they have the final model
 
     def close(self, error: BaseException | None = None) -> None:
-        """Leave the run, unless this site has already."""
+        """Leave the run, if this site has not left it yet. Pass `error` to tell the other sites the reason."""
         self._patches.close()
         if not self.has_joined:
             return

@@ -43,7 +43,10 @@ class Progress:
 
 
 class Member:
-    """Runs the rounds of one rank; `GossipMixer` documents the methods, and decides when they may be called."""
+    """Implements `GossipMixer` for one rank of a group with several ranks.
+
+    `GossipMixer` documents the methods, and checks that they are called in a valid order.
+    """
 
     def __init__(
         self,
@@ -240,7 +243,7 @@ class Member:
         initial_sync.verify_across_ranks(self._world, self._schedule, self.rows, {}, self._tensors.model)
 
     def _follow_loaded(self) -> None:
-        """Let slow weights and public estimates follow weights that were loaded since the last step."""
+        """Reset the slow weights and the public estimates to any weights that were loaded since the last step."""
         memory = self.memory
         if memory is None:
             return
@@ -257,7 +260,7 @@ class Member:
     # All ranks together
 
     def consensus_distance(self, sample: int | None) -> float:
-        """Measure the distance from all values, or from a sample."""
+        """Return the consensus distance, estimated from `sample` values, or computed exactly if that is None."""
         self.coordinator.measure(sample)
         stacks = self.rows.gather()
         if sample is not None:
@@ -268,7 +271,7 @@ class Member:
 
     @contextmanager
     def averaged(self) -> Iterator[None]:
-        """Wait for all ranks; inside, the model is their mean."""
+        """Wait for all ranks, and hold the mean of their models in the model within this context."""
         self._tensors.require_same()
         self._join(AVERAGE)
         with self._mean_of_all():
@@ -288,7 +291,7 @@ class Member:
                 self.memory.loaded.suspended = False
 
     def shadow_others(self) -> None:
-        """Take part in rounds and means without batches, until all ranks have left their loops."""
+        """Keep taking part in the other ranks' rounds and averages, without training, until all their loops end."""
         while self.under_way is not None:
             self._shadow_step()
         while self._join(JOIN):

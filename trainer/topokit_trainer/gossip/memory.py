@@ -33,7 +33,7 @@ class Options:
 
     @property
     def need_memory(self) -> bool:
-        """Whether rounds depend on earlier weights."""
+        """Whether the mixer must keep state between rounds, as outer steps and compression do."""
         return self.outer is not None or self.compressor is not None
 
     @property
@@ -43,10 +43,14 @@ class Options:
 
 
 class Memory:
-    """The outer steps and compressed rounds of a mixer, which follow weights that are loaded.
+    """The state of a mixer's outer steps and compression. It is reset when new weights are loaded into the model.
 
-    is_shared: whether ranks rely on each other's memory, so that all have to follow together
-    is_new: whether no step has been taken since the start, or since a state was loaded
+    Attributes
+    ----------
+    is_shared : bool
+        Whether the state must be consistent across ranks, so that all ranks have to reset it together.
+    is_new : bool
+        Whether no step has been taken since the mixer was created, or since its state was loaded.
     """
 
     def __init__(
@@ -86,9 +90,9 @@ class Memory:
         return [self._world.sum(x.to(sum_type(x.dtype)) / self._world.size) for x in stacks]
 
     def follow(self) -> None:
-        """Restart from the weights that were loaded since the last call, if any; call this after every step.
+        """Reset the state to any weights that were loaded since the last call. Call this after every step.
 
-        If `is_shared`, this is a collective operation in the first step, and whenever weights were loaded.
+        If `is_shared` is true, this is a collective operation in the first step, and whenever weights were loaded.
         """
         stacks = self.loaded.take()
         in_sync = False
@@ -118,7 +122,7 @@ class Memory:
             self.compressed.follow(stacks, in_sync=in_sync)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the entries that the mixer's state has for the memory."""
+        """Return this object's entries of `GossipMixer.state_dict`."""
         self.loaded.compare_with_start()
         loaded = self.loaded.peek()
         return {
@@ -128,11 +132,12 @@ class Memory:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Resume from a mixer's state, whether the model is loaded before or after it."""
+        """Restore the state from a mixer's state dict. The model may be loaded before or after this call."""
         self.is_new = True
         if self.outer is not None:
             self.outer.load_state_dict(state["outer"])
-            # Signs move the gaps between parameters too. The model's state lacks them, and they must not be a gradient.
+            # Compressors such as sign also change the padding between parameters. The model's state dict lacks the
+            # padding, so restore it here, or it would count as an outer gradient.
             self._rows.fill_gaps(self.outer.slow)
         if self.compressed is not None:
             self.compressed.load_state_dict(state["compressed"])

@@ -72,7 +72,10 @@ def init_process_group(backend: str = "auto", *, timeout: float | None = None) -
 
 
 def ranks_of(mesh: DeviceMesh | None, parameters: Sequence[nn.Parameter]) -> World:
-    """Return the ranks along an axis of a mesh, or all; one alone where no launcher announces others."""
+    """Return the `World` of the ranks that gossip: those of the one-dimensional `mesh`, or by default all ranks.
+
+    The default process group is created if necessary. Without a launcher, the world has a single rank.
+    """
     place = local_part(parameters[0]).device if parameters else torch.device("cpu")
     device = mixing_device(place)
     if mesh is None and not dist.is_initialized():
@@ -94,7 +97,7 @@ def ranks_of(mesh: DeviceMesh | None, parameters: Sequence[nn.Parameter]) -> Wor
 
 
 def world_of(group: dist.ProcessGroup, device: torch.device) -> World:
-    """Return the ranks of a process group."""
+    """Return the `World` of a process group."""
     size = dist.get_world_size(group)
     if size == 1:
         return World(device=device)
@@ -108,7 +111,7 @@ def world_of(group: dist.ProcessGroup, device: torch.device) -> World:
 
 
 def require_whole(world: World, parameters: Sequence[nn.Parameter]) -> None:
-    """Refuse parameters of which the ranks that gossip hold different shards."""
+    """Raise `InputError` if a parameter is sharded across the ranks that gossip with each other."""
     ranks = {world.global_rank(rank) for rank in range(world.size)}
     for parameter in parameters:
         for axis, placement in enumerate(getattr(parameter, "placements", ())):
@@ -121,7 +124,10 @@ def require_whole(world: World, parameters: Sequence[nn.Parameter]) -> None:
 
 
 def schedule_on(world: World, schedule: str | Path | Schedule) -> Schedule | None:
-    """Return `schedule_for` the ranks of a world; trees that are given by name keep to the links that exist."""
+    """Resolve a schedule for the ranks of `world`, as `schedule_for` does.
+
+    If the name of a tree topology is given and some ranks cannot connect, the trees use only the working links.
+    """
     found = schedule_for(schedule, world.size)
     by_name = isinstance(schedule, str) and found is not None and found.trees is not None and not is_file(schedule)
     if by_name and world.firewalled is not None:

@@ -33,10 +33,10 @@ OUT_OF_SYNC = (
 
 
 class SiteExchange(Exchange):
-    """An `Exchange` whose ranks send a share each where all ranks of their sites are about to send the same.
+    """An `Exchange` that splits each message among the ranks of a site, so that the model crosses sites only once.
 
-    That is checked in every round, so that the result never depends on how models came to be equal. All ranks start
-    every exchange together, with tensors of the same shapes.
+    Messages are split only if the ranks within every site hold identical values. That is checked in every round, so
+    splitting never changes the result. All ranks must start each exchange together, with tensors of the same shapes.
     """
 
     def __init__(self, world: World, timeout: float, tensors: ModelTensors) -> None:
@@ -58,12 +58,12 @@ class SiteExchange(Exchange):
         return SiteMessages(super().start(shares, lockstep=lockstep), whole, site, fine)
 
     def transport(self, state: Sequence[Tensor]) -> RankTransport:
-        """Return a transport that sends shares if the ranks of each site hold the same state."""
+        """Return a transport that splits messages among a site's ranks, if `state` is identical within every site."""
         site = self._site_that_sends(state)
         return super().transport(state) if site is None else SiteTransport(self.world, self.count, site)
 
     def _site_that_sends(self, values: Sequence[Tensor]) -> World | None:
-        """Return the ranks of this site if in each site all are about to send the same."""
+        """Return the ranks of this site if, within every site, all ranks are about to send identical values."""
         if not self._searched:  # now, as the model may have been wrapped after the mixer was created
             self._searched, self._site = True, self._find_site()
         site = self._site
@@ -78,7 +78,7 @@ class SiteExchange(Exchange):
         return site if int(sites) == self.world.size else None
 
     def _find_site(self) -> World | None:
-        """Return the ranks between which DistributedDataParallel keeps the model equal, if all sites have such."""
+        """Return the ranks that DistributedDataParallel keeps in sync with this one, if every site has such a group."""
         world = self.world
         if world.size == dist.get_world_size():  # all ranks gossip
             return None
@@ -94,7 +94,7 @@ class SiteExchange(Exchange):
 
 
 class SiteTransport(RankTransport):
-    """A transport on which each rank of a site sends its share of every message."""
+    """A transport in which each rank of a site sends one shard of every message. The site all-gathers the shards."""
 
     def __init__(self, world: World, count: Callable[[int], None], site: World) -> None:
         super().__init__(world, count)
@@ -126,14 +126,14 @@ class SiteTransport(RankTransport):
 
 
 class SiteMessages(Messages):
-    """Messages of which this rank gets a share, and its site the whole."""
+    """The messages of a round in progress, of which each rank of a site receives one shard."""
 
     def __init__(self, shares: Messages, whole: Sequence[Tensor], site: World, fine: Tensor | None) -> None:
         self.start, self.fine = whole, fine
         self._shares, self._site = shares, site
 
     def wait(self) -> list[Tensor | None]:
-        """Wait for this rank's shares, and put all of them together."""
+        """Wait for this rank's shards, all-gather them within the site, and return the complete rows."""
         return _joined(self._site, self._shares.wait(), [tensor.shape[1] for tensor in self.start])
 
     def done(self) -> None:
@@ -157,7 +157,7 @@ def _joined(site: World, shares: Sequence[Tensor | None], widths: Sequence[int])
 
 
 def _share(columns: int, size: int, rank: int) -> slice:
-    """Return the columns of one of several ranks: equally many for each, so that the last ones can overlap."""
+    """Return a rank's range of columns. All ranges have the same length, so the last ones may overlap."""
     width = ceil(columns / size)
     start = min(rank * width, columns - width)
     return slice(start, start + width)
@@ -166,7 +166,7 @@ def _share(columns: int, size: int, rank: int) -> slice:
 def _synchronized(
     model: nn.Module | None, trained: set[nn.Parameter]
 ) -> dict[tuple[int, ...], tuple[dist.ProcessGroup, set[nn.Parameter]]]:
-    """Return whose gradients DistributedDataParallel averages, by the ranks over which it does."""
+    """Map the ranks of each DistributedDataParallel to its process group and the parameters that it averages."""
     found: dict[tuple[int, ...], tuple[dist.ProcessGroup, set[nn.Parameter]]] = {}
     for wrapper in _wrappers(model):
         named = wrapper.module.named_parameters()

@@ -386,9 +386,9 @@ class Selection:
 
 
 def _widened(fast: Tensor, slow: Tensor) -> Tensor:
-    """Return parameters in the dtype of the slow weights, with the digits that rounding to their own dtype dropped.
+    """Return parameters in the dtype of the slow weights, restoring the digits that their own dtype rounded off.
 
-    Otherwise those digits would return as an outer gradient, and half-precision weights would never come to rest.
+    Otherwise the rounding error would act as an outer gradient, and half-precision weights would keep drifting.
     """
     if fast.dtype == slow.dtype:
         return fast

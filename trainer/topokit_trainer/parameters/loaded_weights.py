@@ -48,7 +48,7 @@ class LoadedWeights:
         self._loading: dict[nn.Module, list[Slot]] = {}
         self._slots_of = {} if model is None else _slots_by_module(model, rows)
         before = _WeakHook(self._before_load)
-        after = _WeakHook(self._after_load, stand_in=partial(operator.setitem, {}))  # it has to return None
+        after = _WeakHook(self._after_load, stand_in=partial(operator.setitem, {}))  # a post-hook must return None
         for module in self._slots_of:
             module.register_load_state_dict_pre_hook(before)
             module.register_load_state_dict_post_hook(after)
@@ -158,9 +158,12 @@ def _slots_by_module(model: nn.Module, rows: ParameterRows) -> dict[nn.Module, d
 
 
 class _WeakHook:
-    """A method as a hook, which neither keeps its object alive nor follows the model into copies and pickles.
+    """Wraps a method as a hook that does not keep its object alive, and is not included in copies or pickles.
 
-    stand_in: the hook of copies. It has no effect and is not part of topokit, which a pickled model must not need.
+    Parameters
+    ----------
+    stand_in : callable
+        The no-op hook that copies get instead. It is not from topokit, so a pickled model loads without topokit.
     """
 
     __slots__ = ("_method", "_stand_in")
@@ -179,7 +182,7 @@ class _WeakHook:
 
 
 class _FirstOptimizerStep:
-    """One hook of all optimizers, while any mixer waits for its first step: gradients can also be set by hand."""
+    """A global optimizer hook, active until every mixer has seen its first step. It catches gradients set by hand."""
 
     waiting: ClassVar[WeakSet[LoadedWeights]] = WeakSet()
     hook: ClassVar[RemovableHandle | None] = None

@@ -123,7 +123,7 @@ def _parameters_of(given: Any) -> list[nn.Parameter]:
 
 
 def _ignored_tensors(model: nn.Module) -> set[Tensor]:
-    """Return what the model marks as each rank's own; so may a module inside it, as the model can be a wrapper."""
+    """Return the tensors that the model, or any of its submodules, tells DistributedDataParallel to ignore."""
     found: set[Tensor] = set()
     for module in model.modules():
         names = {name.removeprefix(".") for name in torch_private.names_ignored_by_ddp(module)}

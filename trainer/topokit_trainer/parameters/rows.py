@@ -92,12 +92,12 @@ class ParameterRows:
         return slots
 
     def _source(self, parameter: nn.Parameter) -> Tensor:
-        """Return the values of a parameter that count: those of its master copy, if it has one."""
+        """Return the values of a parameter's master copy, or of the parameter itself if it has none."""
         master = None if self._masters is None else self._masters(parameter)
         return real_values(parameter if master is None else master)
 
     def _apart(self) -> list[Slot]:
-        """Return the slots of the parameters that do not lie in the row."""
+        """Return the slots of the parameters whose storage is outside the row."""
         return [slot for slot in self.slots if slot.parameter.data_ptr() != slot.address]
 
     @torch.no_grad()
@@ -197,7 +197,7 @@ def _can_move(parameter: nn.Parameter) -> bool:
 
 
 def _own_storage(row: Tensor) -> Tensor:
-    """Return the same memory as a storage of its own, where that can be had."""
+    """Return a tensor that shares the row's memory but has its own storage object, where that is possible."""
     if row.device.type != "cpu" or not row.numel():
         return row
     bits = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}[row.element_size()]

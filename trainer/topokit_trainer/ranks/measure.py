@@ -249,7 +249,7 @@ def _hosts(places: Sequence[tuple[str, str]]) -> dict[str, list[int]]:
 
 
 def _duration(steps: int, hosts: int, repeats: int, seconds: float) -> float:
-    """Estimate the time of measuring: each pair looks for its size, then sends three; under load there are two."""
+    """Estimate the duration of the measurement. Pairs are timed with three message sizes, and loads with two."""
     alone = steps * (seconds * (1.75 * repeats + 1.7) + 0.02)
     loads = 4 * hosts + 2
     return alone + loads * seconds * (1.25 * repeats + 1) + 1

@@ -19,7 +19,7 @@ PINGS = 30  # round trips of a pair, at most
 BURST = 3  # of them at a time
 TRIPS = 4  # round trips that a message takes at least, so that its time tells the bandwidth
 ROUNDS = 15  # of small messages between all
-STARTING = 1.1  # a message may be so much faster than it seems, because connections start slowly
+STARTING = 1.1  # TCP's slow start can make a link look slower by this factor
 ATTEMPTS = 3
 GROWTH = 8.0  # at most, from one trial to the next
 
@@ -82,7 +82,7 @@ class Probes:
         return tensor
 
     def _reserve(self, outgoing: int, incoming: int) -> None:
-        """Have memory that has been touched before anything is timed."""
+        """Allocate and touch the buffers before anything is timed."""
         if outgoing > self._outgoing.numel():
             self._outgoing = self._bytes(outgoing)
         if incoming > self._incoming.numel():

@@ -7,7 +7,7 @@ from hashlib import sha256
 import torch
 from torch import Tensor
 
-BLOCK = 8192  # bytes of which only a sum is looked at
+BLOCK = 8192  # the fingerprint hashes one sum per block of this many bytes
 
 
 def as_bytes(tensor: Tensor) -> Tensor:

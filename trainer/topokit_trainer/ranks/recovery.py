@@ -140,7 +140,7 @@ class Recovery:
         return True
 
     def _recover(self) -> bool:
-        """Make a group of the survivors; say whether the last operation is committed, and roll it back otherwise."""
+        """Create a group of the survivors. Roll back the last operation unless it is committed, and return which."""
         started = time.perf_counter()
         with self._lock:
             self._cut()  # so that the others stop waiting for this rank
@@ -200,7 +200,7 @@ class Recovery:
         return replace(self.world, rank=rank, size=size, store=None, connections=self._connections)
 
     def _watchdog(self) -> None:
-        """End waits for a rank that does not answer, and those of a group that others have left."""
+        """Break the connections if a rank stops answering or the others have left the group, to end blocked waits."""
         while not self._closing:
             self.peers.wait(lambda: self._closing or self._broken(), POLL)
             with self._lock:

@@ -78,7 +78,7 @@ def launcher_store(timeout: float) -> TCPStore:
 
 @cache
 def _hold_store(host: str, port: int) -> TCPStore:
-    """Hold the store until this process ends: the others may be at the next run while this rank ends the last one."""
+    """Host the store until this process exits, because other ranks may start the next run before this one does."""
     return TCPStore(host, port, is_master=True, wait_for_workers=False, multi_tenant=True)
 
 

@@ -122,7 +122,10 @@ class Inboxes:
 
 
 def _bundles(messages: Sequence[Receive]) -> list[tuple[int, list[int]]]:
-    """Return ranks, and the indices of the messages that travel together: each costs a handshake and a system call."""
+    """Group the small messages of each rank, since every message costs a handshake and a system call.
+
+    Return pairs of a rank and the indices of the messages that are sent together.
+    """
     bundles: list[tuple[int, list[int]]] = []
     small: dict[int, list[int]] = {}
     for index, (peer, size) in enumerate(messages):
@@ -149,7 +152,7 @@ class Transfers:
     ) -> None:
         if world.staged and (sends or inboxes):
             sends = [(peer, _on_host(tensor)) for peer, tensor in sends]
-            # All copies must be complete: of what is sent, and of what lay in the inboxes before.
+            # Wait for the copies of the outgoing data, and for earlier copies out of the inboxes.
             torch.cuda.current_stream(world.device).synchronize()
         # Receives come first: gloo accepts a message at once if its receive is already posted.
         posts: list[tuple[Any, int, Tensor]] = [(dist.irecv, peer, x) for peer, x in inboxes if x.numel()]

@@ -145,7 +145,7 @@ class Outbox:
             if not item.borrowed:
                 yield piece
                 continue
-            copy = bytes(piece)  # first, so that the check vouches for these bytes whenever they are written
+            copy = bytes(piece)  # copy before the check, so that the check covers exactly the bytes that are sent
             if self.digest != digest:
                 return
             yield copy
