@@ -56,24 +56,12 @@ def option(
 ) -> Any:
     """Declare a setting with its default, help text and validation rules.
 
-    Parameters
-    ----------
-    text : str
-        The help text. If only a few algorithms use the setting, their names are prepended.
-    at_least, above, below : float, optional
-        The bounds of a numeric setting.
-    known : collection of str
-        The accepted names.
-    own : str
-        The form of a user-defined value, such as ``package.module:function``. Such a value contains a colon.
-    read : callable, optional
-        Parses a text value, and raises an error if it is invalid.
-    changeable : bool
-        Whether a run can resume with a different value, because the training results do not depend on it.
-    group : str
-        Starts a group with this heading in the help. By default, the setting joins the previous group.
-    everyday : bool
-        Whether ``topokit train --help`` shows the setting. ``--help-all`` shows all settings.
+    `text` is the help text. If only a few algorithms use the setting, their names are prepended. `group` starts a new
+    heading in the help. ``topokit train --help`` shows only `everyday` settings, and ``--help-all`` shows all.
+
+    A number is checked against the bounds `at_least`, `above` and `below`. A name must be in `known`, or have the
+    user-defined form `own`, such as ``package.module:function``. `read` parses a text value, and raises if it is
+    invalid. A `changeable` setting does not affect the training results, so a run can resume with a different value.
     """
     rules = {"at_least": at_least, "above": above, "below": below, "known": known, "own": own, "read": read}
     shown = {"help": text, "group": group, "everyday": everyday}
