@@ -84,7 +84,11 @@ class Nodes(RoundEngine):
 
     @property
     def parameters(self) -> list[Tensor]:
-        """The parameter stacks as plain tensors, each of shape (rows, columns)."""
+        """The trainable parameters of all nodes on this rank, as two-dimensional tensors detached from autograd.
+
+        There is one tensor (a stack) per optimizer group and dtype. Row k holds the flattened parameters of this
+        rank's k-th node.
+        """
         return [stack.detach() for stack in self.stacks.stacks]
 
     def keep(self, name: str, tensors: Sequence[Tensor], rows: Sequence[slice] | None = None) -> list[Tensor]:

@@ -117,7 +117,10 @@ class ChannelPlans:
         self._kept = lru_cache(kept if schedule.period is None else 1024)(self._round)
 
     def node_of(self, row: int) -> tuple[int, int]:
-        """Return node and channel of a local row."""
+        """Return the node and the channel number that row `row` of this rank's tensors belongs to.
+
+        A channel is a group of neighbours that get the same messages from a node. Each node has one row per channel.
+        """
         return self.local[row % self._share], row // self._share
 
     def __call__(self, round_number: int) -> ChannelRound:

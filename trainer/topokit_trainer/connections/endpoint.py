@@ -108,7 +108,11 @@ class Endpoint:
         self._dialer.relays = sorted(candidates, key=lambda peer: peer not in ways)
 
     def relayed(self) -> dict[str, str]:
-        """Map each site that is reached through a relay to the relaying site, or to "" if the gateway relays."""
+        """Return the relay for each site that this rank has no direct connection to.
+
+        The keys are the names of those sites. Each value is the name of the site that forwards the traffic, or "" if
+        the lighthouse's machine forwards it.
+        """
         with self._lock:
             routes = {peer.site: pool.route for peer, pool in self._pools.items() if pool.route is not None}
         by_gateway = {site: "" for site, route in routes.items() if route.way == GATEWAY_RELAY}
