@@ -116,7 +116,8 @@ def _reweighted(
         raise InputError(refusal)
     if rule.optimise is None:
         raise InputError(
-            f"{refusal}; only fmmc and fdla can be used, which keep the edges and optimise the whole period"
+            f"{refusal}; only the weights 'fmmc' and 'fdla' can be used, which keep the edges and optimise the whole "
+            "period"
         )
     wanted = dict(options or {})
     refuse_unknown_options(wanted, {"time_limit", "progress"}, f"the weights of a period such as {topology}")
@@ -177,7 +178,7 @@ def _weighted(
         graph = nx.from_scipy_sparse_array(graph, create_using=nx.DiGraph if _is_directed(graph) else nx.Graph)
     if rule.optimise is None and options:
         raise InputError(
-            f"{next(iter(options))} applies only to optimal weights (fdla, fmmc, auto), not to {rule.name}"
+            f"{next(iter(options))} applies only to optimal weights ('fdla', 'fmmc', 'auto'), not to {rule.name}"
         )
     try:
         if rule.optimise is None:

@@ -67,7 +67,7 @@ def read_json(text: str, *, finite: bool = True) -> Any:
         found = dict(pairs)
         if len(found) < len(pairs):
             key = Counter(key for key, _ in pairs).most_common(1)[0][0]
-            raise InputError(f"the key {key[:60]!r} is given twice in one object; expected once")
+            raise InputError(f"the key {key[:60]!r} is given twice in one object; each key may appear only once")
         return found
 
     def refuse(token: str) -> None:

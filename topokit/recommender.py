@@ -244,9 +244,9 @@ def recommend(
         raise InputError("predicting seconds requires both a network and a message size")
     by: Fewest = fewest or ("messages" if network is None else "seconds")
     if by not in get_args(Fewest):
-        raise InputError(f"fewest is {by!r}; expected one of {', '.join(get_args(Fewest))}")
+        raise InputError(f"the argument 'fewest' is {by!r}; expected one of {', '.join(get_args(Fewest))}")
     if by == "seconds" and network is None:
-        raise InputError("ranking by seconds requires a network: pass one, or rank by messages or rounds")
+        raise InputError("ranking by seconds requires a network: pass one, or rank by 'messages' or 'rounds'")
     RANKING.check(nodes)
     asked = _Request(nodes, max_degree, undirected, seed, by)
     families: list[Iterable[Candidate]] = [asked.of_family(entry) for entry in TOPOLOGIES.values() if entry.ranked]

@@ -200,7 +200,7 @@ class Topology:
         """
         if not self.leaves_weights:
             raise InputError(
-                f"{self.name} defines its own weights, so it has no adjacency matrix: call build to get its rounds"
+                f"{self.name} defines its own weights, so it has no adjacency matrix: call build() to get its rounds"
             )
         if self.edges is None:
             edges = np.array(self.build(nodes, **parameters).edges, dtype=np.int64).reshape(-1, 2)

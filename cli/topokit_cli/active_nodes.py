@@ -13,7 +13,9 @@ INNER = ["ring", "torus", "exponential", "one-peer-exponential", "base-2", "comp
 def active_nodes(
     nodes: int = option(..., "--nodes -n", "Number of nodes.", "N", min=2),
     iterations: int = option(..., "--iterations -T", "Number of training steps.", "T", min=1),
-    inner: list[str] = option(INNER, "--inner", "Topology among the active nodes; may be repeated.", "NAME"),
+    inner: list[str] = option(
+        INNER, "--inner", "Name of the topology among the active nodes; may be repeated.", "NAME"
+    ),
     smoothness: float = option(1.0, "--smoothness", "Smoothness constant of the loss.", "L"),
     initial_gap: float = option(1.0, "--initial-gap", "Initial loss minus the minimum loss.", "R"),
     noise: float = option(1.0, "--noise --sigma", "Standard deviation of the gradient noise on a node.", "SIGMA"),

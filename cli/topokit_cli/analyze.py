@@ -38,7 +38,7 @@ def analyze(
         None, "--max-contraction", "Exit with status 3 if the contraction per period is above X.", "X", min=0
     ),
     without: str | None = option(
-        None, "--without", "Analyse the schedule after losing these nodes, such as 3,5.", "NODES"
+        None, "--without", "Analyse the schedule after losing the nodes with these numbers, such as '3,5'.", "NODES"
     ),
     seed: int = SEED,
     plot: str | None = PLOT,

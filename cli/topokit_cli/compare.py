@@ -43,7 +43,9 @@ if TYPE_CHECKING:
     from topokit.schedule import Schedule
 
 PAGE = 8  # columns that fit a page
-NAMES = argument("Topology names (ring, random-regular:degree=6, learned) or schedule files.", "NAME|FILE...", [])
+NAMES = argument(
+    "Topology names (such as 'ring', 'random-regular:degree=6' or 'learned') or schedule files.", "NAME|FILE...", []
+)
 
 
 def compare(
@@ -56,27 +58,32 @@ def compare(
     ),
     graph: str | None = GRAPH,
     weights: str | None = option(
-        None, "--weights", "One or more weightings, such as fmmc,fdla; see `topokit list weights`.", "NAME,..."
+        None,
+        "--weights",
+        "One or more rules for the edge weights, such as 'fmmc,fdla'; see `topokit list weights`.",
+        "NAME,...",
     ),
     width: float | None = WIDTH,
     time_limit: float | None = TIME_LIMIT,
     seed: int = SEED,
-    seeds: int = option(1, "--seeds", "Seeds per random topology.", "K", min=1),
+    seeds: int = option(1, "--seeds", "Number of seeds per random topology.", "K", min=1),
     sigma: float | None = option(
         None, "--sigma", "Standard deviation of the gradient noise on a node; default: 1.", "X"
     ),
     zeta: float | None = option(None, "--zeta", "Standard deviation of the gradients across nodes; default: 1.", "X"),
     run: Path | None = option(
-        None, "--from-run", "Measure sigma and zeta on the final model of this training run.", "FOLDER"
+        None, "--from-run", "Folder of a training run; --sigma and --zeta are measured on its final model.", "FOLDER"
     ),
     network: NetworkOptions = ...,  # type: ignore[assignment]
     columns: str | None = option(
-        None, "--columns", "Show only these columns, by name or prefix: gap,worst.", "KEY,...", "Output"
+        None, "--columns", "Show only these columns, by name or prefix, such as 'gap,worst'.", "KEY,...", "Output"
     ),
     labels: list[str] = LABELS,
     json: bool = JSON,
     csv: bool = option(False, "--csv", "Print results as CSV."),
-    eigenvalues: bool = option(False, "--eigenvalues", "Add all eigenvalues to --csv, separated by spaces."),
+    eigenvalues: bool = option(
+        False, "--eigenvalues", "Add all eigenvalues to the output of --csv, separated by spaces."
+    ),
     latex: bool = LATEX,
     plot: str | None = PLOT,
     figure_width: float | None = FIGURE_WIDTH,

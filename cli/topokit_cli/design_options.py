@@ -45,13 +45,14 @@ class DesignOptions:
     active: str | None = option(
         None,
         "--active",
-        "Number of active nodes for teleportation; auto minimizes the convergence bound and needs --iterations.",
+        "Number of active nodes for teleportation; 'auto' minimizes the convergence bound and needs --iterations.",
         "K|auto",
     )
     iterations: int | None = option(
         None,
         "--iterations -T",
-        "Number of training steps, for --active auto. With --step-time, the steps that a single node would need.",
+        "Number of training steps, for '--active auto'. With --step-time, the number of steps that a single node "
+        "would need to reach the target loss.",
         "T",
         min=1,
     )
@@ -59,7 +60,7 @@ class DesignOptions:
     directed: bool = option(
         False,
         "--directed",
-        "Read a .csv graph as directed, from source to target. Other formats store this themselves.",
+        "Read a .csv graph as directed, from source to target. Other formats state whether the graph is directed.",
     )
     seed: int = SEED
 
@@ -70,7 +71,8 @@ class DesignOptions:
     fewest: Literal["rounds", "messages", "seconds"] | None = option(
         None,
         "--fewest",
-        "Rank by rounds, messages or seconds; default: seconds with a network, otherwise messages.",
+        "Rank topologies by 'rounds', 'messages' or 'seconds'; default: 'seconds' if you describe a network, "
+        "otherwise 'messages'.",
         "WHAT",
     )
 
@@ -78,14 +80,17 @@ class DesignOptions:
     method: str | None = option(
         None,
         "--method",
-        "Solver for optimal weights: auto, characters, closed-form, first-order, interior-point or sdp (needs cvxpy).",
+        "Solver for optimal weights: 'auto', 'characters', 'closed-form', 'first-order', 'interior-point' or 'sdp' "
+        "(needs cvxpy).",
         "NAME",
     )
     width: float | None = WIDTH
     max_weight: float | None = option(
         None, "--max-weight", "Upper limit on each edge's weight, for optimal weights.", "W", min=0
     )
-    no_self_loops: bool = option(False, "--no-self-loops", "Force the diagonal to zero, for optimal weights.")
+    no_self_loops: bool = option(
+        False, "--no-self-loops", "Force the diagonal of the mixing matrix to zero, for optimal weights."
+    )
     time_limit: float | None = TIME_LIMIT
 
     learn: bool = option(
@@ -94,13 +99,14 @@ class DesignOptions:
     objective: str | None = option(
         None,
         "--objective",
-        "What to minimize; see `topokit list objectives`. Default: seconds with a network, otherwise the SLEM.",
+        "What to minimize; see `topokit list objectives`. Default: 'seconds' if you describe a network, otherwise "
+        "the SLEM (second-largest eigenvalue modulus).",
         "NAME",
     )
     period: str | None = option(
         None,
         "--period",
-        "Search for a sequence of T rounds instead of one graph; auto finds the shortest sequence that averages "
+        "Search for a sequence of T rounds instead of one graph; 'auto' finds the shortest sequence that averages "
         "exactly.",
         "T|auto",
     )
@@ -126,7 +132,7 @@ class DesignOptions:
     keep: str | None = option(
         None,
         "--keep",
-        "Renumber the nodes to reuse the links of this older schedule.",
+        "Renumber the nodes to reuse the links of the older schedule in FILE.",
         "FILE",
         "After a cluster has changed",
     )
@@ -144,7 +150,7 @@ class DesignOptions:
         "TIME",
         "Training plans (with --step-time)",
     )
-    optimizer: Literal["sgd", "adamw"] = option("sgd", "--optimizer", "Optimizer: sgd or adamw.", "NAME")
+    optimizer: Literal["sgd", "adamw"] = option("sgd", "--optimizer", "Optimizer: 'sgd' or 'adamw'.", "NAME")
     heterogeneity: float = option(
         0.0,
         "--heterogeneity",
@@ -156,7 +162,8 @@ class DesignOptions:
     speeds: str = option(
         "1",
         "--speeds",
-        "Relative compute speeds: a default, then NODE:SPEED pairs. With 1,3:0.5, node 3 runs at half speed.",
+        "Relative compute speeds: a default, then NODE:SPEED pairs. With '1,3:0.5', all nodes have speed 1, except "
+        "that node 3 has 0.5.",
         "TEXT",
     )
     noise_scale: float | None = option(
@@ -164,21 +171,32 @@ class DesignOptions:
     )
     memory: str | None = option(None, "--memory", "Memory per node, excluding activations, such as 16GB.", "SIZE")
     frozen_size: str | None = option(
-        None, "--frozen-size", "Size of the frozen parameters, which need memory but are not sent: 14GB.", "SIZE"
+        None,
+        "--frozen-size",
+        "Size of the frozen parameters, which need memory but are not sent, such as 14GB.",
+        "SIZE",
     )
     jitter: float = option(0.0, "--jitter", "Standard deviation of the step time, divided by its mean.", "X", min=0)
     pass_time: str | None = option(
-        None, "--pass-time", "Time of one pass over the trained parameters, from topokit measure --model.", "TIME"
+        None,
+        "--pass-time",
+        "Time of one elementwise operation on all trained parameters, as reported by `topokit measure --model`.",
+        "TIME",
     )
     script: str | None = option(
-        None, "--script", "Your training script with its arguments; only plans that it can run are ranked.", "TEXT"
+        None,
+        "--script",
+        "Path of your training script, with its arguments; only plans that the script can run are ranked.",
+        "TEXT",
     )
     train_options: str | None = option(
-        None, "--train-options", "Options to add to the printed topokit train command.", "TEXT"
+        None, "--train-options", "Options to add to the printed `topokit train` command.", "TEXT"
     )
     explain: bool = option(False, "--explain", "Show the formulas and their inputs.")
 
-    out: str | None = option(None, "--out -o", "File to write (.json, .json.gz, .npz); - for stdout.", "FILE", "Output")
+    out: str | None = option(
+        None, "--out -o", "File to write (.json, .json.gz, .npz); '-' for stdout.", "FILE", "Output"
+    )
     json: bool = JSON
 
     @property

@@ -8,11 +8,14 @@ from topokit.errors import InputError, count
 from topokit_cli.options import argument
 from topokit_cli.output import out
 
-LOG = argument("The folder of ElasticMixer(log=...), or a file in it.", "LOG")
+LOG = argument("The log folder, as passed to ElasticMixer(log=...), or a file in that folder.", "LOG")
 
 
 def replay(
-    log: Path = LOG, script: list[str] = argument("The run's script; its options after --.", "SCRIPT...")
+    log: Path = LOG,
+    script: list[str] = argument(
+        "The training script of the run; put the script's own options after '--'.", "SCRIPT..."
+    ),
 ) -> None:
     """Repeat an elastic run on this machine, bit for bit.
 

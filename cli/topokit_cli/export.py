@@ -13,11 +13,11 @@ MAX_ROUNDS = 100_000
 
 
 def export(
-    source: str = argument("Topology name or schedule file; - reads standard input.", "NAME|FILE"),
+    source: str = argument("Topology name or schedule file; '-' reads standard input.", "NAME|FILE"),
     nodes: int | None = NODES,
     weights: str | None = WEIGHTS,
     to: Literal["graphml", "node-link", "npz", "sendrecv", "schedule"] = option(..., "--to", "Format to write."),
-    output: str = option(..., "--out -o", "File to write; - for stdout.", "FILE"),
+    output: str = option(..., "--out -o", "File to write; '-' for stdout.", "FILE"),
     rounds: str | None = option(
         None,
         "--rounds",

@@ -40,7 +40,9 @@ def learned(nodes: int, options: DesignOptions, graph: Graph | None, network: Ne
     try:
         limits = _limits(nodes, options, graph, network)
         if options.weights == "uniform" and limits.regular is None:
-            raise InputError("uniform weights need a regular graph, which these limits do not guarantee")
+            raise InputError(
+                "uniform weights need a regular graph, which these limits do not guarantee: choose other --weights"
+            )
         if options.period is not None:
             schedule = sequence_schedule(_sequence(limits, options, network, options.time_limit))
         elif on_network and network is not None:

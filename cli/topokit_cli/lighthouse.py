@@ -25,11 +25,22 @@ def lighthouse(
         None, "--bind", f"Listen address; default: 127.0.0.1:{PORT}, or all interfaces with --invite.", "IP:PORT"
     ),
     file: Path | None = option(
-        None, "--invitation-file", "Keeps the invitation; default: ~/.local/state/topokit/invitation-PORT.", "FILE"
+        None,
+        "--invitation-file",
+        "File that stores the invitation; default: ~/.local/state/topokit/invitation-PORT.",
+        "FILE",
     ),
     renew: bool = option(False, "--new-invitation", "Make a new invitation; the old one stops working."),
-    heartbeat: float = option(5.0, "--heartbeat-timeout", "Drop a site without heartbeats.", "SECONDS", min=0.5),
-    join: float = option(600.0, "--join-timeout", "Drop a site that hangs; longer than a round.", "SECONDS", min=0.5),
+    heartbeat: float = option(
+        5.0, "--heartbeat-timeout", "Drop a site that has sent no heartbeat for this many seconds.", "SECONDS", min=0.5
+    ),
+    join: float = option(
+        600.0,
+        "--join-timeout",
+        "Drop a site that keeps the others waiting for this many seconds; must be longer than a round.",
+        "SECONDS",
+        min=0.5,
+    ),
 ) -> None:
     """Run the membership server of an elastic run.
 

@@ -37,9 +37,10 @@ LABELS = {
 
 def list_names(
     what: What = argument(
-        "One of topologies, weights, objectives, algorithms, compressors, datasets and models.", "WHAT"
+        "What to list: 'topologies', 'weights', 'objectives', 'algorithms', 'compressors', 'datasets' or 'models'.",
+        "WHAT",
     ),
-    name: str | None = argument("A topology to describe.", "[NAME]", None),
+    name: str | None = argument("Name of a topology to describe.", "[NAME]", None),
     json: bool = JSON,
 ) -> None:
     """List the available topologies, algorithms and other names.

@@ -26,17 +26,27 @@ StepOptions: Any = settings_options(("data", "data_path", "batch_size", "optimiz
 
 def measure(
     path: str = option("links.csv", "--out -o", "Links file to write (.csv).", "FILE"),
-    size: str | None = option(None, "--size", "Largest message (default: 0.2 s of data, at most 64MB).", "SIZE"),
-    repeats: int = option(4, "--repeats", "How often each size is timed.", "R", min=1),
-    time_limit: str = option("300s", "--time-limit", "Total time, such as 5min; messages shrink to fit.", "TIME"),
+    size: str | None = option(
+        None,
+        "--size",
+        "Size of the largest test message (default: what the link carries in 0.2 s, at most 64MB).",
+        "SIZE",
+    ),
+    repeats: int = option(4, "--repeats", "Number of times that each message size is timed.", "R", min=1),
+    time_limit: str = option(
+        "300s",
+        "--time-limit",
+        "Time limit for the whole measurement, such as 5min; test messages are made smaller to meet it.",
+        "TIME",
+    ),
     every_pair: bool = option(False, "--every-pair", "Measure every pair of ranks, not one per pair of hosts."),
-    device: str = option("auto", "--device", "auto, cpu, cuda or cuda:N.", "DEVICE"),
+    device: str = option("auto", "--device", "Device to measure on: 'auto', 'cpu', 'cuda' or 'cuda:N'.", "DEVICE"),
     backend: Literal["auto", "gloo", "nccl"] = option("auto", "--backend", "Backend of torch.distributed."),
     timeout: str = option("60s", "--timeout", "How long to wait for another rank, such as 60s.", "TIME"),
     model: str | None = option(
         None,
         "--model",
-        "Also measure a training step: mlp, cnn, gpt or package.module:function.",
+        "Also measure a training step of this model: 'mlp', 'cnn', 'gpt' or 'package.module:function'.",
         "NAME",
         "Training step",
     ),

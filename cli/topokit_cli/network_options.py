@@ -19,26 +19,49 @@ class NetworkOptions:
     """The options that describe a network: either identical hosts, or a links file."""
 
     model_size: str | None = option(
-        None, "--model-size", "Size of the trained parameters, and so of a message: 100MB.", "SIZE", "Network"
+        None,
+        "--model-size",
+        "Size of the trained parameters, such as 100MB; this is also the size of a message.",
+        "SIZE",
+        "Network",
     )
-    bandwidth: str | None = option(None, "--bandwidth", "Bandwidth per host and direction: 1Gbit/s, 100MB/s.", "RATE")
-    latency: str | None = option(None, "--latency", "One-way latency between hosts: 50us, 1ms.", "TIME")
+    bandwidth: str | None = option(
+        None, "--bandwidth", "Bandwidth per host and direction, such as 1Gbit/s or 100MB/s.", "RATE"
+    )
+    latency: str | None = option(None, "--latency", "One-way latency between hosts, such as 50us or 1ms.", "TIME")
     duplex: Literal["full", "half"] | None = option(
         None, "--duplex", "Whether a host sends and receives at full rate at the same time."
     )
     nodes_per_host: int | None = option(
-        None, "--nodes-per-host", "Nodes that share a host and its network card.", "G", min=1
+        None, "--nodes-per-host", "Number of nodes that share a host and its network card.", "G", min=1
     )
-    sites: int | None = option(None, "--sites", "Number of equal sites, each behind one uplink.", "S", min=2)
-    uplink: str | None = option(None, "--uplink", "Bandwidth per site; UP,DOWN if the directions differ.", "RATE")
-    uplink_latency: str | None = option(None, "--uplink-latency", "Latency added between sites: 100ms.", "TIME")
+    sites: int | None = option(
+        None,
+        "--sites",
+        "Number of sites of equal size; the hosts of a site share one uplink to the other sites.",
+        "S",
+        min=2,
+    )
+    uplink: str | None = option(
+        None,
+        "--uplink",
+        "Bandwidth of each site's uplink, such as 100Mbit/s; pass two rates, UP,DOWN, if the directions differ.",
+        "RATE",
+    )
+    uplink_latency: str | None = option(None, "--uplink-latency", "Latency added between sites, such as 100ms.", "TIME")
     tcp_window: str | None = option(
-        None, "--tcp-window", "Bytes that one connection carries per round trip (default: 4MiB); inf for RDMA.", "SIZE"
+        None,
+        "--tcp-window",
+        "Bytes that one connection carries per round trip (default: 4MiB); pass 'inf' (no limit) for RDMA.",
+        "SIZE",
     )
     links: str | None = option(
-        None, "--links", "Measured links: a table, or output of topokit measure, iperf3 or ping.", "FILE"
+        None,
+        "--links",
+        "File of measured links: a CSV table, or the output of `topokit measure`, iperf3 or ping.",
+        "FILE",
     )
-    avoid: list[str] = option([], "--avoid", "Exclude this host of --links; may be repeated.", "HOST")
+    avoid: list[str] = option([], "--avoid", "Name of a host in the --links file to exclude; may be repeated.", "HOST")
 
     @property
     def given(self) -> str | None:

@@ -37,13 +37,17 @@ def option(
 
 
 SOURCES = argument(
-    "Topology names (ring, random-regular:degree=6, learned) or schedule files; - reads standard input.", "NAME|FILE..."
+    "Topology names (such as 'ring', 'random-regular:degree=6' or 'learned') or schedule files; '-' reads standard "
+    "input.",
+    "NAME|FILE...",
 )
 NODES = option(None, "--nodes -n", "Number of nodes; required with a topology name.", "N", min=2)
 WEIGHTS = option(None, "--weights", "Edge weights of a named graph; see `topokit list weights`.", "NAME")
 JSON = option(False, "--json", "Print JSON.")
 LATEX = option(False, "--latex", "Print a LaTeX table (needs the booktabs package).")
-FIGURE_WIDTH = option(None, "--figure-width", "Figure width; 3.3 fits one column of a paper.", "INCHES", min=2, max=50)
+FIGURE_WIDTH = option(
+    None, "--figure-width", "Figure width in inches; 3.3 fits one column of a paper.", "INCHES", min=2, max=50
+)
 LABELS = option([], "--label", "Label of a schedule; pass it once per schedule, in order.", "TEXT")
 PLOT = option(None, "--plot", "Also save a plot (.png, .svg or .pdf).", "FILE")
 SEED = option(0, "--seed", "Random seed.", "S", min=0)

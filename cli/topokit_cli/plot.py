@@ -20,7 +20,7 @@ def plot(
         None, "--rounds", "Draw rounds A to B-1, counted from 0; default: one period, at most 24 rounds.", "A:B"
     ),
     layout: Literal["auto", "circle", "spring", "spectral"] = option(
-        "auto", "--layout", "Graph layout; auto chooses one that suits the topology."
+        "auto", "--layout", "Graph layout; 'auto' chooses one that suits the topology."
     ),
     labels: list[str] = LABELS,
     figure_width: float | None = FIGURE_WIDTH,

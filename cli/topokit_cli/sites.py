@@ -25,8 +25,10 @@ CLEAR_SCREEN = "\x1b[H\x1b[2J"
 
 def sites(
     log: Path = LOG,
-    watch: bool = option(False, "--watch", "Follow the log until the run ends; wait for it if it does not exist."),
-    save_links: Path | None = option(None, "--save-links", "Write the measured rates as a links file.", "FILE"),
+    watch: bool = option(
+        False, "--watch", "Follow the log until the run ends; if the log does not exist yet, wait for it."
+    ),
+    save_links: Path | None = option(None, "--save-links", "Write the measured bandwidths as a links file.", "FILE"),
     as_json: bool = option(False, "--json", "Print JSON; with --watch, one line per update."),
 ) -> None:
     """Show the sites of an elastic run, their speed, and what holds the run up.

@@ -100,7 +100,7 @@ def resolve_all(sources: Sequence[str], nodes: int | None, weights: str | None, 
     `weights` applies only to the sources that name a graph. Passing it without any such source is a usage error.
     """
     if sources.count("-") > 1:
-        raise InputError("standard input (-) can be read only once, but was passed more than once")
+        raise InputError("standard input ('-') can be read only once, but was passed more than once")
     weighted = [source for source in sources if takes_weights(source)] or sources
     return [resolve(source, nodes, weights if source in weighted else None, seed) for source in sources]
 

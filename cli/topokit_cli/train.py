@@ -71,7 +71,7 @@ class Launch:
         False,
         "--survive",
         "Keep training when a rank dies. Each rank runs as its own process, and this command hosts the rendezvous. "
-        "Works with asynchronous algorithms on a real clock, and with dsgd and --on-failure reweight.",
+        "Works with asynchronous algorithms on a real clock, and with 'dsgd' if you pass '--on-failure reweight'.",
         heading="Failures",
     )
     restarts: int | None = option(
@@ -195,7 +195,10 @@ def train(
         None, "--weights", "Edge weights of a named graph; see `topokit list weights`.", "NAME"
     ),
     vary: list[str] = option(
-        [], "--vary", "Run once without and once with this flag, such as acid; may be repeated.", "SWITCH"
+        [],
+        "--vary",
+        "Name of an on/off option, such as 'acid': train once without it and once with it; may be repeated.",
+        "SWITCH",
     ),
     config_file: str | None = option(
         None,

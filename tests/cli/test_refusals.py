@@ -83,7 +83,7 @@ REFUSED = """
 1 | analyze . | cannot read .: it is a folder
 1 | analyze petersen.graphml | petersen.graphml: expected a schedule
 1 | analyze lie.json | lie.json: claims exact_averaging = true; found false: in a period's product
-1 | analyze - - | standard input (-) can be read only once
+1 | analyze - - | standard input ('-') can be read only once
 1 | analyze - | standard input: the file is empty
 1 | analyze ring.json --without x | expects comma-separated node numbers, got 'x'
 2 | analyze | Missing argument 'NAME|FILE...'

@@ -145,7 +145,7 @@ def test_other_entries_of_a_command_line_are_left_alone():
         ({"lr": "fast"}, "--lr must be a number, got 'fast'"),
         ({"order": "dadam"}, "--order must be one of atc, awc, cta; got 'dadam'"),
         ({"algorithm": "sgp"}, "--algorithm must be one of auto, .*, dsgd, .*, or package.module:Class; got 'sgp'"),
-        ({"algorithm": "own:Sgp,b=1,b=2"}, "settings are written like beta=0.9, each once; got 'b=2'"),
+        ({"algorithm": "own:Sgp,b=1,b=2"}, "settings are written like 'beta=0.9', each at most once; got 'b=2'"),
         ({"optimizer": "lbfgs"}, "--optimizer must be one of sgd, adam, adamw, muon; got 'lbfgs'"),
         ({"data": None}, "--data must be text, got None"),
         ({"data": "mnist"}, "--data mnist needs --data-path"),

@@ -125,7 +125,7 @@ def test_a_search_and_a_run_do_not_share_a_folder(tmp_path):
     assert (tmp_path / "one" / "averaged-model.pt").read_bytes() == before
     other = replace(config, out=tmp_path / "two")
     search_active(SCHEDULE, other, **PARTS)
-    with pytest.raises(InputError, match="holds a search for active nodes; pass a different --out for this run"):
+    with pytest.raises(InputError, match="holds the results of --search-active; pass a different --out for this run"):
         Trainer(SCHEDULE, other, **PARTS)
 
 

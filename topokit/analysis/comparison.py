@@ -186,7 +186,7 @@ def _labelled(what: Any) -> list[tuple[str | None, Comparable]]:
 def _check_constants(chosen: Sequence[Column], sigma: float, zeta: float) -> None:
     """Reject values of sigma and zeta that are invalid or would have no effect."""
     if chosen and not any(map(is_transient, chosen)) and (sigma, zeta) != (1, 1):
-        raise InputError("sigma and zeta affect only the transient iterations: add the column transient_non_iid")
+        raise InputError("sigma and zeta affect only the transient iterations: add the column 'transient_non_iid'")
     transient_iterations(1, 1, noise=sigma, heterogeneity=zeta)
 
 

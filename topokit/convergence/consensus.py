@@ -215,7 +215,7 @@ def _start(nodes: int, dim: int, seed: int | np.random.Generator, start: ArrayLi
         return np.random.default_rng(seed).standard_normal((nodes, dim))
     X = np.asarray(start, dtype=np.float64)
     if X.ndim not in (1, 2) or X.shape[0] != nodes:
-        raise InputError(f"start needs one row for each of the {nodes} nodes, got shape {X.shape}")
+        raise InputError(f"the array 'start' needs one row for each of the {nodes} nodes, got shape {X.shape}")
     return X
 
 

@@ -118,7 +118,10 @@ def _square(kind: Sampled | Matchings | Pairwise) -> Any:
         return sparse.eye_array(kind.nodes) - weighted_laplacian(kind.nodes, kind.edges, kind.chances) / 2
     terms = second_moment(kind)
     if isinstance(kind, Sampled) and sum((np.diff(A.indptr) ** 2.0).sum() for _, A in terms) > SQUARE_WORK:
-        raise ConvergenceError(f"the squares of its rounds have more than {SQUARE_WORK:.0e} terms")
+        raise ConvergenceError(
+            "the rounds are too large or too dense: computing E[W^T W] from their mixing matrices W would take more "
+            f"than {SQUARE_WORK:.0e} multiplications"
+        )
     return sum(c * (A.T @ A) for c, A in terms)
 
 

@@ -196,7 +196,10 @@ def _excess(kind: Kind, decay: float) -> tuple[Method, float]:
         return "closed form", (kind.nodes - 1) * factor.value / (1 - decay * factor.value)
     rounds = _expected_rounds(kind)
     if kind.nodes > (most := MAX_SIMULATED if rounds is None else MAX_EXACT):
-        raise ConvergenceError(f"for these rounds it is computed only up to {most} nodes, got {kind.nodes}")
+        raise ConvergenceError(
+            f"for this kind of schedule, the effective number of neighbours is computed only up to {most} nodes, got "
+            f"{kind.nodes}"
+        )
     if (only := _symmetric_round(kind)) is not None:
         # The eigenvalue 1 of the constant vector goes, and leaves a 0 that adds nothing.
         values = np.linalg.eigvalsh(only.to_dense() - 1 / kind.nodes)
@@ -235,7 +238,10 @@ def _by_trace(W: MixingMatrix, decay: float, probes: int, confidence: float, see
         signs = 2.0 * rng.integers(0, 2, W.nodes) - 1
         solved, failed = cg(operator, squared(signs), rtol=1e-5)
         if failed:
-            raise ConvergenceError(f"the walk with decay {decay:g} mixes too slowly: use a smaller decay")
+            raise ConvergenceError(
+                f"the random walk that defines the effective number of neighbours, with decay {decay:g}, mixes too "
+                "slowly: use a smaller decay"
+            )
         samples[probe] = signs @ solved
     reach = stdtrit(probes - 1, (1 + confidence) / 2) * samples.std(ddof=1) / np.sqrt(probes)
     excess = np.maximum(samples.mean() + np.array([0, reach, -reach]), 0)
@@ -247,7 +253,8 @@ def _require_stationary(stationary: bool, decay: float) -> None:
     """Refuse rounds that enlarge differences faster than the decay shrinks them."""
     if not stationary:
         raise InputError(
-            f"the walk with decay {decay:g} has no stationary variance: the rounds amplify differences between nodes"
+            f"the walk with decay {decay:g} has no stationary variance: the rounds amplify differences between nodes, "
+            "so the effective number of neighbours is not defined"
         )
 
 
@@ -278,7 +285,10 @@ def _by_covariance(rounds: Sequence[Round], nodes: int, decay: float) -> float:
     operator = LinearOperator((nodes**2,) * 2, lambda x: x - period(x.reshape(nodes, nodes), 0.0), dtype=np.float64)
     found, failed = lgmres(operator, period(0 * centre, centre), rtol=ROUNDING / (1 - decay), maxiter=200)
     if failed:
-        raise ConvergenceError(f"the equation of the walk's covariance was not solved for decay {decay:g}")
+        raise ConvergenceError(
+            "the effective number of neighbours could not be computed: the solver did not converge for decay "
+            f"{decay:g}; try a smaller decay"
+        )
     X = found.reshape(nodes, nodes)
     # Of positive maps, the solution is positive semidefinite if and only if the sum over all ages converges.
     _require_stationary(bool(np.linalg.eigvalsh(X + X.T + 2 / nodes)[0] > 1), decay)

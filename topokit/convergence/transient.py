@@ -142,8 +142,8 @@ def effective_mixing_time(source: HasRule | Kind | MixingMatrix, *, contraction:
         raise InputError(f"an effective mixing time needs a schedule, got {type(source).__name__}")
     if isinstance(kind, Teleport):
         raise InputError(
-            "the effective mixing time of TELEPORTATION is that of the rounds among the active nodes; "
-            "topokit.topologies.active_nodes has its bound"
+            "a teleportation schedule has no effective mixing time of its own: pass the schedule that is used among "
+            "the active nodes, or see topokit.topologies.active_nodes for the convergence bound of teleportation"
         )
     if kind.copies > 1 or kind.mixing != "doubly-stochastic":
         what = f"{kind.copies} states per node" if kind.copies > 1 else f"{kind.mixing} rounds"
@@ -158,7 +158,10 @@ def effective_mixing_time(source: HasRule | Kind | MixingMatrix, *, contraction:
     if contraction is None:
         contraction = prove_exact_averaging(kind.rounds, max_work=MAX_WORK).contraction
     if contraction is None:
-        raise ConvergenceError(f"the contraction of a period of {kind.nodes} nodes takes too long to compute")
+        raise ConvergenceError(
+            f"the effective mixing time is unknown: with {kind.nodes} nodes, the contraction over one period takes "
+            "too long to compute"
+        )
     if contraction == 0:
         return MixingTime(float(kind.period), kind.period, 1.0, "exact averaging")
     return _of_norm(kind, contraction)
@@ -179,7 +182,10 @@ def _of_norm(kind: Cyclic, contraction: float) -> MixingTime:
             return MixingTime(inf, kind.period, 0.0, f"no contraction in {count(MAX_PERIODS, 'period')}")
         left = run_contraction(kind.rounds * periods, max_work=MAX_WORK)
         if left is None:
-            raise ConvergenceError(f"the contraction of {periods} periods of {kind.nodes} nodes takes too long")
+            raise ConvergenceError(
+                f"the effective mixing time is unknown: with {kind.nodes} nodes, the contraction over {periods} "
+                "periods takes too long to compute"
+            )
         contraction = left
     method = "norm of a period" if periods == 1 else f"norm of {count(periods, 'period')}"
     tau, p = kind.period * periods, (1 - contraction) * (1 + contraction)

@@ -293,7 +293,7 @@ def _read_edges(draft: _Draft, table: Table) -> None:
         if kind is not None:
             directed = {"directed": True, "undirected": False}.get(kind.lower())
             if directed is None:
-                raise GraphError(f"{place}: the type of an edge must be Directed or Undirected, not {kind!r}")
+                raise GraphError(f"{place}: the type of an edge must be 'Directed' or 'Undirected', not {kind!r}")
             if draft.asked not in (None, directed):
                 raise GraphError(
                     f"{place}: the edge is {kind!r}, which conflicts with an earlier edge or with the requested "
@@ -323,7 +323,7 @@ def _unnamed_columns(draft: _Draft, table: Table) -> tuple[int, list[str]]:
     if nodes and len(cells) > 1 and nodes.isdisjoint(cells[:2]) and not any(map(NUMBER.fullmatch, cells)):
         if len(cells) > 2:
             raise GraphError(
-                f"line {line}: the columns are {', '.join(cells)}; name the two node columns source and target"
+                f"line {line}: the columns are {', '.join(cells)}; name the two node columns 'source' and 'target'"
             )
         if tuple(cell.lower() for cell in cells) in HEADERS:
             return 1, ["source", "target"]

@@ -99,9 +99,9 @@ def messages_of(
         raise GraphError("the graph has no nodes")
     if one_way and not directed:
         raise GraphError(
-            f"{rule} weights need an undirected graph, but this one is directed{where}; balanced (doubly "
-            f"stochastic) and push-sum (column-stochastic) weights support directed graphs, and {remedy} makes "
-            "the graph undirected"
+            f"{rule} weights need an undirected graph, but this one is directed{where}; the weights 'balanced' "
+            f"(doubly stochastic) and 'push-sum' (column-stochastic) support directed graphs, and {remedy} makes the "
+            "graph undirected"
         )
     target = pattern.indices.astype(np.int64)
     source = np.arange(nodes).repeat(np.diff(pattern.indptr))

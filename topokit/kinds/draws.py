@@ -123,7 +123,9 @@ class Words:
         """
         wanted = count if first is None else first
         if not 0 <= wanted <= count:
-            raise InputError(f"a permutation of {count} items has 0 to {count} positions, got {wanted}")
+            raise InputError(
+                f"the number of items to draw from a permutation of {count} must be 0 to {count}, got {wanted}"
+            )
         # Only places that were swapped are kept, so that a few of a million cost a few.
         moved: dict[int, int] = {}
         drawn = []

@@ -74,12 +74,14 @@ class Matchings(Kind):
             nodes_of_it, times = np.unique(edges, return_counts=True)
             if (times > 1).any():
                 raise ScheduleError(
-                    f"matchings[{m}] has node {nodes_of_it[times > 1][0]} in two edges; expected at most one"
+                    f"matchings[{m}] has node {nodes_of_it[times > 1][0]} in two edges; a node may be in at most one "
+                    "edge of a matching"
                 )
             for u, v in edges.tolist():
                 if owner.setdefault((u, v), m) != m:
                     raise ScheduleError(
-                        f"the edge {u}, {v} is in matchings[{owner[u, v]}] and in matchings[{m}]; expected one"
+                        f"the edge {u}, {v} is in matchings[{owner[u, v]}] and in matchings[{m}]; an edge may be in "
+                        "only one matching"
                     )
 
     def active(self, t: int) -> list[int]:

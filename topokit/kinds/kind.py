@@ -192,7 +192,8 @@ def rounds_of(rounds: Iterable[MatrixLike], what: str = "") -> tuple[MixingMatri
     for t, W in enumerate(found):
         if W.nodes != found[0].nodes:
             raise ScheduleError(
-                f"{what}round {t} has {W.nodes} nodes, but round 0 has {found[0].nodes}; expected the same"
+                f"{what}round {t} has {W.nodes} nodes, but round 0 has {found[0].nodes}; expected the same number of "
+                "nodes in all rounds"
             )
     return found
 

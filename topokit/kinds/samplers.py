@@ -99,7 +99,8 @@ def _check_shift(nodes: int, eta: Any, shifts: Any) -> None:
         raise ScheduleError(f"eta is {shortened(str(share))}; expected a number above 0 and at most 1")
     if share.denominator * nodes > INT64_MAX:
         raise ScheduleError(
-            f"eta is {shortened(str(share))}; expected a fraction whose weights for {nodes} nodes fit into 64 bits"
+            f"eta is {shortened(str(share))}; expected a fraction with a smaller denominator, so that the exact "
+            f"weights for {nodes} nodes fit into 64 bits"
         )
     if shifts is None:
         return

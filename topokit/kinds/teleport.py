@@ -70,9 +70,15 @@ class Teleport(Kind):
         self.nodes, self.seed = nodes, check_seed(seed)
         self.teams = tuple(Team(rounds_of(rounds, f"teams[{k}]: ")) for k, rounds in enumerate(teams))
         if not self.teams:
-            raise ScheduleError("a teleport schedule needs at least one team, found none")
+            raise ScheduleError(
+                "a teleport schedule needs at least one team, found none (a team is a group of active nodes that "
+                "gossip together)"
+            )
         if self.active > nodes:
-            raise ScheduleError(f"the teams have {self.active} active nodes, but there are {nodes} nodes")
+            raise ScheduleError(
+                f"the teams have {self.active} active nodes, but there are {nodes} nodes in the whole schedule; use "
+                "fewer active nodes"
+            )
 
     @property
     def active(self) -> int:

@@ -130,11 +130,15 @@ def check_trees(trees: Sequence[Tree]) -> int:
     for k, tree in enumerate(trees):
         if len(tree.parents) != nodes:
             raise ScheduleError(
-                f"trees[{k}] has {len(tree.parents)} nodes, but trees[0] has {nodes}; expected the same"
+                f"trees[{k}] has {len(tree.parents)} nodes, but trees[0] has {nodes}; expected the same number of "
+                "nodes in all trees"
             )
     total = sum(tree.share for tree in trees)
     if total != 1:
-        raise ScheduleError(f"the shares of the trees add up to 1 {float(total - 1):+.3g}; expected exactly 1")
+        raise ScheduleError(
+            f"the shares of the trees add up to 1 {float(total - 1):+.3g}; expected exactly 1 (a share is the "
+            "fraction of the model that a tree averages)"
+        )
     return nodes
 
 

@@ -71,7 +71,7 @@ class Limits:
             if value is not None and int(_whole(value, what, ())) < 1:
                 raise InputError(f"{what} must be at least 1, got {value}")
         if self.hosts is None and self.host_edges is not None:
-            raise InputError("host_edges needs the host of each node: pass hosts too")
+            raise InputError("host_edges needs the host of each node: pass hosts= too")
         if self.degrees.min() < 1:
             node = int(self.degrees.argmin())
             raise InputError(f"max_degree of node {node} is {self.degrees[node]}; expected at least 1")
@@ -105,16 +105,16 @@ class Limits:
             if given.shape == (n, n):
                 if not np.array_equal(given, given.T):
                     u, v = np.argwhere(given != given.T)[0]
-                    raise InputError(f"allowed is not symmetric: it differs at ({u}, {v}) and ({v}, {u})")
+                    raise InputError(f"the matrix 'allowed' is not symmetric: it differs at ({u}, {v}) and ({v}, {u})")
                 mask = given.astype(np.bool_)
             elif given.ndim == 2 and given.shape[1] == 2 and given.dtype.kind in "iu":
                 if given.size and not (given.min() >= 0 and given.max() < n):
                     node = given.max() if given.min() >= 0 else given.min()
-                    raise InputError(f"allowed names node {node}, but nodes are numbered 0 to {n - 1}")
+                    raise InputError(f"'allowed' names node {node}, but nodes are numbered 0 to {n - 1}")
                 mask = np.zeros((n, n), dtype=np.bool_)
                 mask[given[:, 0], given[:, 1]] = mask[given[:, 1], given[:, 0]] = True
             else:
-                raise InputError(f"allowed has shape {given.shape}; expected ({n}, {n}), or pairs of node numbers")
+                raise InputError(f"'allowed' has shape {given.shape}; expected ({n}, {n}), or pairs of node numbers")
         np.fill_diagonal(mask, False)
         return mask
 
@@ -137,7 +137,9 @@ class Limits:
             return None
         given = _whole(self.hosts, "hosts")
         if given.shape != (self.nodes,) or given.min() < 0:
-            raise InputError(f"hosts must be {self.nodes} numbers from 0, one for each node")
+            raise InputError(
+                f"hosts must be {self.nodes} numbers: for each node, the index of its host, counted from 0"
+            )
         return given
 
     @cached_property

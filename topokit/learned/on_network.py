@@ -115,12 +115,12 @@ def learn_on_network(
     own = Limits(network.nodes) if limits is None else limits
     require_nodes(own.nodes, network)
     if own.host_of is not None and own.host_edges is not None and not np.array_equal(own.host_of, network.host_of):
-        raise InputError("the limits assign nodes to other hosts than the network does: omit hosts and host_edges")
+        raise InputError("the limits assign nodes to other hosts than the network does: omit hosts= and host_edges=")
     alone = exchange_seconds(network, size)
     levels = list(_levels(network, alone, size, own))
     if not levels:
         replace(own, allowed=own.pairs & np.isfinite(alone)).require()
-        raise GraphError("no connected graph meets the limits on this network: relax them")
+        raise GraphError("no connected graph meets the limits on this network: relax the limits")
     with search.running(network.nodes):
         for k, level in enumerate(levels):
             share = None if search.time_left is None else search.time_left / (len(levels) - k)
@@ -136,7 +136,9 @@ def learn_on_network(
             if search.timed_out:
                 break
     if search.cost is None:
-        raise InputError("no connected graph was found within the limits and the time: relax one of them")
+        raise InputError(
+            "no connected graph was found within the limits and the time: relax the limits, or allow more time"
+        )
     return replace(search.best, graph=replace(search.best.graph, stopped=search.stopped))
 
 

@@ -113,7 +113,9 @@ def _numbered_hosts(measurements: Measurements, sites: Sequence[Site], nodes: in
         numbers = [end for pair in measurements.pairs for end in pair if isinstance(end, int)]
         numbers += [node for site in sites for node in site.nodes]
         if not numbers:
-            raise InputError("the file does not state the number of nodes; add a table host,nodes,send,receive")
+            raise InputError(
+                "the file does not state the number of nodes; add a table with the header 'host,nodes,send,receive'"
+            )
         nodes = max(numbers) + 1
     (LINKS_FILE if list(measurements.pairs) == [(None, None)] else PAIRS).check(nodes)
     return [Host(f"host{k}", (k,), math.nan, math.nan) for k in range(nodes)]
@@ -130,7 +132,10 @@ def _require_all_nodes(host_of: Mapping[int, str]) -> None:
     total = len(host_of)
     for node in range(total):
         if node not in host_of:
-            raise InputError(f"node {node} is on no host, but the hosts hold {total} nodes, 0 to {total - 1}")
+            raise InputError(
+                f"node {node} is on no host, but the hosts hold {total} nodes, which must be numbered 0 to "
+                f"{total - 1} without gaps"
+            )
 
 
 def _rate(cells: Mapping[str, str], column: str, default: float = math.inf) -> float:
@@ -184,10 +189,13 @@ def _known(end: End, nodes: int, hosts: Collection[str], notes: list[str]) -> En
     if not isinstance(end, str) or end in hosts:
         return end
     if not hosts:
-        raise InputError(f"there is no table of hosts that says which nodes {end} has; expected host,nodes and rows")
+        raise InputError(
+            f"there is no table of hosts that says which nodes {end} has; add a table with the header 'host,nodes' "
+            "and one row per host"
+        )
     alike = [name for name in hosts if name.casefold() == end.casefold()]
     if len(alike) != 1:
-        raise InputError(f"there is no host {end} in the table of hosts; expected a host, the number of a node or *")
+        raise InputError(f"there is no host {end} in the table of hosts; expected a host, the number of a node or '*'")
     notes.append(f"{end} was read as the host {alike[0]}")
     return alike[0]
 

@@ -95,7 +95,8 @@ def _read_report(report: Any, line: int, measurements: Measurements) -> None:
         trips = [stream.get("sender", {}).get("min_rtt", 0) / 1e6 for stream in end["streams"]]
     except (LookupError, TypeError, AttributeError, OverflowError):
         raise InputError(
-            "this JSON is no report of iperf3 --json; put other measurements into a table from,to,bandwidth,latency"
+            "this JSON is not a report of `iperf3 --json`; put other measurements into a table with the header "
+            "'from,to,bandwidth,latency'"
         ) from None
     if protocol == "UDP":
         raise InputError(UDP)
@@ -125,7 +126,10 @@ class _Run:
         elif (found := PING_SUMMARY.match(text)) and self.pair:
             measurements.add_round_trip(measurements.of(*self.pair, line), parse_seconds(f"{found[1]}ms"))
         elif text.startswith("PING"):  # its summary would count for the pair before
-            raise InputError("this output format of ping is not supported; write its times into a table from,to,rtt")
+            raise InputError(
+                "this output format of ping is not supported; write its times into a table with the header "
+                "'from,to,rtt'"
+            )
         elif found := FPING.match(text):
             measured = measurements.of(*_ping_pair(host, found[1]), line)
             if found[2]:
@@ -135,7 +139,9 @@ class _Run:
 
     def _read_iperf(self, text: str, line: int, measurements: Measurements) -> None:
         if text.startswith("Accepted connection"):
-            raise InputError("this is the output of an iperf3 server; use the output of its clients, or --json")
+            raise InputError(
+                "this is the output of an iperf3 server; use the output of its clients, or run iperf3 with --json"
+            )
         if text.startswith("Connecting to host"):
             self.reverse = False
         elif text.startswith("Reverse mode"):

@@ -114,8 +114,8 @@ class Measurements:
                 if wider in general and (source != target or source is None):
                     raise InputError(
                         f"line {self.pairs[source, target].line}: the link {_shown((source, target))} has no "
-                        f"bandwidth, but line {self.pairs[wider].line} gives it one by *; write its bandwidth, or "
-                        "list the links that exist without *"
+                        f"bandwidth, but line {self.pairs[wider].line} gives it one through the wildcard '*'; write "
+                        "the link's bandwidth, or replace the wildcard by a list of the links that exist"
                     )
 
     def _require_rows(self) -> None:
@@ -123,7 +123,7 @@ class Measurements:
             return
         if self.header is None:
             raise InputError(f"the file has no table of links; expected a line {','.join(LINKS)} and rows below it")
-        raise InputError(f"line {self.header}: the table of links is empty; expected rows such as *,*,1Gbit/s,50us")
+        raise InputError(f"line {self.header}: the table of links is empty; expected rows such as '*,*,1Gbit/s,50us'")
 
     def _latencies(self, pair: Pair) -> list[float]:
         """Return the latencies of a pair or, if it has none, those of the reverse direction."""
@@ -152,8 +152,8 @@ def _check_defaults(has_bandwidths: bool, has_latencies: bool, bandwidth: float 
         raise InputError("no link has a measurement; expected bandwidths such as 1Gbit/s, or latencies such as 50us")
     if not has_bandwidths and bandwidth is None:
         raise InputError(
-            "the file has only latencies: pass --bandwidth, or add a column bandwidth; "
-            "a matrix of latencies needs a matrix of bandwidths below it, with Mbit/s in its first cell"
+            "the file has only latencies: pass --bandwidth, or add a column 'bandwidth'; a matrix of latencies needs "
+            "a matrix of bandwidths below it, with Mbit/s in its first cell"
         )
     if has_bandwidths and bandwidth is not None:
         raise InputError("the file already has bandwidths: remove --bandwidth")
@@ -182,7 +182,7 @@ def node_range(text: str) -> range:
     first, dash, last = text.partition("-")
     bounds = (first, last if dash else first)
     if not all(bound.isdecimal() and bound.isascii() and len(bound) < 10 for bound in bounds):
-        raise InputError(f"nodes are {text!r}; expected numbers and ranges such as 0-3 or 0 4 8")
+        raise InputError(f"nodes are {text!r}; expected numbers and ranges such as '0-3' or '0 4 8'")
     low, high = map(int, bounds)
     if high < low:
         raise InputError(f"the range of nodes {text} is empty; expected the smaller number first")

@@ -290,7 +290,10 @@ def _check_sites(sites: Sequence[Site], nodes: int) -> None:
         _check_rate(min(site.send, site.receive, site.both), f"a rate of site {site.name}")
         _check_seconds(site.latency, f"the latency of site {site.name}")
         if wrong := set(site.nodes) - free:
-            raise InputError(f"site {site.name} has node {min(wrong)}; expected 0 to {nodes - 1}, each in one site")
+            raise InputError(
+                f"site {site.name} has node {min(wrong)}, which does not exist or is already in another site; nodes "
+                f"are numbered 0 to {nodes - 1}, and a node can be in only one site"
+            )
         free -= set(site.nodes)
 
 
@@ -310,9 +313,13 @@ def _check_hosts(hosts: Sequence[Host]) -> None:
         names.add(host.name)
         for node in host.nodes:
             if node in seen:
-                raise InputError(f"node {node} is on host {seen[node]} and on host {host.name}; expected one host")
+                raise InputError(
+                    f"node {node} is on host {seen[node]} and on host {host.name}; a node can be on only one host"
+                )
             seen[node] = host.name
     if missing := [node for node in range(len(seen)) if node not in seen]:
-        raise InputError(f"node {missing[0]} is on no host, but hosts hold {len(seen)} nodes; expected 0 to n - 1")
+        raise InputError(
+            f"node {missing[0]} is on no host, but hosts hold {len(seen)} nodes; number the nodes from 0 without gaps"
+        )
     if not seen:
         raise InputError("a network needs at least one node, but no host has any")

@@ -120,7 +120,10 @@ def _nodes_called(network: Network, labels: Sequence[int | str] | None) -> list[
     if _are_unnamed(network):
         return as_numbered
     if shared := next((label for label in labels if len(hosts.get(str(label), ())) > 1), None):
-        raise InputError(f"{shared} is a node of the graph, and a host with several nodes; give each node a name")
+        raise InputError(
+            f"{shared} is a node of the graph, but in the network it is a host with several nodes; give each node its "
+            "own name"
+        )
     if len(hosts) < network.nodes:  # nodes have names of their own
         return as_numbered
     if strange := [label for label in labels if str(label) not in hosts]:

@@ -151,7 +151,8 @@ class _Reader:
         written = next(column.written for column in self.columns if column.name == "bandwidth")
         if rate < SLOWEST and written.lower() in ("throughput_sent", "throughput_received"):
             raise InputError(
-                f"the column {written} is too small to be in bit/s; add its unit, as in {written} [Mbit/s]"
+                f"the values in the column {written} are too small to be in bit/s; add its unit, as in {written} "
+                "[Mbit/s]"
             )
         return rate
 
@@ -179,7 +180,10 @@ class _Reader:
         if text.lower() in NOT_MEASURED:
             return
         if text[-1].isdigit():
-            raise InputError(f"{what} is {text!r}, without a unit; write one into the first cell, such as Mbit/s or ms")
+            raise InputError(
+                f"{what} is {text!r}, without a unit; write the unit into the first cell of the matrix, such as "
+                "Mbit/s or ms"
+            )
         if text.lstrip("0123456789.,eE+- ") not in TIMES:
             measured.bandwidths.append(parse_rate(text, what))
             return

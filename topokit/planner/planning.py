@@ -155,7 +155,9 @@ def _checked_workload(
     if not step > 0 or not size > 0:
         raise InputError("the time of a step and the size of the model must be above 0")
     if not 0 <= jitter < inf:
-        raise InputError(f"the jitter is {jitter}; expected a standard deviation over the mean, such as 0.2")
+        raise InputError(
+            f"the jitter is {jitter}; expected the standard deviation of the step time divided by its mean, such as 0.2"
+        )
     seconds = step / pace
     if pass_seconds is None:
         pass_seconds = min(PASS_SECONDS * size, float(seconds.min()) / STEP_PASSES)

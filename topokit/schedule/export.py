@@ -164,7 +164,7 @@ def render(schedule: Schedule, to: str, rounds: Iterable[int] | None = None) -> 
     chosen = _chosen(schedule, rounds)
     if schedule.kind == "teleport" and to != "sendrecv":
         raise InputError(
-            f"{schedule.name} hands models over between nodes, which {to} cannot represent: export it as sendrecv"
+            f"{schedule.name} hands models over between nodes, which {to} cannot represent: export it as 'sendrecv'"
         )
     if to == "sendrecv":
         return {None: _json(to_send_receive(schedule, chosen))}

@@ -110,7 +110,9 @@ def _rule(file: ScheduleFile, stored: Stored | None) -> Kind:
                 raise ScheduleError(f'mixing is "{file.mixing}", but what "{file.draw.name}" draws is {drawn.mixing}')
             return drawn
         if file.draw is not None or file.rounds is None or file.probabilities is None:
-            raise ScheduleError("a sampled schedule must have either rounds and probabilities, or a draw")
+            raise ScheduleError(
+                "a sampled schedule must have either the keys 'rounds' and 'probabilities', or the key 'draw'"
+            )
         return Sampled(_rounds(file.nodes, file.rounds, stored), file.probabilities, file.seed, file.mixing)
     if isinstance(file, MatchingsFile):
         return Matchings(file.nodes, file.matchings, file.probabilities, file.weight, file.seed)
@@ -146,7 +148,7 @@ def _rounds(rows: int, rounds: list[RoundFile], stored: Stored | None, first: in
                 given, null_filter = matrix, NullFilter(entries.filter.shift, Fraction(entries.filter.turn))
                 matrix = MixingMatrix.from_filter(rows, null_filter)
                 if not all(np.array_equal(getattr(given, name), getattr(matrix, name)) for name in FIELDS):
-                    raise ScheduleError("its weights do not match its filter")
+                    raise ScheduleError("its weights do not match the weights that its key 'filter' defines")
             matrices.append(matrix)
     return matrices
 

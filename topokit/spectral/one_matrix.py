@@ -170,8 +170,8 @@ def _rates(matrix: MatrixLike) -> tuple[float, float]:
     result = spectrum(matrix)
     if result.slem is None or result.gap is None:
         raise InputError(
-            "the SLEM of a matrix that is not normal cannot be computed reliably; use beta, its norm, or "
-            "the norm of a period over several rounds"
+            "the SLEM of a matrix that is not normal cannot be computed reliably; use the matrix's norm beta "
+            "instead, or the norm of a period over several rounds"
         )
     W = as_csr(matrix)
     sums = W @ np.ones(W.shape[0])
@@ -287,7 +287,7 @@ def _between(norm: Interval, error: float, found: Ends, goal: Goal, normal: bool
     if bounds.width <= 1e-12 or width <= 1.01 * goal.tolerance:
         return result
     if not result.beta > 0:
-        raise ConvergenceError("no bound on the norm was reached: allow more seconds")
+        raise ConvergenceError("no bound on the norm was reached: allow more time")
     far = f"{width:.2g} of the gap" if np.isfinite(width) else f"{bounds.width:.2g}, and the norm may be 1"
     wide = f"the bounds are {far} apart, wider than the {goal.tolerance:.2g} requested"
     return replace(result, reason=wide if result.reason is None else f"{result.reason}; {wide}")

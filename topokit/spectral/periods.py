@@ -42,7 +42,10 @@ def period_product(rounds: Rounds, *, limit: int = PRODUCT_LIMIT) -> FloatArray:
     """
     nodes = require_rounds(rounds)
     if nodes > limit:
-        raise InputError(f"the product of a period of {nodes} nodes is dense; pass limit={nodes} to form it anyway")
+        raise InputError(
+            f"multiplying the rounds of the period gives a dense {nodes} x {nodes} matrix, which may need much "
+            f"memory; pass limit={nodes} to compute it anyway"
+        )
     return mixed(rounds[1:], rounds[0].to_dense())
 
 
@@ -120,7 +123,9 @@ def require_rounds(rounds: Rounds) -> int:
     nodes = rounds[0].nodes
     for t, matrix in enumerate(rounds):
         if matrix.nodes != nodes:
-            raise InputError(f"round {t} has {matrix.nodes} nodes, round 0 has {nodes}")
+            raise InputError(
+                f"round {t} has {matrix.nodes} nodes, round 0 has {nodes}; all rounds need the same number of nodes"
+            )
     return nodes
 
 

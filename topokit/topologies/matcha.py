@@ -61,8 +61,9 @@ def activation_probabilities(matchings: Sequence[Any], nodes: int, budget: float
     best = maximal_connectivity(ConnectivityProblem(nodes, edges, limits, most, of_edge), tolerance=TOLERANCE)
     if best.bound - best.mu2 > ACCEPTED * best.mu2 + ROUNDING * float(np.bincount(edges.ravel()).max()):
         raise ConvergenceError(
-            f"the activation probabilities reach mu_2 = {best.mu2:.6g}, but because of rounding errors it is "
-            f"unknown whether others reach {best.bound:.6g}; try another budget"
+            "the activation probabilities of the matchings cannot be proved optimal because of rounding errors: they "
+            f"reach an algebraic connectivity of {best.mu2:.6g}, and the upper bound is {best.bound:.6g}; try another "
+            "budget"
         )
     return best.values, best.mu2, best.bound
 

@@ -33,7 +33,7 @@ def _no_pairwise(
 ) -> str | None:
     _rate(rate)
     if rates not in (None, "degrees", "optimal", "optimal-mean"):
-        raise InputError(f"rates must be degrees, optimal or optimal-mean, got {rates!r}")
+        raise InputError(f"rates must be 'degrees', 'optimal' or 'optimal-mean', got {rates!r}")
     return graph_obstacle(nodes, graph)
 
 

@@ -34,7 +34,7 @@ def _teams(active: Sequence[int] | int) -> tuple[int, ...]:
     try:
         teams = tuple(operator.index(k) for k in ((active,) if isinstance(active, int) else active))
     except TypeError:
-        raise InputError(f"active must be integers such as 4 or 1,2,4, got {active!r}") from None
+        raise InputError(f"active must be integers such as '4' or '1,2,4', got {active!r}") from None
     if not teams or min(teams) < 1:
         raise InputError(f"active must be at least 1 for each team, got {active!r}")
     return teams

@@ -64,7 +64,10 @@ def underlying_rounds(nodes: int, name: str, seed: int) -> tuple[MixingMatrix, .
         return (built,)
     if isinstance(built, tuple):
         return built
-    raise InputError(f"expected doubly stochastic rounds with one value per node, but {name} has other rounds")
+    raise InputError(
+        f"expected doubly stochastic rounds with one value per node, but {name} has rounds of a different kind; "
+        "choose another topology"
+    )
 
 
 def _graph_family(name: Any) -> tuple[Topology, dict[str, Any]]:
@@ -72,5 +75,5 @@ def _graph_family(name: Any) -> tuple[Topology, dict[str, Any]]:
         raise InputError(f"the graph must be a networkx graph or the name of a topology, got {type(name).__name__}")
     entry, parameters = TOPOLOGIES.resolve(name)
     if not entry.leaves_weights or entry.directed:
-        raise InputError(f"the graph must be an undirected static topology such as ring or erdos-renyi, got {name}")
+        raise InputError(f"the graph must be an undirected static topology such as 'ring' or 'erdos-renyi', got {name}")
     return entry, parameters

@@ -84,12 +84,12 @@ def uniform_weights(graph: GraphLike) -> MixingMatrix:
             if messages.directed:
                 raise GraphError(
                     "uniform weights need a graph in which every in- and out-degree is the same: node 0 has "
-                    f"in-degree {d}, node {i} has {way}degree {degrees[i]}; balanced weights work on any strongly "
+                    f"in-degree {d}, node {i} has {way}degree {degrees[i]}; 'balanced' weights work on any strongly "
                     "connected graph"
                 )
             raise GraphError(
                 f"uniform weights need a regular graph: node 0 has degree {d}, node {i} has {degrees[i]}; "
-                "metropolis-hastings weights work on any graph"
+                "'metropolis-hastings' weights work on any graph"
             )
     return _with_self_weights(messages, np.full(messages.target.size, d + 1, dtype=np.int64))
 

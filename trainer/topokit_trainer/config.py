@@ -87,7 +87,7 @@ class TrainConfig:
     topokit.errors.InputError: --lr must be at least 0, got -1.0
     """
 
-    steps: int = option(200, "gradient steps per node", at_least=1, group="Run", everyday=True)
+    steps: int = option(200, "number of gradient steps per node", at_least=1, group="Run", everyday=True)
     seed: int = option(0, "seed for the initial model, data split, batches and noise", at_least=0, everyday=True)
     out: Path | None = option(None, "folder for metrics, checkpoints and the model", changeable=True, everyday=True)
     overwrite: bool = option(False, "replace the run in --out instead of resuming it", changeable=True, everyday=True)
@@ -102,8 +102,8 @@ class TrainConfig:
     keep_checkpoints: int = option(2, "number of recent checkpoints to keep", at_least=1, changeable=True)
     data: str = option(
         "digits",
-        "dataset: digits (built in), mnist, text, text:LENGTH (characters per sample; 64 by default) or "
-        "package.module:function",
+        "dataset: 'digits' (built in), 'mnist', 'text', 'text:LENGTH' (characters per sample; 64 by default) or "
+        "'package.module:function'",
         known=DATASETS,
         own="package.module:function",
         group="Data and model",
@@ -121,18 +121,18 @@ class TrainConfig:
     validate: bool = option(False, "hold out 10 percent of the training data, and report validation_loss on it")
     model: str = option(
         "mlp",
-        "model: mlp, cnn, gpt (for text), or a package.module:function that returns a torch module",
+        "model: 'mlp', 'cnn', 'gpt' (for text), or a 'package.module:function' that returns a torch module",
         known=MODELS,
         own="package.module:function",
         everyday=True,
     )
-    batch_size: int = option(32, "samples per node and step", at_least=1, everyday=True)
+    batch_size: int = option(32, "number of samples per node and step", at_least=1, everyday=True)
     perturb: float = option(0.0, "standard deviation of the noise added to each node's initial model", at_least=0)
     dtype: Literal["float32", "float64", "bfloat16"] = option("float32", "dtype of the parameters")
     optimizer: str = option(
         "sgd",
-        "optimizer: sgd, adam, adamw, or muon (which uses adamw for vectors and embeddings); the Python API accepts "
-        "any optimizer",
+        "optimizer: 'sgd', 'adam', 'adamw', or 'muon' (which uses AdamW for vectors and embeddings); the Python API "
+        "accepts any optimizer",
         known=OPTIMIZERS,
         group="Optimizer",
         everyday=True,
@@ -141,8 +141,8 @@ class TrainConfig:
     momentum: float = option(0.0, "momentum of sgd", at_least=0, everyday=True)
     lr_schedule: Literal["constant", "cosine", "step"] = option(
         "constant",
-        "learning rate schedule; step divides the rate by 10 after 1/2 and after 3/4 of the run, and cosine decays "
-        "it to zero",
+        "learning rate schedule; 'step' divides the rate by 10 after 1/2 and after 3/4 of the run, and 'cosine' "
+        "decays it to zero",
         everyday=True,
     )
     nesterov: bool = option(False, "use Nesterov momentum (always on for squarm-sgd)")
@@ -154,27 +154,29 @@ class TrainConfig:
     clip: float | None = option(None, "clip each node's gradient to this norm", above=0)
     algorithm: str = option(
         "auto",
-        "see `topokit list algorithms`, or pass package.module:Class; auto chooses one for the schedule",
+        "a name from `topokit list algorithms`, or 'package.module:Class'; 'auto' chooses one for the schedule",
         known=("auto", *ALGORITHMS),
         own="package.module:Class",
         read=parse_algorithm,
         group="Algorithm",
         everyday=True,
     )
-    local_steps: int = option(1, "gradient steps per node between two mixing rounds", at_least=1, everyday=True)
+    local_steps: int = option(
+        1, "number of gradient steps per node between two mixing rounds", at_least=1, everyday=True
+    )
     order: Literal["atc", "awc", "cta"] = option(
         "atc",
-        "atc mixes after the optimizer step and cta before it; awc mixes the previous parameters while the gradient "
-        "is computed",
+        "'atc' mixes after the optimizer step and 'cta' before it; 'awc' mixes the previous parameters while the "
+        "gradient is computed",
     )
     momentum_mixing: Literal["local", "mixed", "quasi-global"] = option(
         "local",
-        "local keeps each node's own momentum; mixed averages it like the parameters; quasi-global (dsgd only) "
+        "'local' keeps each node's own momentum; 'mixed' averages it like the parameters; 'quasi-global' (dsgd only) "
         "builds it from the parameter change after mixing",
     )
     outer_step: str = option(
         "auto",
-        "sets --outer-lr and --outer-momentum together, such as 0.7,0.9, for diloco and related algorithms; auto "
+        "sets --outer-lr and --outer-momentum together, such as '0.7,0.9', for diloco and related algorithms; 'auto' "
         "uses the algorithm's defaults",
         read=parse_outer_step,
     )
@@ -188,8 +190,8 @@ class TrainConfig:
     )
     outer_every: int = option(
         0,
-        "interval of the outer steps. For diloco and related algorithms, this is the same as --local-steps. For dsgd "
-        "and push-sum, it adds SlowMo's exact average; 0 disables it",
+        "number of gradient steps between two outer steps. For diloco and related algorithms, this is the same as "
+        "--local-steps. For dsgd and push-sum, it adds SlowMo's exact average; 0 disables it",
         at_least=0,
     )
     outer_momentum: float | None = option(
@@ -204,12 +206,12 @@ class TrainConfig:
         at_least=0,
     )
     handover: Literal["travel", "reset"] = option(
-        "travel", "when a model moves to another node, travel sends the optimizer state along, and reset clears it"
+        "travel", "when a model moves to another node, 'travel' sends the optimizer state along, and 'reset' clears it"
     )
     search_active: bool = option(
         False,
-        "search for the best number of active nodes. The schedule sets the topology among them; a teleportation "
-        "schedule supplies its inner topology",
+        "search for the best number of active nodes. The active nodes gossip over the schedule's topology (for a "
+        "teleportation schedule, over its inner topology)",
     )
     compressor: str = option(
         "top-k:0.1+sign",
@@ -222,27 +224,29 @@ class TrainConfig:
     )
     consensus_step: str = option(
         "tuned",
-        "consensus step size: a number, tuned (found by a short gossip simulation) or theory (the small value from "
-        "the convergence proof)",
+        "consensus step size: a number, 'tuned' (found by a short gossip simulation) or 'theory' (the small value "
+        "from the convergence proof)",
         read=parse_consensus_step,
     )
     trigger: str = option(
         "none",
         "event trigger: a node only sends when its squared parameter change exceeds c lr^2. Set the threshold c with "
-        "constant:C, step:C,INCREMENT,EVERY[,UNTIL] or power:C,EXPONENT (c = C t^EXPONENT)",
+        "'constant:C', 'step:C,INCREMENT,EVERY[,UNTIL]' or 'power:C,EXPONENT' (c = C t^EXPONENT)",
         read=parse_trigger,
     )
     outer_compressor: str = option(
         "none",
-        "compressor for outer steps, such as int:4; algorithms that gossip their weights need a symmetric schedule, "
-        "except with bf16",
+        "compressor for outer steps, such as 'int:4'; algorithms that gossip their weights need a symmetric "
+        "schedule, except with 'bf16'",
         read=lambda text: None if text == "none" else parse_compressor(text, "--outer-compressor"),
     )
     low_rank: int = option(
-        1, "rank of the approximation to the difference between two neighbours, per power iteration", at_least=1
+        1,
+        "matrix rank with which each power iteration approximates the difference between two neighbours' parameters",
+        at_least=1,
     )
     power_iterations: int = option(
-        1, "power iterations per round; each is a half step that sends one message", at_least=1
+        1, "number of power iterations per round; each is a half step that sends one message", at_least=1
     )
     acid: bool = option(
         False,
@@ -252,23 +256,24 @@ class TrainConfig:
     )
     clock: Literal["auto", "simulated", "real"] = option(
         "auto",
-        "simulated draws the times of gradient steps and averagings at random, with the same result on any number of "
-        "ranks; real lets each rank run at its own speed; auto is simulated in one process and real in several",
+        "'simulated' draws the times of gradient steps and averagings at random, with the same result on any number "
+        "of ranks; 'real' lets each rank run at its own speed; 'auto' means 'simulated' in one process and 'real' in "
+        "several",
     )
     speeds: str = option(
         "1",
-        "relative node speeds, to simulate stragglers: a default, then NODE:SPEED pairs. With 1,3:0.1, node 3 is ten "
-        "times slower",
+        "relative node speeds, to simulate stragglers: a default, then NODE:SPEED pairs. With '1,3:0.1', all nodes "
+        "have speed 1, except that node 3 is ten times slower",
         read=parse_speeds,
     )
     slow_by: Literal["sleep", "burn"] = option(
         "sleep",
-        "how a node with a speed below 1 is slowed down: sleep idles, and burn keeps the CPU busy",
+        "how a node with a speed below 1 is slowed down: 'sleep' idles, and 'burn' keeps the CPU busy",
         changeable=True,
     )
     on_failure: Literal["stop", "reweight"] = option(
         "stop",
-        "what to do when a rank is lost: stop ends the run; reweight continues without that rank's nodes, using "
+        "what to do when a rank is lost: 'stop' ends the run; 'reweight' continues without that rank's nodes, using "
         "weights that preserve the mean of the remaining nodes",
         changeable=True,
         group="Failures",
@@ -280,15 +285,20 @@ class TrainConfig:
         60.0, "seconds that a rank waits for another rank before the run fails", above=0, changeable=True
     )
     device: str = option(
-        "auto", "device: cpu, cuda, cuda:1, ...; auto uses a GPU if one is available", group="Machine", everyday=True
+        "auto",
+        "device: 'cpu', 'cuda', 'cuda:1', ...; 'auto' uses a GPU if one is available",
+        group="Machine",
+        everyday=True,
     )
     backend: Literal["auto", "gloo", "nccl"] = option("auto", "backend of torch.distributed", changeable=True)
     gradients: Literal["auto", "vmap", "loop", "compiled"] = option(
         "auto",
-        "how a rank computes the gradients of several nodes; auto times vmap and loop and uses the faster; compiled "
-        "is vmap with torch.compile, which pays off in long runs",
+        "how a rank computes the gradients of several nodes; 'auto' times 'vmap' and 'loop' and uses the faster; "
+        "'compiled' is 'vmap' with torch.compile, which pays off in long runs",
     )
-    threads: int | None = option(None, "threads per process; default: chosen by PyTorch", above=0, changeable=True)
+    threads: int | None = option(
+        None, "number of threads per process; default: chosen by PyTorch", above=0, changeable=True
+    )
 
     def __post_init__(self) -> None:
         """Validate the values, and normalize those that have several spellings."""
@@ -322,7 +332,9 @@ class TrainConfig:
         if self.nesterov and not self.momentum:
             raise InputError("--nesterov needs momentum: also pass --momentum")
         if self.algorithm == "squarm-sgd" and self.optimizer != "sgd":
-            raise InputError(f"squarm-sgd is SGD with Nesterov momentum; with {self.optimizer}, use sparq-sgd")
+            raise InputError(
+                f"squarm-sgd is SGD with Nesterov momentum; with {self.optimizer}, use the algorithm 'sparq-sgd'"
+            )
 
     def _settle_diloco(self) -> None:
         """Normalize the two spellings of the outer step's options, so that equal runs have equal settings."""
@@ -356,7 +368,7 @@ class TrainConfig:
                 self._set(**{name: None})
             else:
                 raise InputError(
-                    f"{flag(name)} only applies to outer steps: pass --outer-every, or an --algorithm such as diloco"
+                    f"{flag(name)} only applies to outer steps: pass --outer-every, or an --algorithm such as 'diloco'"
                 )
 
     def outer_constants(self) -> tuple[float | None, float | None]:

@@ -59,12 +59,12 @@ def schedule_for(schedule: str | Path | Schedule, size: int) -> Schedule | None:
         schedule = design(schedule, size)
     if schedule.nodes != size:
         raise InputError(
-            f"{schedule.name} has {schedule.nodes} nodes, and {size} ranks gossip; start {schedule.nodes} ranks, or "
+            f"{schedule.name} has {schedule.nodes} nodes, but {size} ranks gossip; start {schedule.nodes} ranks, or "
             f"use a schedule of {size} nodes"
         )
     if schedule.kind in ("teleport", "pairwise") or schedule.copies != 1 or schedule.mixing != "doubly-stochastic":
         raise InputError(
-            f"{schedule.name} ({schedule.kind}, {schedule.mixing}) needs an algorithm of its own, which topokit train "
-            "has; a mixer needs rounds that preserve the mean, such as one-peer-exponential"
+            f"{schedule.name} ({schedule.kind}, {schedule.mixing}) needs an algorithm of its own, which only `topokit "
+            "train` provides; a mixer needs rounds that preserve the mean, such as those of 'one-peer-exponential'"
         )
     return schedule

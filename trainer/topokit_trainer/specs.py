@@ -79,8 +79,8 @@ def parse_dense_compressor(text: str, option: str = "--compressor") -> tuple[Sta
     stages = parse_compressor(text, option)
     if stages[0].name == "sparse":
         raise InputError(
-            f"{option} {text!r} works only with the outer steps sparseloco and sparse-isoloco; use one of them, or "
-            "another compressor such as int:4"
+            f"{option} {text!r} works only with the outer steps 'sparseloco' and 'sparse-isoloco'; use one of them, "
+            "or another compressor such as 'int:4'"
         )
     return stages
 
@@ -121,7 +121,7 @@ def parse_sparsity(text: str | None, option: str = "compressor") -> Sparsity:
     if stage.name != "sparse":
         raise InputError(
             f"sparseloco and sparse-isoloco have their own compressor, and cannot use {text!r}; omit it, or pass "
-            f"sparse:DENSITY, sparse:DENSITY,BITS or sparse:DENSITY,BITS,DECAY (default: {Sparsity()})"
+            f"'sparse:DENSITY', 'sparse:DENSITY,BITS' or 'sparse:DENSITY,BITS,DECAY' (default: {Sparsity()})"
         )
     omitted = astuple(Sparsity())[len(stage.numbers) :]
     density, bits, decay = stage.numbers + omitted
@@ -176,7 +176,7 @@ def parse_consensus_step(text: str) -> float | None:
     with suppress(ValueError):
         if 0 < float(text) <= 1:
             return float(text)
-    raise InputError(f"--consensus-step must be tuned, theory, or a number above 0 and at most 1; got {text!r}")
+    raise InputError(f"--consensus-step must be 'tuned', 'theory', or a number above 0 and at most 1; got {text!r}")
 
 
 def _stage(text: str, option: str, known: Collection[str], numbers: Mapping[str, tuple[Number, ...]]) -> Stage:
@@ -210,7 +210,8 @@ def parse_outer_step(text: str) -> tuple[float | None, float | None]:
         if 0 < lr < inf and 0 <= momentum < 1:
             return lr, momentum
     raise InputError(
-        f"--outer-step must be auto, or a learning rate above 0 and a momentum in [0, 1), such as 0.7,0.9; got {text!r}"
+        "--outer-step must be 'auto', or a learning rate above 0 and a momentum in [0, 1), such as '0.7,0.9'; got "
+        f"{text!r}"
     )
 
 
@@ -223,7 +224,10 @@ def parse_speeds(text: str) -> tuple[float, dict[int, float]]:
         positive = all(0 < speed < inf for speed in (common, *own.values()))
         if positive and len(own) == len(words) and min(own, default=0) >= 0:
             return common, own
-    raise InputError(f"--speeds must be like 1 or 1,3:0.1,5:2 (speeds above 0, nodes from 0, each once); got {text!r}")
+    raise InputError(
+        "--speeds must be like '1' or '1,3:0.1,5:2': a default speed, then NODE:SPEED pairs (speeds above 0, nodes "
+        f"numbered from 0, each node at most once); got {text!r}"
+    )
 
 
 def parse_algorithm(text: str) -> tuple[str, dict[str, bool | int | float | str]]:
@@ -233,7 +237,9 @@ def parse_algorithm(text: str) -> tuple[str, dict[str, bool | int | float | str]
     for word in words:
         name, equals, value = map(str.strip, word.partition("="))
         if not equals or not name.isidentifier() or name in settings:
-            raise InputError(f"--algorithm {path}: settings are written like beta=0.9, each once; got {word!r}")
+            raise InputError(
+                f"--algorithm {path}: settings are written like 'beta=0.9', each at most once; got {word!r}"
+            )
         settings[name] = _plain_value(value)
     return path.strip(), settings
 

@@ -61,7 +61,7 @@ def test_what_never_mixes_takes_for_ever():
     [
         (design("ceca-2p", 6), "one state per node, not 2 states"),
         (design("ring", 5, weights="push-sum"), "not column-stochastic rounds"),
-        (design("teleportation", 6, active=(2,)), "TELEPORTATION"),
+        (design("teleportation", 6, active=(2,)), "a teleportation schedule has no effective mixing time"),
         (np.eye(3), "needs a schedule, got ndarray"),
     ],
 )

@@ -253,10 +253,10 @@ def archive(matrix):
         (
             "g.csv",
             "id,host,peer\n0,a,b\n",
-            "line 1: the columns are id, host, peer; name the two node columns source",
+            "line 1: the columns are id, host, peer; name the two node columns 'source'",
         ),
         ("g.csv", "0,1,{1\n", "line 1: '{1' cannot be read as edge attributes"),
-        ("g.csv", "source,target,type\n0,1,Mutual\n", "line 2: the type of an edge must be Directed or Undirected"),
+        ("g.csv", "source,target,type\n0,1,Mutual\n", "line 2: the type of an edge must be 'Directed' or 'Undirected'"),
         ("g.csv", "source,target,type\n0,1,Directed\n1,2,Undirected\n", "line 3: .* conflicts with an earlier edge"),
         ("g.csv", ",a,b\na,0,1\nb,1,x\n", "line 3: an adjacency matrix must have 2 numbers beside b, not 1, x"),
         ("g.csv", b"PK\x03\x04\0", "it is not text; if it is a spreadsheet, save it as CSV"),

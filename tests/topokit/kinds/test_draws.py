@@ -118,7 +118,7 @@ def test_draws_out_of_range():
     for draw, message in (
         (lambda words: words.below(0), r"must be from 1 to 2\^64, got 0$"),
         (lambda words: words.below(2**64 + 1), r"must be from 1 to 2\^64"),
-        (lambda words: words.permutation(4, 5), "a permutation of 4 items has 0 to 4 positions, got 5"),
+        (lambda words: words.permutation(4, 5), "items to draw from a permutation of 4 must be 0 to 4, got 5"),
     ):
         with pytest.raises(InputError, match=message):
             draw(Words(0, 0))
@@ -207,7 +207,12 @@ def test_what_never_meets_in_the_long_run_is_refused(name, shifts):
         (4, "epidemic", {"peers": True}, "peers is True; expected an integer"),
         (4, "shift", {"eta": "9/8"}, "eta is 9/8; expected a number above 0 and at most 1$"),
         (4, "shift", {"eta": None}, 'eta is None; expected a number or a fraction such as "1/2"$'),
-        (4, "shift", {"eta": f"1/{2**63 - 1}"}, "expected a fraction whose weights for 4 nodes fit into 64 bits"),
+        (
+            4,
+            "shift",
+            {"eta": f"1/{2**63 - 1}"},
+            "expected a fraction with a smaller denominator, so that the exact weights for 4 nodes fit into 64 bits",
+        ),
         (4, "shift", {"shifts": []}, r"shifts is \[\]; expected a list of integers, or none for all shifts$"),
         (4, "shift", {"shifts": [1, 4]}, r"shifts\[1\] is 4; expected an integer from 1 to 3, for 4 nodes$"),
     ],

@@ -84,7 +84,7 @@ def test_old_schedules_of_every_kind_and_new_ones_that_can_be_numbered():
     assert keep_links(ring, design("teleportation", 6, active=2))[1:] == (6, 15)
     with pytest.raises(InputError, match="draws its rounds by node number"):
         keep_links(design("random-matching", 6), ring)
-    with pytest.raises(InputError, match="pinned nodes must be from 0 to 5"):
+    with pytest.raises(InputError, match="pinned nodes must be node numbers from 0 to 5"):
         keep_links(ring, ring, pinned=[6])
     with pytest.raises(
         InputError, match="513 nodes are too many to renumber so that they keep the old links; expected at most 512"

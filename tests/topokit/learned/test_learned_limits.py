@@ -179,11 +179,14 @@ BAD = [
     ({"nodes": 3, "max_degree": [2, 2, -1]}, "max_degree of node 2 is -1; expected at least 1"),
     ({"nodes": 3, "max_degree": [2, 2]}, r"max_degree has shape \(2,\); expected a number, or one for each of 3"),
     ({"nodes": 3, "max_degree": [[2], [2, 1]]}, "max_degree is not an array"),
-    ({"nodes": 3, "allowed": np.ones((2, 3), dtype=bool)}, r"allowed has shape \(2, 3\); expected \(3, 3\), or pairs"),
+    (
+        {"nodes": 3, "allowed": np.ones((2, 3), dtype=bool)},
+        r"'allowed' has shape \(2, 3\); expected \(3, 3\), or pairs",
+    ),
     ({"nodes": 3, "allowed": np.triu(np.ones((3, 3)))}, r"not symmetric: it differs at \(0, 1\) and \(1, 0\)"),
-    ({"nodes": 3, "allowed": [(0, 1), (-1, 2)]}, "allowed names node -1, but nodes are numbered 0 to 2"),
-    ({"nodes": 3, "hosts": [0, 1]}, "hosts must be 3 numbers from 0"),
-    ({"nodes": 3, "host_edges": 1}, "needs the host of each node: pass hosts too"),
+    ({"nodes": 3, "allowed": [(0, 1), (-1, 2)]}, "'allowed' names node -1, but nodes are numbered 0 to 2"),
+    ({"nodes": 3, "hosts": [0, 1]}, "hosts must be 3 numbers: for each node, the index of its host, counted from 0"),
+    ({"nodes": 3, "host_edges": 1}, "needs the host of each node: pass hosts= too"),
     ({"nodes": 3, "hosts": [0, 1, 1], "host_edges": [1, 1, 1]}, r"host_edges has shape \(3,\).*each of 2 hosts"),
 ]
 

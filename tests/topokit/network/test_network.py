@@ -334,6 +334,8 @@ def test_names_that_match_no_host_are_refused():
     with pytest.raises(InputError, match=r"the node gpu-x is not a host of the network \(gpu-a, gpu-b, "):
         predict(design_graph(path_of_hosts(["gpu-a", "gpu-b", "gpu-c", "gpu-x"])), cluster(), 1e8)
     shared = Network((Host("a", (0, 1)), Host("b", (2,))), (Link(None, None, 1e9),))
-    with pytest.raises(InputError, match="a is a node of the graph, and a host with several nodes"):
+    with pytest.raises(
+        InputError, match="a is a node of the graph, but in the network it is a host with several nodes"
+    ):
         predict(design_graph(path_of_hosts(["a", "b", "c"])), shared, 1e8)
     assert predict(design_graph(path_of_hosts(["x", "y", "z"])), shared, 1e8).round.seconds == pytest.approx(0.1)

@@ -188,7 +188,11 @@ LINKS = "from,to,bandwidth,latency\n"
         ("host,nodes\na,0 2\n" + LINKS + "*,*,1Gbit,1ms\n", "node 1 is on no host"),
         ("host,nodes\na,0-1\n" + LINKS + "0,2,1Gbit,1ms\n", "line 4: there is no node 2; nodes are numbered 0 to 1"),
         ("host,nodes\n12,0-1\n" + LINKS + "*,*,1Gbit,1ms\n", "a host is called '12'"),
-        ("site,nodes\na,0-1\nb,1\n" + LINKS + "*,*,1Gbit,0s\n", "site b has node 1; expected 0 to 1, each in one site"),
+        (
+            "site,nodes\na,0-1\nb,1\n" + LINKS + "*,*,1Gbit,0s\n",
+            "site b has node 1, which does not exist or is already in another site; "
+            "nodes are numbered 0 to 1, and a node can be in only one site",
+        ),
         ("fabric\n1Gbit\n2Gbit\n", "line 3: the fabric already has a row in line 2"),
         (LINKS + '"0,1,1Gbit,1ms\n', "line 2: it is not CSV"),
         (b"PK\x03\x04\0", "it is not text; if it is a spreadsheet, save it as CSV"),

@@ -218,7 +218,7 @@ def test_an_eigensolver_that_gives_up_says_so(monkeypatch):
 @pytest.mark.parametrize(
     ("call", "message"),
     [
-        (lambda: slem(permutations(6, 1)), "use beta"),
+        (lambda: slem(permutations(6, 1)), "use the matrix's norm beta"),
         (lambda: slem(np.eye(3) * 0.5), "this is not a mixing matrix"),
         (lambda: spectrum(np.eye(3), tolerance=0), "tolerance must lie between"),
         (lambda: fiedler_value(nx.DiGraph([(0, 1)])), "this one is directed"),

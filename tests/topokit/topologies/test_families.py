@@ -306,7 +306,7 @@ REFUSED = [
     ),
     ("pairwise", 12, {"graph": "hypercube"}, "pairwise on hypercube needs a power of two, got 12: use 8 or 16 nodes"),
     ("pairwise", 8, {"rate": "fast"}, "rate .* must be a positive number, got 'fast'"),
-    ("pairwise", 8, {"rates": "best"}, "rates must be degrees, optimal or optimal-mean, got 'best'"),
+    ("pairwise", 8, {"rates": "best"}, "rates must be 'degrees', 'optimal' or 'optimal-mean', got 'best'"),
     ("matcha", 12, {"graph": nx.path_graph(8)}, "matcha on a graph of 8 nodes needs 8, got 12: use 8 nodes"),
     ("matcha", 3, {"graph": nx.DiGraph([(0, 1), (1, 2)])}, "matcha needs an undirected graph"),
     ("matcha", 8, {"graph": "exponential"}, "undirected static topology .*, got exponential"),
@@ -314,7 +314,7 @@ REFUSED = [
     ("matcha", 8, {"budget": 0}, "budget must be more than 0 and at most 1"),
     ("teleportation", 8, {}, "teleportation needs the parameter active .the number of active nodes"),
     ("teleportation", 8, {"active": (1, 2, 6)}, r"with 1\+2\+6 active nodes needs at least 9, got 8: use 9 nodes$"),
-    ("teleportation", 8, {"active": "auto"}, "integers such as 4 or 1,2,4"),
+    ("teleportation", 8, {"active": "auto"}, "integers such as '4' or '1,2,4'"),
     ("teleportation", 8, {"active": (2, 0)}, "at least 1 for each team"),
     (
         "teleportation",

@@ -164,5 +164,5 @@ def test_what_cannot_be_proved_is_an_error(monkeypatch):
     with pytest.raises(GraphError, match="node 0 cannot reach node 2"):
         mixing_weight([[(0, 1)], [(1, 2)]], 3, [1, 0])
     monkeypatch.setattr("topokit.weights.optimal.central_path.MOST", 2)
-    with pytest.raises(ConvergenceError, match="it is unknown whether others reach"):
+    with pytest.raises(ConvergenceError, match="cannot be proved optimal because of rounding errors"):
         activation_probabilities(GRAPH_0, 8, 0.5)

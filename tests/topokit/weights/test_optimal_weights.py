@@ -276,8 +276,8 @@ def test_a_certificate_that_proves_less_is_rejected(schedule):
     ("change", "message"),
     [
         ({"certificate": {"left": {"type": "<f8", "columns": 1, "base64": "AAAA"}}}, "malformed"),
-        ({"certificate": {"left": {"type": ">i4", "columns": 1, "base64": ""}}}, "stored as <f8 or <f4"),
-        ({"certificate": {"self_weights": "any"}}, "free, nonnegative or zero"),
+        ({"certificate": {"left": {"type": ">i4", "columns": 1, "base64": ""}}}, "stored as '<f8' or '<f4'"),
+        ({"certificate": {"self_weights": "any"}}, "'free', 'nonnegative' or 'zero'"),
         ({"certificate": {"edges": [[0, 10]]}}, "has a node outside 0 to 9"),
         ({"certificate": {"edges": [[0, 1], [0, 1]]}}, "lists an edge twice"),
         ({"certificate": {"edges": [[0, 1]]}}, "without the edge"),
@@ -299,7 +299,7 @@ TWO_LEAVES = nx.Graph([(0, 1), (1, 2), (0, 2), (0, 3), (0, 4)])
     [
         (None, {"method": "magic"}, InputError, "known: auto, closed-form"),
         (None, {"width": 0}, InputError, "between 0 and 1"),
-        (None, {"objective": "best"}, InputError, "fdla or fmmc"),
+        (None, {"objective": "best"}, InputError, "'fdla' or 'fmmc'"),
         (None, {"upper": {(0, 33): 1}}, InputError, "not an edge of the graph"),
         (None, {"upper": float("nan")}, InputError, "expected a number of at least 0"),
         (None, {"method": "closed-form"}, InputError, "gives all edges the same weight, which is not"),
@@ -318,7 +318,7 @@ TWO_LEAVES = nx.Graph([(0, 1), (1, 2), (0, 2), (0, 3), (0, 4)])
             "no weights within the limits converge",
         ),
         (nx.petersen_graph(), {"upper": 0.1, "self_loops": False}, GraphError, "no weights between their bounds"),
-        (nx.DiGraph([(0, 1), (1, 2), (2, 0), (0, 2)]), {"self_loops": False}, GraphError, "balanced weights work on"),
+        (nx.DiGraph([(0, 1), (1, 2), (2, 0), (0, 2)]), {"self_loops": False}, GraphError, "'balanced' weights work on"),
         (nx.DiGraph([(0, 1), (1, 2), (2, 0)]), {"method": "sdp"}, InputError, "needs an undirected graph"),
     ],
 )

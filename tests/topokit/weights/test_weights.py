@@ -109,7 +109,7 @@ def test_too_many_degrees_for_64_bits_give_floats():
         (
             uniform_weights,
             nx.star_graph(3),
-            "node 0 has degree 3, node 1 has 1; metropolis-hastings weights work on any graph",
+            "node 0 has degree 3, node 1 has 1; 'metropolis-hastings' weights work on any graph",
         ),
         (uniform_weights, nx.DiGraph([(0, 1), (1, 2), (2, 0), (0, 2)]), "every in- and out-degree is the same"),
         (uniform_weights, nx.Graph([(0, 1), (1, 1)]), "node 1 has a self-loop"),

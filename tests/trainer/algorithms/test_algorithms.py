@@ -276,20 +276,21 @@ PAIRWISE = Schedule.of(Pairwise(3, [(0, 1), (1, 2)], [1, 1], seed=0))
         ("ceca", design("ring", 4), "DSGD-CECA needs .*; ring-4 is cyclic and doubly-stochastic, with one state"),
         ("teleportation", design("ring", 4), "TELEPORTATION runs teleport schedules; ring-4 is a cyclic schedule"),
         ("push-pull", design("ring", 4), "push-pull needs a cyclic push-pull schedule, .*; ring-4 is cyclic"),
-        ("exact-diffusion", design("one-peer-exponential", 8), "needs the same matrix .*-8 has several; gradient-tr"),
+        ("exact-diffusion", design("one-peer-exponential", 8),
+         "needs the same matrix .*-8 has several; the algorithm 'gradient-tracking'"),
         ("exact-diffusion", design("exponential", 8), r"\(D2\) needs a symmetric matrix, but exp"),
         ("relay-sgd", design("ring", 12), "RelaySGD needs a tree: ring-12 has 12 edges, a tree on 12 nodes has 11"),
         ("relay-sgd", design("base-2", 5), "RelaySGD needs the same matrix in every round, but base-2-5 has"),
         ("choco-sgd", design("exponential", 8), "^CHOCO-SGD needs symmetric mixing matrices, and .* has asymmetric"),
         ("power-gossip", Schedule.of(Drawn(6, "matching", {}, seed=4)), "PowerGossip keeps state for every"),
-        ("power-gossip", NEGATIVE, "PowerGossip needs nonnegative weights between nodes.* has -0.2"),
+        ("power-gossip", NEGATIVE, "PowerGossip needs nonnegative weights between nodes.* has a weight of -0.2"),
         ("push-sum", COLUMNS, "push-sum: the weight of node 0 is -0.1 after round 0, and models are"),
         ("relay-sgd", design("exponential", 5), "RelaySGD needs symmetric weights, because messages go both ways"),
         ("relay-sgd", TRIANGLE, "RelaySGD needs a tree: in the graph of schedule-4, node 0 does not reach 1 nodes"),
         ("ceca", UNEVEN, "in round 0 of schedule-2, copy 0 of node 1 has a share of 0.25 in the mean of copies 0"),
         ("push-pull", push_pull((SWAP, FROM_0.T)), "pull rounds that bring all nodes to one model.* never do"),
         ("push-pull", push_pull((FROM_0, SWAP)), "push rounds that spread every node's gradient.* never do"),
-        ("push-pull", APART, "gradients are pushed and from which models are pulled; schedule-3 has none"),
+        ("push-pull", APART, "the pushed gradients and supplies the pulled models; schedule-3 has no such node"),
     ],
 )  # fmt: skip
 def test_schedules_that_do_not_fit_are_refused(algorithm, schedule, words):
@@ -315,13 +316,17 @@ def test_optimizers_that_do_not_fit_are_refused(algorithm, changes, words):
 @pytest.mark.parametrize(
     ("name", "changes", "words"),
     [
-        ("dsgd, mixed momentum", {"order": "awc"}, "mixed needs --order atc or cta: awc sends before"),
+        ("dsgd, mixed momentum", {"order": "awc"}, "mixed needs --order 'atc' or 'cta': 'awc' sends before"),
         ("dsgd, mixed momentum", {"momentum": 0.0}, "mixed needs --optimizer sgd with --momentum above 0; .*stacked"),
         ("dsgd, outer steps", {"local_steps": 4}, "--outer-every must be a multiple of --local-steps 4"),
         ("choco-sgd, low rank", {"compress_by": "model"}, "^--compressor low-rank .* needs --compress-by tensor$"),
         ("choco-sgd", {"schedule": HYPERCUBE, "consensus_step": "theory"}, "^--consensus-step theory needs the same"),
         ("choco-sgd", {"schedule": cyclic(SWAP), "consensus_step": "theory"}, "needs a spectral gap.* eigenvalue -1"),
-        ("squarm-sgd", {"momentum": 0.0}, "^squarm-sgd needs Nesterov momentum: .*; sparq-sgd accepts any optimizer$"),
+        (
+            "squarm-sgd",
+            {"momentum": 0.0},
+            "^squarm-sgd needs Nesterov momentum: .*; the algorithm 'sparq-sgd' accepts any optimizer$",
+        ),
     ],
 )
 def test_options_that_do_not_go_together_are_refused(name, changes, words):

@@ -186,9 +186,9 @@ def test_dictionaries_and_losses_of_the_model_give_the_same_run(gradients, as_pa
 def test_labels_of_sequences_are_the_data_sets_own():
     train_set, test = tokens()
     config = settings(partition="sorted")
-    with pytest.raises(InputError, match=r"targets have shape \(5,\): add an attribute labels with 90"):
+    with pytest.raises(InputError, match=r"targets have shape \(5,\): add an attribute 'labels' with 90"):
         Trainer(design("ring", 4), config, data=(train_set, test), model=Bigrams)
-    with pytest.raises(InputError, match="attribute labels"):
+    with pytest.raises(InputError, match="attribute 'labels'"):
         labels_of(Named(train_set))
     train_set.labels = ["b", "a", "c"] * 30
     assert labels_of(train_set).tolist() == [1, 0, 2] * 30

@@ -86,7 +86,8 @@ def test_only_the_same_run_goes_on(snapshots):
 
 
 @pytest.mark.parametrize(
-    ("left", "message"), [("metrics.jsonl", "a run that was not asynchronous"), ("search.json", "holds a search")]
+    ("left", "message"),
+    [("metrics.jsonl", "a run that was not asynchronous"), ("search.json", "holds the results of --search-active")],
 )
 def test_another_kind_of_run_is_left_alone(snapshots, left, message):
     snapshots.out.mkdir()

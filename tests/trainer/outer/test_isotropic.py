@@ -82,8 +82,11 @@ def test_an_all_reduce_with_rand_k_gives_the_mean_at_the_places_drawn():
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"schedule": design("ring", 6), "outer_compressor": "none"}, "bit-identical mean, and ring-6 has none"),
-        ({"schedule": design("base-2", 7)}, "none for 7 nodes; use hyper-cuboid"),
+        (
+            {"schedule": design("ring", 6), "outer_compressor": "none"},
+            "bit-identical mean, but the rounds of ring-6 on 6 nodes do not",
+        ),
+        ({"schedule": design("base-2", 7)}, "on 7 nodes do not; use the topology 'hyper-cuboid'"),
         ({"fragments": 4, "outer_overlap": 0}, "the model has 2; use at most 2 fragments, not 4"),
         ({"scale_beta2": True}, "only apply to adam, adamw and muon"),
     ],

@@ -71,7 +71,7 @@ def test_packed_messages_are_smaller_and_keep_the_mean(compressor, name):
     [
         ({"fragments": 3}, "the number of fragments must divide the 4 local steps, got 3"),
         ({"outer_overlap": 4}, "the overlap must be 0 to 3 local steps, .* got 4"),
-        ({"outer_step": "0.7"}, "--outer-step must be auto, or a learning rate above 0 and a momentum .*; got '0.7'"),
+        ({"outer_step": "0.7"}, "--outer-step must be 'auto', or a learning rate above 0 and a momentum .*; got '0.7'"),
         ({"outer_compressor": "sign", "fragments": 2}, "gasloc does not support fragments, overlap or mixed"),
         ({"outer_compressor": "sgn"}, "--outer-compressor"),
     ],

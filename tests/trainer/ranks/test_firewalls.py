@@ -60,7 +60,7 @@ def test_a_group_without_connections_is_refused():
 
 
 def test_bad_arguments_of_the_process_group(monkeypatch):
-    assert "auto, gloo or nccl" in error_of(init_process_group, "mpi")
+    assert "'auto', 'gloo' or 'nccl'" in error_of(init_process_group, "mpi")
     with pytest.raises(InputError, match="seconds above 0"):
         init_process_group(timeout=timedelta(minutes=1))
     monkeypatch.setenv("WORLD_SIZE", "2")

@@ -99,7 +99,7 @@ def test_ranks_that_lose_nobody_do_as_without_recovery():
     ("settings", "backend", "message"),
     [
         ({"outer_every": 10}, "gloo", "does not work with outer steps"),
-        ({"momentum": 0.9, "momentum_mixing": "quasi-global"}, "gloo", "--momentum-mixing local or mixed"),
+        ({"momentum": 0.9, "momentum_mixing": "quasi-global"}, "gloo", "--momentum-mixing 'local' or 'mixed'"),
         ({}, "nccl", "needs --backend gloo"),
     ],
 )

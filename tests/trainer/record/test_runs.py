@@ -92,11 +92,11 @@ def test_parts_that_do_not_fit_are_refused(changes, parts, message):
 @pytest.mark.parametrize(
     ("device", "message"),
     [
-        ("gpu", "--device 'gpu' is not a device; use cpu, cuda or cuda:N"),
-        ("meta", "--device meta is not supported; use cpu or cuda"),
+        ("gpu", "--device 'gpu' is not a device; use 'cpu', 'cuda' or 'cuda:N'"),
+        ("meta", "--device meta is not supported; use 'cpu' or 'cuda'"),
         pytest.param(
             "cuda",
-            "--device cuda: this machine or this PyTorch has no CUDA; use cpu",
+            "--device cuda: this machine or this PyTorch has no CUDA; use 'cpu'",
             marks=pytest.mark.skipif(torch.cuda.is_available(), reason="there is a CUDA device"),
         ),
     ],

@@ -78,7 +78,7 @@ def run_contraction(rounds: Rounds, *, copies: int = 1, max_work: float | None =
         nonlocal left
         left -= 2 * sum(W.nonzeros for W in rounds)  # the transpose follows
         if left < 0:
-            raise ConvergenceError("the norm of the product takes too long")
+            raise ConvergenceError("computing the norm of the product of the mixing matrices takes too long")
         return apply(x)
 
     try:

@@ -57,7 +57,7 @@ def checked_pins(pinned: Iterable[int], nodes: int) -> IntArray:
     """Validate and return the pinned nodes, which keep their number."""
     fixed = np.unique(np.array(list(pinned), dtype=np.int64))
     if fixed.size and not 0 <= fixed[0] <= fixed[-1] < nodes:
-        raise InputError(f"pinned nodes must be from 0 to {nodes - 1}")
+        raise InputError(f"pinned nodes must be node numbers from 0 to {nodes - 1}")
     return fixed
 
 
@@ -65,8 +65,9 @@ def require_renumberable(schedule: Schedule) -> None:
     """Raise `InputError` if the schedule's random rounds depend on the node numbers."""
     if not isinstance(schedule.rule, Cyclic | Sampled | Matchings | Pairwise):
         raise InputError(
-            f"{schedule.name} draws its rounds by node number ({schedule.kind}), so it cannot be renumbered; "
-            "expected a period, rounds or matchings drawn from a list, or pairwise averaging"
+            f"{schedule.name} draws its rounds by node number ({schedule.kind}), so it cannot be renumbered; only "
+            "cyclic schedules, pairwise schedules, and schedules that draw rounds or matchings from a list can be "
+            "renumbered"
         )
 
 

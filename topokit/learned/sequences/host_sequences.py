@@ -137,7 +137,7 @@ class _HostSearch:
         if other := connected_components(self.between, directed=False)[1].argmax():
             raise InputError(
                 f"hosts {network.hosts[0].name} and {network.hosts[other].name} are not connected by allowed pairs "
-                "with links both ways; expected a path of them between all hosts"
+                "with links both ways; allow more pairs or add links, so that every host can reach every other host"
             )
         self.inside, self.inside_seconds = self._inside()
 
@@ -246,7 +246,8 @@ class _HostSearch:
             for i, j in combinations(host.nodes, 2):
                 if not self.joined[i, j]:
                     raise InputError(
-                        f"nodes {i} and {j} of host {host.name} may not exchange; allow all pairs of a host"
+                        f"nodes {i} and {j} of host {host.name} may not exchange; allow all pairs of nodes within a "
+                        "host"
                     )
         choices, n = [], self.network.nodes
         for peers in range(1, min(max(self.masses) - 1, self.most) + 1):

@@ -143,7 +143,7 @@ class Certificate:
             if upper is not None:
                 upper = np.array([np.inf if bound is None else float(bound) for bound in upper]).reshape(len(edges))
             if (kind := content["self_weights"]) not in ("free", "nonnegative", "zero"):
-                raise ValueError(f"self_weights must be free, nonnegative or zero, got {kind!r}")
+                raise ValueError(f"self_weights must be 'free', 'nonnegative' or 'zero', got {kind!r}")
             signs = (content["nonnegative"] is True, content.get("directed", False) is True)
             problem = WeightProblem(nodes, edges, signs[0], kind, upper, signs[1])
             left = _unpacked(content["left"], nodes)
@@ -167,7 +167,7 @@ def _packed(values: FloatArray) -> dict[str, Any]:
 
 def _unpacked(stored: Mapping[str, Any], nodes: int) -> FloatArray:
     if stored["type"] not in ("<f8", "<f4"):
-        raise ValueError(f"numbers must be stored as <f8 or <f4, got {stored['type']!r}")
+        raise ValueError(f"numbers must be stored as '<f8' or '<f4', got {stored['type']!r}")
     values = np.frombuffer(base64.b64decode(stored["base64"], validate=True), dtype=stored["type"])
     columns = int(stored["columns"])
     if values.size != nodes * columns:

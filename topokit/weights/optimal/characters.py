@@ -155,7 +155,10 @@ class _Program:
             **options,
         )
         if found.x is None:
-            raise ConvergenceError(f"HiGHS found no weights for a linear program over {mode.size} characters")
+            raise ConvergenceError(
+                f"the solver HiGHS found no weights for the linear program of the method 'characters' ({mode.size} "
+                "Fourier modes); try another method"
+            )
         worth = np.maximum(-found.ineqlin.marginals[: mode.size], 0)
         price = -self.unit * sum(float(m) for m in (*found.ineqlin.marginals[mode.size :], *found.eqlin.marginals))
         return self.feasible(found.x[:-1]), self.unit * float(found.x[-1]), worth / worth.sum(), price

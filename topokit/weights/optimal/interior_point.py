@@ -117,9 +117,8 @@ def _directed(problem: WeightProblem) -> Iterator[Iterate]:
     limits = _limits(problem, np.zeros(m, dtype=np.bool_))
     if n > MOST_NODES or m > MOST_EDGES or problem.self_weights == "zero" or not limits.high.all():
         raise GraphError(
-            "optimal weights of a directed graph that is not circulant need self-loops, bounds above 0, and at "
-            f"most {MOST_NODES} nodes and {MOST_EDGES} edges; balanced weights work on any strongly connected "
-            "graph"
+            "optimal weights of a directed graph that is not circulant need self-loops, bounds above 0, and at most "
+            f"{MOST_NODES} nodes and {MOST_EDGES} edges; 'balanced' weights work on any strongly connected graph"
         )
     start = balanced_weights(sparse.csr_array((np.ones(m), (u, v)), shape=(n, n))).to_dense()[v, u]
     start *= min(1.0, 0.9 * (limits.high / start).min())

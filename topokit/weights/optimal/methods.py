@@ -36,14 +36,14 @@ def iterates(problem: WeightProblem, method: str, search: Search[Iterate]) -> It
         shape = cayley_shape(problem)
         if shape is None:
             raise InputError(
-                "the method characters needs a graph that looks the same from every node of a product of cycles "
-                "(circulant, torus, hypercube, numbered in reading order); use auto to select a suitable method"
+                "the method 'characters' needs a graph that looks the same from every node of a product of cycles "
+                "(circulant, torus, hypercube, numbered in reading order); use 'auto' to select a suitable method"
             )
         return iter([(method, character_weights(problem, shape, search.deadline))])
     if method == "interior-point":
         return ((method, found) for found in interior_point(problem))
     if problem.directed:
-        raise InputError(f"the method {method} needs an undirected graph; use auto to select a suitable method")
+        raise InputError(f"the method {method} needs an undirected graph; use 'auto' to select a suitable method")
     if method == "first-order":
         return ((method, found) for found in first_order(problem))
     if method == "sdp":
@@ -51,8 +51,8 @@ def iterates(problem: WeightProblem, method: str, search: Search[Iterate]) -> It
     closed = _closed_form(problem)
     if closed is None:
         raise InputError(
-            "the closed form gives all edges the same weight, which is not proved to be optimal on this graph: "
-            "use auto to select a suitable method"
+            "the closed form gives all edges the same weight, which is not proved to be optimal on this graph: use "
+            "'auto' to select a suitable method"
         )
     return iter([(method, closed)])
 

@@ -152,7 +152,9 @@ def period_weights(
     """
     search: Search[FloatArray] = Search(deadline_of(time_limit), tell_cost=progress)
     if starts < 1 or not tolerance > 0:
-        raise InputError(f"starts must be at least 1 and the tolerance above 0, got {starts} and {tolerance}")
+        raise InputError(
+            f"the number of starts must be at least 1 and the tolerance above 0, got {starts} and {tolerance}"
+        )
     matrices = _start_matrices(rounds, nodes)
     n = matrices[0].nodes
     if n > LARGEST_PERIOD:

@@ -176,7 +176,7 @@ def weight_problem(
     [[0, 1], [1, 2]]
     """
     if objective not in ("fdla", "fmmc"):
-        raise InputError(f"the objective of optimal weights must be fdla or fmmc, got {objective!r}")
+        raise InputError(f"the objective of optimal weights must be 'fdla' or 'fmmc', got {objective!r}")
     messages = messages_of(graph, objective, directed=True)
     edges = messages.edges
     bounds = None if upper is None else _upper(edges, upper, messages.directed)

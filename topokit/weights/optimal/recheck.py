@@ -83,7 +83,9 @@ def check_optimality(schedule: Schedule) -> Optimality | None:
         )
     content = stored["certificate"]
     if not isinstance(content, Mapping):
-        raise ScheduleError("the certificate is malformed: expected an object with edges, left and prices")
+        raise ScheduleError(
+            "the certificate is malformed: expected an object with the keys 'edges', 'left' and 'prices'"
+        )
     certificate = Certificate.from_dict(schedule.nodes, content)
     problem = certificate.problem
     weights = _weights(schedule.rule.rounds[0], problem)

@@ -19,7 +19,7 @@ def sdp_weights(problem: WeightProblem, time_limit: float | None) -> Iterate:
     try:
         cp: Any = import_module("cvxpy")
     except ImportError:
-        raise InputError("the method sdp needs cvxpy: pip install 'topokit[sdp]'; the other methods do not") from None
+        raise InputError("the method 'sdp' needs cvxpy: pip install 'topokit[sdp]'; the other methods do not") from None
     n, m = problem.nodes, len(problem.edges)
     ends = problem.edges.T.ravel(), np.tile(np.arange(m), 2)
     A = sparse.csr_array((np.repeat((1.0, -1.0), m), ends), shape=(n, m))
@@ -44,7 +44,7 @@ def sdp_weights(problem: WeightProblem, time_limit: float | None) -> Iterate:
     with warnings.catch_warnings(action="ignore"):
         program.solve(solver="CLARABEL", **options, **({} if time_limit is None else {"time_limit": time_limit}))
     if w.value is None or not np.isfinite(w.value).all():
-        raise ConvergenceError(f"CLARABEL found no weights: the program is {program.status}")
+        raise ConvergenceError(f"the solver CLARABEL found no weights: the program is {program.status}")
     weights = problem.repaired(w.value)
     upper = problem.dense_slem(weights)
     prices = np.zeros(n) if problem.self_weights == "free" else node_sums.dual_value

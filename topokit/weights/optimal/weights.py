@@ -227,7 +227,7 @@ def _require_mixing(problem: WeightProblem, weights: FloatArray, reached: float,
         if not remedies:  # a connected graph mixes, but here too slowly for the solver's precision
             raise GraphError(
                 "this graph mixes too slowly to optimize its weights: no weights have a spectral gap above "
-                f"{1 - lower:.1e}; add edges, or use metropolis-hastings or laplacian weights"
+                f"{1 - lower:.1e}; add edges, or use 'metropolis-hastings' or 'laplacian' weights"
             )
         raise GraphError(f"no weights within the limits converge: the SLEM is at least {lower:.6g}; {remedy}")
     if not reached < 1 - NEVER:

@@ -165,8 +165,8 @@ def require_one_matrix(schedule: Schedule, algorithm: str) -> None:
     require_mean_preserving(schedule, algorithm)
     if schedule.period != 1:
         raise InputError(
-            f"{algorithm} needs the same matrix in every round, but {schedule.name} has several; gradient-tracking "
-            "has no such limit"
+            f"{algorithm} needs the same matrix in every round, but {schedule.name} has several; the algorithm "
+            "'gradient-tracking' has no such limit"
         )
 
 

@@ -44,8 +44,8 @@ class Ceca(Algorithm):
         if found != ("cyclic", 2, "row-stochastic"):
             copies = "one state" if schedule.copies == 1 else f"{schedule.copies} copies"
             raise InputError(
-                f"{self.name} needs a cyclic, row-stochastic schedule with two copies per node, such as topology "
-                f"ceca-2p; {schedule.name} is {schedule.kind} and {schedule.mixing}, with {copies} per node"
+                f"{self.name} needs a cyclic, row-stochastic schedule with two copies per node, such as the topology "
+                f"'ceca-2p'; {schedule.name} is {schedule.kind} and {schedule.mixing}, with {copies} per node"
             )
         for t, matrix in enumerate(schedule.rounds):
             _require_even(matrix, f"round {t} of {schedule.name}")
@@ -96,5 +96,5 @@ def _require_even(matrix: MixingMatrix, where: str) -> None:
         here, first = counts[into, copy, node], counts[into, copy, 0]
         raise InputError(
             f"{Ceca.name} needs rounds that weight all nodes equally; in {where}, copy {copy} of node {node} has a "
-            f"share of {here:.3g} in the mean of copies {into}, that of node 0 {first:.3g}"
+            f"share of {here:.3g} in the mean of copies {into}, but the same copy of node 0 has {first:.3g}"
         )

@@ -61,14 +61,14 @@ class CompressedGossip(Configured):
         if self.config.algorithm == "squarm-sgd" and not (nesterov and isinstance(optimizer, StackedOptimizer)):
             raise InputError(
                 "squarm-sgd needs Nesterov momentum: --momentum (0.9 is usual) or, from Python, an SGD with momentum "
-                "and nesterov=True; sparq-sgd accepts any optimizer"
+                "and nesterov=True; the algorithm 'sparq-sgd' accepts any optimizer"
             )
         if self.config.compress_by == "model" and parse_compressor(self.compressor)[0].name == "low-rank":
             raise InputError("--compressor low-rank works on the matrices of a model: it needs --compress-by tensor")
         if self.config.consensus_step == "theory" and schedule.period != 1:
             raise InputError(
                 f"--consensus-step theory needs the same matrix in all rounds, but {schedule.name} has several; use "
-                "tuned or a number"
+                "'tuned' or a number"
             )
 
     def prepare(self, nodes: Nodes, step: int) -> None:

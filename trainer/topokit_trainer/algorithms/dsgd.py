@@ -46,7 +46,7 @@ class Dsgd(Configured):
         self.order, self.mixed = config.order, config.momentum_mixing == "mixed"
         if self.mixed and self.order == "awc":
             raise InputError(
-                "--momentum-mixing mixed needs --order atc or cta: awc sends before the new momentum is computed"
+                "--momentum-mixing mixed needs --order 'atc' or 'cta': 'awc' sends before the new momentum is computed"
             )
         self.under_way: Overlap | None = None
 

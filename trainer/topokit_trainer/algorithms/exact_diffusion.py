@@ -48,8 +48,8 @@ class ExactDiffusion(Algorithm):
         require_one_matrix(schedule, self.name)
         if not is_symmetric(schedule.round(0)):
             raise InputError(
-                f"{self.name} needs a symmetric matrix, but {schedule.name} is not symmetric; gradient-tracking has "
-                "no such limit"
+                f"{self.name} needs a symmetric matrix, but {schedule.name} is not symmetric; the algorithm "
+                "'gradient-tracking' has no such limit"
             )
 
     def prepare(self, nodes: Nodes, step: int) -> None:

@@ -37,7 +37,7 @@ class OuterGossip(Configured):
         super().__init__(config)
         if config.momentum_mixing == "quasi-global":
             raise InputError(
-                "with outer steps, --momentum-mixing must be local or mixed; quasi-global only applies to dsgd"
+                "with outer steps, --momentum-mixing must be 'local' or 'mixed'; 'quasi-global' only applies to 'dsgd'"
             )
         lr, momentum = config.outer_constants()
         mixed = config.momentum_mixing == "mixed"
@@ -62,7 +62,9 @@ class OuterGossip(Configured):
             try:
                 self.packed.check(schedule, optimizer)
             except InputError as error:
-                raise InputError(f"--outer-compressor: {error}; bf16 works with all schedules") from None
+                raise InputError(
+                    f"--outer-compressor: {error}; the compressor 'bf16' works with all schedules"
+                ) from None
 
     def prepare(self, nodes: Nodes, step: int) -> None:
         """Initialize the slow weights from the parameters, or from their mean if all nodes must share them."""

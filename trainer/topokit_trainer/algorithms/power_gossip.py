@@ -282,7 +282,7 @@ class PowerGossip(LocalUpdates):
             if least < -1e-9:  # of weights, as for schedules
                 raise InputError(
                     f"{self.name} needs nonnegative weights between nodes, because with low-rank updates negative "
-                    f"ones can drive the nodes apart; {schedule.name} has {least:.3g}"
+                    f"ones can drive the nodes apart; {schedule.name} has a weight of {least:.3g}"
                 )
 
     def prepare(self, nodes: Nodes, step: int) -> None:

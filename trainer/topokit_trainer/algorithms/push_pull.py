@@ -53,7 +53,7 @@ class PushPull(Algorithm):
         refuse_closures(optimizer, self.name)
         if (schedule.kind, schedule.mixing) != ("cyclic", "push-pull"):
             raise InputError(
-                f"{self.name} needs a cyclic push-pull schedule, such as topology tree-push-pull; "
+                f"{self.name} needs a cyclic push-pull schedule, such as the topology 'tree-push-pull'; "
                 f"{schedule.name} is {schedule.kind} and {schedule.mixing}"
             )
         if schedule.nodes > MOST_NODES:
@@ -78,8 +78,8 @@ class PushPull(Algorithm):
         gain = float(np.mean([u @ pushed[-t % len(pushed)] for t, u in enumerate(pulled)]))
         if gain < TOLERANCE:
             raise InputError(
-                f"{self.name} needs nodes to which gradients are pushed and from which models are pulled; "
-                f"{schedule.name} has none"
+                f"{self.name} needs at least one node that both receives the pushed gradients and supplies the pulled "
+                f"models; {schedule.name} has no such node"
             )
         if abs(gain - 1) >= 1e-9:  # of sums of weights, as for schedules
             self._notes = [

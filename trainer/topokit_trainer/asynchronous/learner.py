@@ -117,8 +117,8 @@ class Learner:
         load_node_states(self.nodes, [snapshot | {"parameters": snapshot["x"]}])
         if len(self._schedulers) != len(snapshot["schedulers"]):
             raise InputError(
-                "the run was started with a different scheduler; pass the original one, a different --out, or "
-                "--overwrite"
+                "the run was started with a different scheduler; pass the original scheduler to resume the run, or a "
+                "different --out or --overwrite to start a new one"
             )
         for scheduler, state in zip(self._schedulers, snapshot["schedulers"], strict=True):
             scheduler.load_state_dict(state)

@@ -199,8 +199,8 @@ def require_channels(schedule: Schedule, algorithm: str) -> None:
         )
     if not all(map(is_symmetric, _edge_groups(schedule))):
         raise InputError(
-            f"{algorithm} needs symmetric mixing matrices, and {schedule.name} has asymmetric ones; "
-            "use an undirected schedule, such as ring or base-2"
+            f"{algorithm} needs symmetric mixing matrices, and {schedule.name} has asymmetric ones; use an undirected "
+            "schedule, such as 'ring' or 'base-2'"
         )
 
 

@@ -54,8 +54,9 @@ def order_of_rounds(schedule: Schedule) -> Sequence[int]:
         if _merges_groups(schedule, order):
             return order
     raise InputError(
-        f"gossip-isoloco needs rounds that give all nodes a bit-identical mean, and {schedule.name} has none for "
-        f"{schedule.nodes} nodes; use hyper-cuboid, or the outer steps isoloco or isotropic"
+        f"gossip-isoloco needs rounds that give all nodes a bit-identical mean, but the rounds of {schedule.name} on "
+        f"{schedule.nodes} nodes do not; use the topology 'hyper-cuboid', or switch to the outer step 'isoloco' or "
+        "'isotropic'"
     )
 
 

@@ -120,7 +120,7 @@ class Connection:
         deadline = min(deadline, after(MESSAGE_SECONDS))
         size = int.from_bytes(first + self.read(3, deadline), "little")
         if size > longest:
-            raise ConnectionError(f"a message has {size} bytes, and may have {longest}")
+            raise ConnectionError(f"a message has {size} bytes, but at most {longest} are allowed")
         try:
             return kind.model_validate_json(self.read(size, deadline))
         except ValidationError:
@@ -130,7 +130,7 @@ class Connection:
         """Wait for the peer to accept this side's greeting. Otherwise, close the connection and raise OSError."""
         try:
             if self.read(1, deadline) != ACCEPTED:
-                raise ConnectionError("the peer is no site of this run")
+                raise ConnectionError("the peer is not a site of this run")
         except OSError:
             self.close()
             raise

@@ -72,7 +72,7 @@ class Endpoint:
     def _admit(self, connection: Connection, greeting: Greeting) -> None:
         if self._tls is None:  # names are not compared: those in the log of a replay belong to other processes
             if greeting.purpose != "fetch":
-                raise ConnectionError("plain sites do not relay")
+                raise ConnectionError("sites without an invitation do not relay connections")
             self._uploads.serve(connection)
         elif greeting.purpose == "fetch" and greeting.name == self._name:
             self._uploads.serve(connection)

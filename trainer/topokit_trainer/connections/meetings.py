@@ -31,7 +31,7 @@ class Meetings:
         """Wait for the connection that is offered with a token."""
         with self._changed:
             if not self._changed.wait_for(lambda: token in self._offered, timeout):
-                raise TimeoutError("the peer has not come")
+                raise TimeoutError("the peer has not connected")
             self._changed.notify_all()
             return self._offered.pop(token)
 

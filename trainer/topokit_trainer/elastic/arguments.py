@@ -30,17 +30,22 @@ def check_arguments(
     if not isinstance(model, nn.Module) or not isinstance(topology, str):
         raise InputError("ElasticMixer needs a model and the name of a topology, such as 'one-peer-exponential'")
     if not isinstance(every, Integral) or int(every) < 1:
-        raise InputError(f"every is {every!r}; it is a number of steps, at least 1")
+        raise InputError(f"every is {every!r}; it must be a number of steps, at least 1")
     if not (timeout >= 0.5 and (seconds is None or seconds > 0)):
-        raise InputError(f"timeout must be at least 0.5, and seconds above 0; got {timeout} and {seconds}")
+        raise InputError(
+            f"timeout must be at least 0.5, and the argument 'seconds' must be above 0; got {timeout} and {seconds}"
+        )
     if int(os.environ.get("WORLD_SIZE", "1")) > 1 and not dist.is_initialized():
-        raise InputError("the ranks of one launcher are one site: apply DDP or fully_shard before the mixer")
+        raise InputError(
+            "the ranks that one launcher starts form one site and must train one model together: apply DDP or "
+            "fully_shard before you create the mixer"
+        )
     try:
         encoding.encode([one.state_dict() for one in state])
     except (AttributeError, TypeError) as error:
         raise InputError(
-            "state is a list such as [optimizer, scheduler], whose state_dict() hold only tensors, numbers, strings "
-            f"and containers ({error})"
+            "state must be a list such as [optimizer, scheduler], and each item's state_dict() may hold only "
+            f"tensors, numbers, strings and containers ({error})"
         ) from error
 
 
@@ -48,7 +53,10 @@ def site_name(given: str | None) -> str:
     """Return the name of this site."""
     name = given or os.environ.get("TOPOKIT_SITE") or socket.gethostname()
     if not re.fullmatch(NAME, name):
-        raise InputError(f"the site is called {name!r}; use letters and digits, then also '.', '_' and '-'")
+        raise InputError(
+            f"the site is called {name!r}; a name must start with a letter or digit, and may contain only letters, "
+            "digits, '.', '_' and '-'"
+        )
     return name
 
 

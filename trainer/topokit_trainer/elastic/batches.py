@@ -39,7 +39,10 @@ class BatchQueue:
         """
         known = self.state.position.data
         if known and known != data:
-            raise InputError(f"samples and batch size are {data}, and must be the run's: {known}")
+            raise InputError(
+                f"this site's number of samples and batch size are {data}, but those of the run are {known}; use the "
+                "same dataset and batch size on all sites"
+            )
         self.state.position.data = data
         self.state.prefetched.clear()
 
@@ -110,7 +113,8 @@ class IndexBatches:
                 self._queue.draw()
             warnings.warn(
                 f"{self._queue.site} has rejoined the run, and its DataLoader still holds {outdated} prefetched "
-                "batches. They are trained twice, and as many others are skipped; use mixer.loader() to avoid that",
+                "batches. These batches are trained on twice, and the same number of other batches is skipped; use "
+                "mixer.loader() to avoid that",
                 RuntimeWarning,
                 stacklevel=4,
             )

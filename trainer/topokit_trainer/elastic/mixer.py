@@ -284,11 +284,11 @@ class ElasticMixer:
         self._require_training()
         if samples < 1 or batch_size < 1 or batch_size % self._ranks.size:
             raise InputError(
-                f"batches needs at least 1 sample, and a positive multiple of the site's "
+                "batches() needs at least 1 sample, and a positive multiple of the site's "
                 f"{count(self._ranks.size, 'rank')} as batch size; got {samples} and {batch_size}"
             )
         if not isinstance(accumulation, Integral) or accumulation < 1:
-            raise InputError(f"accumulation is {accumulation!r}; it is a number of batches per step, at least 1")
+            raise InputError(f"accumulation is {accumulation!r}; it must be a number of batches per step, at least 1")
         self._queue.restart([samples, batch_size])
         self._participant.last_step = steps
         self._indices = IndexBatches(self._queue, accumulation, steps)

@@ -270,4 +270,6 @@ def parse_entries(lines: Iterable[bytes], path: Path) -> list[Entry]:
 
 
 def _no_log(path: Path) -> InputError:
-    return InputError(f"{path} holds no log of an elastic run; pass the folder of ElasticMixer(log=...)")
+    return InputError(
+        f"{path} holds no log of an elastic run; pass the folder that was passed to ElasticMixer(log=...)"
+    )

@@ -301,7 +301,7 @@ class RunState:
         if any(isinstance(value, str) and value not in ("", digest(tensor).hex()) for tensor, value in pairs):
             raise InputError(
                 "the checkpoint was saved without its frozen parameters, and those of this model differ from them; "
-                "load the pretrained weights that the run began with first"
+                "first load the pretrained weights that the run began with"
             )
         for tensor, value in pairs:
             if isinstance(value, Tensor):

@@ -125,7 +125,10 @@ class ElasticCallbackMixer(ElasticMixer):
     ) -> None:
         for name in sorted(FIXED_RANK_OPTIONS - ELASTIC_OPTIONS):
             if options.get(name) is not None:
-                raise InputError(f"{name}= is for fixed ranks, and this script joins an elastic run; remove it")
+                raise InputError(
+                    f"{name}= applies only to runs with a fixed set of ranks, but this script joins an elastic run; "
+                    "remove it"
+                )
         if not isinstance(schedule, str):
             raise InputError("an elastic run needs the name of a topology, such as 'tree-packing', not a schedule")
         defaults: dict[str, Any] = {"outer": "average", "log": Path(output, LOG_FOLDER)}

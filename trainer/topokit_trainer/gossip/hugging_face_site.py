@@ -140,7 +140,8 @@ class TrainerSite:
         if trainer.args.load_best_model_at_end and trainer.state.best_model_checkpoint is not None:
             self.mixer.warn(
                 f"{self.mixer.site} has loaded its own best checkpoint, {trainer.state.best_model_checkpoint}, so its "
-                "model may differ from those of the other sites; without load_best_model_at_end, all have the same"
+                "model may differ from those of the other sites; without load_best_model_at_end, all sites end with "
+                "the same model"
             )
 
     def _follow_step(self) -> None:

@@ -110,8 +110,8 @@ def warn_of_unequal_buffers(world: World, buffers: Sequence[Tensor]) -> None:
     everyone = world.gather(digests(plain_tensors(x for x in buffers if x.layout == torch.strided)))
     if world.rank == 0 and any(theirs != everyone[0] for theirs in everyone):
         warnings.warn(
-            "the ranks' models have different buffers, and keep them, because the mixer got only parameters; "
-            "GossipMixer(model, ...) copies the buffers of rank 0 to all ranks",
+            "the ranks' models have different buffers, which stay different, because the mixer was given only "
+            "parameters; GossipMixer(model, ...) copies the buffers of rank 0 to all ranks",
             RuntimeWarning,
             stacklevel=4,
         )

@@ -144,9 +144,15 @@ class Member:
             return
         along_trees = self._schedule.trees is not None and self._options.outer == OuterStep("average")
         if self._options.outer is not None and not along_trees:
-            raise InputError("outer steps work with mix() alone; to overlap them, use OuterStep(overlap=...)")
+            raise InputError(
+                "outer steps work with mix() alone, not with start() and finish(); to overlap them with computation, "
+                "use OuterStep(overlap=...)"
+            )
         if self._options.compressor is not None and not along_trees:
-            raise InputError("compression works with mix() alone; remove compressor=, or start() and finish()")
+            raise InputError(
+                "compression works with mix() alone; either remove compressor=, or replace start() and finish() with "
+                "mix()"
+            )
         if self._world.crowded:
             warnings.warn(CROWDED, RuntimeWarning, stacklevel=4)
         self._add_unfrozen()
@@ -233,8 +239,8 @@ class Member:
             return
         if self.memory is not None:
             raise InputError(
-                "a layer was unfrozen after the mixer was created, and compressed rounds and outer steps keep a "
-                "memory of each parameter; create a new mixer, with broadcast=False"
+                "a layer was unfrozen after the mixer was created, but compressed rounds and outer steps keep state "
+                "only for the parameters that were trainable then; create a new mixer, with broadcast=False"
             )
         self._join(UNFREEZE)
         kept = {slot.parameter for slot in self.rows.slots}

@@ -222,7 +222,9 @@ class GossipMixer:
 
     def _require_own(self) -> None:
         if self._averaged:
-            raise InputError("inside averaged() the model is the mean of all ranks; leave it before the next round")
+            raise InputError(
+                "inside averaged() the model is the mean of all ranks; leave the 'with' block before the next round"
+            )
 
     def consensus_distance(self, *, sample: int | None = None) -> float:
         """Measure the root mean square distance of the ranks' parameters from their mean; all ranks call this together.
@@ -370,20 +372,24 @@ class GossipMixer:
             own = f"{self.schedule.name} ({self.schedule.content_hash})"
         if not fits:
             raise InputError(
-                f"the state was saved with the schedule {state.get('name')} ({saved}), and this is {own}; use the one "
-                "that the run was started with, or begin with a new mixer"
+                f"the state was saved with the schedule {state.get('name')} ({saved}), but this mixer has {own}; use "
+                "the schedule that the run was started with, or begin with a new mixer"
             )
 
     def _require_memory(self, state: dict[str, Any]) -> None:
         """Check what can be checked of an old state, which has no settings."""
         memory = None if self._member is None else self._member.memory
         if (state["compressed"] is None) != (memory is None or memory.compressed is None):
-            raise InputError("the state was saved with another compressor; use the one that the run was started with")
+            raise InputError(
+                "the state was saved with another compressor; use the compressor that the run was started with"
+            )
         if (state.get("outer") is None) != (memory is None or memory.outer is None):
-            raise InputError("the state was saved with other outer steps; use those that the run was started with")
+            raise InputError(
+                "the state was saved with other outer steps; use the outer step settings that the run was started with"
+            )
 
 
 def _positive(name: str, value: int, unit: str) -> int:
     if not isinstance(value, Real) or not 1 <= value < inf or int(value) != value:
-        raise InputError(f"{name} is {value!r}; it is a number of {unit}, at least 1")
+        raise InputError(f"{name} is {value!r}; it must be a number of {unit}, at least 1")
     return int(value)

@@ -51,7 +51,7 @@ def init_process_group(backend: str = "auto", *, timeout: float | None = None) -
     >>> init_process_group("gloo")
     """
     if backend not in ("auto", "gloo", "nccl"):
-        raise InputError(f"the backend must be auto, gloo or nccl; got {backend!r}")
+        raise InputError(f"the backend must be 'auto', 'gloo' or 'nccl'; got {backend!r}")
     if timeout is not None and not (isinstance(timeout, int | float) and 0 < timeout < float("inf")):
         raise InputError(f"timeout must be a number of seconds above 0; got {timeout!r}")
     if dist.is_initialized():
@@ -146,8 +146,8 @@ def require_links(world: World, schedule: Schedule) -> None:
         if not world.linked(one, other):
             raise InputError(
                 f"{schedule.name} needs a connection between ranks {min(one, other)} and {max(one, other)}, which a "
-                f'firewall or NAT blocks; use "{TREE_PACKING}", the outer step diloco or isoloco, or a schedule from '
-                "`topokit design --links` with the file of `topokit measure`"
+                f"firewall or NAT blocks; use \"{TREE_PACKING}\", the outer step 'diloco' or 'isoloco', or a schedule "
+                "from `topokit design --links` with the file of `topokit measure`"
             )
 
 

@@ -70,8 +70,8 @@ def answer(outputs: Any) -> Outputs:
         logits = getattr(outputs, "logits", loss)
     if not isinstance(logits, Tensor) or not (loss is None or (isinstance(loss, Tensor) and not loss.ndim)):
         raise InputError(
-            f"the model returns {type(outputs).__name__}; it should return logits, a pair (logits, loss), or an object "
-            "with the attribute loss"
+            f"the model returns {type(outputs).__name__}; it should return logits, a pair (logits, loss), or an "
+            "object with the attribute 'loss'"
         )
     return logits if loss is None else (logits, loss)
 

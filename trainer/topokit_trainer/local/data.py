@@ -188,9 +188,9 @@ def labels_of(dataset: Dataset[Any]) -> IntArray:
     labels = np.asarray(getattr(dataset, "labels", ()))
     if labels.shape != (size,):
         raise InputError(
-            f"--partition sorted and dirichlet need one label per sample, but targets have shape {target.shape}: add "
-            f"an attribute labels with {size} numbers to the training set, such as each sample's document, or use "
-            "--partition iid"
+            f"--partition 'sorted' and 'dirichlet' need one label per sample, but targets have shape {target.shape}: "
+            f"add an attribute 'labels' with {size} numbers to the training set, such as each sample's document, or "
+            "use --partition iid"
         )
     return np.unique(labels, return_inverse=True)[1].astype(np.int64)
 

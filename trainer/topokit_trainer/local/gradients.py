@@ -137,7 +137,7 @@ class CompiledGradients(VmapGradients):
         try:
             return (self._compiled if shapes == self._shapes else eager)(leaves, inputs, targets)
         except compile_error() as error:
-            raise InputError(f"--gradients compiled failed ({str(error).splitlines()[0]}); use auto") from error
+            raise InputError(f"--gradients compiled failed ({str(error).splitlines()[0]}); use 'auto'") from error
 
 
 GradientEngine = LoopGradients | VmapGradients
@@ -165,7 +165,7 @@ def choose_engine(
     obstacle = obstacle or _vmap_obstacle(stacks, loss, traits, batch)
     if obstacle is not None:
         if wanted != "auto":
-            raise InputError(f"--gradients {wanted} does not work with this model: {obstacle}; use loop or auto")
+            raise InputError(f"--gradients {wanted} does not work with this model: {obstacle}; use 'loop' or 'auto'")
         return loop, obstacle
     vmapped = (CompiledGradients if wanted == "compiled" else VmapGradients)(stacks, loss)
     if wanted != "auto":

@@ -68,7 +68,7 @@ def pace_of(config: TrainConfig, nodes: int, world: World) -> Pace:
     if world.size == 1 < nodes and min(speeds) < 1:
         raise InputError(
             f"--speeds has no effect on {config.algorithm} in one process, whose nodes step together; start several "
-            "(--processes), or use async-gossip or ad-psgd"
+            "processes (--processes), or use the algorithm 'async-gossip' or 'ad-psgd'"
         )
     local = world.nodes_of(world.rank, nodes)
     return Pace(len(local) / sum(1 / speeds[node] for node in local), config.slow_by)

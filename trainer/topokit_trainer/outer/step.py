@@ -69,12 +69,14 @@ class OuterStep:
         if self.momentum is None:
             object.__setattr__(self, "momentum", self.kind.momentum)
         if self.mix_momentum and self.method != "gossip-diloco":
-            raise InputError(f"{self.method} does not support mixed momentum; turn it off, or use gossip-diloco")
+            raise InputError(
+                f"{self.method} does not support mixed momentum; turn mixed momentum off, or use 'gossip-diloco'"
+            )
         momentum = self.momentum or 0.0
         if momentum and self.is_sparse:
             raise InputError(
                 f"{self.method} has no outer momentum, got {momentum:g}; its error buffer plays that role, and the "
-                "compressor sparse:DENSITY,BITS,DECAY sets the buffer's decay"
+                "compressor 'sparse:DENSITY,BITS,DECAY' sets the buffer's decay"
             )
         if not (self.rate > 0 and 0 <= momentum < 1):
             raise InputError(
@@ -150,7 +152,7 @@ class OuterStep:
         if self.fragments > 1 or self.overlap or self.mix_momentum:
             raise InputError(
                 f"{self.method} does not support fragments, overlap or mixed momentum with this compressor; use the "
-                "compressor bf16, a schedule of trees, or the outer step diloco"
+                "compressor 'bf16', a schedule of trees, or the outer step 'diloco'"
             )
 
     def packs_weights(self, compressor: str | None, schedule: Schedule | None = None) -> bool:

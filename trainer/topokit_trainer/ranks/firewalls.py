@@ -85,8 +85,9 @@ class Reachability:
         apart = [rank for rank in range(len(hosts)) if rank not in self.tree]
         if apart:
             raise InputError(
-                f"no connections lead from rank 0 ({hosts[0]}) to rank {apart[0]} ({hosts[apart[0]]}): gloo connects "
-                "from the higher address to the lower; let the host with the lowest address accept TCP connections"
+                f"no connections lead from rank 0 ({hosts[0]}) to rank {apart[0]} ({hosts[apart[0]]}): gloo opens "
+                "each connection from the host with the higher IP address to the host with the lower one; let the "
+                "host with the lowest address accept TCP connections"
             )
 
     def among(self, ranks: list[int]) -> Reachability:

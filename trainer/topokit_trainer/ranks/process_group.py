@@ -35,13 +35,13 @@ def kind_of_device(config: TrainConfig) -> torch.device:
     try:
         device = torch.device(name)
     except RuntimeError as error:
-        raise InputError(f"--device {name!r} is not a device; use cpu, cuda or cuda:N") from error
+        raise InputError(f"--device {name!r} is not a device; use 'cpu', 'cuda' or 'cuda:N'") from error
     if device.type == "cuda" and not available:
-        raise InputError("--device cuda: this machine or this PyTorch has no CUDA; use cpu")
+        raise InputError("--device cuda: this machine or this PyTorch has no CUDA; use 'cpu'")
     if device.type == "cuda" and (device.index or 0) >= torch.cuda.device_count():
         raise InputError(f"--device {name}: there are {torch.cuda.device_count()} CUDA devices, numbered from 0")
     if device.type not in ("cpu", "cuda"):
-        raise InputError(f"--device {name} is not supported; use cpu or cuda")
+        raise InputError(f"--device {name} is not supported; use 'cpu' or 'cuda'")
     return device
 
 
@@ -146,8 +146,9 @@ def _require_routing(found: Reachability, needs_all: str) -> None:
     if needs_all or torch.__version__ < "2.8":  # whose gloo connects all pairs at the start
         one, other = found.blocked_pair()
         raise InputError(
-            f"ranks {one} and {other} cannot connect, but {needs_all or 'PyTorch before 2.8'} needs all pairs; open "
-            "the firewall between them, or do without it"
+            f"ranks {one} and {other} cannot connect, but {needs_all or 'PyTorch before 2.8'} needs all pairs of "
+            "ranks to be connected; open the firewall between the two ranks, or do not use "
+            f"{needs_all or 'that version'}"
         )
 
 
@@ -165,7 +166,7 @@ def choose_backend(asked: str, devices: Sequence[str]) -> tuple[str, str]:
     >>> choose_backend("nccl", ["GPU 1", "cpu"])
     Traceback (most recent call last):
     ...
-    topokit.errors.InputError: --backend nccl needs a GPU of its own for each rank, and rank 1 has no GPU; use gloo
+    topokit.errors.InputError: --backend nccl needs a GPU of its own for each rank, and rank 1 has no GPU; use 'gloo'
     """
     obstacle = ""
     for rank, device in enumerate(devices):
@@ -174,7 +175,7 @@ def choose_backend(asked: str, devices: Sequence[str]) -> tuple[str, str]:
         elif device in devices[:rank]:
             obstacle = obstacle or f"ranks {devices.index(device)} and {rank} share a GPU"
     if asked == "nccl" and obstacle:
-        raise InputError(f"--backend nccl needs a GPU of its own for each rank, and {obstacle}; use gloo")
+        raise InputError(f"--backend nccl needs a GPU of its own for each rank, and {obstacle}; use 'gloo'")
     if asked != "auto":
         return asked, ""
     if not obstacle:

@@ -49,7 +49,7 @@ def require_recoverable(config: TrainConfig, world: World) -> None:
         raise InputError(f"{option} does not work with outer steps, whose momentum all nodes share; omit one of them")
     if config.momentum_mixing == "quasi-global":
         raise InputError(
-            f"{option} needs --momentum-mixing local or mixed: quasi-global momentum cannot be rolled back when a "
+            f"{option} needs --momentum-mixing 'local' or 'mixed': quasi-global momentum cannot be rolled back when a "
             "round is interrupted"
         )
     if world.backend == "nccl":

@@ -77,7 +77,7 @@ def read_lines(path: Path) -> list[dict[str, Any]]:
 def refuse_search(out: Path) -> None:
     """Raise an error if the folder holds a search for active nodes."""
     if (out / "search.json").exists() or (out / "together").exists():
-        raise InputError(f"{out} holds a search for active nodes; pass a different --out for this run")
+        raise InputError(f"{out} holds the results of --search-active; pass a different --out for this run")
 
 
 def make_folder(out: Path) -> None:
@@ -149,7 +149,10 @@ def read_metrics(folder: Path) -> list[Metrics]:
     """Read the evaluations of a run, skipping a last line that a crash has truncated."""
     path = folder / "metrics.jsonl"
     if (folder / "search.json").exists():
-        raise InputError(f"{folder} holds a search; its runs are {folder / 'together'} and {folder / 'everyone'}")
+        raise InputError(
+            f"{folder} holds the results of --search-active, not a single run; its runs are {folder / 'together'} and "
+            f"{folder / 'everyone'}"
+        )
     if not path.exists():
         raise InputError(f"{folder} holds no run: {path} is missing")
     return read_lines(path)
