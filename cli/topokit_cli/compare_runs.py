@@ -19,7 +19,9 @@ def compare_runs(
     runs: list[Path] = argument("Run folders, as written by `topokit train --out`.", "RUN..."),
     json: bool = JSON,
     latex: bool = LATEX,
-    labels: list[str] = option([], "--label", "Label of a row in the table; pass it once per row, in order.", "TEXT"),
+    labels: list[str] = option(
+        [], "--label", "Rename a row with NAME=LABEL, or pass one label per row, in the order of the table.", "TEXT"
+    ),
     plot: str | None = PLOT,
     figure_width: float | None = FIGURE_WIDTH,
     metrics: list[str] = option([], "--metric", "Column of metrics.csv to plot; may be repeated.", "KEY"),

@@ -92,3 +92,22 @@ def test_names_are_trained_at_the_rate_that_validation_chooses(run, tmp_path):
     shown = run("compare-runs", "runs", "--latex", "--label", "a_b", "--plot", "p.pdf", *network)
     assert (shown.status, r"a\_b & 0.1 & 6 &" in shown.stdout) == (0, True)
     assert "--sigma" in run("compare", "ring", "-n", 4, "--from-run", "again").stderr
+
+
+def test_labels_go_to_rows_by_name_or_in_order(run):
+    run("train", "star.json", "ring.json", *OPTIONS, "--out", "runs")
+
+    def compare(*labels):
+        return run("compare-runs", "runs", *(f"--label={label}" for label in labels))
+
+    def rows(*labels):
+        return [line.split()[0] for line in compare(*labels).stdout.splitlines()[1:]]
+
+    assert rows() == ["ring", "star"]
+    assert rows("star=S", "ring=R") == ["R", "S"]
+    assert rows("star=n=4") == ["ring", "n=4"]
+    assert rows("n=4", "S") == ["n=4", "S"]
+    assert "ring is labelled S" in compare("S", "R").stderr
+    assert "'stra=S' names no row" in compare("ring=R", "stra=S").stderr
+    assert "ring has two labels" in compare("ring=R", "ring=S").stderr
+    assert "one label for each of ring, star" in compare("R").stderr

@@ -42,7 +42,7 @@ def test_the_comparison_ends_as_the_page_says(tmp_path):
     found = {name: float(accuracy) for name, accuracy in ACCURACY.findall(follow(page, tmp_path))}
     assert found == pytest.approx(shown, abs=0.03)
     assert found["ring-dsgd"] < found["ring-gradient-tracking"] < found["ring-allreduce"]
-    assert "ring-dsgd & " in (tmp_path / "table.tex").read_text(encoding="utf-8")
+    assert "D-SGD & " in (tmp_path / "table.tex").read_text(encoding="utf-8")
     for figure in ("curves.pdf", "bytes.pdf"):
         assert (tmp_path / figure).read_bytes().startswith(b"%PDF")
 

@@ -78,7 +78,7 @@ class Runs:
     methods : dict of str to list
         The rows of the table. Each name maps to runs that differ only in their seed.
     notes : list of str
-        How the learning rates were chosen, and which runs were skipped.
+        How the learning rates were chosen, which runs were skipped, and which row has which label.
     """
 
     def __init__(self, records: Sequence[Record], labels: Sequence[str] = ()) -> None:
@@ -91,9 +91,12 @@ class Runs:
             seen.append(run.apart_from())  # a repeated seed is no new sample, and gets a row of its own
             tried.setdefault((key, seen.count(seen[-1])), {}).setdefault(run.config.lr, []).append(run)
         chosen = [self._best(rates) for rates in tried.values()]
-        if labels and len(labels) != len(chosen):
-            raise InputError(f"expected one label for each of {', '.join(n for n, _ in chosen)}; got {len(labels)}")
-        names = distinct(labels or [name for name, _ in chosen], [runs[0].name for _, runs in chosen])
+        folders = [runs[0].name for _, runs in chosen]
+        names = distinct([name for name, _ in chosen], folders)
+        if labels:
+            renamed = _labels_of_rows(names, labels)
+            self.notes += [f"{name} is labelled {label}" for name, label in renamed.items()]
+            names = distinct([renamed.get(name, name) for name in names], folders)
         self.methods = {name: runs for name, (_, runs) in zip(names, chosen, strict=True)}
 
     def _best(self, rates: dict[float, list[Record]]) -> tuple[str, list[Record]]:
@@ -146,6 +149,29 @@ class Runs:
         return to_html(*self.table())
 
 
+def _labels_of_rows(names: Sequence[str], labels: Sequence[str]) -> dict[str, str]:
+    """Map row names to labels. Either all labels are ``NAME=LABEL``, or there is one per row, in order."""
+    rows = [_row_named_in(label, names) for label in labels]
+    listed = ", ".join(names)
+    if not any(rows):
+        if len(labels) != len(names):
+            raise InputError(f"expected one label for each of {listed}; got {len(labels)}")
+        return dict(zip(names, labels, strict=True))
+    renamed: dict[str, str] = {}
+    for row, label in zip(rows, labels, strict=True):
+        if row is None:
+            raise InputError(f"the label {label!r} names no row; expected NAME=LABEL, with NAME one of {listed}")
+        if row in renamed:
+            raise InputError(f"the row {row} has two labels; pass only one")
+        renamed[row] = label.removeprefix(f"{row}=")
+    return renamed
+
+
+def _row_named_in(label: str, names: Sequence[str]) -> str | None:
+    """Return the NAME of a label ``NAME=LABEL``. The longest match wins, because a name may contain ``=``."""
+    return max((name for name in names if label.startswith(f"{name}=")), key=len, default=None)
+
+
 def _spread(values: list[Any]) -> Any:
     if len(set(values)) == 1:
         return values[0]
@@ -160,7 +186,7 @@ def compare_runs(folders: str | Path | Iterable[str | Path], labels: Sequence[st
     folders : path, or several
         Run folders, or folders that contain run folders.
     labels : sequence of str, optional
-        One name per row. Default: the folder names.
+        ``NAME=LABEL`` for each row to rename, or one label per row, in order. Default: the folder names.
 
     Returns
     -------
