@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import sys
 import time
 from contextlib import ExitStack, suppress
@@ -22,12 +23,15 @@ def lighthouse(
         None, "--invite", "Encrypt the run and print its invitation; sites reach this machine at HOST.", "HOST[:PORT]"
     ),
     bind: str | None = option(
-        None, "--bind", f"Listen address; default: 127.0.0.1:{PORT}, or all interfaces with --invite.", "IP:PORT"
+        None,
+        "--bind",
+        f"Listen address; default: 127.0.0.1:{PORT}, or all interfaces if --invite is not a loopback address.",
+        "IP:PORT",
     ),
     file: Path | None = option(
         None,
         "--invitation-file",
-        "File that stores the invitation; default: ~/.local/state/topokit/invitation-PORT.",
+        "Store the invitation in this file, and do not print it; default: ~/.local/state/topokit/invitation-PORT.",
         "FILE",
     ),
     renew: bool = option(False, "--new-invitation", "Make a new invitation; the old one stops working."),
@@ -109,6 +113,7 @@ def _start_invited(
     if host in ("0.0.0.0", "::"):
         refuse("--invite", "pass the name or the address by which sites reach this machine")
     address = split_address(bind, "--bind") if bind else (interfaces_for(host), public_port or PORT)
+    prints_secret = file is None
     file = file or default_file(address[1])
     invitation = kept_invitation(file, (host, public_port), renew=renew)
     _, inner_port = _start_torchft(stack, "127.0.0.1:0", heartbeat, join)
@@ -121,5 +126,9 @@ def _start_invited(
     stack.callback(gateway.close)
     invitation = replace(invitation, address=(host, public_port or gateway.port))
     invitation.save(file)  # only now, so that a second lighthouse at the same port cannot replace it
-    out.note(f"sites dial {joined_address(invitation.address)}; keep the invitation secret (it is also in {file})")
-    return f"{VARIABLE}={invitation.text()}"
+    dialled = joined_address(invitation.address)
+    if prints_secret:
+        out.note(f"sites dial {dialled}; keep the invitation secret (it is also in {file})")
+        return f"{VARIABLE}={invitation.text()}"
+    out.note(f"sites dial {dialled}; copy {file} to each site, and keep it secret")
+    return f"{VARIABLE}={shlex.quote(str(file))}"

@@ -74,6 +74,7 @@ def test_a_name_is_reachable_by_both_versions_of_ip(monkeypatch, has_ipv6, for_a
     monkeypatch.setattr("socket.has_dualstack_ipv6", lambda: has_ipv6)
     hosts = ["oslo.example.org", "192.0.2.1", "2001:db8::1", "::1"]
     assert [interfaces_for(host) for host in hosts] == [for_a_name, "0.0.0.0", "::", "::1"]
+    assert interfaces_for("127.0.0.1") == "127.0.0.1"
 
 
 def test_the_secret_is_kept_for_its_owner_alone(tmp_path):

@@ -227,3 +227,15 @@ def test_the_command_keeps_its_invitation_until_it_is_renewed(run, tmp_path, mon
         assert main(line + more) == 130
     assert invitations[0] == invitations[1] != invitations[2]
     assert main(["lighthouse", "--new-invitation"]) == 2
+
+
+def test_the_command_prints_no_secret_if_it_is_given_a_file(tmp_path, monkeypatch, capsys):
+    def stop(_):
+        raise KeyboardInterrupt
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(command, "time", SimpleNamespace(sleep=stop))
+    assert main(["lighthouse", "--invite", "127.0.0.1", "--bind", "127.0.0.1:0", "--invitation-file", "key.txt"]) == 130
+    said = capsys.readouterr()
+    assert said.out == "TOPOKIT_INVITE=key.txt\n"
+    assert Invitation.read(tmp_path / "key.txt").text() not in said.err
