@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 import warnings
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -23,6 +22,7 @@ from topokit_trainer.connections.endpoint import Endpoint
 from topokit_trainer.connections.invitation import VARIABLE, Invitation
 from topokit_trainer.connections.uploads import Pieces
 from topokit_trainer.elastic.lighthouse import PATIENCE, host_and_port, no_lighthouse_at
+from topokit_trainer.elastic.messages import print_message
 from topokit_trainer.ranks.interfaces import own_host
 
 NOT_ENCRYPTED = (
@@ -114,7 +114,7 @@ class Access:
         if endpoint.registration is None or endpoint.registration.wait(min(timeout, PATIENCE)):
             return
         if site is not None:
-            print(f"{site} waits for the lighthouse at {self.lighthouse}", file=sys.stderr)
+            print_message(f"{site} waits for the lighthouse at {self.lighthouse}")
         if not endpoint.registration.wait(PATIENCE):
             raise no_lighthouse_at(str(self.lighthouse), invited=True)
 

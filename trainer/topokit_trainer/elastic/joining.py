@@ -10,7 +10,6 @@ Frozen parameters are fetched only where their fingerprints differ.
 
 from __future__ import annotations
 
-import sys
 from concurrent.futures import FIRST_COMPLETED, wait
 from fractions import Fraction
 from typing import Any, TypeAlias
@@ -24,6 +23,7 @@ from topokit_trainer.averaging.gather import RecordedGather, SparseGather
 from topokit_trainer.averaging.trees import RecordedTreeMean, TreeMean
 from topokit_trainer.connections.connection import in_background
 from topokit_trainer.elastic.members import QuorumMembers
+from topokit_trainer.elastic.messages import print_message
 from topokit_trainer.elastic.quorum import Download, SiteReport
 from topokit_trainer.elastic.state import RunState
 from topokit_trainer.ranks.world import World
@@ -231,7 +231,7 @@ class Joining:
         members.note("state", self.donor, snapshot is not None and update is not None)
         if snapshot is None or update is None:
             address = members.quorum.current[self.donor].addresses[0]
-            print(f"{members.site} got no state from {self.donor} at {address}", file=sys.stderr)
+            print_message(f"{members.site} got no state from {self.donor} at {address}")
             return False
         for value in (snapshot, update):
             if "error" in value:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import socket
-import sys
 import time
 from collections.abc import Iterable
 from contextlib import suppress
@@ -20,6 +19,7 @@ from topokit_trainer.connections.addresses import joined_address, split_address
 from topokit_trainer.connections.connection import speaks_tls
 from topokit_trainer.connections.registration import Registration
 from topokit_trainer.connections.tunnel import Tunnel
+from topokit_trainer.elastic.messages import print_message
 from topokit_trainer.elastic.quorum import SiteReport
 
 HEARTBEAT = 0.1  # seconds between two
@@ -134,7 +134,7 @@ class Lighthouse:
             if silence > PATIENCE:
                 raise no_lighthouse_at(self._address, invited=self._registration is not None)
             if not told:
-                print(f"{report.site} waits for the lighthouse at {self._address}", file=sys.stderr)
+                print_message(f"{report.site} waits for the lighthouse at {self._address}")
                 told = True
 
     def _require_fitting_invitation(self, thoroughly: bool) -> None:
@@ -156,7 +156,7 @@ class Lighthouse:
             except (ValidationError, TypeError):
                 if member.replica_id not in self._ignored:
                     self._ignored.add(member.replica_id)
-                    print(f"ignoring {member.replica_id!r:.80}, whose report is not topokit's", file=sys.stderr)
+                    print_message(f"ignoring {member.replica_id!r:.80}, whose report is not topokit's")
         return reports
 
     def close(self) -> None:

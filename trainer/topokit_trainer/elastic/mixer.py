@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
@@ -33,6 +32,7 @@ from topokit_trainer.elastic.lighthouse import PATIENCE, Lighthouse
 from topokit_trainer.elastic.loaders import source_of
 from topokit_trainer.elastic.log import LogFile
 from topokit_trainer.elastic.members import QuorumMembers
+from topokit_trainer.elastic.messages import print_message
 from topokit_trainer.elastic.participant import Participant
 from topokit_trainer.elastic.quorum import PROTOCOL, Quorum, SiteReport
 from topokit_trainer.elastic.replay import REPLAY, Replay
@@ -213,7 +213,7 @@ class ElasticMixer:
     def __enter__(self) -> Self:
         """Join the run at its next round, or begin it."""
         if not self._address and not self._replay and not self._ranks.rank:
-            print(f"{self.site} trains alone: neither TOPOKIT_INVITE nor TORCHFT_LIGHTHOUSE is set", file=sys.stderr)
+            print_message(f"{self.site} trains alone: neither TOPOKIT_INVITE nor TORCHFT_LIGHTHOUSE is set")
         state = self._state
         if not state.history:  # weights may have been loaded since the mixer was created
             state.outer.follow(state.stacks())
@@ -240,7 +240,7 @@ class ElasticMixer:
                     self._indices.require_mixed()
             elif isinstance(error, Exception) and self._address:  # this rank alone: the others may be in a collective
                 reason = f"{type(error).__name__}: {error}"[:300]
-                print(f"{self.site} leaves at the next quorum: {reason}", file=sys.stderr)
+                print_message(f"{self.site} leaves at the next quorum: {reason}")
                 self._ranks.outbox.end()
                 replica = self._participant.identity.replica
                 self._ask(SiteReport(site=self.site, replica=replica, protocol=PROTOCOL, leaves=reason))

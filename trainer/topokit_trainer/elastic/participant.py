@@ -6,7 +6,6 @@ and joiners download their donors' states. Nothing is voted on or rolled back.
 
 from __future__ import annotations
 
-import sys
 import time
 import warnings
 from collections.abc import Callable
@@ -24,6 +23,7 @@ from topokit_trainer.elastic.joining import Joining
 from topokit_trainer.elastic.lighthouse import HEARTBEAT
 from topokit_trainer.elastic.log import LogFile
 from topokit_trainer.elastic.members import QuorumGossip, QuorumMembers
+from topokit_trainer.elastic.messages import print_message
 from topokit_trainer.elastic.quorum import FINISHED, Entry, Quorum, Routes, SiteReport
 from topokit_trainer.elastic.repair import repair, segment_fingerprints
 from topokit_trainer.elastic.replay import Replay
@@ -134,7 +134,7 @@ class Participant:
                 refused_before = True
             elif awaited := self._awaited(quorum):
                 if not told and not self._ranks.rank:
-                    print(f"{self._site} waits for {awaited}", file=sys.stderr)
+                    print_message(f"{self._site} waits for {awaited}")
                 told = True
                 time.sleep(HEARTBEAT)
             elif quorum.resuming == set(quorum.accepted):
@@ -403,7 +403,7 @@ class Participant:
 
     def _tell(self, entry: Entry) -> None:
         if self._announce and entry.events:
-            print("\n".join(entry.sentences()), file=sys.stderr)
+            print_message("\n".join(entry.sentences()))
 
 
 def _renamed(by_site: dict[str, Any], names: dict[str, str]) -> dict[str, Any]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterable, Sequence
 from typing import Any
 
@@ -10,6 +9,7 @@ import torch
 from torch import Tensor
 
 from topokit_trainer.elastic.members import QuorumMembers
+from topokit_trainer.elastic.messages import print_message
 from topokit_trainer.elastic.site import SiteRanks
 from topokit_trainer.elastic.state import RunState
 from topokit_trainer.mixing.consensus import sum_type
@@ -52,7 +52,7 @@ class PublishedModel:
     def _fetch(self, site: str) -> list[Tensor] | None:
         tensors = self._fetch_parts(site)
         if tensors is None and not self._members.ranks.rank:
-            print(f"{self._members.site} got no model from {site}, and averages the others", file=sys.stderr)
+            print_message(f"{self._members.site} got no model from {site}, and averages the others")
         return tensors
 
     def _fetch_parts(self, site: str) -> list[Tensor] | None:

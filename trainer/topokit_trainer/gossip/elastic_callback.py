@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 import warnings
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from inspect import signature
@@ -18,6 +17,7 @@ from topokit.schedule import Schedule
 from topokit_trainer.elastic.arguments import only_joins
 from topokit_trainer.elastic.batches import BatchQueue
 from topokit_trainer.elastic.loaders import OWN_DATA, source_of
+from topokit_trainer.elastic.messages import print_message
 from topokit_trainer.elastic.mixer import ElasticMixer
 from topokit_trainer.elastic.replay import REPLAY
 from topokit_trainer.gossip.mixer import GossipMixer
@@ -263,7 +263,7 @@ class ElasticCallbackMixer(ElasticMixer):
     def tell(self, message: str) -> None:
         """Print a line on the first rank of the site."""
         if not self._ranks.rank:
-            print(message, file=sys.stderr)
+            print_message(message)
 
     def warn(self, message: str) -> None:
         """Warn on the first rank of the site."""

@@ -65,7 +65,7 @@ class Progress:
             line = tqdm.format_meter(
                 self._done, self._total or 0, self._seconds, ncols=0, prefix=label, unit="B", unit_scale=True
             )
-            print(line, file=sys.stderr, flush=True)
+            tqdm.write(line, file=sys.stderr)
 
     def close(self) -> None:
         """Remove the bar. Bytes that arrive later are still counted."""

@@ -1,0 +1,11 @@
+"""Messages of an elastic run beside a progress bar."""
+
+from tqdm.auto import tqdm
+
+from topokit_trainer.elastic.messages import print_message
+
+
+def test_a_message_does_not_stick_to_a_progress_bar(capsys):
+    with tqdm(total=60):
+        print_message("lima waits for 3 sites")
+    assert "lima waits for 3 sites" in capsys.readouterr().err.splitlines()
