@@ -15,6 +15,7 @@ from pathlib import Path
 import torch
 from peft import LoraConfig, get_peft_model
 from transformers import AutoModelForCausalLM, AutoTokenizer, Trainer, TrainingArguments, set_seed
+from transformers.pytorch_utils import Conv1D
 from transformers.trainer_utils import get_last_checkpoint
 from topokit_trainer.gossip.hugging_face import GossipCallback
 
@@ -44,7 +45,8 @@ held_out = min(len(examples) // 10, 64)
 
 set_seed(0)  # with the same initial adapter on all ranks, none has to be sent
 base = AutoModelForCausalLM.from_pretrained(options.model)
-lora = LoraConfig(r=8, lora_alpha=16, target_modules="all-linear", task_type="CAUSAL_LM")
+transposed = any(isinstance(layer, Conv1D) for layer in base.modules())  # GPT-2 stores its weights transposed
+lora = LoraConfig(r=8, lora_alpha=16, target_modules="all-linear", fan_in_fan_out=transposed, task_type="CAUSAL_LM")
 model = get_peft_model(base, lora)
 
 arguments = TrainingArguments(
@@ -70,3 +72,5 @@ trainer.add_callback(callback)
 options.out.mkdir(parents=True, exist_ok=True)
 trainer.train(resume_from_checkpoint=get_last_checkpoint(options.out))
 trainer.save_model(str(options.out / "adapter"))
+if arguments.should_save:
+    tokenizer.save_pretrained(options.out / "adapter")

@@ -68,6 +68,7 @@ def barrier() -> None:
 
 def run_example(folder: Path) -> dict[str, Any]:
     from peft import AutoPeftModelForCausalLM
+    from transformers import AutoTokenizer
 
     os.environ["HF_HUB_OFFLINE"] = "1"
     first_rank = os.environ["RANK"] == "0"
@@ -88,6 +89,7 @@ def run_example(folder: Path) -> dict[str, Any]:
         "resumed": adapter_of(resumed.model),
         "resumed steps": list(sent_again),
         "in plain peft": adapter_of(loaded),
+        "saved words": set(AutoTokenizer.from_pretrained(folder / "whole" / "adapter").get_vocab()),
         "loss": loaded(tokens, labels=tokens).loss.item(),
         "loss of the base": loss_of_the_base,
         "bytes before the first step": sent[0],

@@ -255,6 +255,7 @@ def check_the_example(ranks):
         np.testing.assert_array_equal(one["resumed"], one["undisturbed"])
         np.testing.assert_array_equal(one["in plain peft"], one["undisturbed"])
         assert one["loss"] < one["loss of the base"]
+        assert one["saved words"] == set(finetune_workers.SENTENCE.split())
     assert sum(one["bytes before the first step"] for one in ranks) < 2 * ranks[0]["undisturbed"].nbytes
 
 
