@@ -18,6 +18,8 @@ from topokit_cli.train import settings_options
 from topokit_trainer.config import TrainConfig, flag
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from topokit_trainer.ranks.measure import Measurement, StepCost
 
 NOTABLE_JITTER = 0.05  # less than this changes no plan
@@ -165,6 +167,13 @@ def _seconds(text: str, option: str) -> float:
     return parse_seconds(f"{text}s" if text[-1:].isdecimal() else text, option)
 
 
+def _in_words(header: Sequence[str], row: Sequence[str]) -> list[str]:
+    """Return a row of the links file with ``unlimited`` for ``inf``. A host may have that name, and keeps it."""
+    return [
+        "unlimited" if cell == "inf" and column != "host" else cell for column, cell in zip(header, row, strict=True)
+    ]
+
+
 def _show(found: Measurement, json: bool) -> None:
     from topokit.network.files import format_tables
 
@@ -176,7 +185,7 @@ def _show(found: Measurement, json: bool) -> None:
         network.hosts, network.sites, network.fabric, network.overhead, network.links, network.window
     )
     for header, *rows in tables:
-        out.table(header, rows)
+        out.table(header, [_in_words(header, row) for row in rows])
         out.text()
     if len(network.hosts) > 1 and (half := [host.name for host in network.hosts if host.duplex == "half"]):
         out.text(f"half duplex: {', '.join(half)}")

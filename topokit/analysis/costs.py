@@ -64,7 +64,13 @@ class Costs(Rates):
     @cached_property
     @figure(
         "effective neighbours",
-        Column("effective_neighbours", "eff. neighbours", "$n_W(0.99)$", "effective_neighbours.value"),
+        Column(
+            "effective_neighbours",
+            "eff. neighbours",
+            "$n_W(0.99)$",
+            "effective_neighbours.value",
+            title="effective neighbours",
+        ),
     )
     def effective_neighbours(self) -> EffectiveNeighbours | None:
         """The number of nodes over which gradient noise is effectively averaged. Older noise counts less.
@@ -133,8 +139,10 @@ class Costs(Rates):
     @property
     @figure(
         f"rounds to shrink {FACTOR}x",
-        Column("worst_case_rounds", "1000x, worst", "rounds, worst"),
-        Column("simulated_rounds", "1000x, simulated", "rounds, simulated"),
+        Column("worst_case_rounds", "1000x, worst", "rounds, worst", title="rounds for 1000x less error, worst case"),
+        Column(
+            "simulated_rounds", "1000x, simulated", "rounds, simulated", title="rounds for 1000x less error, simulated"
+        ),
     )
     def _shrink_text(self) -> str | None:
         """Rounds needed to reduce the consensus error 1000-fold.
@@ -173,8 +181,13 @@ class Costs(Rates):
     @property
     @figure(
         "messages",
-        Column("messages_per_node_and_round", "messages/node", "messages"),
-        Column("messages_to_shrink", "1000x, messages", "messages to consensus"),
+        Column("messages_per_node_and_round", "messages/node", "messages", title="messages per node and round"),
+        Column(
+            "messages_to_shrink",
+            "1000x, messages",
+            "messages to consensus",
+            title="messages for 1000x less error, busiest node",
+        ),
         Column("bytes_per_node", "bytes/node", "bytes", of_row=True),
     )
     def _messages_text(self) -> str:
@@ -187,8 +200,14 @@ class Costs(Rates):
     @property
     @figure(
         "seconds",
-        Column("seconds_per_round", "s/round", "s/round", "prediction.round.seconds"),
-        Column("seconds_to_shrink", "1000x in s", "s to consensus", "prediction.consensus.seconds"),
+        Column("seconds_per_round", "s/round", "s/round", "prediction.round.seconds", title="seconds per round"),
+        Column(
+            "seconds_to_shrink",
+            "1000x in s",
+            "s to consensus",
+            "prediction.consensus.seconds",
+            title="seconds for 1000x less error",
+        ),
     )
     def _seconds_text(self) -> str | None:
         """Communication time predicted from the network's links: per round, and to reduce the error 1000-fold."""
@@ -201,8 +220,20 @@ class Costs(Rates):
     @cached_property
     @figure(
         "transient iterations",
-        Column("transient_iid", "transient", r"$T_\mathrm{iid}$", "transient.iid"),
-        Column("transient_non_iid", "non-i.i.d.", r"$T_\mathrm{non-iid}$", "transient.non_iid"),
+        Column(
+            "transient_iid",
+            "transient",
+            r"$T_\mathrm{iid}$",
+            "transient.iid",
+            title="transient iterations, i.i.d. data",
+        ),
+        Column(
+            "transient_non_iid",
+            "non-i.i.d.",
+            r"$T_\mathrm{non-iid}$",
+            "transient.non_iid",
+            title="transient iterations, non-i.i.d. data",
+        ),
     )
     def transient(self) -> Transient | None:
         """Number of iterations of decentralized SGD after which the topology no longer slows convergence.

@@ -36,6 +36,8 @@ class Column:
         Whether the comparison supplies the value, instead of the report.
     last
         Whether the column comes after the columns of all other metrics.
+    title
+        Label in an HTML report, which has room for more words. Default: the heading.
     """
 
     key: str
@@ -44,6 +46,7 @@ class Column:
     path: str = ""
     of_row: bool = False
     last: bool = False
+    title: str = ""
 
     def read(self, report: Any) -> Cell:
         """Return this column's value in a report, or None if there is no finite value."""

@@ -230,7 +230,7 @@ class Rates:
         return None if self.eigenvalues is None else " ".join(str(value).strip("()") for value in self.eigenvalues)
 
     @property
-    @figure("spectral gap", Column("gap_per_round", "gap/round", "gap"))
+    @figure("spectral gap", Column("gap_per_round", "gap/round", "gap", title="spectral gap per round"))
     def _gap_text(self) -> str | None:
         """1 - SLEM, where the SLEM is the second largest eigenvalue modulus of W.
 
@@ -359,7 +359,7 @@ class Rates:
         return self._attempt("exactness before or after a period", search)
 
     @property
-    @figure("exact averaging", Column("exact_averaging", "exact", "exact", "_exactness"))
+    @figure("exact averaging", Column("exact_averaging", "exact", "exact", "_exactness", title="exact averaging"))
     def _exact_text(self) -> str | None:
         """Whether the product of the rounds of one period is J, the matrix whose entries are all 1/n.
 

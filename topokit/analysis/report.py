@@ -220,8 +220,8 @@ def _quality(r: Report) -> str:
 
 
 def key_figures(r: Report) -> dict[str, str]:
-    """Return the metrics that a comparison would show, as a dict from heading to text. Missing ones are omitted."""
-    cells = {column.heading: column.read(r) for column in columns() if not column.of_row}
+    """Return the metrics that a comparison would show, as a dict from label to text. Missing ones are omitted."""
+    cells = {column.title or column.heading: column.read(r) for column in columns() if not column.of_row}
     return {heading: show(value) for heading, value in cells.items() if value is not None}
 
 

@@ -106,6 +106,12 @@ def test_the_page_is_whole_and_says_what_the_report_says(pages, name):
         assert b64decode(data).startswith({"data:image/svg+xml": b"<?xml", "data:image/png": b"\x89PNG"}[kind])
 
 
+def test_tiles_are_labelled_in_full(pages):
+    _, html = pages["one-peer-exponential"]
+    assert "<dt>transient iterations, non-i.i.d. data</dt>" in html
+    assert "<dt>spectral gap per round</dt>" in html
+
+
 def test_pictures_are_those_that_exist(pages):
     counts = {name: len(Document(html).all("img")) for name, (_, html) in pages.items()}
     # The rounds, a consensus curve and a spectrum; no spectrum where rounds are drawn or there are two copies.

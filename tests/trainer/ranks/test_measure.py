@@ -17,7 +17,7 @@ from workers import lose_a_rank, measure_here
 from topokit.errors import InputError
 from topokit.network import Network
 from topokit_cli.main import main
-from topokit_cli.measure import _show_step, _train_options
+from topokit_cli.measure import _in_words, _show_step, _train_options
 from topokit_trainer import TrainConfig, Trainer
 from topokit_trainer.launch.step_cost import measure_step, noise_ratio
 from topokit_trainer.ranks.measure import MeasureSettings, _hosts, pair_steps
@@ -96,6 +96,10 @@ def measured(tmp_path_factory):
         (MeasureSettings(time_limit=0.01, device="cpu"),),
     ]
     return folder, run_ranks(in_turn, 2, [(measure_here, *call) for call in calls])
+
+
+def test_limits_that_do_not_exist_are_shown_as_unlimited():
+    assert _in_words(("host", "send", "inside"), ("inf", "inf", "1Gbit/s")) == ["inf", "unlimited", "1Gbit/s"]
 
 
 @pytest.mark.dist
