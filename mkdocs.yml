@@ -57,6 +57,7 @@ plugins:
           paths: [., trainer]
           options:
             docstring_style: numpy
+            docstring_section_style: list
             filters: ["!^_[^_]", "!^__post_init__$"]
             heading_level: 2
             separate_signature: true
