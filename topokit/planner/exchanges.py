@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
-from math import ceil
+from math import ceil, log2
 
 import numpy as np
 
@@ -26,6 +26,8 @@ from topokit.trees.gather import gather_seconds, sparse_message_bytes
 INT4 = 36 / 256  # 64 numbers in 4 bits each, and their scale
 SIGNS = 0.02  # a tenth of the numbers, as positions and signs
 SAMPLED_PEERS = 63  # that stand for all peers of a node in a large all-to-all
+FIRST_WINDOW = 14_480  # bytes: TCP starts with ten segments
+LONG_LINK = 0.005  # seconds of latency; below that, a connection is rarely idle for long enough to matter
 
 _designed = lru_cache(maxsize=32)(design)  # DDP and FSDP inside sites share their trees
 
@@ -71,12 +73,13 @@ class Exchanges:
         """Return the seconds of a gossip round whose messages are compressed to `fraction` of the model's size."""
         share = fraction * self.size / self.team
         if self.team == 1:
-            return _with_handshake(round_seconds(schedule, self.network, share))
+            cost = round_seconds(schedule, self.network, share)
+            return _with_handshake(cost) + _slow_start(cost, share)
         seconds = []
         for number in rounds_looked_at(schedule.rule):
             source, target, _ = messages_of_matrix(schedule.round(number))
             cost = message_seconds(self.network, self.mesh[source].ravel(), self.mesh[target].ravel(), share)
-            seconds.append(_with_handshake(cost))
+            seconds.append(_with_handshake(cost) + _slow_start(cost, share))
         return sum(seconds) / len(seconds)
 
     @cached_property
@@ -152,3 +155,17 @@ class Exchanges:
 def _with_handshake(cost: RoundCost) -> float:
     """Add one latency: gloo sends a message only after the receiver has announced that it is ready."""
     return cost.seconds + cost.latency
+
+
+def _slow_start(cost: RoundCost, size: float) -> float:
+    """Return the extra round trips of a gossip message on a long link, in seconds.
+
+    A connection is idle between its turns, so TCP starts again with a small window. The window doubles in each round
+    trip, until the message has arrived or the link is full.
+    """
+    if cost.latency < LONG_LINK or not cost.transfer:
+        return 0.0
+    round_trip = 2 * cost.latency
+    until_arrived = ceil(log2(size / FIRST_WINDOW + 1)) - 1
+    until_full = log2(max(size / cost.transfer * round_trip / FIRST_WINDOW, 1))
+    return round_trip * min(until_arrived, until_full)

@@ -261,11 +261,19 @@ def test_waiting_for_random_step_times_agrees_with_a_simulation(local_steps):
     assert gossip == pytest.approx(clock.max() / rounds / local_steps, rel=0.05)
 
 
-def test_gossip_wins_with_latency_small_messages_and_uneven_steps():
+def test_only_asynchronous_gossip_wins_with_latency_small_messages_and_uneven_steps():
     given = {"network": Network.uniform(16, "1Gbit/s", "50ms"), "message_bytes": "2MB", "step_seconds": "200ms"}
     found = plan(16, jitter=0.2, iterations=2000, noise_scale=20, **given)
     assert found.best.algorithm == "async-gossip"
-    assert found.for_own_script().best.algorithm == "dsgd"
+    assert found.for_own_script().best.algorithm == "outer-auto"
+
+
+@pytest.mark.parametrize(("size", "round_trips"), [(14_000, 0), (40_000, 1), (74_000, 2), (200_000, 3)])
+def test_a_gossip_message_pays_for_slow_start(size, round_trips):
+    """TCP delivers 10, 30, 70 and 150 segments of 1,448 bytes in one to four flights."""
+    found = plan(2, network=Network.uniform(2, "10Gbit/s", "50ms"), message_bytes=size, step_seconds=1.0)
+    gossip = next(one for one in found.considered if one.algorithm == "dsgd" and not one.options)
+    assert gossip.step_seconds == pytest.approx(1 + 2 * 0.05 + round_trips * 0.1, abs=0.01)
 
 
 def test_the_answer_changes_at_the_noise_scale_that_is_named():
