@@ -65,7 +65,8 @@ def test_a_pinned_host_stays_where_it_is_when_nodes_are_placed(run):
 
 def test_round_trips_take_their_bandwidth_from_the_option(run, tmp_path):
     (tmp_path / "ping.tsv").write_text("\ta\tb\na\t1ms\t200ms\nb\t200ms\t1ms\n")
-    outcome = run("design", "--links", "ping.tsv", "--bandwidth", "1Gbit/s", "--model-size", "50MB", "--json")
+    # One TCP window per round trip carries 168 Mbit/s here, so the bandwidth is the limit.
+    outcome = run("design", "--links", "ping.tsv", "--bandwidth", "100Mbit/s", "--model-size", "5MB", "--json")
     assert json.loads(outcome.stdout)["ranking"][0]["seconds"] == pytest.approx(0.1 + 0.4)
     assert "read as round trips" in outcome.stderr
 

@@ -51,7 +51,7 @@ def test_the_algorithm_is_dsgd_with_the_squared_matrix(tmp_path, monkeypatch):
 def test_the_outer_method_is_sgd_with_momentum(monkeypatch):
     remove_after_the_test(monkeypatch, METHODS, "heavy-ball")
     exec(OUTER_METHOD, {})
-    rule = OuterStep("heavy-ball").optimizer(4, earlier_rounds=0)
+    rule = OuterStep("heavy-ball").optimizer(4, earlier_rounds=0, local_steps=30)
     slow = torch.ones(3, dtype=torch.float64)
     kept = torch.zeros_like(slow)
     expected = slow.clone()

@@ -109,7 +109,7 @@ def test_attributes_of_results():
     assert (expectation.interval, expectation.confidence, expectation.draws) == (None, None, None)
     assert designer.as_schedule("base-3", nodes=9).period == 2
     assert (OuterStep("diloco").rate, OuterStep("diloco").inertia) == (0.7, 0.9)
-    with pytest.raises(InputError, match="whole model"):
+    with pytest.raises(InputError, match="does not support fragments"):
         OuterStep(fragments=2).require_whole()
 
 

@@ -230,7 +230,11 @@ def test_the_outer_options_reach_every_algorithm_with_outer_steps(name):
 
     lr, momentum = constants()
     assert constants(outer_lr=1.0) == (1.0, momentum)  # SlowMo's default is a value like any other
-    assert constants(outer_momentum=0.5) == (lr, 0.5)
+    if name.startswith("sparse"):
+        with pytest.raises(InputError, match="has no outer momentum"):
+            constants(outer_momentum=0.5)
+    else:
+        assert constants(outer_momentum=0.5) == (lr, 0.5)
     assert constants(outer_lr=0.4, outer_momentum=0.0) == (0.4, 0.0)
     typed = TrainConfig(algorithm=name, outer_lr=0.7, outer_momentum=0.9, outer_every=30)
     assert typed == TrainConfig(algorithm=name, outer_step="0.7,0.9", local_steps=30)

@@ -60,7 +60,7 @@ def launch(cases, size):
 def found(invariant, case):
     """Return what each rank has found."""
     if case in DIAGONAL:
-        return launch(DIAGONAL, 2)[invariant, case]
+        return launch((case,), 2)[invariant, case]
     alike = tuple(other for other in ALL if (other.outer, other.compressor) == (case.outer, case.compressor))
     size = 4 if case.compressor in (None, "int:4") else 2  # four ranks take several times as long
     return launch(alike, size)[invariant, case]

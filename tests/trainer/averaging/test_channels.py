@@ -204,7 +204,7 @@ DIRECTED = design("one-peer-exponential", 8)
     [
         (Schedule.of(Sampled(DIRECTED.rounds, [0.5, 0.25, 0.25], seed=0)), "^gossip needs symmetric mixing matrices"),
         (design_matrix([[0.5, 0.3, 0.2], [0.2, 0.5, 0.3], [0.3, 0.2, 0.5]]), "^gossip needs symmetric mixing matrices"),
-        (Schedule.of(Teleport(4, [design("ring", 2).rounds], seed=0)), "^gossip: every node keeps track"),
+        (Schedule.of(Teleport(4, [design("ring", 2).rounds], seed=0)), "^gossip keeps state for every possible"),
     ],
 )
 def test_other_schedules_are_refused(schedule, words):

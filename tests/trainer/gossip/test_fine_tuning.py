@@ -17,11 +17,15 @@ pytestmark = pytest.mark.dist
 PLAIN_OUTER = {"every": 4, "outer": OuterStep(lr=1.0, momentum=0.0)}
 OTHER_SETTINGS = {  # the saved options, the new ones, and what the user is told
     "method": ({"outer": "gossip-diloco"}, {"outer": "gasloc"}, "outer was 'gossip-diloco' and is 'gasloc'"),
-    "fragments": ({"outer": OuterStep()}, {"outer": OuterStep(fragments=2)}, "fragments was 1 and is 2; use those"),
+    "fragments": (
+        {"outer": OuterStep()},
+        {"outer": OuterStep(fragments=2)},
+        "fragments was 1 and is 2; use the settings",
+    ),
     "compressor": (
         {"outer": "diloco", "compressor": "int:4"},
         {"outer": "diloco", "compressor": "sign"},
-        "compressor was 'int:4' and is 'sign'; use those",
+        "compressor was 'int:4' and is 'sign'; use the settings",
     ),
     "parameters": ({"outer": "diloco"}, {"outer": "diloco", "freeze": True}, "108 values in 4 tensors"),
     "every": ({"every": 2}, {"every": 3}, "every was 2 and is 3; the run resumes"),
@@ -168,7 +172,7 @@ def test_a_sample_estimates_the_consensus_distance(done):
 
 @pytest.mark.parametrize("sample", [0, -1, 0.5, float("nan"), "all"])
 def test_a_bad_sample_is_refused(sample):
-    with pytest.raises(InputError, match="it is a number of values"):
+    with pytest.raises(InputError, match="it must be a number of values"):
         GossipMixer(nn.Linear(3, 2), "ring").consensus_distance(sample=sample)
 
 
