@@ -1,136 +1,207 @@
-"""Seconds to a target loss with outer steps by gossip, against DiLoCo, on eight hosts of which one has a slow link.
+"""Seconds to a loss on two sites and on four homes: the planner's plan, topokit 0.1, and the fastest host alone.
 
-Hosts are network namespaces of this machine (root is needed), one rank each. The GPT, and the search for each method's
-settings, are those of ``make reproduce NAME=outer``. First virtual nodes find the shortest runs that end at the target.
-Then the hosts time as many steps, and the quickest run of each method is timed again in turns::
+The task is the GPT of ``make reproduce NAME=outer``. Virtual nodes count the steps to the target loss; the counts are
+stored. Network namespaces (root is needed) time rounds of the same model, whose steps wait instead of computing.
+topokit 0.1 runs tuned DiLoCo or isoloco with its compressed all-reduce, in overlapped fragments. Its steps are counted
+without compression and overlap, which favours it. The timing takes about ten minutes, most of it for the start of 0.1::
 
-    python tests/benchmarks/bench_outer.py --text FOLDER --slow 2 --target 2.25
+    python tests/benchmarks/bench_outer.py --text FOLDER
 """
 
+import json
+import os
+import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
-from itertools import product
 from math import inf
 from pathlib import Path
-from statistics import median
+from tempfile import TemporaryDirectory
+from typing import Any
 
 from timing import emulated_hosts, options, show
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "reproductions"))
 
-from reproduce_outer import FULL, REPRODUCTION, TUNED_ON
-from training_runs import Results, Run, load, perform, small_gpt
+from hosts import INTERFACE, PORT, Hosts, Uplink
+from outer_tasks import perform
+from reproduce_outer import GPT, REPRODUCTION
+from training_runs import Results, Run
 
-from topokit.designer import design
-from topokit_trainer import TrainConfig, Trainer
-from topokit_trainer.ranks.process_group import open_world
+from topokit.network import Host, Link, Network
+from topokit.planner import Plan, plan
 
-HOSTS = 8
-MOST_STEPS = 1800
-SUBJECTS = {  # with the local steps that are tried
-    "diloco": (300, 200, 100, 30),
-    "diloco, int:4": (200, 100, 30),
-    "diloco, int:3,128": (100,),
-    "isoloco, int:4": (200, 100, 30),
-    "isoloco, int:3,128": (100, 30),
-    "gossip-isoloco, int:4": (200, 100, 30),
-    "isotropic, bf16": (100, 30),
+ROOT = Path(__file__).parents[2]
+RELEASE = "7966dce"
+STEP = 0.05  # seconds
+LATENCY = 0.0125  # seconds of each uplink, one way
+MODEL_BYTES = 3_790_080
+MBIT = 1e6 / 8 * 1448 / 1514  # bytes of TCP's payload per second
+LENGTHS = (300, 600, 900, 1200, 1800, 2700)  # of runs; the learning rate decays over the length of each
+OLD = {100: ("diloco", "isoloco"), 300: ("diloco",)}  # with 30 local steps, the links are the limit
+TUNED_AT = 100  # local steps
+
+
+@dataclass(frozen=True)
+class Scene:
+    """Hosts by the Mbit/s of their uploads and downloads. A site with DDP inside counts as one host."""
+
+    uploads: tuple[float, ...]
+    downloads: tuple[float, ...]
+
+    @property
+    def nodes(self) -> int:
+        return len(self.uploads)
+
+    def network(self) -> Network:
+        rates = enumerate(zip(self.uploads, self.downloads, strict=True))
+        hosts = tuple(Host(f"host{k}", (k,), up * MBIT, down * MBIT) for k, (up, down) in rates)
+        return Network(hosts, (Link(None, None, inf, 2 * LATENCY),))
+
+    def uplinks(self) -> list[Uplink]:
+        rates = enumerate(zip(self.uploads, self.downloads, strict=True))
+        return [Uplink((k,), up * 1e6, down * 1e6, LATENCY) for k, (up, down) in rates]
+
+
+# For a billion parameters and steps of one second, the equivalent rates are 50 times as high.
+SCENES = {
+    "two sites": Scene((0.5, 0.5), (0.5, 0.5)),
+    "four homes": Scene((0.5, 1, 1, 2), (10, 10, 10, 10)),
 }
 
 
-def runs_of(subject: str, folder: Path, results: Results) -> Iterator[Run]:
-    """A subject's runs at the best settings of its method, on the seed that these were best for; also streaming."""
-    method, _, compressor = subject.partition(", ")
-    for every in SUBJECTS[subject]:
-        while trial := FULL.search(results, method, (HOSTS, every))[1]:
-            results.add(perform(trial, folder))
-        (run,) = FULL.plan(results, [TUNED_ON], method, (HOSTS, every))
-        options = run.options | ({"outer_compressor": compressor} if compressor else {})
-        yield replace(run, options=options)
-        if method in ("diloco", "isoloco"):
-            yield replace(run, options=options | {"fragments": 2, "outer_overlap": every // 3})
+def steps_to(target: float, loss_after: Callable[[int], float]) -> float:
+    """Return the length of the run that ends at the target, interpolated between two `LENGTHS`.
+
+    Infinity if the longest run is too short, and the shortest length if that is enough.
+    """
+    place = LENGTHS.index(GPT.steps)
+    while place > 0 and loss_after(LENGTHS[place]) <= target:
+        place -= 1
+    if loss_after(LENGTHS[place]) <= target:
+        return LENGTHS[place]
+    for short, long in zip(LENGTHS[place:], LENGTHS[place + 1 :], strict=False):
+        if loss_after(long) <= target:
+            part = (loss_after(short) - target) / (loss_after(short) - loss_after(long))
+            return short * (long / short) ** part
+    return inf
 
 
-def seconds_of(run: Run, folder: Path | None) -> float:
-    """On a rank: train, and return the seconds until the last exchange has ended on all ranks."""
-    own = {"algorithm": run.algorithm, "lr": run.lr, "batch_size": run.batch_size, "gradients": "loop"}
-    config, data = TrainConfig(**(run.options | own), device="cpu", timeout=900), load(run.data, folder, 1)
-    with open_world(config) as world:
-        model = partial(small_gpt, data, run.hidden) if folder else None
-        trainer = Trainer(design(run.topology, world.size), config, world, data=data, model=model)
-        world.barrier()
-        start = time.perf_counter()
-        for step in range(run.steps):
-            trainer.algorithm.step(trainer.nodes, step)
-        trainer.algorithm.finish()
-        return max(world.gather(time.perf_counter() - start))
+class Counts:
+    """Counts steps to the target; a run that the results lack is trained and stored."""
+
+    def __init__(self, results: Results, folder: Path, target: float) -> None:
+        self.results = results
+        self.folder = folder
+        self.target = target
+
+    def loss(self, run: Run) -> float:
+        if run.key not in self.results.found:
+            self.results.add(perform(run, self.folder))
+        return self.results.found[run.key].last("loss")
+
+    def steps(self, run: Run) -> float:
+        return steps_to(self.target, lambda steps: self.loss(replace(run, steps=steps, every=steps)))
+
+    def alone(self, nodes: int) -> float:
+        """Return the steps of one of the nodes, at the learning rate that is better in a run of the usual length."""
+        return self.steps(min(GPT.alone(self.results, nodes), key=self.loss))
+
+    def old(self, method: str, nodes: int, local_steps: int) -> float:
+        """Return the steps of isoloco with its defaults, or of tuned DiLoCo."""
+        if method == "isoloco":
+            return self.steps(*GPT.untuned(self.results, method, (nodes, local_steps), seeds=[0]))
+        while trial := GPT.search(self.results, (nodes, TUNED_AT))[1]:
+            self.loss(trial)
+        setting, _ = GPT.search(self.results, (nodes, TUNED_AT))
+        return self.steps(GPT.diloco(setting, (nodes, local_steps)))
+
+    def planned(self, one: Plan, nodes: int) -> float:
+        """Return the steps of a plan that uses some of the nodes, at DDP's best learning rate."""
+        setup = replace(GPT, batch=GPT.batch // nodes * len(one.machines))
+        return self.steps(setup.run(one.algorithm, len(one.machines), GPT.best_rate(self.results), **one.options))
 
 
-def fewest(reaches: Callable[[int], bool], first: int, most: int) -> int | None:
-    """The least number of rounds that reaches the target, by bisection; None where it takes more than the most."""
-    low, high = 0, first
-    while not reaches(high):
-        if high >= most:
-            return None
-        low, high = high, min(high + (high + 1) // 2, most)
-    while high - low > 1:
-        middle = (low + high) // 2
-        low, high = (low, middle) if reaches(middle) else (middle, high)
-    return high
+def seconds_per_step(hosts: Hosts, source: Path, subjects: Sequence[Mapping[str, Any]], rounds: int) -> list[float]:
+    """Run outer_rank.py on every host with the topokit in `source`; return the seconds of a step of each subject."""
+    environment = os.environ | {
+        "PYTHONPATH": os.pathsep.join(map(str, (source, source / "trainer"))),
+        "WORLD_SIZE": str(len(hosts.names)),
+        "MASTER_ADDR": hosts.address(int(hosts.names[0].rpartition("h")[2])),
+        "MASTER_PORT": str(PORT),
+        "GLOO_SOCKET_IFNAME": INTERFACE,
+    }
+    script = [sys.executable, str(Path(__file__).with_name("outer_rank.py")), json.dumps([STEP, rounds, subjects])]
+    # Each host gets its own shared memory, so that all messages use the network.
+    isolated = ["sh", "-c", 'mount -t tmpfs tmpfs /dev/shm && exec "$@"', "sh", *script]
+    ranks = [
+        subprocess.Popen(hosts.command(k, *isolated), env=environment | {"RANK": str(k)}, stdout=subprocess.PIPE)
+        for k in range(len(hosts.names))
+    ]
+    try:
+        printed = [json.loads(rank.communicate(timeout=900)[0]) for rank in ranks]
+    finally:
+        for rank in ranks:
+            rank.kill()
+    print(f"timed {len(subjects)} subjects of {source}", file=sys.stderr)
+    return [max(seconds) for seconds in zip(*printed, strict=True)]
 
 
-def shortest(target: float, run: Run, folder: Path, results: Results) -> Run | None:
-    """The shortest run that ends at a validation loss; its learning rate decays over its own length."""
-    every = run.options["local_steps"]
+def subject_of(one: Plan, folder: Path) -> dict[str, Any]:
+    """Return a plan as the settings of outer_rank.py."""
+    one.schedule.save(folder / "plan.json")
+    method = {"local-sgd": "average"}.get(one.algorithm, one.algorithm.removeprefix("outer-"))
+    return {
+        "schedule": str(folder / "plan.json"),
+        "every": one.method.local_steps,
+        "outer": {"method": method, "fragments": one.method.fragments, "overlap": one.method.overlap},
+        "compressor": one.options.get("outer_compressor"),
+    }
 
-    def of(rounds: int) -> Run:
-        return replace(run, steps=rounds * every, every=rounds * every)
 
-    def reaches(rounds: int) -> bool:
-        if of(rounds).key not in results.found:
-            results.add(perform(of(rounds), folder))
-        return results.found[of(rounds).key].last("loss") <= target
+def old_subject(method: str, local_steps: int) -> dict[str, Any]:
+    outer = {"method": method, "fragments": 2, "overlap": local_steps // 3}
+    return {"schedule": "complete", "every": local_steps, "outer": outer, "compressor": "int:3,128"}
 
-    rounds = fewest(reaches, run.steps // every, MOST_STEPS // every)
-    return of(rounds) if rounds else None
+
+def compare(name: str, counts: Counts, folder: Path, rounds: int) -> list[dict[str, Any]]:
+    """Return a row for the plan and for each rival; with no rounds to time, only the steps are counted."""
+    scene = SCENES[name]
+    alone = counts.alone(scene.nodes)
+    task = {"message_bytes": MODEL_BYTES, "step_seconds": STEP, "optimizer": "adamw", "iterations": round(alone)}
+    plans = plan(scene.nodes, network=scene.network(), **task)
+    best = next(one for one in plans.plans if one.method.has_mixer and len(one.machines) > 1)
+    steps = {best.label: counts.planned(best, scene.nodes)}
+    old = [(min(OLD[local], key=partial(counts.old, nodes=scene.nodes, local_steps=local)), local) for local in OLD]
+    steps |= {f"0.1: {method}, {local}": counts.old(method, scene.nodes, local) for method, local in old}
+    steps["one host alone"] = alone
+    rows = [{"network": name, "": label, "steps": count} for label, count in steps.items()]
+    print(f"{name}: the planner chooses {plans.best.label}, {plans.best.seconds:.1f} s", file=sys.stderr)
+    if not rounds:
+        return rows
+    with emulated_hosts([100] * scene.nodes, uplinks=scene.uplinks()) as hosts:
+        used = Hosts(tuple(hosts.names[k] for k in best.machines))
+        seconds = seconds_per_step(used, ROOT, [subject_of(best, folder)], rounds)
+        seconds += seconds_per_step(hosts, folder, [old_subject(*each) for each in old], rounds)
+    for row, each in zip(rows, [*seconds, STEP], strict=True):
+        row |= {"ms per step": 1e3 * each, "s to the loss": row["steps"] * each}
+        row["/ plan"] = row["s to the loss"] / rows[0]["s to the loss"]
+    return rows
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    parser = options(__doc__, turns=3)
-    parser.add_argument("--text", dest="folder", type=Path, required=True, help="folder with text files")
-    parser.add_argument("--rate", type=float, default=50.0, help="Mbit/s of the links")
-    parser.add_argument("--slow", type=float, nargs="*", default=[0.4], help="Mbit/s of the link of one host")
-    parser.add_argument("--target", type=float, default=2.25, help="validation loss of the averaged model")
+    parser = options(__doc__, turns=2)
+    parser.add_argument("--text", type=Path, required=True, help="folder with text files")
+    parser.add_argument("--target", type=float, default=2.0, help="validation loss of the averaged model")
+    parser.add_argument("--results", type=Path, default=REPRODUCTION.results, help="file that stores the counted runs")
     given = parser.parse_args(arguments)
-    results = Results(Path(".cache") / f"bench-outer-{given.folder.resolve().name}.jsonl")
-    results.found |= Results(REPRODUCTION.results).found
-    runs = [
-        (subject, run, results.found[run.key].last("bytes_sent_per_node"))
-        for subject in SUBJECTS
-        for tuned in runs_of(subject, given.folder, results)
-        if (run := shortest(given.target, tuned, given.folder, results))
-    ]
-    for slow in given.slow:
-        best: dict[str, Run] = {}
-        seconds = {subject: [inf] for subject in SUBJECTS}
-        with emulated_hosts([slow, *[given.rate] * (HOSTS - 1)]) as up:
-            for subject, run, sent in sorted(runs, key=lambda one: one[2]):
-                if sent * 8e-6 / slow < seconds[subject][0]:  # else its bytes alone take longer
-                    took = up.run(seconds_of, run, given.folder, timeout=3600)[0]
-                    print(f"{subject}, {run.steps} steps: {took:.1f} s", file=sys.stderr)
-                    if took < seconds[subject][0]:
-                        best[subject], seconds[subject] = run, [took]
-            for _, (subject, run) in product(range(given.turns - 1), best.items()):
-                seconds[subject].append(up.run(seconds_of, run, given.folder, timeout=3600)[0])
-        rows = [
-            {"Mbit/s": slow, "": subject + ", streaming" * ("fragments" in run.options), "steps": run.steps}
-            | {"local steps": run.options["local_steps"], "s to the loss": median(seconds[subject])}
-            for subject, run in best.items()
-        ]
-        show(rows, given.json)
+    counts = Counts(Results(given.results), given.text, given.target)
+    with TemporaryDirectory() as folder:
+        archive = subprocess.run(["git", "archive", RELEASE], cwd=ROOT, capture_output=True, check=True).stdout
+        subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
+        for name in SCENES:
+            show(compare(name, counts, Path(folder), given.turns), given.json)
 
 
 if __name__ == "__main__":

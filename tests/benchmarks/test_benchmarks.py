@@ -1,9 +1,9 @@
 """Benchmarks run in small, and what docs/benchmarks.md says of them holds."""
 
 import json
-from dataclasses import replace
 from functools import partial
 from importlib import import_module
+from math import inf, log
 
 import bench_async
 import bench_compression
@@ -50,16 +50,15 @@ def test_subjects_take_their_turns_on_ranks(names):
     assert all(one["seconds"] > 0 for one in found.values())
 
 
-@pytest.mark.dist
-def test_all_ranks_report_the_seconds_of_the_slowest():
-    run = replace(bench_outer.FULL, data="digits", steps=4).run("gossip-isoloco", (0.01, 1, 0.5), (2, 2))
-    first, second = run_ranks(bench_outer.seconds_of, 2, run, None)
-    assert first == second > 0
+@pytest.mark.parametrize("steps", [300, 450, 600, 1000, 2700])
+def test_steps_to_a_loss_are_interpolated(steps):
+    """The interpolation is exact for a loss that falls linearly in the logarithm of the steps."""
+    assert bench_outer.steps_to(10 - log(steps), lambda length: 10 - log(length)) == pytest.approx(steps)
 
 
-def test_steps_are_counted_until_the_loss():
-    found = [bench_outer.fewest(lambda rounds, k=k: rounds >= k, 4, 11) for k in range(1, 13)]
-    assert found == [*range(1, 12), None]
+def test_steps_to_a_loss_are_not_extrapolated():
+    assert bench_outer.steps_to(0.0, lambda length: 10 - log(length)) == inf
+    assert bench_outer.steps_to(9.0, lambda length: 10 - log(length)) == min(bench_outer.LENGTHS)
 
 
 def test_what_a_benchmark_needs_is_said(monkeypatch):

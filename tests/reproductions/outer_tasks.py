@@ -159,7 +159,7 @@ def warm_up_and_cosine(steps: int) -> Callable[[int], float]:
     return lambda step: min(10 * (step + 1) / steps, 0.55 + 0.45 * cos(pi * step / steps))
 
 
-def perform(run: Run, folder: Path) -> Result:
+def perform(run: Run, folder: Path | None) -> Result:
     """Train with AdamW and clipped gradients; `run.data` names the task."""
     torch.set_num_threads(1)
     task = TASKS[run.data]

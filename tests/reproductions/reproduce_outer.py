@@ -1,11 +1,9 @@
-"""Outer steps by gossip against DiLoCo and IsoLoCo: a small GPT on text, at equal tokens, on virtual nodes.
+"""Outer steps without tuning, and sparse ones, against one machine, DDP, plain averaging and tuned DiLoCo.
 
-For every number of nodes and of local steps, each method gets the same number of trials to choose its learning rate,
-outer learning rate and outer momentum, on a seed of its own. gossip-isoloco takes what isoloco has chosen.
-
-``make reproduce NAME=outer TEXT=FOLDER`` runs what the results file does not hold yet, and draws the tables and the
-picture of docs/reproductions.md from it. ``OPTIONS=--large`` runs the larger model instead, on the text that is given
-then.
+All methods see the same number of samples on virtual nodes, with AdamW at the learning rate that is best for DDP. Only
+DiLoCo is tuned: its learning rate, outer learning rate and outer momentum, for each number of nodes and of local steps,
+on the seed that is reported. It needs TEXT=FOLDER and MNIST=FOLDER, loads two pretrained models by name, and takes
+about two CPU hours. Runs that the results file holds are not repeated.
 """
 
 from __future__ import annotations
@@ -13,232 +11,274 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from math import log2
-from typing import TYPE_CHECKING, Any
+from math import inf
+from pathlib import Path
+from typing import Any
 
+from outer_tasks import perform
 from results_page import Reproduction, command, parser, run, seeds_of
-from training_runs import RESULTS_FOLDER, Results, Run, Spread, Table
+from training_runs import RESULTS_FOLDER, Result, Results, Run, Spread, Table
 
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
-
-EXACT = "gossip-isoloco"
-TUNED = ("diloco", "isoloco", "isotropic")
-METHODS = (*TUNED, EXACT)
-OTHERS = ("allreduce", "gossip-diloco", "noloco", "gasloc")  # in the first cell
-VARIANTS: dict[str, dict[str, Any]] = {  # of gossip-isoloco in the first cell, with its settings
-    "int:4": {"outer_compressor": "int:4"},
-    "top-k:0.1+int:4": {"outer_compressor": "top-k:0.1+int:4"},
-    "3 fragments, overlap 3": {"fragments": 3, "outer_overlap": 3},
-    "3 fragments, overlap 9": {"fragments": 3, "outer_overlap": 9},
-}
-DATA = {"iid": "i.i.d.", "sorted": "by genre"}
-TUNED_ON = 7  # the seed
-AXES = (
-    (5e-4, 8e-4, 1.2e-3, 1.8e-3, 2.7e-3, 4e-3, 6e-3, 9e-3, 0.013, 0.02, 0.03, 0.045),  # learning rate
-    (0.3, 0.4, 0.55, 0.75, 1.0, 1.3, 1.7, 2.2, 2.9, 3.8),  # outer learning rate
-    (0.0, 0.3, 0.5, 0.7, 0.8, 0.9, 0.95),  # outer momentum
-)
-MOVES = ((0, 1), (0, -1), (1, 1), (1, -1), (2, -1), (2, 1))  # axis and direction
+AUTO = "outer-auto"
+SPARSE = "sparse:0.029"  # 8 nodes then send about 30 times fewer bytes than with a dense mean
+OUTER_RATES = (0.4, 0.7, 1.0, 1.4, 2.0)
+MOMENTA = (0.0, 0.3, 0.5, 0.7, 0.9)
+SEARCH_ORDER = ((2, -1), (2, 1), (1, -1), (1, 1), (0, -1), (0, 1))  # axis of a setting, and direction
 
 Cell = tuple[int, int]  # nodes and local steps
-Setting = tuple[float, ...]
+Setting = tuple[float, ...]  # learning rate, outer learning rate and outer momentum
 
 
 @dataclass(frozen=True)
-class Grid:
-    """What is compared, on text or, for quick tests, on digits; all nodes share one batch."""
+class Setup:
+    """A task of `outer_tasks`, and what is run on it.
 
+    batch: samples in a step of all nodes together
+    rates: the learning rates that are tried for DDP
+    trials: of DiLoCo in each cell. With more than one, the first cell, where all methods are compared, has twice as
+        many, and one node alone also tries half the learning rate.
+    seeds: how many seeds are run in each cell
+    stressed: the cells in which auto also runs at three times the learning rate
+    """
+
+    name: str
+    task: str
+    steps: int
+    batch: int
+    rates: tuple[float, ...]
     cells: tuple[Cell, ...]
-    steps: int = 600
-    batch: int = 64
-    width: int = 32
-    data: str = "text:32"
-    trials: int = 8
-    first: Setting = (6e-3, 1.0, 0.7)
-    others: tuple[str, ...] = OTHERS
-    variants: tuple[str, ...] = tuple(VARIANTS)
-
-    def run(self, method: str, setting: Setting, cell: Cell, partition: str = "iid", seed: int = TUNED_ON) -> Run:
-        """One method with one setting."""
-        algorithm, _, variant = method.partition(", ")
-        options = {"optimizer": "adamw", "clip": 1.0, "average_only": True}
-        if self.data != "digits":
-            options["gradients"] = "compiled"
-        if algorithm != "allreduce":
-            options |= {"local_steps": cell[1], "outer_step": f"{setting[1]:g},{setting[2]:g}"}
-        if algorithm == EXACT:  # all rounds together send less than one model in float32
-            options["outer_compressor"] = f"int:{min(8, int(32 / log2(cell[0]) - 0.3))},128"
-        return Run(
-            experiment="outer",
-            method=method,
-            algorithm=algorithm,
-            topology="one-peer-exponential",
-            nodes=cell[0],
-            steps=self.steps,
-            every=self.steps,
-            lr=setting[0],
-            batch_size=self.batch // cell[0],
-            partition=partition,
-            seed=seed,
-            hidden=self.width,
-            data=self.data,
-            options=options | VARIANTS.get(variant, {}),
-        )
-
-    def search(self, results: Results, method: str, cell: Cell) -> tuple[Setting, Run | None]:
-        """Follow a coordinate search as far as it has been run; give the best setting, and the next trial if any.
-
-        It begins at the best setting of half as many nodes, or of the first cell. A move that gains is made again.
-        """
-        method = "isoloco" if method.startswith(EXACT) else method
-        before = half if (half := (cell[0] // 2, cell[1])) in self.cells else self.cells[0]
-        best, missing = (self.first, None) if cell == before else self.search(results, method, before)
-        losses: dict[Setting, float] = {}
-        trial, move = best, 0
-        while missing is None and len(losses) < self.trials:
-            if (one := self.run(method, trial, cell)).key not in results.found:
-                return best, one
-            losses[trial] = results.found[one.key].last("loss")
-            ranked = sorted(losses, key=losses.__getitem__)
-            best = ranked[0]
-            around = ((moved(s, *MOVES[k % 6]), k) for s in ranked for k in range(move, move + 6))
-            trial, move = next((s, k) for s, k in around if s not in losses)
-        return best, missing
-
-    def plan(self, results: Results, seeds: Sequence[int], method: str, cell: Cell, data: str = "iid") -> list[Run]:
-        """A method at its best setting, once that is known."""
-        best, missing = self.search(results, method, cell)
-        return [] if missing else [self.run(method, best, cell, data, seed) for seed in seeds]
+    trials: int
+    seeds: int = 1
+    stressed: tuple[Cell, ...] = ()
 
     @property
-    def further(self) -> list[str]:
-        """What runs in the first cell alone."""
-        return [*(f"{EXACT}, {variant}" for variant in self.variants), *self.others]
+    def is_searched(self) -> bool:
+        """Whether baselines try several settings, which costs too much with the pretrained models."""
+        return self.trials > 1
+
+    def run(self, algorithm: str, nodes: int, lr: float, seed: int = 0, **options: Any) -> Run:
+        """Return one run; `options` are fields of TrainConfig."""
+        return Run(
+            experiment="outer",
+            method=algorithm,
+            algorithm=algorithm,
+            topology="complete",
+            nodes=nodes,
+            steps=self.steps,
+            every=self.steps,
+            lr=lr,
+            batch_size=self.batch // nodes,
+            partition="iid",
+            seed=seed,
+            hidden=0,
+            data=self.task,
+            options=options,
+        )
+
+    def ddp(self, lr: float, seed: int = 0, share: int = 1) -> Run:
+        """Return DDP on the batch divided by `share`. Two nodes compute what any other number would."""
+        return replace(self, batch=self.batch // share).run("allreduce", 2, lr, seed)
+
+    def best_rate(self, results: Results) -> float:
+        """Return the learning rate with which DDP has the lowest loss."""
+        return min(self.rates, key=lambda lr: loss(results, [self.ddp(lr)]))
+
+    def alone(self, results: Results, nodes: int) -> list[Run]:
+        """Return one of the nodes alone, at DDP's learning rate and, in a search, at half of it."""
+        best = self.best_rate(results)
+        rates = (best, best / 2) if self.is_searched else (best,)
+        return [self.ddp(lr, share=nodes) for lr in rates] if self.batch >= 2 * nodes else []
+
+    def untuned(self, results: Results, algorithm: str, cell: Cell, seeds: Sequence[int], **options: Any) -> list[Run]:
+        """Return a method with its defaults."""
+        lr = self.best_rate(results)
+        return [self.run(algorithm, cell[0], lr, seed, local_steps=cell[1], **options) for seed in seeds]
+
+    def at_three_times(self, results: Results) -> list[Run]:
+        """Return DDP, and auto in the stressed cells, at three times DDP's best learning rate."""
+        lr = float(f"{3 * self.best_rate(results):g}")
+        autos = [self.run(AUTO, nodes, lr, local_steps=local_steps) for nodes, local_steps in self.stressed]
+        return [self.ddp(lr), *autos] if autos else []
+
+    def diloco(self, setting: Setting, cell: Cell, seed: int = 0) -> Run:
+        """Return DiLoCo with one setting."""
+        lr, outer_lr, momentum = setting
+        return self.run("diloco", cell[0], lr, seed, local_steps=cell[1], outer_step=f"{outer_lr:g},{momentum:g}")
+
+    def search(self, results: Results, cell: Cell) -> tuple[Setting, Run | None]:
+        """Follow DiLoCo's search as far as it has been run; return the best setting, and the next trial if any.
+
+        Each trial is an untried neighbour of the best setting so far.
+        """
+        losses: dict[Setting, float] = {}
+        best = trial = (self.best_rate(results), 1.0, 0.5)
+        while len(losses) < self.trials * (2 if self.is_searched and cell == self.cells[0] else 1):
+            if self.diloco(trial, cell).key not in results.found:
+                return best, self.diloco(trial, cell)
+            losses[trial] = loss(results, [self.diloco(trial, cell)])
+            ranked = sorted(losses, key=losses.__getitem__)
+            best = ranked[0]
+            around = (moved(setting, *move) for setting in ranked for move in SEARCH_ORDER)
+            trial = next(setting for setting in around if setting not in losses)
+        return best, None
+
+    def tuned(self, results: Results, cell: Cell, seeds: Sequence[int]) -> list[Run]:
+        """Return DiLoCo with its best setting."""
+        return [self.diloco(self.search(results, cell)[0], cell, seed) for seed in seeds]
 
 
 def moved(setting: Setting, axis: int, direction: int) -> Setting:
-    """The next setting along an axis; at its end, the same."""
-    place = min(max(AXES[axis].index(setting[axis]) + direction, 0), len(AXES[axis]) - 1)
-    return (*setting[:axis], AXES[axis][place], *setting[axis + 1 :])
+    """Return the next setting along an axis, or the same at its end. The learning rate is halved or doubled."""
+    if axis == 0:
+        return (setting[0] * 2.0**direction, *setting[1:])
+    values = OUTER_RATES if axis == 1 else MOMENTA
+    place = min(max(values.index(setting[axis]) + direction, 0), len(values) - 1)
+    return (*setting[:axis], values[place], *setting[axis + 1 :])
 
 
-FULL = Grid(tuple((nodes, local) for nodes in (8, 16, 32, 64) for local in (30, 100)))
-LARGE = Grid(((8, 30),), steps=300, batch=32, width=288, trials=6, first=(1.2e-3, 1.0, 0.7), others=(), variants=())
+def loss(results: Results, runs: Sequence[Run]) -> float:
+    """Return the mean validation loss of some runs; infinity if one is missing."""
+    done = results.of(runs)
+    return Spread.of(done, "loss").mean if runs and len(done) == len(runs) else inf
 
 
-def compared(results: Results, seeds: Sequence[int], grid: Grid) -> dict[tuple[str, ...], list[Spread]]:
-    """The losses of the averaged model by cell and data: DiLoCo's best run of all, then the seeds of each method.
-
-    DiLoCo stalls with some seeds at the setting that it has chosen, which is not to count against it.
-    """
-    made = {}
-    for cell in grid.cells:
-        rivals = [
-            one.last("loss")
-            for one in results.found.values()
-            if (one.run["method"], one.run["hidden"]) == ("diloco", grid.width)
-            and (one.run["nodes"], one.run["options"]["local_steps"]) == cell
-        ]
-        for partition, words in DATA.items():
-            found = [results.of(grid.plan(results, seeds, method, cell, partition)) for method in METHODS]
-            if all(0 < len(done) == len(seeds) for done in found):
-                made[str(cell[0]), str(cell[1]), words] = [
-                    Spread([min(rivals)]),
-                    *(Spread.of(d, "loss") for d in found),
-                ]
-    return made
+WIDE = tuple((nodes, local_steps) for nodes in (8, 2) for local_steps in (15, 30, 100))
+GPT = Setup("GPT", "gpt", 600, 32, (1e-3, 2e-3, 4e-3, 8e-3), WIDE, trials=2, stressed=((8, 15), (2, 100)))
+SHORT_LORA = Setup("LoRA, short", "lora", 120, 4, (2e-3, 4e-3, 8e-3), ((2, 15), (4, 30)), trials=1, stressed=((2, 15),))
+LONG_LORA = Setup("LoRA, long", "lora", 300, 4, (4e-3,), ((2, 15),), trials=1)
+CNN = Setup(
+    "CNN",
+    "cnn",
+    600,
+    64,
+    (3e-3, 5e-3, 1e-2, 2e-2),
+    WIDE,
+    trials=2,
+    seeds=3,
+    stressed=((8, 15), (8, 100), (2, 15), (2, 100)),
+)
+ENCODER = Setup("encoder", "encoder", 120, 8, (1e-4, 2e-4, 4e-4), ((4, 15),), trials=1)
+SETUPS = (GPT, SHORT_LORA, LONG_LORA, CNN, ENCODER)
 
 
-def above(spreads: Sequence[Spread]) -> list[float]:
-    """How many per cent each mean loss is above the first."""
-    return [100 * (spread.mean / spreads[0].mean - 1) for spread in spreads[1:]]
-
-
-def first_cell(results: Results, seeds: Sequence[int], grid: Grid) -> Table:
-    """Loss and traffic of all methods in the first cell."""
-    found = {m: results.of(grid.plan(results, seeds, m, grid.cells[0])) for m in (*METHODS, *grid.further)}
-    rows = [
-        [method, Spread.of(done, "loss").text(3), f"{done[0].last('bytes_sent_per_node') / 1e6:.1f}"]
-        for method, done in found.items()
-        if done
-    ]
-    return Table(["method", "validation loss", "MB sent by a node"], rows)
-
-
-def tables(results: Results, seeds: Sequence[int], grid: Grid = FULL) -> dict[str, Table]:
-    """The tables, by name."""
-    tuned = [(m, cell) for cell in grid.cells for m in TUNED] + [(m, grid.cells[0]) for m in grid.others]
-    choice = [[m, *(f"{x:g}" for x in (*cell, *grid.search(results, m, cell)[0]))] for m, cell in tuned]
-    rows = [
-        [*words, spreads[0].text(3), *(f"{more:+.1f}" for more in above(spreads))]
-        for words, spreads in compared(results, seeds, grid).items()
-    ]
-    made = {
-        "outer-tuning": Table(["method", "nodes", "local steps", "lr", "outer lr", "outer momentum"], choice),
-        "outer": Table(["nodes", "local steps", "data", "DiLoCo's best run", *METHODS], rows),
-        "outer-variants": first_cell(results, seeds, grid),
-        "outer-large": first_cell(results, [TUNED_ON], LARGE),
+def methods(results: Results, seeds: Sequence[int], setup: Setup) -> dict[str, list[Run]]:
+    """Return the runs of all methods in the first cell of a setup. Those of the GPT's headline have all seeds."""
+    untuned = partial(setup.untuned, results, cell=setup.cells[0])
+    several = seeds if setup == GPT else seeds[: setup.seeds]
+    runs = {
+        "tuned DiLoCo": setup.tuned(results, setup.cells[0], several),
+        "`auto`": untuned(AUTO, seeds=several),
+        "`sparse-isoloco`": untuned("sparse-isoloco", seeds=several, outer_compressor=SPARSE),
     }
-    return {name: table for name, table in made.items() if table.rows}
+    few = seeds[: setup.seeds]
+    if setup in (GPT, CNN, SHORT_LORA):
+        runs["`isoloco`"] = untuned("isoloco", seeds=few)
+    if setup in (GPT, CNN):
+        runs["`sparseloco`"] = untuned("sparseloco", seeds=few, outer_compressor=SPARSE)
+        runs["`auto`, `int:4`"] = untuned(AUTO, seeds=few, outer_compressor="int:4")
+    return runs
 
 
-def figures(results: Results, seeds: Sequence[int], grid: Grid = FULL) -> dict[str, Figure]:
-    """The picture, by file name: how much more than DiLoCo's each loss is."""
-    from matplotlib.figure import Figure
-
-    found = compared(results, seeds, grid)
-    figure = Figure(figsize=(7, 1.5 + 0.25 * len(found)))
-    axes = figure.add_subplot()
-    for method, marker, more in zip(METHODS, "^osx", zip(*map(above, found.values()), strict=True), strict=False):
-        axes.plot(more, range(len(found)), marker, label=method)
-    axes.axvline(0, color="0.6", lw=1)
-    axes.set_yticks(range(len(found)), [f"{w[0]} nodes, {w[1]} steps, {w[2]}" for w in found])
-    axes.invert_yaxis()
-    axes.set_xlabel("validation loss above DiLoCo's best run (%)")
-    axes.legend(loc="lower left", bbox_to_anchor=(0, 1), ncols=2)
-    return {"outer-steps.png": figure}
+def stages(results: Results, seeds: Sequence[int], setups: Sequence[Setup] = SETUPS) -> Iterator[list[Run]]:
+    """Yield lists of runs; each list may depend on the results of those before it."""
+    for setup in setups:
+        own = seeds[: setup.seeds]
+        yield [setup.ddp(lr) for lr in setup.rates]
+        yield [setup.ddp(setup.best_rate(results), seed) for seed in own]
+        yield [one for cell in setup.cells for m in ("average", AUTO) for one in setup.untuned(results, m, cell, own)]
+        for _ in range(2 * setup.trials):
+            yield [trial for cell in setup.cells if (trial := setup.search(results, cell)[1])]
+        yield [one for cell in setup.cells for one in setup.tuned(results, cell, own)]
+        yield [one for nodes in dict(setup.cells) for one in setup.alone(results, nodes)]
+        yield setup.at_three_times(results)
+        yield [one for runs in methods(results, seeds, setup).values() for one in runs]
 
 
-def tuning(results: Results, grid: Grid, methods: Sequence[str], cell: Cell) -> Iterator[list[Run]]:
-    """One trial of each method after the other."""
-    for _ in range(grid.trials):
-        yield [trial for method in methods if (trial := grid.search(results, method, cell)[1])]
+def number(value: float) -> str:
+    return f"{value:.3f}" if value < inf else ""
 
 
-def stages(results: Results, seeds: Sequence[int], grid: Grid = FULL) -> Iterator[list[Run]]:
-    """One cell after the other, its trials and then its seeds; at last the further methods."""
-    for cell in grid.cells:
-        yield from tuning(results, grid, TUNED, cell)
-        yield [one for data in DATA for m in METHODS for one in grid.plan(results, seeds, m, cell, data)]
-    yield from tuning(results, grid, grid.others, grid.cells[0])
-    yield [one for method in grid.further for one in grid.plan(results, seeds, method, grid.cells[0])]
+def percent_above(value: float, reference: float) -> str:
+    return f"{100 * (value / reference - 1):+.1f} %" if max(value, reference) < inf else ""
 
 
-def large_stages(results: Results, seeds: Sequence[int]) -> Iterator[list[Run]]:
-    """The larger model has one seed: the best trial of a method is its result."""
-    yield from tuning(results, LARGE, TUNED, LARGE.cells[0])
-    yield LARGE.plan(results, [TUNED_ON], EXACT, LARGE.cells[0])
+def untuned_rows(results: Results, seeds: Sequence[int], setup: Setup) -> Iterator[list[str]]:
+    own = seeds[: setup.seeds]
+    ddp = loss(results, [setup.ddp(setup.best_rate(results), seed) for seed in own])
+    for cell in setup.cells:
+        alone = min((loss(results, [one]) for one in setup.alone(results, cell[0])), default=inf)
+        average = loss(results, setup.untuned(results, "average", cell, own))
+        auto = loss(results, setup.untuned(results, AUTO, cell, own))
+        diloco = loss(results, setup.tuned(results, cell, own))
+        losses = map(number, (alone, ddp, average, diloco, auto))
+        yield [setup.name, *map(str, cell), *losses, percent_above(auto, average), percent_above(auto, diloco)]
+
+
+def method_rows(results: Results, seeds: Sequence[int], setup: Setup) -> Iterator[list[str]]:
+    found = {name: results.of(runs) for name, runs in methods(results, seeds, setup).items()}
+    dense = found["tuned DiLoCo"]
+    nodes, local_steps = setup.cells[0]
+    for name, done in found.items():
+        if done and dense:
+            fewer = dense[0].last("bytes_sent_per_node") / done[0].last("bytes_sent_per_node")
+            where = [setup.name, str(nodes), str(setup.steps // local_steps)]
+            yield [*where, name, Spread.of(done, "loss").text(3), f"{fewer:.1f}"]
+
+
+def stress_rows(results: Results, setup: Setup) -> Iterator[list[str]]:
+    done = results.of(setup.at_three_times(results))
+    if len(done) > 1:
+        ddp, *autos = (one.last("loss") for one in done)
+        yield [setup.name, number(done[0].columns["loss"][0] or inf), number(ddp), number(max(autos)) or "diverged"]
+
+
+def tables(results: Results, seeds: Sequence[int], setups: Sequence[Setup] = SETUPS) -> dict[str, Table]:
+    """Return the tables, by name."""
+    baselines = ["one node", "DDP", "averaging", "tuned DiLoCo"]
+    tuning = [
+        [setup.name, *(f"{x:g}" for x in (*cell, *setup.search(results, cell)[0]))]
+        for setup in setups
+        for cell in setup.cells
+    ]
+    return {
+        "outer": Table(
+            ["task", "nodes", "local steps", *baselines, "`auto`", "vs. averaging", "vs. DiLoCo"],
+            [row for setup in setups for row in untuned_rows(results, seeds, setup)],
+        ),
+        "outer-stress": Table(
+            ["task", "before training", "DDP", "`auto`, at worst"],
+            [row for setup in setups for row in stress_rows(results, setup)],
+        ),
+        "outer-sparse": Table(
+            ["task", "nodes", "rounds", "method", "validation loss", "times fewer bytes"],
+            [row for setup in setups for row in method_rows(results, seeds, setup)],
+        ),
+        "outer-tuning": Table(["task", "nodes", "local steps", "lr", "outer lr", "outer momentum"], tuning),
+    }
+
+
+def perform_on_either(one: Run, text: Path, mnist: Path | None = None) -> Result:
+    """Do a run with the folder that its task reads."""
+    return perform(one, mnist if one.data == CNN.task else text)
 
 
 REPRODUCTION = Reproduction(
     "reproduce NAME=outer",
     RESULTS_FOLDER / "outer-results.jsonl",
     stages,
-    lambda results: seeds_of(results, TUNED_ON),
+    seeds_of,
     tables,
-    figures,
+    figures=lambda results, seeds: {},
     data="TEXT",
+    perform=perform_on_either,
 )
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     made = parser(REPRODUCTION, __doc__)
-    made.add_argument("--cells", type=int, default=len(FULL.cells), help="how many cells of the table (default: all)")
-    made.add_argument("--large", action="store_true", help="run the model of 2 million parameters instead")
+    made.add_argument("--mnist", type=Path, help="folder that holds the files in MNIST format")
     options = made.parse_args(arguments)
-    small = partial(stages, grid=replace(FULL, cells=FULL.cells[: options.cells]))
-    return run(replace(REPRODUCTION, stages=large_stages if options.large else small), options)
+    return run(replace(REPRODUCTION, perform=partial(perform_on_either, mnist=options.mnist)), options)
 
 
 if __name__ == "__main__":

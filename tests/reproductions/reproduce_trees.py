@@ -7,28 +7,42 @@ Run it with ``make reproduce NAME=trees TEXT=FOLDER``.
 """
 
 import argparse
-from dataclasses import replace
 from fractions import Fraction
 from pathlib import Path
 from statistics import mean
 from unittest import mock
 
 import training_runs
-from reproduce_outer import FULL
 
 from topokit import Schedule
 from topokit.trees import Tree, Trees
 
 NODES, LOCAL_STEPS = 8, 30
-TUNED = (0.013, 1.0, 0.7)  # learning rate, outer learning rate and outer momentum
+TUNED = {"lr": 0.013, "outer_step": "1,0.7"}
 STAR = Tree(Fraction(1), (-1,) + (0,) * (NODES - 1))
 CHAIN = Tree(Fraction(1), tuple(range(-1, NODES - 1)))
 SUBJECTS = {"star, int:4": (STAR, "int:4"), "chain, int:4": (CHAIN, "int:4"), "star, float32": (STAR, "none")}
 
 
 def loss_of(tree: Tree, compressor: str, seed: int, text: Path) -> float:
-    run = FULL.run("isoloco", TUNED, (NODES, LOCAL_STEPS), seed=seed)
-    run = replace(run, options=run.options | {"outer_compressor": compressor})
+    options = {"optimizer": "adamw", "clip": 1.0, "average_only": True, "gradients": "compiled"}
+    options |= {"local_steps": LOCAL_STEPS, "outer_step": TUNED["outer_step"], "outer_compressor": compressor}
+    run = training_runs.Run(
+        experiment="trees",
+        method="isoloco",
+        algorithm="isoloco",
+        topology="tree-packing",
+        nodes=NODES,
+        steps=600,
+        every=600,
+        lr=TUNED["lr"],
+        batch_size=8,
+        partition="iid",
+        seed=seed,
+        hidden=32,
+        data="text:32",
+        options=options,
+    )
     with mock.patch.object(training_runs, "schedule_of", return_value=Schedule.of(Trees([tree]))):
         return training_runs.perform(run, text).last("loss")
 

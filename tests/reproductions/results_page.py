@@ -4,10 +4,11 @@ import argparse
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from matplotlib.figure import Figure
-from training_runs import DOCS, FIGURES, RESULTS_FOLDER, Results, Run, Table, perform_all
+from training_runs import DOCS, FIGURES, RESULTS_FOLDER, Perform, Results, Run, Table, perform, perform_all
 
 from topokit.errors import InputError
 from topokit.pictures.style import save_figure, styled
@@ -26,6 +27,7 @@ class Reproduction:
     seeds: gives the seeds that have been run
     tables, figures: give tables (by name) and pictures (by file name) of the results for some seeds
     data: what the folder holds that the make target is given, MNIST or TEXT
+    perform: does one run
     """
 
     target: str
@@ -35,6 +37,7 @@ class Reproduction:
     tables: Callable[[Results, Sequence[int]], Mapping[str, Table]]
     figures: Callable[[Results, Sequence[int]], Mapping[str, Figure]]
     data: str = "MNIST"
+    perform: Perform = perform
 
 
 def seeds_of(results: Results, *others: int) -> list[int]:
@@ -69,7 +72,9 @@ def run(experiment: Reproduction, options: argparse.Namespace) -> int:
             print(f"error: {error}", file=sys.stderr)
             return 1
         for runs in experiment.stages(results, range(options.seeds)):
-            failed += perform_all(runs, results, folder, options.processes, lambda line: print(line, flush=True))
+            failed += perform_all(
+                runs, results, folder, options.processes, partial(print, flush=True), experiment.perform
+            )
     seeds = experiment.seeds(results)
     made = experiment.tables(results, seeds)
     for name, table in made.items():

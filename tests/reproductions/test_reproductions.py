@@ -7,6 +7,7 @@ from dataclasses import replace
 from functools import partial
 from importlib import import_module
 
+import outer_tasks
 import pytest
 import reproduce_acid
 import reproduce_compression
@@ -19,21 +20,23 @@ import training_search
 import training_teleportation
 from reproduce_compression import D_SGD, MODELS, SENT, SPARQ, SQUARM, Line
 from results_page import documented, run
-from training_runs import FIGURES, Result, Results, Run, Spread, perform
+from training_runs import FIGURES, Result, Results, Run, Spread, load, perceptron, perform
 
 REPRODUCTIONS = {
     module.__name__.removeprefix("reproduce_"): module.REPRODUCTION
     for module in (reproduce_training, reproduce_compression, reproduce_acid, reproduce_learned, reproduce_outer)
 }
-OUTER = reproduce_outer.Grid(((4, 3),), steps=6, data="digits", width=4, trials=2, others=(), variants=("int:4",))
+OUTER = reproduce_outer.Setup("digits", "digits", 6, 8, (0.01, 0.02), ((2, 3),), trials=1, stressed=((2, 3),))
 
 
 def in_this_process(folder):
     return Namespace(folder=folder, results=folder / "results.jsonl", processes=1, seeds=1, draw=False)
 
 
-def test_an_experiment_runs_once_and_goes_on_after_an_interruption(tmp_path, capsys):
-    parts = {part: partial(getattr(reproduce_outer, part), grid=OUTER) for part in ("stages", "tables")}
+def test_an_experiment_runs_once_and_goes_on_after_an_interruption(tmp_path, capsys, monkeypatch):
+    task = outer_tasks.Task(lambda folder: load("digits", None, 4), partial(perceptron, hidden=4))
+    monkeypatch.setitem(outer_tasks.TASKS, OUTER.task, task)
+    parts = {part: partial(getattr(reproduce_outer, part), setups=[OUTER]) for part in ("stages", "tables")}
     experiment, options = replace(reproduce_outer.REPRODUCTION, **parts), in_this_process(tmp_path)
     assert run(experiment, options) == 0
     progress, _, tables = capsys.readouterr().out.partition("\n\n")
@@ -97,12 +100,19 @@ def test_what_the_page_claims():
     for deal in reproduce_compression.TARGET:
         lines = reproduce_compression.lines(found["compression"], range(3), deal)
         assert reproduce_compression.saves(lines[SQUARM.name], lines[D_SGD.name], 50)[-1]
-    rows = reproduce_outer.compared(found["outer"], range(3), reproduce_outer.FULL)
+
+
+def test_what_the_page_claims_of_outer_steps():
+    results = Results(reproduce_outer.REPRODUCTION.results)
+    rows = reproduce_outer.tables(results, range(3))["outer"].rows
+    above_averaging, above_diloco = ([float(row[k].removesuffix(" %")) for row in rows] for k in (-2, -1))
     assert len(rows) == 16
-    for (_, local_steps, _), spreads in rows.items():
-        best, diloco, isoloco, isotropic, exact = (spread.mean for spread in spreads)
-        assert exact < min(diloco, 1.02 * isoloco)
-        assert local_steps == "100" or (exact < 0.95 * best and isotropic < best)
+    assert [more for more in above_averaging if more > 2] == [2.9]
+    assert [more for more in above_diloco if more > 1] == [2.6]
+    methods = reproduce_outer.methods(results, range(3), reproduce_outer.GPT)
+    sparse, dense = ([run.last("loss") for run in results.of(methods[m])] for m in ("`sparse-isoloco`", "tuned DiLoCo"))
+    assert len(sparse) == len(dense) == 3
+    assert max(sparse) < min(dense)
 
 
 def test_a_run_that_cannot_be_is_told_and_the_others_are_done(tmp_path, capsys):

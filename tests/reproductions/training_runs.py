@@ -328,7 +328,12 @@ def rounded(value: float | None) -> float | None:
     return None if value is None else value if isinstance(value, int) else float(f"{value:.5g}")
 
 
-def outcomes(runs: Sequence[Run], folder: Path | None, processes: int) -> Iterator[tuple[Run, Callable[[], Result]]]:
+Perform = Callable[[Run, Any], Result]  # gets a run and the folder of its data
+
+
+def outcomes(
+    runs: Sequence[Run], folder: Path | None, processes: int, perform: Perform
+) -> Iterator[tuple[Run, Callable[[], Result]]]:
     """Give each run with a function that returns its result, or raises its error."""
     if processes == 1:
         yield from ((run, partial(perform, run, folder)) for run in runs)
@@ -343,12 +348,17 @@ def outcomes(runs: Sequence[Run], folder: Path | None, processes: int) -> Iterat
 
 
 def perform_all(
-    runs: Sequence[Run], results: Results, folder: Path | None, processes: int, report: Callable[[str], None]
+    runs: Sequence[Run],
+    results: Results,
+    folder: Path | None,
+    processes: int,
+    report: Callable[[str], None],
+    perform: Perform = perform,
 ) -> list[str]:
     """Do the runs that the results file does not hold yet, several at once; give what went wrong, a line a run."""
     missing = [run for run in runs if run.key not in results.found]
     failed: list[str] = []
-    for number, (run, outcome) in enumerate(outcomes(missing, folder, processes), 1):
+    for number, (run, outcome) in enumerate(outcomes(missing, folder, processes, perform), 1):
         what = f"{run.method}, n = {run.nodes}, {run.partition}, lr {run.lr:g}, seed {run.seed}"
         told = f"[{number}/{len(missing)}] {run.experiment} {what}"
         try:
