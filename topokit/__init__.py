@@ -106,7 +106,7 @@ _HOMES = {
 }
 _HOME = {name: module for module, names in _HOMES.items() for name in names}
 
-# Where modules are that were released under another name; both names stand for the same module.
+# Maps the released names of moved modules to their current names. Both names import the same module.
 _MOVED = {
     "topokit.averaging": "topokit.convergence.averaging",
     "topokit.draws": "topokit.kinds.draws",

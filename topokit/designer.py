@@ -12,7 +12,7 @@ import networkx as nx
 import numpy as np
 from scipy import sparse
 
-import topokit.topologies  # noqa: F401  # fills the registry, as importing weights does
+import topokit.topologies  # noqa: F401  # importing this module registers the topologies
 from topokit import __version__
 from topokit.errors import GraphError, InputError, by_name
 from topokit.graphs.adjacency import GraphLike, asymmetric_pair, pattern_of
@@ -31,7 +31,10 @@ Seed = int | np.random.Generator
 
 
 def __getattr__(name: str) -> Any:
-    """Find the names that were released here. They are defined in `topokit.names`, which imports this module."""
+    """Forward `ScheduleLike` and `as_schedule`, which were released in this module, to `topokit.names`.
+
+    The import is lazy because `topokit.names` imports this module.
+    """
     if name in ("ScheduleLike", "as_schedule"):
         return getattr(import_module("topokit.names"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
@@ -89,7 +92,8 @@ def design(
             f"the name {topology} already sets {twice[0]} = {preset[twice[0]]}: omit the parameter, or use the "
             f"topology {entry.name}"
         )
-    arguments = entry.arguments({**preset, **parameters}, seed)  # the file says what was used, defaults too
+    # Defaults are included, so that the schedule file records them.
+    arguments = entry.arguments({**preset, **parameters}, seed)
     entry.require(size, **arguments)
     provenance: dict[str, Any] = {"topology": entry.label(arguments), "parameters": _recorded(arguments)}
     if "seed" in arguments:
@@ -110,7 +114,7 @@ def design(
 def _reweighted(
     kind: Kind, topology: str, rule: Weighting, options: Mapping[str, Any] | None, provenance: dict[str, Any]
 ) -> Cyclic:
-    """Optimise the weights of a period's rounds on their existing edges. Raise if the topology does not allow that."""
+    """Optimise the weights of all rounds in a period, keeping their edges. Raise if the topology forbids that."""
     refusal = f"{topology} does not accept weights (got {rule.name}): its construction fixes the weights"
     if isinstance(kind, Trees) or not isinstance(kind, Cyclic) or kind.copies > 1 or kind.mixing != "doubly-stochastic":
         raise InputError(refusal)
@@ -248,7 +252,7 @@ def _recorded(arguments: Mapping[str, Any]) -> dict[str, Any]:
         if isinstance(value, nx.Graph):
             return str(value.name or "graph")
         if isinstance(value, Network | Path):
-            return "network"  # the certificate of the trees holds it in full
+            return "network"  # the trees' certificate stores the full network
         return list(value) if isinstance(value, tuple) else value
 
     return {name: plain(value) for name, value in arguments.items() if name != "seed" and value is not None}

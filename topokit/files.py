@@ -20,7 +20,7 @@ BRACES = re.compile(r"\{[^{}\n]*\}")  # attributes of an edge, as networkx write
 REMARK = re.compile(r"\s+#\s.*$")
 MISSING = {"n/a", "na", "#n/a", "<na>", "nan", "null", "none", "-", "--", "?"}  # cells without a value, in lower case
 
-Row: TypeAlias = "tuple[int, list[str]]"  # the line on which it begins, and its cells
+Row: TypeAlias = "tuple[int, list[str]]"  # the line number where the row begins, and the row's cells
 
 
 class Table(NamedTuple):
@@ -57,7 +57,7 @@ def as_text(data: bytes) -> str:
             with suppress(UnicodeDecodeError):
                 text = data.decode(encoding).replace("\r\n", "\n").replace("\r", "\n")
                 return unicodedata.normalize("NFC", text)
-    raise InputError("it is not text; if it is a spreadsheet, save it as CSV")
+    raise InputError("the file is not text; if it is a spreadsheet, save it as CSV")
 
 
 def read_json(text: str, *, finite: bool = True) -> Any:
@@ -80,9 +80,9 @@ def read_json(text: str, *, finite: bool = True) -> Any:
     except InputError:
         raise
     except json.JSONDecodeError as error:
-        raise InputError(f"line {error.lineno}, column {error.colno}: it is not JSON: {error.msg}") from None
+        raise InputError(f"line {error.lineno}, column {error.colno}: the file is not JSON: {error.msg}") from None
     except (RecursionError, ValueError) as error:  # nested too deeply, or a number of thousands of digits
-        raise InputError(f"it is JSON that cannot be read: {error}") from None
+        raise InputError(f"the file is JSON that cannot be read: {error}") from None
 
 
 def read_table(text: str) -> Table:
@@ -105,7 +105,7 @@ def read_table(text: str) -> Table:
     separator = max(",;\t|", key=plain.count)
     if separator not in plain:
         separator = " "
-    if kept[0].lower() == f"sep={separator}":  # Excel's way to say it
+    if kept[0].lower() == f"sep={separator}":  # Excel declares the separator in a first line such as "sep=;"
         kept[0] = ""
     reader = csv.reader((line + "\n" for line in kept), delimiter=separator, skipinitialspace=True, strict=True)
     rows, begin = [], 1
@@ -118,7 +118,7 @@ def read_table(text: str) -> Table:
                 rows.append((begin, cells))
             begin = reader.line_num + 1
     except csv.Error as error:
-        raise InputError(f"line {begin}: it is not CSV: {error}") from None
+        raise InputError(f"line {begin}: the file is not CSV: {error}") from None
     doubts = [k for k in comments if separator in lines[k].strip() and not lines[k].lstrip().startswith("# ")]
     notes = [
         (
@@ -188,7 +188,8 @@ def replacing(path: str | Path) -> Iterator[BinaryIO]:
                 temporary.unlink()
     except (OSError, RuntimeError) as error:
         cause = error if isinstance(error, OSError) else error.__context__
-        if not isinstance(cause, OSError):  # `torch.save` puts an error of its own before that of a full disk
+        # On a full disk, `torch.save` raises a RuntimeError whose context is the OSError.
+        if not isinstance(cause, OSError):
             raise
         raise InputError(f"cannot write {path}: {_reason(cause, folder=Path(path).parent)}") from error
 

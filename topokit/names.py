@@ -17,7 +17,7 @@ from topokit.schedule.files import SUFFIXES
 if TYPE_CHECKING:
     from topokit.learned import LearnedGraph
 
-LEARNED = "learned"  # the best graph that a search finds among those of which random-regular draws one
+LEARNED = "learned"  # the name for the best regular graph that a search finds
 
 ScheduleLike: TypeAlias = Schedule | str | Path
 
@@ -67,7 +67,7 @@ class Name:
             schedule = graph_schedule(self._search(nodes, seed or 0), **how)
         else:
             schedule = design(self.topology, nodes, seed=seed, **how, **self.parameters)
-        if was_interrupted(schedule):  # what Ctrl-C has cut short is not what the name stands for
+        if was_interrupted(schedule):  # a search that Ctrl-C interrupted must not be returned or cached under this name
             _learned_graph.cache_clear()
             raise KeyboardInterrupt
         return schedule
@@ -79,7 +79,7 @@ class Name:
         return _learned_graph(nodes, self.entry.arguments(self.parameters)["degree"], None, seed)
 
 
-@lru_cache(maxsize=1)  # several weightings of one graph need one search
+@lru_cache(maxsize=1)  # several weightings of the same graph share one search
 def _learned_graph(nodes: int, degree: int | None, edges: int | None, seed: int) -> LearnedGraph:
     from topokit.learned import Limits, learn
 

@@ -36,13 +36,13 @@ Fewest = Literal["rounds", "messages", "seconds"]
 LEARNED = "learned-sequence"
 FACTOR = 1000
 MAX_PEERS = 4
-MAX_PERIOD = 200  # rounds; what takes longer to average is not in the running
-DRAWN = 20  # rounds of a random schedule that are looked at
-SEARCHED = 10  # nodes for which a search takes about a second
-STEPS = 50  # moves of its chains
-SHOWN = 8  # candidates in a notebook
-MAX_COMPLETE = 300  # nodes; above, the complete graph is not built, as nothing about it is unknown
-MAX_KEPT = 1000  # nodes; above, a ranking holds only the schedule of its best candidate
+MAX_PERIOD = 200  # topologies with a longer period, in rounds, are not ranked
+DRAWN = 20  # number of rounds that are sampled to measure a random schedule
+SEARCHED = 10  # sequences are searched only up to this many nodes, where a search takes about a second
+STEPS = 50  # number of moves in each chain of that sequence search
+SHOWN = 8  # number of candidates that a notebook displays
+MAX_COMPLETE = 300  # above this many nodes, the complete graph is not built, because all its metrics are known
+MAX_KEPT = 1000  # above this many nodes, a ranking keeps only the schedule of its best candidate in memory
 
 
 @dataclass(frozen=True)
@@ -88,7 +88,7 @@ class Candidate:
         if isinstance(kept, Schedule) and self.name not in (LEARNED, TREE_PACKING):
             vars(self)["schedule"] = partial(design, self.name, kept.nodes, **self.parameters)
 
-    if not TYPE_CHECKING:  # type checkers would accept any attribute
+    if not TYPE_CHECKING:  # if type checkers saw `__getattribute__`, they would accept any attribute name
 
         def __getattribute__(self, name: str) -> Any:
             if name == "schedule" and isinstance(build := vars(self)[name], partial):
@@ -174,7 +174,7 @@ class Recommendation:
         return f"<p>{escape(self.sentence())}</p>{to_html(headings, rows[:SHOWN])}"
 
     def _way_out(self) -> str:
-        unlinked = [c for c in self.candidates if c.score is not None]  # in the ranking, but for the network
+        unlinked = [c for c in self.candidates if c.score is not None]  # unranked only because a link is missing
         if unlinked:
             return (
                 f"every topology needs links that the network does not have ({unlinked[0].name}: "
@@ -261,7 +261,7 @@ def recommend(
 
 
 def _best_of_each(families: Iterable[Iterable[Candidate]], asked: _Request) -> tuple[Candidate, ...]:
-    """Rank the best candidate of each family. Candidates are built one at a time, to keep the memory small."""
+    """Rank the best candidate of each family. Candidates are built one at a time, to save memory."""
     candidates: list[Candidate] = []
     for family in families:
         best = min(family, key=asked.place, default=None)
@@ -309,7 +309,7 @@ class _Request(NamedTuple):
             not candidate.exact,
             not candidate.symmetric,
             candidate.period or 0,
-            # Of two names for as good rounds, the plainer, and a family that is made for such sizes.
+            # Remaining ties go to fewer parameters, then to a family made for special sizes, then to a named topology.
             len(candidate.parameters),
             candidate.name not in TOPOLOGIES or TOPOLOGIES[candidate.name].sizes == "any",
             candidate.name not in TOPOLOGIES,
@@ -318,7 +318,7 @@ class _Request(NamedTuple):
     def all_to_all(self, candidate: Candidate) -> bool:
         """Return whether every node sends to all others in a single round."""
         if candidate.name == TREE_PACKING:
-            return False  # it sends shares of the vector, as an all-reduce does
+            return False  # tree packing sends only shares of the vector, as an all-reduce does
         return candidate.max_degree == self.nodes - 1 > 2 and candidate.rounds == 1
 
     def of_family(self, entry: Topology) -> Iterator[Candidate]:
@@ -346,7 +346,7 @@ class _Request(NamedTuple):
 
         All-to-all exchanges are excluded.
         """
-        found: dict[int, int] = {}  # by period
+        found: dict[int, int] = {}  # maps each period to the fewest peers that achieve it
         for peers in range(least, min(self.nodes - 2, self.max_degree or self.nodes) + 1):
             if entry.obstacle(self.nodes, peers=peers) is None and entry.promise is not None:
                 promise = entry.promise(self.nodes, peers=peers)
@@ -391,7 +391,7 @@ class _Request(NamedTuple):
         if promise is not None and promise.period is not None and promise.period > MAX_PERIOD:
             return Candidate(name, shown, False, f"its period of {promise.period} rounds is too long")
         if entry.name == "complete" and self.nodes > MAX_COMPLETE:
-            most = self.nodes - 1  # all is known without building its n(n - 1) messages
+            most = self.nodes - 1  # the metrics are known without building the n(n - 1) messages
             known = Candidate(name, shown, True, "", period=1, max_degree=most, rounds=1, score=most)
             return self.judged(replace(known, exact=True, contraction=0.0, symmetric=True))
         try:
@@ -408,12 +408,12 @@ class _Request(NamedTuple):
             what = f"keeps {schedule.copies} copies of the model" if schedule.copies > 1 else f"is {schedule.mixing}"
             against = f"{what}, which plain D-SGD cannot use"
         elif self.max_degree is not None and most > self.max_degree:
-            against = f"a node sends {count(most, 'message')} per round, more than {self.max_degree}"
+            against = f"a node sends {count(most, 'message')} per round, more than the limit of {self.max_degree}"
         elif self.undirected and not found.symmetric:
             against = "it is directed, but an undirected topology was requested"
         elif found.rounds is None:
             known = found.period is not None or schedule is None or schedule.claims.expected_contraction is not None
-            against = "does not converge from every start" if known else "its expected contraction is not known"
+            against = "does not converge for all initial values" if known else "its expected contraction is not known"
         if against is not None:
             return replace(found, ranked=False, why=against, score=None)
         return replace(found, why=self.why(found))
@@ -454,6 +454,6 @@ def _measured(name: str, parameters: Mapping[str, Any], schedule: Schedule) -> C
 
 
 def most_peers(schedule: Schedule) -> int:
-    """Return the maximum in-degree or out-degree in a round. For random schedules, the first 20 rounds count."""
+    """Return the maximum in-degree or out-degree in a round. Random schedules are measured on 20 rounds."""
     flows = [schedule.rule.traffic(t) for t in range(schedule.period or DRAWN)]
     return max(int(max(flow.in_degree.max(), flow.out_degree.max())) for flow in flows)

@@ -35,12 +35,12 @@ __all__ = [
     "weighting",
 ]
 
-MAX_TRIED = 500_000  # sizes; to find that none of them will do takes a second or so
-SMALL = 1000  # nodes up to which the weights of a period are not counted before it is built
+MAX_TRIED = 500_000  # the most node counts that are tried in search of a valid one; trying all takes about a second
+SMALL = 1000  # up to this many nodes, a period is built without first checking its number of nonzero weights
 
 
 class Optimised(Protocol):
-    """Weights that come with a proof of how good they are."""
+    """Optimised weights, together with a proof of how close to optimal they are."""
 
     @property
     def matrix(self) -> MixingMatrix:
@@ -65,7 +65,7 @@ class Registry(dict[str, EntryT]):
     def add(self, entry: EntryT) -> None:
         """Add an entry. Its name must be unique."""
         if entry.name in self:
-            raise InputError(f"a {self.what} named {entry.name!r} is registered already")
+            raise InputError(f"a {self.what} named {entry.name!r} is already registered")
         self[entry.name] = entry
 
     def __missing__(self, name: str) -> EntryT:
@@ -236,7 +236,7 @@ class Topology:
         for name, least in self.least.items():
             if (value := parameters.get(name)) is not None and value < least:
                 raise InputError(f"{name} must be at least {least}, got {value}")
-        if not self.leaves_weights:  # graphs also take generators
+        if not self.leaves_weights:  # topologies that build only a graph also accept a NumPy Generator as the seed
             check_seed(parameters.get("seed", 0))
         reason = self.obstacle(nodes, **parameters)
         if reason is not None:
@@ -319,7 +319,7 @@ class TopologyRegistry(Registry[Topology]):
 
     def read(self, text: str) -> tuple[str, dict[str, Any]]:
         """Parse a topology with its parameters: ``name:key=value,key=value``, or with a colon before each key."""
-        name, *pairs = re.split(r":|,(?=[^,:=]+=)", text)  # a comma may also stand between the numbers of one value
+        name, *pairs = re.split(r":|,(?=[^,:=]+=)", text)  # a comma may also separate the numbers within one value
         return name, self.read_parameters(name, pairs)
 
     def read_parameters(self, name: str, pairs: Sequence[str]) -> dict[str, Any]:
@@ -349,7 +349,7 @@ class TopologyRegistry(Registry[Topology]):
 
 
 def _read(name: str, text: str, annotation: str) -> Any:
-    # The text of the annotation is enough: evaluating it would need the names that only type checkers import.
+    # The annotation is matched as text, because evaluating it would need names that only type checkers import.
     kinds = re.findall(r"\w+", annotation)
     if "Sequence" in kinds:
         return tuple(_read(name, part.strip(), "int") for part in text.split(","))

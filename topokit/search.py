@@ -14,7 +14,7 @@ from topokit.threads import few_threads
 
 Stopped: TypeAlias = Literal["end", "bound", "time", "interrupt"]
 Tell: TypeAlias = "Callable[[Progress], None]"
-TellValue: TypeAlias = Callable[[float, float], None]  # takes a better value, and the seconds since the start
+TellValue: TypeAlias = Callable[[float, float], None]  # called with each improved value and the seconds since the start
 T = TypeVar("T")
 
 ENDINGS = {"time": "; stopped at the time limit", "interrupt": "; interrupted"}

@@ -41,7 +41,7 @@ PLACEMENT = Limit("a placement", 20_000)
 MATCHA = Limit("MATCHA", 20_000, advice="random-matching has no such limit")
 NETWORK = Limit("a network", 2_000_000)
 LINKS_FILE = Limit("a links file", 1_000_000)
-# The rates of hosts are otherwise derived from the links between all pairs.
+# Without a table of hosts, each host's rates are derived from the links between all pairs of hosts.
 PAIRS = Limit("a links file without rates of hosts", 50_000, advice="add a table host,nodes,send,receive")
 ACTIVE_NODES = Limit("the choice of active nodes", 2_000_000)
 SWEEP = Limit("a comparison", 100_000, "combinations of nodes and seeds", "use larger steps or fewer seeds")

@@ -10,9 +10,9 @@ from pathlib import Path
 from threadpoolctl import threadpool_limits
 
 GROUPS = Path("/sys/fs/cgroup")
-# Of a container, by cgroup v2 and v1: the CPU quota and its period, in microseconds.
+# The files that hold a container's CPU quota and period in microseconds, for cgroup v2 and for cgroup v1.
 QUOTAS = (("cpu.max",), ("cpu/cpu.cfs_quota_us", "cpu/cpu.cfs_period_us"))
-SMALL = 1500  # order of matrices up to which more threads gain less than waiting for one another can cost
+SMALL = 1500  # up to this many matrix rows, extra BLAS threads gain less time than they can lose waiting for each other
 
 
 def few_threads(order: int) -> AbstractContextManager[object]:
@@ -28,8 +28,8 @@ def usable_cores() -> int:
     """Count the cores that this process may use, respecting CPU affinity and container quotas."""
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     for files in QUOTAS:
-        with suppress(OSError, ValueError):  # of the other version, or "max"
+        with suppress(OSError, ValueError):  # the files belong to the other cgroup version, or the quota is "max"
             time, period = (int(number) for file in files for number in (GROUPS / file).read_text().split())
-            if time > 0:  # -1 is no quota
+            if time > 0:  # -1 means no quota
                 cores = min(cores, max(1, math.ceil(time / period)))
     return cores

@@ -10,7 +10,7 @@ from topokit.files import read_bytes, read_table, replacing, write_bytes, write_
 
 
 def test_a_table_tells_where_quotes_do_not_match():
-    with pytest.raises(InputError, match="line 2: it is not CSV"):
+    with pytest.raises(InputError, match="line 2: the file is not CSV"):
         read_table('a,b\n"c,d\n')
 
 

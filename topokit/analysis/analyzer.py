@@ -74,7 +74,7 @@ def analyze(
         found = what.provenance.get(part)
         if isinstance(found, Mapping) and "summary" in found and not (part == "optimality" and optimality):
             figures["notes"] += (f"{told}, according to the file: {found['summary']}",)
-    return Report(**figures)  # without the rounds, which a lazy report holds
+    return Report(**figures)  # a new report, because the lazy one keeps all mixing matrices in memory
 
 
 def spectral_gap(matrix: MatrixLike | ScheduleLike, nodes: int | None = None) -> float:

@@ -42,7 +42,7 @@ Comparable: TypeAlias = "str | Path | Schedule | Graph | sparse.sparray"
 
 
 def _all_reduces(network: Network, size: float, sigma: float, zeta: float) -> Iterator[dict[str, Cell]]:
-    """Yield the cells of an all-reduce over a ring and over a tree; without seconds where a link is missing."""
+    """Yield the table cells of a ring all-reduce and of a tree all-reduce. Seconds are None if a link is missing."""
     n = network.nodes
     share, transient = 2 * (n - 1) / n, transient_iterations(n, 1, noise=sigma, heterogeneity=zeta)
     degrees: dict[Algorithm, int] = {"ring": 1, "tree": 3 if n > 4 else min(2, n - 1)}
@@ -72,7 +72,8 @@ def _packed_trees(network: Network, message_bytes: float, sigma: float, zeta: fl
     """Return the row of the all-reduce along trees that are designed for the network."""
     packing = pack_trees(network, message_bytes)
     rule = Trees(packing.trees)
-    cells = next(_all_reduces(network, message_bytes, sigma, zeta))  # what all exact means have in common
+    # Start from the ring's cells: most are equal for all all-reduces.
+    cells = next(_all_reduces(network, message_bytes, sigma, zeta))
     cells |= {
         "name": f"all-reduce ({TREE_PACKING})",
         "max_degree": int(rule.traffic(0).out_degree.max()),
@@ -168,14 +169,14 @@ def compare(
 
 
 def _listed(given: Any, kind: type) -> list[Any]:
-    """Return a list of none, one or several values."""
+    """Convert None, a single value of type `kind`, or an iterable to a list."""
     if given is None:
         return []
     return [given] if isinstance(given, kind) else list(given)
 
 
 def _labelled(what: Any) -> list[tuple[str | None, Comparable]]:
-    """Return what is compared, each with the user's label or None."""
+    """Return the items to compare as (label, item) pairs. The label is None unless the user passed a mapping."""
     if isinstance(what, str | Path | Schedule | nx.Graph | sparse.sparray):
         return [(None, what)]
     if isinstance(what, Mapping):
@@ -191,7 +192,7 @@ def _check_constants(chosen: Sequence[Column], sigma: float, zeta: float) -> Non
 
 
 def _teller(families: Sequence[_Family], progress: Tell | None) -> Callable[[str, int], None]:
-    """Return a function that reports how many of all schedules are designed or analysed."""
+    """Return a function that reports progress: how many schedules have been designed or analysed so far."""
     total = sum(len(family.points) for family in families)
     begin = time.monotonic()
 
@@ -203,7 +204,10 @@ def _teller(families: Sequence[_Family], progress: Tell | None) -> Callable[[str
 
 
 def _row_names(made: Sequence[tuple[_Family, str | None, Schedule]], swept: bool, several_weights: bool) -> list[str]:
-    """Name the rows. In a sweep, other columns tell the rows of one family apart; otherwise the names do."""
+    """Return the name of each table row.
+
+    In a sweep, all rows of a family share a name, because other columns distinguish them. Otherwise, names are unique.
+    """
     if swept:
         return [family.label or family.name for family, _, _ in made]
     names = [family.label or schedule.name for family, _, schedule in made]
@@ -235,7 +239,10 @@ def _analysed(
 def _with_transients(
     rows: list[Compared], chosen: Sequence[Column], sigma: float, zeta: float, left_out: list[str]
 ) -> list[Compared]:
-    """Return the rows with transient iterations for these constants; add a line about incomparable ones."""
+    """Return the rows with transient iterations computed for `sigma` and `zeta`.
+
+    If some rows' values are not comparable with the rest, a note is appended to `left_out`.
+    """
     asked = any(map(is_transient, chosen))
     if chosen and not asked:
         return rows
@@ -257,7 +264,7 @@ def _with_transient(row: Compared, sigma: float, zeta: float, *, shown: bool) ->
 def _competitors(
     schedules: Sequence[Schedule], network: Network, size: float, sigma: float, zeta: float, left_out: list[str]
 ) -> list[Compared]:
-    """Return the rows of all-reduces on the network; add a line about each one that it does not allow."""
+    """Return the table rows of the all-reduce baselines. Add a note to `left_out` for each that cannot run."""
     rows = []
     for cells in _all_reduces(network, size, sigma, zeta):
         if cells["seconds_per_round"] is None:
@@ -275,7 +282,7 @@ def _competitors(
 def _shown_columns(
     rows: Sequence[Compared], schedules: Sequence[Schedule], chosen: Sequence[Column], swept: bool
 ) -> tuple[Column, ...]:
-    """Return the columns that tell rows apart, and the chosen ones, or else all that have a value."""
+    """Return the columns that identify a row, plus the `chosen` columns (by default, all that have a value)."""
     if not chosen:
         chosen = [column for column in all_columns() if any(row.cell(column) is not None for row in rows)]
     shown = [NAME, *(VARIED if swept else ()), *chosen]
@@ -299,10 +306,10 @@ def incomparable(reports: Iterable[tuple[str, Report | None]]) -> list[str]:
 class _Family(NamedTuple):
     """The schedules that are compared under one name."""
 
-    label: str | None  # what the user calls them
+    label: str | None  # the user's label for these schedules, if any
     name: str
     make: Callable[..., Schedule]  # make(nodes, seed, weights=name, weight_options=options)
-    points: Sequence[tuple[int, str | None, int]]  # nodes, weights and seed of each
+    points: Sequence[tuple[int, str | None, int]]  # the (nodes, weights, seed) of each schedule
 
 
 def _family(

@@ -21,7 +21,7 @@ from topokit.spectral import DENSE_LIMIT, fiedler_value, is_symmetric
 from topokit.spectral.periods import squared_symbols
 from topokit.trees.proof import TreeBounds, TreeProof
 
-# Beyond these, what has no shortcut would take minutes.
+# Limits for metrics that have no closed form or other shortcut. Beyond these limits, they would take minutes.
 MAX_NODES_SEARCH = 1000
 MAX_SIMULATED_WORK = 5e9  # multiplications
 SIMULATED_DIM = 64
@@ -82,7 +82,7 @@ class Costs(Rates):
         try:
             return self._attempt("the effective number of neighbours", effective_neighbours, self._rule)
         except InputError:
-            return None  # no stationary variance (negative weights), or too many pairs to be solved for
+            return None  # negative weights leave no stationary variance, or the linear system is too large
 
     @cached_property
     @figure("effective mixing time", say=lambda found: found.sentence().removeprefix("effective mixing time "))
@@ -119,7 +119,7 @@ class Costs(Rates):
         if self.kind == "teleport":
             self._note(
                 "message counts include the hand-overs of models; consensus is simulated among the models of the "
-                "first team"
+                "first team of active nodes"
             )
         if self._cycle and self._too_long_to_simulate():
             self._note("consensus is not simulated: it would take too many rounds at this size")
@@ -242,7 +242,7 @@ class Costs(Rates):
         schedules that are analysed over several rounds (τ > 1), so compare such schedules only with each other.
         """
         if self.kind == "pairwise" or self.mixing_time is None:
-            return None  # the bound is about rounds, of which the events of pairwise averaging are none
+            return None  # the bound assumes synchronous rounds, but pairwise averaging has only single events
         return transient_iterations(self.nodes, self.mixing_time.value)
 
     @cached_property

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from topokit.tables import show
 
-FACTOR = 1000  # by which consensus errors are to shrink
+FACTOR = 1000  # the factor by which the consensus error must be reduced
 
 Cell = str | int | float | bool | None
 MethodT = TypeVar("MethodT", bound=Callable[..., Any])

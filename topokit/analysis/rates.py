@@ -27,11 +27,11 @@ from topokit.schedule.claims import averages, compute_claims
 from topokit.spectral import DENSE_LIMIT, Spectrum, eigenvalues, spectrum
 from topokit.weights.optimal.recheck import Optimality
 
-MAX_PROOF_WORK = 2e10  # multiplications: more would take minutes
-IMAGINARY = 1e-12  # imaginary parts that are no more than this are 0
-ROUNDING = 1e-13  # a norm of 1 is computed to about this
-CLOSE = 1e-5  # relative to the gap: bounds this close need no words
-LISTED = 8  # rounds whose values are written out
+MAX_PROOF_WORK = 2e10  # limit on the multiplications of a proof; more would take minutes
+IMAGINARY = 1e-12  # imaginary parts up to this size are treated as 0
+ROUNDING = 1e-13  # approximate rounding error of a computed norm near 1
+CLOSE = 1e-5  # bounds that are closer than this, relative to the spectral gap, are not printed
+LISTED = 8  # maximum number of rounds whose values are printed one by one
 
 P = ParamSpec("P")
 ValueT = TypeVar("ValueT")
@@ -60,7 +60,7 @@ class RoundReport:
 class Rates:
     """The metrics of a `Report` that concern the structure of the rounds and their convergence."""
 
-    # The inputs of the metrics. `Report` has their defaults, and describes them.
+    # The inputs of the metrics. `Report` documents them and defines their defaults.
     nodes: int
     kind: str
     copies: int
@@ -77,8 +77,8 @@ class Rates:
     _rule: Kind
     _cycle: Sequence[MixingMatrix] = ()  # the rounds of a period
     _random = False  # whether rounds are random
-    _plain = False  # whether rounds are x <- W x with doubly stochastic W, which all rates are about
-    _averages = False  # whether a period is plain, or averages the first of two copies
+    _plain = False  # whether rounds are x <- W x with doubly stochastic W, as all convergence rates assume
+    _averages = False  # whether the period is `_plain`, or has two copies per node and averages the first
 
     @classmethod
     def of(cls, rule: Kind, **known: Any) -> Self:
@@ -159,7 +159,7 @@ class Rates:
 
     @cached_property
     def in_degree(self) -> Degree:
-        """Number of peers that a node receives from. For random schedules, the first 100 rounds count."""
+        """Number of peers that a node receives from. Random schedules are measured on their first 100 rounds."""
         return _degrees([flow.in_degree for flow in self._flows])
 
     @cached_property
@@ -303,7 +303,7 @@ class Rates:
         if status == "proved":
             return 0.0
         if status == "numerical" and self.period > 1:
-            return None  # the root of rounding noise means nothing
+            return None  # the contraction is only rounding error, so its root would be meaningless
         return float(self.contraction ** (1 / self.period))
 
     @cached_property

@@ -164,7 +164,7 @@ class Report(Costs):
         values |= {f"expectation_{key}": expectation.get(key) for key in ("method", "interval", "confidence")}
         if (prediction := values.pop("prediction")) is not None:
             values["prediction"] = prediction.to_dict()
-        for key in ("faults", "notes", "rounds", "eigenvalues"):  # the long lists last, where a reader can stop
+        for key in ("faults", "notes", "rounds", "eigenvalues"):  # put the long lists last, for readability
             values[key] = values.pop(key)
         return {name: _plain(value) for name, value in values.items()}
 
@@ -226,7 +226,7 @@ def key_figures(r: Report) -> dict[str, str]:
 
 
 def _plain(value: Any) -> Any:
-    """Write fractions as text, tuples as lists, complex numbers as pairs, and infinity, which JSON lacks, as None."""
+    """Convert to JSON values: fractions to text, tuples to lists, complex numbers to pairs, infinity to None."""
     if is_dataclass(value) and not isinstance(value, type):
         return _plain(asdict(value))
     if isinstance(value, Mapping):

@@ -15,7 +15,7 @@ from topokit.schedule import Schedule
 from topokit.tables import format_table, is_number, show, to_csv, to_html, to_latex
 
 NAME = Column("name", "schedule", "topology", of_row=True)
-VARIED = (  # what may differ between schedules of one topology
+VARIED = (  # the columns that can differ between schedules of the same topology
     Column("nodes", "nodes", "$n$"),
     Column("weights", "weights", "weights", of_row=True),
     Column("seed", "seed", "seed", of_row=True),
@@ -34,7 +34,8 @@ class Compared:
     cells: dict[str, Cell]
     report: Report | None = None
     schedule: Schedule | None = None
-    shows_transient: bool = True  # in tables for people; false where the bound is not comparable with the others
+    # False hides a bound that is not comparable with the other rows, except in CSV and JSON.
+    shows_transient: bool = True
 
     def cell(self, column: Column) -> Cell:
         """Return the value in a column, or None if there is no value."""
@@ -120,7 +121,7 @@ class Comparison:
 
 
 def _summary(cells: Sequence[Cell]) -> Cell:
-    """Summarise the cells of several seeds: numbers by their mean and range."""
+    """Merge the cells of several seeds into one cell. Numbers are shown as their mean and range."""
     different = sorted({cell for cell in cells if cell is not None}, key=str)
     if len(different) < 2:
         return different[0] if different else None

@@ -34,9 +34,10 @@ from topokit.spectral.laplacians import laplacian_of, off_diagonal, weighted_con
 
 __all__ = ["AcidConstants", "acid_constants", "acid_constants_of", "natural_rates"]
 
-MAX_DENSE = 5000  # nodes: 200 MB a matrix, and some seconds
-GOAL = Goal(tolerance=1e-4, max_seconds=20.0)  # for mu_2, of whose bounds the one that is used is far nearer to it
-MAX_WIDTH = 1e-2  # relative width of these bounds, beyond which no value is returned
+MAX_DENSE = 5000  # maximum nodes for the dense method: 200 MB per matrix, and a few seconds
+# For the bounds on mu_2; the upper bound, which is the one used, is far more accurate than this tolerance.
+GOAL = Goal(tolerance=1e-4, max_seconds=20.0)
+MAX_WIDTH = 1e-2  # no value is returned if the bounds on mu_2 have a larger relative width
 TRAINING_GAIN = 2  # speed-up in training, as measured on rings (docs/reproductions.md)
 
 
@@ -71,7 +72,8 @@ def effective_resistances(graph: sparse.csr_array) -> Resistances:
     """
     graph = as_csr(graph)
     n, half = graph.shape[0], sparse.triu(graph, 1, format="coo")
-    (u, v), alone = half.coords, 1 / half.data  # no way round an edge makes its resistance larger than that
+    # `alone` is an upper bound: an edge's resistance if no other path joins its ends.
+    (u, v), alone = half.coords, 1 / half.data
     mean = (n - 1) / float(half.data.sum())  # Foster's theorem: conductance times resistance adds up to n - 1
 
     def exact(largest: float, kirchhoff: float, method: str) -> Resistances:
@@ -91,7 +93,7 @@ def effective_resistances(graph: sparse.csr_array) -> Resistances:
             "graph is large"
         )
         return Resistances((mean, float(alone.max())), mean, None, "bounds", text)
-    # The inverse without node 0, of which LAPACK gives the lower half.
+    # Invert the Laplacian without the row and column of node 0. LAPACK returns only the lower triangle.
     factor, failed = lapack.dpotrf(laplacian_of(graph)[1:, 1:].toarray(), lower=True)
     if failed:
         raise ConvergenceError("the graph is too ill-conditioned for its effective resistances to be computed")
@@ -168,7 +170,7 @@ class AcidConstants:
             text += f" (an upper bound; the lower bound is {self.chi2_bounds[0]:.6g})"
         gain = f"averaging is {self.acceleration:.4g} times faster in theory"
         if self.acceleration > TRAINING_GAIN:
-            gain += f", training about {TRAINING_GAIN} times"
+            gain += f", training about {TRAINING_GAIN} times faster"
         return f"{text}: eta {self.eta:.6g}, alpha 1/2, alpha~ {self.alpha_tilde:.6g}; {gain}"
 
 
@@ -209,14 +211,15 @@ def acid_constants(
     u, v = pairs.min(axis=1), pairs.max(axis=1)
     sound = len(pairs) == len(values) and (np.isfinite(values) & (values > 0) & (u >= 0) & (u < v) & (v < nodes)).all()
     if not sound or np.unique(u * nodes + v).size < len(pairs):
-        Pairwise(nodes, pairs.tolist(), list(np.asarray(rates)), seed=0)  # says what is wrong
+        # Raises an error that names the invalid edge or rate.
+        Pairwise(nodes, pairs.tolist(), list(np.asarray(rates)), seed=0)
     graph = off_diagonal(-weighted_laplacian(nodes, pairs, values))
     require_connected(graph)
     mu2 = weighted_connectivity(graph, GOAL, MAX_WIDTH)
     chi1 = 1 / mu2.upper
     found = effective_resistances(graph)
     low, chi2 = (bound / 2 for bound in found.largest)
-    chi2 = min(chi2, chi1)  # always so: the second may be a bound that is not sharp
+    chi2 = min(chi2, chi1)  # the true chi2 never exceeds chi1, but a loose upper bound on chi2 may
     eta, alpha_tilde = 1 / (2 * sqrt(chi1 * chi2)), sqrt(chi1 / chi2) / 2
     return AcidConstants(
         chi1, chi2, eta, 0.5, alpha_tilde, (min(low, chi2), chi2), found.method, None, (chi1, 1 / mu2.lower)
@@ -306,7 +309,7 @@ def natural_rates(
 
 
 def _edge_use(kind: Kind) -> tuple[IntArray, FloatArray]:
-    """Return the edges of a schedule and how much they are used."""
+    """Return the edges of a schedule, and for each edge a weight that is proportional to its use."""
     if isinstance(kind, Matchings):
         return kind.edges[kind.chances > 0], kind.chances[kind.chances > 0]
     if not isinstance(kind, Cyclic | Sampled):

@@ -108,7 +108,7 @@ class AveragingProof:
         w = self.witness
         close = abs(float(w.value) - float(w.expected)) < 1e-5 * float(w.expected)
         value = str(w.value)
-        if not isinstance(w.value, Fraction) or len(value) > 40:  # characters of a fraction that a sentence can hold
+        if not isinstance(w.value, Fraction) or len(value) > 40:  # a longer fraction would make the sentence unreadable
             value = repr(float(w.value)) if close else f"{float(w.value):.6g}"
         which = "value" if w.copy == 0 else "second value"
         text = f"node {w.target} holds {value} of node {w.source}'s {which} instead of {w.expected}"
@@ -221,7 +221,7 @@ def _witness(nodes: int, column: int, values: Sequence[Fraction | float]) -> Wit
     """Return the first entry of a column that exceeds the tolerance, or else the entry with the largest error."""
     copy, source = divmod(column, nodes)
     expected = Fraction(1, nodes) if copy == 0 else Fraction(0)
-    errors: list[Any] = [abs(value - expected) for value in values]  # fractions where the values are
+    errors: list[Any] = [abs(value - expected) for value in values]  # the errors are exact if the values are fractions
     tolerance = 0 if isinstance(values[0], Fraction) else TOLERANCE / nodes
     target = next((i for i, error in enumerate(errors) if error > tolerance), errors.index(max(errors)))
     return Witness(target, source, values[target], expected, copy)
@@ -244,7 +244,7 @@ def one_peer_exponential_contraction(nodes: int) -> float:
     if power == nodes:
         return 0.0
     i = np.arange(1, nodes)
-    # Reducing the angle in integers keeps the sine accurate where i 2^tau is many turns.
+    # Reducing i 2^tau modulo n in integers keeps the sine accurate for large angles.
     turned = i * (power % nodes) % nodes
     return float(np.max(np.abs(np.sin(np.pi * turned / nodes) / (power * np.sin(np.pi * i / nodes)))))
 

@@ -19,11 +19,11 @@ from topokit.matrix import FloatArray
 from topokit.spectral import DENSE_LIMIT, centred, is_symmetric, iterative_norm, period_product, spectrum
 from topokit.spectral.periods import Rounds, squared_symbols
 
-SLACK = 1 + 1e-9  # a norm that meets the factor up to rounding meets it
-MAX_PERIODS = 1 << 40  # rounds, or periods, beyond which a search gives up
-MAX_APPLIED = 1 << 14  # the same in rounds, where the product is applied and never formed
-MAX_SIMULATED = 20_000  # the same in rounds, where each is simulated
-DIVERGED = 1e30  # times the limit: an error of this size counts as divergence
+SLACK = 1 + 1e-9  # tolerance for rounding errors when a norm is compared with its target
+MAX_PERIODS = 1 << 40  # the search gives up beyond this many rounds or periods
+MAX_APPLIED = 1 << 14  # limit on the rounds of searches that apply the mixing matrices one by one
+MAX_SIMULATED = 20_000  # limit on the rounds of a simulation
+DIVERGED = 1e30  # an error that exceeds its target by this factor counts as divergence
 
 
 def consensus_distance(values: ArrayLike) -> float:
@@ -95,7 +95,7 @@ def simulate_consensus(
     rounds : sequence of MixingMatrix, or Kind
         One period, which is repeated, or the ``rule`` of any schedule. With two copies, both are initialised to the
         node's value, and the distance is measured between the first copy and the initial mean. For a teleport schedule,
-        the tokens of the first team are mixed.
+        only the moving models (tokens) of the first team of active nodes are mixed.
     steps : int
         Number of rounds.
     dim : int, default 64
@@ -124,7 +124,7 @@ def simulate_consensus(
 
 
 def _mixing(rounds: Rounds | Kind) -> Kind:
-    """Return the rounds as a kind of schedule; of TELEPORTATION, those among the tokens of the first team."""
+    """Return the rounds as a `Kind`. For TELEPORTATION, return the rounds among the first team's tokens."""
     if isinstance(rounds, Teleport):
         return Cyclic(rounds.teams[0].rounds)
     return rounds if isinstance(rounds, Kind) else Cyclic(rounds)
@@ -132,7 +132,7 @@ def _mixing(rounds: Rounds | Kind) -> Kind:
 
 def _errors(kind: Kind, X: FloatArray) -> Iterator[float]:
     """Yield the norm of the first copy's distance from the mean, before the first round and after each."""
-    # Two copies may agree on something that is not the mean of the start, which must not pass for averaging.
+    # Two copies may converge to a value other than the initial mean, so the error is measured from the initial mean.
     mean = X.mean(axis=0) if kind.copies > 1 else None
     state = np.concatenate([X] * kind.copies)
     for t in count():
@@ -220,7 +220,10 @@ def _start(nodes: int, dim: int, seed: int | np.random.Generator, start: ArrayLi
 
 
 def _by_modes(squares: FloatArray, squared_error: Callable[[FloatArray], float], limit: float) -> int | None:
-    """Find the first round with an error of at most the limit; round t multiplies squared modes by squares[t] <= 1."""
+    """Return the number of rounds until the error is at most `limit`, computed mode by mode.
+
+    Round t multiplies the squared amplitudes of the modes by squares[t], which must be at most 1.
+    """
     period = squares.prod(axis=0)
 
     def small(t: int) -> bool:
@@ -241,7 +244,10 @@ def _first(holds: Callable[[int], bool], most: int) -> int | None:
 
 
 def _by_squaring(rounds: Rounds, limit: float) -> int | None:
-    """Square the product of a period until it is small, then bisect; no round may enlarge an error."""
+    """Count the rounds until the error is at most `limit`, by squaring the period's product and then bisecting.
+
+    No round may increase the error.
+    """
     nodes = rounds[0].nodes
     powers = [period_product(rounds) - 1 / nodes]
     while product_norm(powers[-1]) > limit:
@@ -262,7 +268,10 @@ def _by_squaring(rounds: Rounds, limit: float) -> int | None:
 
 
 def _by_applying(rounds: Rounds, limit: float) -> int | None:
-    """Bisect over the number of rounds with norms of products that are never formed; no round may enlarge an error."""
+    """Count the rounds until the error is at most `limit`, by bisection, without forming matrix products.
+
+    No round may increase the error.
+    """
 
     def small(t: int) -> bool:
         return iterative_norm(*centred(list(islice(cycle(rounds), t))), rounds[0].nodes)[0] <= limit
@@ -273,7 +282,7 @@ def _by_applying(rounds: Rounds, limit: float) -> int | None:
 def _by_steps(rounds: Rounds, limit: float, copies: int = 1) -> int | None:
     """Compute the norm after every round. Bisection does not apply, because a round may increase the error."""
     nodes = rounds[0].nodes // copies
-    # Doubly stochastic rounds keep J, so that it may be subtracted at once and rounding errors stay relative.
+    # Doubly stochastic rounds preserve J, so J is subtracted at the start. Rounding errors then shrink with the error.
     early, late = (1 / nodes, 0.0) if copies == 1 else (0.0, 1 / nodes)
     state = np.tile(np.eye(nodes) - early, (copies, 1))
     for t in range(MAX_APPLIED):

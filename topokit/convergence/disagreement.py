@@ -16,8 +16,8 @@ from topokit.errors import InputError
 from topokit.kinds import Cyclic, Kind
 
 DIRECTIONS = 16
-ENTRIES = 2**16  # of thousands of nodes, fewer directions say as much
-ROUNDS = 200  # what is still far from its limit by then is out of the question anyway
+ENTRIES = 2**16  # limit on nodes times directions: with thousands of nodes, fewer directions are equally accurate
+ROUNDS = 200  # a schedule that is far from its steady state after this many rounds is too slow to be chosen anyway
 
 
 class Disagreement(NamedTuple):
@@ -51,14 +51,15 @@ class Disagreement(NamedTuple):
             Whether a round mixes the values from before the step, so that communication overlaps with it (AWC).
         """
         H = local_steps
-        # After a round H times the variance and the pull are left. Then 0 to H - 1 steps follow; late, one more.
+        # With H local steps, the noise variance and the pull per round are H times as large. Gradients are computed 0
+        # to H - 1 steps after a round, or one step later if `late` is set.
         steps = np.arange(H) + late
         noise = H * self.noise + steps.mean() * (1 - 1 / self.nodes)
         pull = H**2 * self.pull + 2 * steps.mean() * H * self.along + (steps**2).mean()
         return float(noise), float(pull)
 
 
-@lru_cache(maxsize=64)  # the same for every network
+@lru_cache(maxsize=64)  # the result does not depend on the network
 def disagreement(rule: Kind | None, nodes: int) -> Disagreement:
     """Simulate the consensus distance that remains in training with the rounds of a schedule.
 

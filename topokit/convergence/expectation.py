@@ -26,9 +26,9 @@ from topokit.spectral.lanczos import Goal
 from topokit.spectral.laplacians import weighted_connectivity
 from topokit.spectral.periods import squared_symbols
 
-GOAL = Goal(tolerance=1e-9, failure=1e-9, max_seconds=10.0)  # of an iterative eigenvalue
-MAX_WIDTH = 1e-6  # width of its bounds, relative to its distance from 1, beyond which no value is returned
-SQUARE_WORK = 1e8  # terms of a sum of sparse squares
+GOAL = Goal(tolerance=1e-9, failure=1e-9, max_seconds=10.0)  # stopping criteria of the iterative eigensolver
+MAX_WIDTH = 1e-6  # no value is returned if the eigenvalue's bounds are wider than this, relative to its distance from 1
+SQUARE_WORK = 1e8  # limit on the multiplications that compute E[W^T W] from sparse matrices
 
 
 @dataclass(frozen=True)
@@ -104,7 +104,7 @@ def second_moment(kind: Sampled | Matchings) -> list[tuple[float, Any]]:
     """Return numbers c_k and sparse matrices A_k with E[W X W^T] = sum_k c_k A_k X A_k^T for every X."""
     if isinstance(kind, Sampled):
         return [(float(p), W.to_csr()) for p, W in zip(kind.probabilities, kind.rounds, strict=True) if p]
-    # Matchings are independent: the mean of W, and the variance that each adds.
+    # Matchings are independent, so the terms are the mean of W and the variance that each matching adds.
     n, alpha = kind.nodes, float(kind.weight)
     terms = [(1.0, sparse.eye_array(n, format="csr") - alpha * weighted_laplacian(n, kind.edges, kind.chances))]
     for edges, p in zip(kind.matchings, kind.probabilities, strict=True):
@@ -131,7 +131,7 @@ def _largest(square: Any) -> float:
     if nodes <= DENSE_LIMIT:
         # Up to rounding, the constant vector is an eigenvector of E[W^T W] with the eigenvalue 1.
         return max(float(np.linalg.eigvalsh(square.toarray() - 1 / nodes)[-1]), 0.0)
-    # Symmetric, with row sums 1: the identity minus a Laplacian, whose second smallest eigenvalue is what is lost.
+    # E[W^T W] is symmetric with row sums 1, so it is I - L for a Laplacian L. The result is 1 - mu_2 of L.
     return max(1 - weighted_connectivity(as_csr(square), GOAL, MAX_WIDTH, floor=1e-10).upper, 0.0)
 
 
@@ -139,11 +139,12 @@ def _of_sampler(kind: Drawn) -> Expectation:
     n, name, parameters = kind.nodes, kind.sampler.name, kind.parameters
     if name == "shift-matching":
         shifts = np.array(parameters["shifts"] or range(1, n))
-        # Other starts turn the matching around: averaged over them, each pair (i, i + u) is matched with the
-        # probability (number of pairs) / n. It has the effect of the shifts u and -u.
+        # A different start node rotates the matching. Averaged over all starts, each pair (i, i + u) is matched with
+        # the probability (number of pairs) / n. A matched pair acts like the shifts u and -u.
         chances = 2 * _pairs_by_shift(n, shifts) / n / shifts.size
         return Expectation(float(_of_shifts(kind, shifts, chances).max()), "enumeration")
-    # All numberings, or all shifts, are equally likely: E[W^T W] - J is a multiple of I - J, given by E||W||_F^2.
+    # All node permutations (or all shifts) are equally likely, so E[W^T W] - J is a multiple of I - J. The multiple
+    # follows from E||W||_F^2.
     if name == "shift":
         peer = peer_weight(n, parameters["eta"])
         square = n * (peer**2 + (1 - peer) ** 2)
@@ -152,15 +153,15 @@ def _of_sampler(kind: Drawn) -> Expectation:
     elif name == "epidemic":
         square = Fraction(n, parameters["peers"] + 1)
     else:
-        # Of the pairs of summands of `matching`: equal ones give n; P_m and I agree on the idle node; P_m and P_l agree
-        # on a node with the probability 1/(n - 1), or 1/n where nodes may be idle.
+        # Expand ||W||_F^2 for the sampler `matching` into pairs of summands. A summand with itself contributes n. P_m
+        # and I agree on the idle node. P_m and P_l agree on a node with the probability 1/(n - 1), or 1/n if n is odd.
         k, idle = parameters["peers"], n % 2
         square = ((k + 1) * n + 2 * k * idle + k * (k - 1) * Fraction(n, n - 1 + idle)) / (k + 1) ** 2
     return Expectation(float((square - 1) / (n - 1)), "closed form")
 
 
 def _of_shifts(kind: Drawn, shifts: Sequence[int] | IntArray, chances: FloatArray) -> FloatArray:
-    """Return the expected factors on squared modes if each node receives from a random shift of these chances."""
+    """Return the expected factor on each squared Fourier mode if `shifts[k]` has the probability `chances[k]`."""
     peer = float(peer_weight(kind.nodes, kind.parameters["eta"]))
     cosines = np.fft.fft(np.bincount(shifts, weights=chances, minlength=kind.nodes)).real[1:]
     # |1 - b + b w|^2 = 1 - 2 b (1 - b) (1 - Re w) for the root of unity w of a mode, b the weight of the peer.
@@ -168,11 +169,11 @@ def _of_shifts(kind: Drawn, shifts: Sequence[int] | IntArray, chances: FloatArra
 
 
 def _pairs_by_shift(nodes: int, shifts: IntArray) -> IntArray:
-    """Count the pairs that `topokit.kinds.samplers.matched_by_shift` finds, without finding them.
+    """Count the pairs that `topokit.kinds.samplers.matched_by_shift` would return, without building them.
 
-    From node 0 on, u nodes pair with the next u, again and again; of the last 2u nodes or fewer only those find a
-    partner that is not around the corner. Where 2u > n, the first n - u nodes pair with the last, and what is between
-    does the same with the shift u - n, that is, n - u backwards.
+    Starting at node 0, blocks of u nodes pair with the next u nodes. Among the last 2u nodes or fewer, a node is paired
+    only if its partner does not wrap around to node 0. If 2u > n, the first n - u nodes pair with the last n - u, and
+    the nodes in between pair in blocks as before, with the shift u - n (that is, n - u backwards).
     """
     step = np.minimum(shifts, nodes - shifts)
     around = np.where(2 * shifts > nodes, step, 0)  # pairs of the first nodes with the last

@@ -13,7 +13,7 @@ from topokit.kinds import Cyclic, Kind, Matchings, Pairwise, Sampled, Trees
 from topokit.matrix import FloatArray
 from topokit.matrix.traffic import traffic
 
-DRAWN = 100  # rounds drawn at random that are looked at
+DRAWN = 100  # number of rounds that are sampled to measure a random schedule
 
 
 def rounds_looked_at(kind: Kind) -> range:
@@ -39,7 +39,8 @@ def _expected(kind: Kind) -> FloatArray:
         return np.asarray(np.array(kind.probabilities, dtype=np.float64) @ sent)
     if isinstance(kind, Matchings | Pairwise):
         return np.bincount(kind.edges.ravel(), kind.chances.repeat(2), kind.nodes).astype(np.float64)
-    # Samplers and TELEPORTATION treat all nodes alike; a fifth of the rounds does where these have equally many.
+    # Samplers and TELEPORTATION treat all nodes alike, so the mean over the nodes is used. A fifth of the rounds is
+    # enough if all those rounds have the same number of messages.
     counts = [kind.messages(t) for t in range(DRAWN // 5)]
     if len(set(counts)) > 1:
         counts += [kind.messages(t) for t in range(DRAWN // 5, DRAWN)]
@@ -47,7 +48,7 @@ def _expected(kind: Kind) -> FloatArray:
 
 
 def most_messages(kind: Kind) -> int:
-    """Return the maximum number of messages of a node in a round. For random schedules, the first 100 rounds count."""
+    """Return the maximum number of messages of a node in a round. Random schedules are measured on 100 rounds."""
     return max(int(kind.sent(t).max()) for t in rounds_looked_at(kind))
 
 

@@ -6,8 +6,8 @@ effective number of neighbours is the factor by which mixing reduces this varian
 exact averaging. Unlike the spectral gap, it measures the value of a topology *during* training. Noise that decays
 before it has spread does not count, so a large ring and an infinite ring are equivalent.
 
-As rows sum to 1, the mean of the noise stays and contributes 1/(1 - decay) to the variances of all nodes together; the
-rest is the *excess* that is computed here.
+Because rows sum to 1, mixing preserves the mean of the noise, which contributes 1/(1 - decay) to the total variance of
+all nodes. The remaining variance is called the *excess*, and is what this module computes.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ from topokit.spectral.periods import squared_symbols
 __all__ = ["DECAY", "EffectiveNeighbours", "effective_neighbours", "neighbours_by_decay"]
 
 DECAY = 0.99
-ROUNDING = 1e-14  # of the covariance, which is up to 1/(1 - decay) times the noise
-MAX_EXACT, MAX_SIMULATED = 1500, 300  # nodes up to which it takes seconds, with a formula and without
-DRAWS = 200  # sampled rounds, where there is no formula
+ROUNDING = 1e-14  # relative rounding error of the covariance, which is up to 1/(1 - decay) times the noise
+MAX_EXACT, MAX_SIMULATED = 1500, 300  # node limits that keep the exact method and the simulation within seconds
+DRAWS = 200  # number of rounds that are sampled if there is no formula
 
 Method = Literal["closed form", "Fourier", "eigenvalues", "Lyapunov", "stochastic trace", "simulation"]
 Round: TypeAlias = Callable[[FloatArray], FloatArray]  # X -> E[W X W^T]
@@ -176,9 +176,9 @@ def _kind(what: HasRule | Kind | MatrixLike) -> Kind:
     if isinstance(kind, Teleport):
         why = "the models move between nodes; pass Cyclic(team.rounds) of one team instead"
     elif kind.copies != 1:
-        why = "every node keeps two values, and only the first ones are averaged"
+        why = "every node keeps two values, and only the first value of each node is averaged"
     elif kind.mixing not in ("doubly-stochastic", "row-stochastic"):
-        why = f"rounds of {kind.mixing} schedules are not applied to the values alone"
+        why = f"{kind.mixing} rounds are meant for push-sum, which divides the mixed values by a weight"
     if why is not None:
         raise InputError(f"the effective number of neighbours is not defined for this {kind.name} schedule: {why}")
     _require_rows(getattr(kind, "rounds", ()))
@@ -192,7 +192,7 @@ def _excess(kind: Kind, decay: float) -> tuple[Method, float]:
     if (squares := expected_squares(kind)) is not None:
         return "Fourier", _by_modes(squares[None], decay)
     if isinstance(kind, Drawn) and kind.sampler.name != "shift-matching" and (factor := expected_contraction(kind)):
-        # All numberings are equally likely (or all shifts): E[W^T (I - J) W] is a multiple of I - J.
+        # All node permutations (or all shifts) are equally likely, so E[W^T (I - J) W] is a multiple of I - J.
         return "closed form", (kind.nodes - 1) * factor.value / (1 - decay * factor.value)
     rounds = _expected_rounds(kind)
     if kind.nodes > (most := MAX_SIMULATED if rounds is None else MAX_EXACT):
@@ -201,7 +201,7 @@ def _excess(kind: Kind, decay: float) -> tuple[Method, float]:
             f"{kind.nodes}"
         )
     if (only := _symmetric_round(kind)) is not None:
-        # The eigenvalue 1 of the constant vector goes, and leaves a 0 that adds nothing.
+        # Subtracting J turns the constant vector's eigenvalue 1 into 0, which adds nothing to the excess.
         values = np.linalg.eigvalsh(only.to_dense() - 1 / kind.nodes)
         return "eigenvalues", _by_modes(values[None] ** 2, decay)
     if rounds is not None:
@@ -219,11 +219,12 @@ def _symmetric_round(kind: Kind) -> MixingMatrix | None:
 
 
 def _by_trace(W: MixingMatrix, decay: float, probes: int, confidence: float, seed: int) -> EffectiveNeighbours:
-    """Estimate the excess tr W^2 (I - decay W^2)^-1, off the mean, from vectors of random signs (Hutchinson 1990).
+    """Estimate the excess variance from vectors of random signs (Hutchinson 1990).
 
-    Each vector gives a sum over many nodes, which is nearly normal: the interval is that of Student's distribution.
+    The excess is tr W^2 (I - decay W^2)^-1 without the constant vector. Each sample is a sum over many nodes, and so is
+    nearly normal. The confidence interval therefore uses Student's t-distribution.
     """
-    if W.weight.min() < 0:  # otherwise no eigenvalue is beyond 1
+    if W.weight.min() < 0:  # without negative weights, no eigenvalue has a modulus above 1
         _require_stationary(decay * spectrum(W).bounds.upper ** 2 < 1, decay)
     matrix = W.to_csr()
     rng = np.random.default_rng(seed)
@@ -250,16 +251,16 @@ def _by_trace(W: MixingMatrix, decay: float, probes: int, confidence: float, see
 
 
 def _require_stationary(stationary: bool, decay: float) -> None:
-    """Refuse rounds that enlarge differences faster than the decay shrinks them."""
+    """Raise `InputError` if the rounds amplify differences between nodes faster than the decay shrinks them."""
     if not stationary:
         raise InputError(
-            f"the walk with decay {decay:g} has no stationary variance: the rounds amplify differences between nodes, "
-            "so the effective number of neighbours is not defined"
+            f"the random walk with decay {decay:g} has no stationary variance: the rounds amplify differences between "
+            "nodes, so the effective number of neighbours is not defined"
         )
 
 
 def _by_modes(squares: FloatArray, decay: float) -> float:
-    """Return the excess of a period in which round t multiplies the variances of modes by squares[t]."""
+    """Return the excess variance of a period in which round t multiplies the modes' variances by squares[t]."""
     growth = decay ** len(squares) * squares.prod(axis=0)
     _require_stationary(bool(growth.max() < 1), decay)
     variance = np.zeros_like(growth)
@@ -274,7 +275,7 @@ def _by_modes(squares: FloatArray, decay: float) -> float:
 
 
 def _by_covariance(rounds: Sequence[Round], nodes: int, decay: float) -> float:
-    """Return the excess of a period from its stationary covariance."""
+    """Return the excess variance of a period, computed from its stationary covariance."""
     centre = np.eye(nodes) - 1 / nodes
 
     def period(X: FloatArray, noise: FloatArray | float) -> FloatArray:
@@ -290,7 +291,7 @@ def _by_covariance(rounds: Sequence[Round], nodes: int, decay: float) -> float:
             f"{decay:g}; try a smaller decay"
         )
     X = found.reshape(nodes, nodes)
-    # Of positive maps, the solution is positive semidefinite if and only if the sum over all ages converges.
+    # The maps are positive, so the solution is positive semidefinite if and only if the sum over past noise converges.
     _require_stationary(bool(np.linalg.eigvalsh(X + X.T + 2 / nodes)[0] > 1), decay)
     total = 0.0
     for expected in rounds:
@@ -301,7 +302,10 @@ def _by_covariance(rounds: Sequence[Round], nodes: int, decay: float) -> float:
 
 
 def _expected_rounds(kind: Kind) -> list[Round] | None:
-    """Return what the rounds of a period, or a random one, do to a covariance; None for kinds without a formula."""
+    """Return the map X -> E[W X W^T] for each round of a period, or for one random round.
+
+    Return None if there is no formula for this kind of schedule.
+    """
     if isinstance(kind, Cyclic):
         return [_of_terms([(1.0, W.to_csr())]) for W in kind.rounds]
     if isinstance(kind, Sampled | Matchings):

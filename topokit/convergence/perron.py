@@ -1,4 +1,4 @@
-"""The Perron vector of column-stochastic mixing: where the mass of push-sum ends up."""
+"""The Perron vector of column-stochastic mixing, which determines the limits of the push-sum weights."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from topokit.kinds.faults import mixing_fault, sign_fault
 from topokit.matrix import EPS, FloatArray, MatrixLike, MixingMatrix
 
 MAX_FACTORED = 1000  # up to this many nodes a sparse factorisation is cheap whatever the graph
-POWER_STEPS = 2000  # of the power method, above that
-MAX_ERROR = 1e-6  # estimated relative error of the vector, above which it is refused; it is mostly near 1e-11
+POWER_STEPS = 2000  # maximum iterations of the power method, which is tried first on larger graphs
+MAX_ERROR = 1e-6  # a vector with a larger estimated relative error is rejected; the error is usually near 1e-11
 RESIDUAL = 1e-9  # tolerance on the relative residual of each entry
 
 
@@ -46,7 +46,7 @@ def _power_method(W: sparse.csr_array) -> FloatArray | None:
     for _ in range(POWER_STEPS):
         following = np.asarray((x + W @ x) / 2)
         change = float(np.abs(following - x).sum())
-        # Changes that shrink by a factor r add up to 1/(1 - r) times the last.
+        # If the changes shrink by a factor r per step, the remaining changes sum to 1/(1 - r) times the current change.
         if change <= 1e-12 * (1 - change / before):
             return np.asarray(following / following.sum(), dtype=np.float64)
         x, before = following, change
@@ -60,14 +60,14 @@ def _factored(W: sparse.csr_array) -> FloatArray:
         return np.ones(1)
     A = sparse.csc_array(sparse.eye_array(n) - W)
     try:
-        # Columns of A without row and column 0 are diagonally dominant, so pivots are theirs.
+        # Without row and column 0, the columns of A are diagonally dominant, so diagonal pivots are safe.
         lu: Any = splu(A[1:, 1:], permc_spec="MMD_AT_PLUS_A", diag_pivot_thresh=0.0, options={"SymmetricMode": True})
     except (MemoryError, RuntimeError) as failure:
         raise ConvergenceError(f"the Perron vector is not known: the factorisation failed ({failure})") from failure
     b = -A[1:, [0]].toarray()[:, 0]
     y = lu.solve(b)
     y += lu.solve(b - A[1:, 1:] @ y)
-    # The inverse is nonnegative: its largest column sum turns rounding errors of 1 - W[i, i] into errors of y.
+    # The inverse is nonnegative. Its largest column sum bounds how much rounding errors in 1 - W[i, i] affect y.
     error = float(lu.solve(np.ones(n - 1), trans="T").max() * EPS)
     if not error <= MAX_ERROR:
         raise ConvergenceError(

@@ -28,9 +28,9 @@ from topokit.matrix import MixingMatrix
 
 __all__ = ["MixingTime", "Transient", "effective_mixing_time", "transient_iterations"]
 
-MAX_WORK = 2e9  # multiplications of a proof: seconds
+MAX_WORK = 2e9  # limit on the multiplications of a proof, which then takes a few seconds
 MAX_PERIODS = 64
-ROUNDING = 1e-12  # of a norm of 1
+ROUNDING = 1e-12  # rounding error of a computed norm near 1
 
 
 @dataclass(frozen=True)

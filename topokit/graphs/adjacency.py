@@ -17,7 +17,7 @@ GraphLike: TypeAlias = "Graph | sparse.sparray | sparse.spmatrix"
 
 def sorted_edges(nodes: int, u: IntArray, v: IntArray) -> IntArray:
     """Return undirected edges with the smaller node first, sorted, shape (m, 2); u and v hold their ends."""
-    # Below 2^31 nodes, a pair is one number of 63 bits: one sort, instead of one for each end.
+    # Below 2^31 nodes, a pair fits into one 63-bit integer, so one sort orders the edges by both ends.
     code = np.sort(np.minimum(u, v) * nodes + np.maximum(u, v))
     return np.stack(np.divmod(code, nodes), axis=1)
 
@@ -31,8 +31,8 @@ def graph_of_edges(nodes: int, edges: IntArray, *, directed: bool = False) -> Gr
 
 
 def adjacency_of_edges(nodes: int, edges: IntArray, *, directed: bool = False) -> sparse.csr_array:
-    """Make the adjacency matrix of edges, each given once: A[u, v] = 1 if u sends to v."""
-    # SciPy keeps the type of indices, and its graph algorithms convert what is not 32 bits wide, at every call.
+    """Build the adjacency matrix of edges, each listed once: A[u, v] = 1 if u sends to v."""
+    # SciPy keeps the dtype of the indices, and its graph algorithms convert them to int32 on every call otherwise.
     u, v = edges.astype(np.int32 if nodes < 2**31 else np.int64).T
     rows, columns = (u, v) if directed else (np.concatenate((u, v)), np.concatenate((v, u)))
     matrix = sparse.csr_array((np.ones(rows.size, dtype=np.int64), (rows, columns)), shape=(nodes, nodes))
@@ -69,7 +69,7 @@ def as_csr(matrix: MatrixLike) -> sparse.csr_array:
             )
         W = sparse.csr_array(entries, dtype=np.float64, copy=True)
         if W.shape[0] != W.shape[1] or not np.isfinite(W.data).all():
-            return MixingMatrix.from_matrix(matrix).to_csr()  # which says what is wrong, and where
+            return MixingMatrix.from_matrix(matrix).to_csr()  # raises an error that names the problem and its location
         W.sum_duplicates()
     W.eliminate_zeros()
     return sparse.csr_array((W.data, W.indices.astype(np.int32), W.indptr.astype(np.int32)), shape=W.shape)

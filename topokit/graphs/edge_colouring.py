@@ -58,7 +58,7 @@ class _Colouring:
         fan = self._fan(u, v)
         at_u, at_end = next(self._free(u)), next(self._free(fan[-1]))
         self._swap(self._path(u, at_end, at_u), at_end, at_u)
-        # The swap may have taken the fan apart: rotate the part that still is one and ends where the colour is free.
+        # The swap may have broken the fan. Rotate the intact prefix that ends at a node where the colour is free.
         last = next(k for k, x in enumerate(fan) if at_end not in self.at[x])
         self._rotate(u, fan[: last + 1])
         self._set(u, fan[last], at_end)
@@ -88,7 +88,7 @@ class _Colouring:
         self.at[u][colour], self.at[v][colour] = v, u
 
     def _path(self, node: int, first: int, second: int) -> list[int]:
-        """Follow two colours in turn from a node that has no edge of the second."""
+        """Return the path from `node` whose edges alternate between two colours. `second` must be free at `node`."""
         path, colours = [node], (first, second)
         while (ahead := self.at[path[-1]].get(colours[(len(path) - 1) % 2])) is not None:
             path.append(ahead)
@@ -102,14 +102,17 @@ class _Colouring:
             self._set(u, v, colours[(k + 1) % 2])
 
     def _fan(self, u: int, v: int) -> list[int]:
-        """Return neighbours of u, v first, such that the edge from u to each has a colour free at the one before."""
+        """Return a fan of u: a list of neighbours of u that starts with v.
+
+        The colour of the edge from u to each further neighbour is free at the previous neighbour.
+        """
         fan, waiting = [v], dict(sorted(self.at[u].items()))
         while (colour := next((c for c in waiting if c not in self.at[fan[-1]]), None)) is not None:
             fan.append(waiting.pop(colour))
         return fan
 
     def _rotate(self, u: int, fan: list[int]) -> None:
-        """Give every edge of a fan the colour of the next; the last is left without one."""
+        """Give every edge of a fan the colour of the next edge. The last edge is left uncoloured."""
         colour_to = {x: colour for colour, x in self.at[u].items()}
         colours = [colour_to[x] for x in fan[1:]]
         for x, colour in zip(fan[1:], colours, strict=True):

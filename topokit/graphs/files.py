@@ -30,11 +30,13 @@ from topokit.sizes import SCHEDULE
 
 SOURCE_NAMES = {"source", "from", "src"}
 TARGET_NAMES = {"target", "to", "dst"}
-HEADERS = {("host", "peer"), ("node1", "node2"), ("u", "v"), ("sender", "receiver")}  # where no edge has these names
-MEASURED = {"bandwidth", "capacity", "delay", "latency", "rtt"}  # what edges carry besides mixing weights
-GENERATED = re.compile("n?[0-9]+")  # ids that programs give, beside names
-INTEGER = re.compile(r"(-?(?:0|[1-9][0-9]{0,17}))(?:\.0+)?")  # "1.0" is how a column of floats has it; "07" is a name
-WORD = re.compile(r"""\"([^"]*)"|'([^']*)'|(\S+)""")  # of Pajek
+# A first row like these is a header, unless an edge uses one of the names as a node.
+HEADERS = {("host", "peer"), ("node1", "node2"), ("u", "v"), ("sender", "receiver")}
+MEASURED = {"bandwidth", "capacity", "delay", "latency", "rtt"}  # edge attributes that are not mixing weights
+GENERATED = re.compile("n?[0-9]+")  # node ids that programs generate, such as "n0"; the real name is then an attribute
+# Float columns write integers as "1.0"; "07" is a name, not an integer.
+INTEGER = re.compile(r"(-?(?:0|[1-9][0-9]{0,17}))(?:\.0+)?")
+WORD = re.compile(r"""\"([^"]*)"|'([^']*)'|(\S+)""")  # one word of a Pajek file, which may be quoted
 DECIMAL_COMMA = re.compile(r"-?[0-9]*,(?![0-9]{3}$)[0-9]+")  # not "1,000"
 NUMBER = re.compile(r"[-+0-9.,/eE]+")
 
@@ -86,7 +88,7 @@ def read_graph(path: str | Path, *, directed: bool | None = None) -> Graph:
     except InputError as error:
         raise GraphError(str(error) if str(path) in str(error) else f"{path}: {error}") from None
     except (OSError, EOFError, zlib.error) as error:
-        raise GraphError(f"{path}: it is not a readable gzip file: {error}") from None
+        raise GraphError(f"{path}: not a readable gzip file: {error}") from None
 
 
 def relabel(graph: Graph) -> Graph:
@@ -162,7 +164,7 @@ class _Draft:
         return result
 
     def _typed_names(self) -> dict[Hashable, Any]:
-        """Return what each node is called in the graph: an integer if all names are written as integers."""
+        """Map each node's name in the file to its name in the graph: an integer if all names are integers."""
         numbers = {}
         others = []
         for name in self.nodes:
@@ -191,7 +193,7 @@ class _Draft:
         )
 
     def _graph(self, names: Mapping[Hashable, Any]) -> Graph:
-        """Add the nodes and edges to a graph; an edge that is given several times is one."""
+        """Build the networkx graph from the collected nodes and edges. Duplicate edges are merged."""
         graph: Graph = nx.DiGraph() if self.directed else nx.Graph()
         graph.add_nodes_from((names[name], data) for name, data in self.nodes.items())
         places: dict[Any, str] = {}
@@ -250,8 +252,9 @@ def _read_table(draft: _Draft, data: bytes) -> None:
 
 
 def _as_adjacency(rows: list[list[str]]) -> FloatArray | None:
-    """Return a table that can only be an adjacency matrix: square, symmetric, and with a diagonal of zeros."""
-    if len(rows) < 3 or len(rows) != len(rows[0]):  # 0,1 and 1,0 are edges as well, and the same ones
+    """Return the table as an adjacency matrix if it is square, symmetric and zero on the diagonal; else None."""
+    # The rows 0,1 and 1,0 give the same graph when they are read as edges.
+    if len(rows) < 3 or len(rows) != len(rows[0]):
         return None
     try:
         matrix = np.array(rows, dtype=np.float64)
@@ -261,7 +264,7 @@ def _as_adjacency(rows: list[list[str]]) -> FloatArray | None:
 
 
 def _numbers(rows: list[Row]) -> FloatArray:
-    """Return the numbers that stand behind the name of each row; where there is none, it is zero."""
+    """Return the matrix of the numbers that follow the name in each row. Empty cells are 0."""
     matrix = np.zeros((len(rows), len(rows)))
     for k, (line, (name, *cells)) in enumerate(rows):
         if len(cells) > len(rows) or not all(NUMBER.fullmatch(cell) for cell in cells if cell):
@@ -282,7 +285,7 @@ def _read_edges(draft: _Draft, table: Table) -> None:
             raise GraphError(
                 f"{place}: an edge needs source{table.separator}target, found {table.separator.join(cells)!r}"
             )
-        if cells[2:] and cells[2].startswith("{"):  # as networkx writes it
+        if cells[2:] and cells[2].startswith("{"):  # networkx writes edge attributes as a Python dict
             text = table.separator.join(cells[2:])
             try:
                 named = dict(ast.literal_eval(text))
@@ -304,8 +307,8 @@ def _read_edges(draft: _Draft, table: Table) -> None:
 
 
 def _columns(draft: _Draft, table: Table) -> tuple[int, list[str]]:
-    """Find the row with which edges begin, and the names of the columns in lower case."""
-    for row, (line, cells) in enumerate(table.rows[:5]):  # rows in which a header is looked for
+    """Return the index of the first row that holds an edge, and the column names in lower case."""
+    for row, (line, cells) in enumerate(table.rows[:5]):  # a header must be within the first five rows
         names = [cell.lower() for cell in cells]
         ends = [next((name for name in names if name in known), "") for known in (SOURCE_NAMES, TARGET_NAMES)]
         if all(ends):
@@ -330,7 +333,7 @@ def _unnamed_columns(draft: _Draft, table: Table) -> tuple[int, list[str]]:
         draft.notes.append(
             f"line {line}: if {' and '.join(cells)} are column headers and not nodes, rename them to source and target"
         )
-    if table.separator == "|":  # a relation between networks and its origin, as CAIDA writes them, are no weight
+    if table.separator == "|":  # in CAIDA's files, the further columns (relationship and data source) are not weights
         return 0, ["source", "target"]
     if len(cells) > 3 and not cells[2].startswith("{"):
         raise GraphError(f"line {line}: {len(cells)} columns without a header; expected source,target[,weight]")
@@ -345,7 +348,7 @@ def _read_by_networkx(draft: _Draft, what: str, read: Callable[[], Graph]) -> No
         reason = (
             f"{error} is missing" if isinstance(error, KeyError) else told or "some of its fields have the wrong type"
         )
-        raise GraphError(f"it is not a {what} graph that can be used: {reason}") from None
+        raise GraphError(f"the file is not a {what} graph that can be used: {reason}") from None
     draft.directed = graph.is_directed()
     draft.nodes.update((node, dict(attributes)) for node, attributes in graph.nodes(data=True))
     for u, v, attributes in graph.edges(data=True):
@@ -357,10 +360,11 @@ def _read_graphml(draft: _Draft, data: bytes) -> None:
 
     try:
         elements = ElementTree.fromstring(data).iter()
-    except (ElementTree.ParseError, LookupError, ValueError) as error:  # the latter of an encoding that is unknown
-        raise GraphError(f"it is not well-formed XML: {error}") from None
+    # LookupError and ValueError come from an unknown or unsupported encoding.
+    except (ElementTree.ParseError, LookupError, ValueError) as error:
+        raise GraphError(f"the file is not well-formed XML: {error}") from None
     _read_by_networkx(draft, "GraphML", lambda: nx.read_graphml(io.BytesIO(data), node_type=str))
-    # yEd calls all edges directed, and draws those that are not without arrows.
+    # yEd marks all edges as directed, and draws undirected edges without arrows.
     arrows = [(each.get("source"), each.get("target")) for each in elements if each.tag.endswith("}Arrows")]
     if len(arrows) == len(draft.edges) and set(arrows) == {("none", "none")}:
         draft.directed = False
@@ -368,10 +372,10 @@ def _read_graphml(draft: _Draft, data: bytes) -> None:
 
 def _read_gml(draft: _Draft, data: bytes) -> None:
     text = as_text(data)
-    if "multigraph" not in text:  # networkx refuses parallel edges else
+    if "multigraph" not in text:  # otherwise networkx rejects parallel edges
         text = re.sub(r"(?m)^(\s*graph\s*\[)", r"\1\n multigraph 1", text, count=1)
     labels = re.findall(r'(?m)^\s*label\s+("[^"]*"|\S+)\s*$', text)
-    # networkx writes names so, and an id of its own
+    # networkx writes each node's name as a unique `label`, next to a generated `id`.
     named = len(set(labels)) == len(re.findall(r"(?m)^\s*node\b", text))
     _read_by_networkx(draft, "GML", lambda: nx.parse_gml(text, label="label" if named else "id"))
 
@@ -380,9 +384,10 @@ def _read_gml(draft: _Draft, data: bytes) -> None:
 class _Pajek:
     """The sections of a Pajek file."""
 
-    labels: dict[str, str] = field(default_factory=dict)  # of each vertex
+    labels: dict[str, str] = field(default_factory=dict)  # maps each vertex number to its label
     matrix: list[list[str]] = field(default_factory=list)
-    edges: list[tuple[bool, str, str, str, dict[str, str]]] = field(default_factory=list)  # one way?, ends, place, data
+    # Each edge is (directed, source, target, location in the file, attributes).
+    edges: list[tuple[bool, str, str, str, dict[str, str]]] = field(default_factory=list)
     section: str = ""
 
     def read(self, line: str, place: str) -> None:
@@ -417,7 +422,7 @@ class _Pajek:
 
 
 def _read_pajek(draft: _Draft, data: bytes) -> None:
-    """Read a Pajek file. The reader of networkx supports neither mixed edge types nor edge lists."""
+    """Read a Pajek file. networkx's own reader supports neither mixed edge types nor edge lists."""
     file = _Pajek()
     for number, line in enumerate(as_text(data).split("\n"), 1):
         file.read(line, f"line {number}")
@@ -443,10 +448,11 @@ def _read_json(draft: _Draft, data: bytes) -> None:
     if not lists or not isinstance(document.get("nodes"), list):
         raise GraphError("node-link data must be an object with a list 'nodes' and a list 'edges'")
     if len(lists) > 1:
-        raise GraphError("it has both 'edges' and 'links'; keep one")
+        raise GraphError("the file has both 'edges' and 'links'; keep one")
     if not isinstance(directed := document.get("directed", False), bool):
         raise GraphError(f"'directed' must be true or false, not {directed!r}")
-    counted = lists == ["links"] and document.get("graph") == []  # by old versions of networkx: links join positions
+    # Old versions of networkx refer to nodes by their position in the list, not by id.
+    counted = lists == ["links"] and document.get("graph") == []
 
     def read() -> Graph:
         plain = document | {"graph": {}, "multigraph": True}
@@ -465,9 +471,11 @@ def _read_matrix(draft: _Draft, data: bytes) -> None:
 
     try:
         matrix = sparse.load_npz(io.BytesIO(data)) if data.startswith(b"PK") else scipy_io.mmread(io.BytesIO(data))
-    except Exception as error:  # any: both fail in many ways on other files
+    except Exception as error:  # both readers raise many different exceptions on files of other formats
         reason = " ".join(str(error).split())
-        raise GraphError(f"it is neither a sparse matrix saved by SciPy nor in MatrixMarket format: {reason}") from None
+        raise GraphError(
+            f"the file is neither a sparse matrix saved by SciPy nor in MatrixMarket format: {reason}"
+        ) from None
     draft.add_matrix(matrix)
 
 

@@ -67,7 +67,7 @@ def require_connected(graph: GraphLike) -> None:
     if count == 1:
         return
     unreached = np.flatnonzero(~reached_from(pattern, 0))
-    # If node 0 reaches all, those outside its component have no way back.
+    # If node 0 reaches all nodes, then the nodes outside its strong component cannot reach node 0.
     start, end = (0, int(unreached[0])) if unreached.size else (int(np.argmax(component != component[0])), 0)
     how, kind = ("not strongly connected", "strong components") if directed else ("disconnected", "components")
     raise GraphError(f"the graph is {how} ({count} {kind}): node {names[start]} cannot reach node {names[end]}")
@@ -76,7 +76,7 @@ def require_connected(graph: GraphLike) -> None:
 def messages_of(
     graph: GraphLike, rule: str, *, directed: bool = False, loops: bool = False, disconnected: bool = False
 ) -> Messages:
-    """Check that a graph can be given weights and list its messages, self-loops left out.
+    """Check that a graph is valid input for a weighting, and return its messages without self-loops.
 
     Parameters
     ----------

@@ -76,7 +76,7 @@ class Words:
 
     def __init__(self, seed: int, t: int) -> None:
         self._generator = np.random.Philox(key=np.array([seed, t], dtype=np.uint64))
-        self._words: list[int] = []  # fetched ahead, the next one last
+        self._words: list[int] = []  # prefetched words in reverse order, so that `pop` returns the next one
 
     def word(self) -> int:
         """Return the next word, 0 to 2^64 - 1."""
@@ -126,7 +126,7 @@ class Words:
             raise InputError(
                 f"the number of items to draw from a permutation of {count} must be 0 to {count}, got {wanted}"
             )
-        # Only places that were swapped are kept, so that a few of a million cost a few.
+        # Only swapped positions are stored, so the cost grows with the number of items drawn, not with `count`.
         moved: dict[int, int] = {}
         drawn = []
         for i in range(wanted):

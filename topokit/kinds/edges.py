@@ -148,7 +148,7 @@ class Pairwise(Kind):
         rates = [Fraction(rate) for rate in self.rates]
         total = sum(rates)
         shares = [rate / total for rate in rates]
-        self.chances = np.array(shares, dtype=np.float64)  # with which each edge fires in an event
+        self.chances = np.array(shares, dtype=np.float64)  # the probability that each edge fires in an event
         self._bounds = thresholds(shares)
 
     def edge(self, t: int) -> tuple[int, int]:

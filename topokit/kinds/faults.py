@@ -59,7 +59,7 @@ def sum_fault(W: MixingMatrix, axis: str) -> tuple[int, Fraction | float] | None
     """
     ids = W.target if axis == "row" else W.source
     if ids.size < W.nodes:
-        # Told apart before anything of length n is made: a file may name any number of nodes.
+        # Handle this case before allocating an array of length n, because a file may declare any number of nodes.
         present = np.unique(ids)
         gaps = np.flatnonzero(present != np.arange(present.size))
         return int(gaps[0]) if gaps.size else present.size, Fraction(0)
@@ -69,9 +69,9 @@ def sum_fault(W: MixingMatrix, axis: str) -> tuple[int, Fraction | float] | None
         bad = np.flatnonzero(~(np.abs(sums - 1.0) <= TOLERANCE * entries))
         return (int(bad[0]), float(sums[bad[0]])) if bad.size else None
     common = math.lcm(*np.unique(W.denominator).tolist())
-    # The absolute value is Python's: NumPy's of the least 64-bit number is that number.
+    # Use Python's abs, because NumPy's overflows for the smallest int64.
     most = max(abs(int(W.numerator.min())), int(W.numerator.max())) * common * ids.size
-    # Python's integers are slow but never overflow; they are needed when many different degrees meet in one matrix.
+    # Python's integers are slow but never overflow. They are needed if one matrix has many different denominators.
     dtype: Any = np.int64 if most < 2**62 else object
     exact = np.zeros(W.nodes, dtype=dtype)
     np.add.at(exact, ids, W.numerator.astype(dtype) * (common // W.denominator.astype(dtype)))

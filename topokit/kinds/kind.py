@@ -19,7 +19,7 @@ from topokit.matrix.traffic import MessageList, Traffic, messages_of_matrix, tra
 Mixing = Literal["doubly-stochastic", "column-stochastic", "row-stochastic", "push-pull"]
 Number: TypeAlias = Fraction | float
 
-SMALLEST = 1e-100  # magnitude of a number besides 0
+SMALLEST = 1e-100  # the smallest nonzero magnitude that is accepted
 NUMBER = re.compile(r"[+-]?[0-9.]{1,40}(/[0-9]{1,40}|[eE][+-]?[0-9]{1,2})?")
 
 
@@ -31,7 +31,8 @@ def _weights(W: MixingMatrix, part: slice) -> list[Any]:
     return weights
 
 
-# The entries of a round as the file has them: arrays of one length, which are taken in parts where they are large.
+# The arrays of equal length that store a round in a file. Each function returns a slice of one array, so that large
+# rounds can be processed in chunks.
 FIELDS: dict[str, Callable[[MixingMatrix, slice], list[Any]]] = {
     "target": lambda W, part: W.target[part].tolist(),
     "source": lambda W, part: W.source[part].tolist(),
@@ -136,8 +137,8 @@ def found_value(value: Any) -> str:
 
 def fraction_of_text(text: str) -> Fraction:
     """Parse a fraction ("1/3") or a decimal number ("0.5", "5e-1") exactly. Raise `ValueError` if it is too long."""
-    if not NUMBER.fullmatch(text):  # Fraction itself writes out all the digits of "1e-99999999"
-        raise ValueError("no number of a bounded length")
+    if not NUMBER.fullmatch(text):  # Fraction would expand "1e-99999999" to all its digits
+        raise ValueError("not a number, or too many digits")
     try:
         return Fraction(text)
     except ZeroDivisionError as error:
@@ -176,7 +177,7 @@ def one_each(**lists: Sequence[Any]) -> None:
     lengths = {len(values) for values in lists.values()}
     if len(lengths) > 1 or 0 in lengths:
         found = " and ".join(f"{len(values)} {name}" for name, values in lists.items())
-        raise ScheduleError(f"there are {found}; expected equally many, and at least one")
+        raise ScheduleError(f"there are {found}; expected equally many of each, and at least one")
 
 
 def number_content(value: Number) -> str | float:
@@ -217,7 +218,7 @@ def edge_array(nodes: int, edges: Iterable[Any], what: str) -> IntArray:
         if not 0 <= u < v < nodes:
             raise ScheduleError(f"{what}[{k}] is {found_value(edge)}; expected two different nodes of 0 to {nodes - 1}")
         if seen.setdefault((u, v), k) != k:
-            raise ScheduleError(f"{what}[{k}] joins {u} and {v}, which are joined already; expected each edge once")
+            raise ScheduleError(f"{what}[{k}] joins {u} and {v}, which are already joined; expected each edge once")
     return np.array(list(seen), dtype=np.int64).reshape(-1, 2)
 
 
@@ -240,7 +241,7 @@ def pair_averages(nodes: int, edges: IntArray, weight: Number) -> MixingMatrix:
     return MixingMatrix.from_entries(nodes, target[keep], source[keep], values[keep])
 
 
-Part: TypeAlias = tuple[Any, Any, Fraction]  # targets, their sources, and the weight of each
+Part: TypeAlias = tuple[Any, Any, Fraction]  # target nodes, their source nodes, and the weight of all these entries
 
 
 def means_within(groups: IntArray) -> list[Part]:

@@ -72,7 +72,7 @@ def _plain(value: Any) -> Any:
 def decimal(value: Any) -> Fraction:
     """Convert a number to the exact value of its shortest decimal form: 0.53 is 53/100. Strings may be fractions."""
     if isinstance(value, bool) or not isinstance(value, (int, float, str)):
-        raise ValueError("no number")
+        raise ValueError("not a number")
     return fraction_of_text(str(value))
 
 

@@ -75,7 +75,7 @@ class Cyclic(Kind):
         return self.rounds
 
 
-SUM_TOLERANCE = 1e-12  # on probabilities given in floating point
+SUM_TOLERANCE = 1e-12  # tolerance on the sum of floating-point probabilities
 
 
 class Sampled(Kind):

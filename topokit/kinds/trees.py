@@ -17,7 +17,7 @@ from topokit.kinds.sequences import Cyclic
 from topokit.matrix import FloatArray
 from topokit.matrix.traffic import MessageList, Traffic
 
-MOST_NODES = 4096  # the mixing matrix J, and the even trees, have n * n entries
+MOST_NODES = 4096  # limited because the mixing matrix J and the result of `even_trees` have n * n entries
 
 
 @dataclass(frozen=True)
@@ -144,7 +144,7 @@ def check_trees(trees: Sequence[Tree]) -> int:
 
 def _check_size(nodes: int) -> None:
     if not 1 <= nodes <= MOST_NODES:
-        raise ScheduleError(f"a schedule of trees has 1 to {MOST_NODES} nodes, got {nodes}")
+        raise ScheduleError(f"a schedule of trees must have 1 to {MOST_NODES} nodes, got {nodes}")
 
 
 class Trees(Cyclic):

@@ -27,8 +27,8 @@ Graph: TypeAlias = "nx.Graph[Any]"  # directed graphs are a subclass
 
 INT64_MAX = np.iinfo(np.int64).max
 EPS = float(np.finfo(np.float64).eps)
-MAX_EXACT = 2**53  # up to which float64 holds every integer
-MAX_PACKED = 2**31  # rows up to which (row, column) fits into one 64-bit key
+MAX_EXACT = 2**53  # float64 represents every integer up to this value exactly
+MAX_PACKED = 2**31  # up to this many rows, a (row, column) pair fits into one 64-bit key
 
 
 def quotients(numerator: IntArray, denominator: IntArray) -> FloatArray:
@@ -39,7 +39,7 @@ def quotients(numerator: IntArray, denominator: IntArray) -> FloatArray:
     >>> float(quotients(np.array([2**62 + 1]), np.array([2**62 - 1]))[0]) == (2**62 + 1) / (2**62 - 1)
     True
     """
-    # NumPy rounds what has more than 53 bits before it divides.
+    # NumPy rounds integers of more than 53 bits before it divides them, so those are divided as Python integers.
     wide = (
         max(abs(int(numerator.min(initial=0))), *(int(x.max(initial=0)) for x in (numerator, denominator))) > MAX_EXACT
     )
@@ -210,7 +210,7 @@ class MixingMatrix:
         coo = sparse.coo_array(entries)
         if coo.ndim != 2 or coo.shape[0] != coo.shape[1]:
             raise InputError(f"a mixing matrix must be square, got shape {coo.shape}")
-        # Through CSR, which adds up what is given twice without sorting.
+        # Converting to CSR sums duplicate entries without sorting.
         entries = (coo.data.astype(np.float64), coo.coords)
         coo = sparse.csr_array(entries, shape=coo.shape).tocoo()
         keep = coo.data != 0

@@ -11,7 +11,7 @@ import numpy as np
 
 from topokit.errors import InputError
 
-DIGITS = 60  # far more than a double holds, so that rounding once, at the end, gives the same weights everywhere
+DIGITS = 60  # far more digits than float64 has, so that the final rounding gives the same weights on every platform
 PI = Decimal("3.14159265358979323846264338327950288419716939937510582097494459230781640628620899862803483")
 
 

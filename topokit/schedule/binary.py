@@ -23,8 +23,10 @@ from topokit.kinds.kind import FIELDS, Encoder, round_definition, shortened
 from topokit.matrix import MixingMatrix
 from topokit.schedule.formats import ScheduleFile, parse
 
-Content: TypeAlias = Callable[[Encoder], dict[str, Any]]  # gives JSON values, with rounds as the encoder writes them
-Stored: TypeAlias = Callable[[int, int], MixingMatrix]  # returns round k of a file, given k and the rows
+# Returns a schedule's JSON values, using the given encoder for each round.
+Content: TypeAlias = Callable[[Encoder], dict[str, Any]]
+# Returns round k of a file, given k and the number of matrix rows.
+Stored: TypeAlias = Callable[[int, int], MixingMatrix]
 INTEGERS = ("target", "source", "numerator", "denominator", "offsets")
 
 
@@ -48,7 +50,8 @@ def encode(content: Content) -> bytes:
         arrays["offsets"] = np.cumsum([0, *(W.nonzeros for W in rounds)])
     buffer = io.BytesIO()
     narrowed: dict[str, Any] = {name: _narrowed(array) for name, array in arrays.items()}
-    np.savez_compressed(buffer, **narrowed)  # without allow_pickle, which NumPy before 2.2 stores as an array
+    # Allow_pickle is not passed, because NumPy before 2.2 would store it as an array.
+    np.savez_compressed(buffer, **narrowed)
     return buffer.getvalue()
 
 
@@ -64,8 +67,8 @@ def decode(data: bytes) -> tuple[ScheduleFile, Stored]:
         with np.load(io.BytesIO(data), allow_pickle=False) as archive:
             arrays = {name: np.asarray(archive[name]) for name in archive.files}
         header = str(arrays.pop("header"))
-        arrays.pop("allow_pickle", None)  # topokit 0.1.0 wrote it with NumPy before 2.2
-    except Exception as error:  # any: zipfile, its decompressors and NumPy's reader fail in many ways on damaged bytes
+        arrays.pop("allow_pickle", None)  # topokit 0.1.0 stored this extra array when run with NumPy before 2.2
+    except Exception as error:  # zipfile, its decompressors and NumPy raise many different exceptions on damaged data
         reason = shortened(" ".join(str(error).split())) or type(error).__name__
         raise ScheduleError(f"the .npz archive is damaged, or is not a schedule: {reason}") from None
     document = read_json(header)

@@ -17,11 +17,11 @@ from topokit.kinds.faults import EXPECTED, first_fault
 from topokit.matrix import MixingMatrix
 from topokit.spectral.periods import squared_symbols
 
-TOLERANCE = 1e-9  # on claims that are numbers; relative, where they are above 1
-MAX_PROOF_WORK = 2e9  # multiplications: seconds
-MAX_ITERATED_ROWS = 10_000  # beyond, the norm of rounds without a symmetry takes more than seconds
-MAX_ACID_NODES = 3000  # beyond, effective resistances take more than seconds
-EXACT = {"proved": True, "numerical": None, "false": False}  # what is true up to rounding is nothing to promise
+TOLERANCE = 1e-9  # tolerance on numeric claims: absolute up to 1, and relative above 1
+MAX_PROOF_WORK = 2e9  # limit on the multiplications of a proof, which then takes a few seconds
+MAX_ITERATED_ROWS = 10_000  # above this, the norm of rounds without a symmetry takes more than a few seconds
+MAX_ACID_NODES = 3000  # above this, effective resistances take more than a few seconds
+EXACT = {"proved": True, "numerical": None, "false": False}  # exactness that holds only up to rounding is not claimed
 ACID = ("chi1", "chi2", "eta", "alpha", "alpha_tilde")
 
 
@@ -85,7 +85,7 @@ def compute_claims(kind: Kind) -> Claims:
 
 def _properties(kind: Kind) -> dict[str, Any]:
     if isinstance(kind, Drawn):
-        # What a sampler draws has these properties by its rules, not by those rounds that one looks at.
+        # These properties follow from the sampler's definition, so no rounds need to be drawn.
         return {
             "symmetric": True if kind.sampler.symmetric else None,
             "doubly_stochastic": kind.mixing == "doubly-stochastic",
@@ -96,12 +96,13 @@ def _properties(kind: Kind) -> dict[str, Any]:
 
 
 def _stored(kind: Kind) -> Sequence[MixingMatrix]:
-    """Return matrices that are symmetric, doubly stochastic, nonnegative if and only if all rounds are."""
+    """Return matrices that are symmetric, doubly stochastic or nonnegative exactly if all possible rounds are."""
     if isinstance(kind, (Cyclic, Sampled)):
         return kind.rounds
     if isinstance(kind, Teleport):
         return [W for team in kind.teams for W in team.rounds]
-    return kind.connections() or ()  # of matchings, all active: self weights are never smaller
+    # For matchings, the round with all of them active, which has the smallest self weights.
+    return kind.connections() or ()
 
 
 def _acid(kind: Kind) -> dict[str, float]:
@@ -129,7 +130,7 @@ def check_claims(kind: Kind, claims: Claims) -> tuple[str, ...]:
 
 
 def _claimable(kind: Kind) -> set[str]:
-    """Return the claims that make sense for a kind."""
+    """Return the names of the claims that apply to this kind of schedule."""
     if not isinstance(kind, Cyclic):
         return {*EXPECTED, "expected_contraction", *(ACID if isinstance(kind, Pairwise) else ())}
     return {*EXPECTED, "period", *(("exact_averaging", "period_contraction") if averages(kind) else ())}

@@ -98,7 +98,7 @@ def _chosen(schedule: Schedule, rounds: Iterable[int] | None) -> list[int]:
 
 
 def _duties(W: MixingMatrix, copies: int) -> list[dict[str, Any]]:
-    """Return the nodes of one round, as `to_send_receive` describes them."""
+    """Return what each node keeps, receives and sends in one round, in the format of `to_send_receive`."""
     n = W.nodes // copies
     rows: list[dict[str, Any]] = [{"self": [0.0] * copies, "receives": []} for _ in range(W.nodes)]
     sends: list[dict[tuple[int, int], Any]] = [{} for _ in range(n)]  # one message serves all copies of its receiver
@@ -126,7 +126,8 @@ def _json(value: Any) -> bytes:
     return (json.dumps(value, sort_keys=True, allow_nan=False) + "\n").encode("ascii")
 
 
-# What makes the bytes of one round; "sendrecv" is not here because it holds all rounds in one file.
+# The function that serializes one round, for each format. "sendrecv" is absent because it stores all rounds in one
+# file.
 _ONE_ROUND: dict[str, Callable[[MixingMatrix], bytes]] = {
     "node-link": lambda W: _json(to_node_link(W, directed=None)),
     "graphml": lambda W: to_graphml(W, directed=None),

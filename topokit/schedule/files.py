@@ -107,7 +107,9 @@ def _rule(file: ScheduleFile, stored: Stored | None) -> Kind:
         if file.draw is not None and file.rounds is None and file.probabilities is None:
             drawn = Drawn(file.nodes, file.draw.name, file.draw.parameters, file.seed)
             if file.mixing != drawn.mixing:
-                raise ScheduleError(f'mixing is "{file.mixing}", but what "{file.draw.name}" draws is {drawn.mixing}')
+                raise ScheduleError(
+                    f'mixing is "{file.mixing}", but the sampler "{file.draw.name}" draws {drawn.mixing} rounds'
+                )
             return drawn
         if file.draw is not None or file.rounds is None or file.probabilities is None:
             raise ScheduleError(
@@ -154,7 +156,7 @@ def _rounds(rows: int, rounds: list[RoundFile], stored: Stored | None, first: in
 
 
 def _matrix(nodes: int, entries: RoundFile) -> MixingMatrix:
-    # Few weights differ, so each is read once and looked up afterwards.
+    # A round has few distinct weights, so each distinct weight is parsed only once.
     values = {weight: Fraction(weight) for weight in set(entries.weight)}
     weights = [values[weight] for weight in entries.weight]
     if any(isinstance(weight, float) for weight in entries.weight):

@@ -17,11 +17,12 @@ from pydantic import BaseModel, ConfigDict, Field, JsonValue, TypeAdapter, Valid
 from topokit.errors import ScheduleError
 from topokit.kinds.kind import shortened
 
-MOST = 2**31 - 1  # nodes: far beyond what is trained, and products of two such numbers fit into 64 bits
+# Maximum number of nodes: far more than any training run has, and a product of two such numbers fits into 64 bits.
+MOST = 2**31 - 1
 
 Count = Annotated[int, Field(ge=1, le=MOST)]
-Node = Annotated[int, Field(ge=0, le=2 * MOST - 1)]  # or a row: copy 1 of node i is row nodes + i
-# Lengths are bounded, so that no number of a file takes long to read, to compute with, or to print.
+Node = Annotated[int, Field(ge=0, le=2 * MOST - 1)]  # a node or a matrix row: copy 1 of node i is row nodes + i
+# The lengths of numbers are bounded, so that no number in a file takes long to parse, to compute with, or to print.
 Whole = Annotated[int, Field(gt=-(2**63), lt=2**63)]
 Weight = Whole | float | Annotated[str, Field(pattern=r"^-?[0-9]{1,19}(/[1-9][0-9]{0,18})?$")]
 Number = int | float | Annotated[str, Field(pattern=r"^-?[0-9]{1,40}(/[1-9][0-9]{0,39})?$")]
@@ -45,7 +46,7 @@ class FilterFile(FileModel):
     to the nearest double.
     """
 
-    shift: Count = Field(description="Distance of the two peers of a node.")
+    shift: Count = Field(description="Distance between a node and each of its two peers.")
     turn: Turn = Field(description='Angle as a fraction of a full turn, for instance "2/5".')
 
 
@@ -86,7 +87,7 @@ class ClaimsFile(FileModel):
     )
     nonnegative: bool | None = Field(default=None, description="No weight is negative.")
     period: Count | None = Field(
-        default=None, description="Number of rounds after which the schedule repeats: the length of rounds."
+        default=None, description="Number of rounds after which the schedule repeats: the length of the list 'rounds'."
     )
     exact_averaging: bool | None = Field(
         default=None, description="After one period every node holds the average: the product of the rounds is J."
@@ -116,14 +117,20 @@ class ClaimsFile(FileModel):
         default=None, ge=0, description="For pairwise averaging: half the largest effective resistance of an edge."
     )
     eta: float | None = Field(default=None, ge=0, description="Momentum of A2CiD2: 1 / (2 sqrt(chi1 chi2)).")
-    alpha: float | None = Field(default=None, ge=0, description="Mixing of x in A2CiD2: 1/2.")
-    alpha_tilde: float | None = Field(default=None, ge=0, description="Mixing of x~ in A2CiD2: sqrt(chi1 / chi2) / 2.")
+    alpha: float | None = Field(
+        default=None, ge=0, description="A2CiD2's averaging step size for a node's model x: 1/2."
+    )
+    alpha_tilde: float | None = Field(
+        default=None,
+        ge=0,
+        description="A2CiD2's averaging step size for a node's second copy x~: sqrt(chi1 / chi2) / 2.",
+    )
 
 
 class PlaceFile(FileModel):
     """Where one node is meant to run."""
 
-    node: Node = Field(description="The node.")
+    node: Node = Field(description="Index of the node, from 0.")
     host: str | None = Field(default=None, description="Name of the machine.")
     rank: int | None = Field(default=None, ge=0, le=MOST, description="Rank of the process.")
     device: str | None = Field(default=None, description='Device of the process, for instance "cuda:0".')
@@ -184,7 +191,7 @@ class CyclicFile(ScheduleFile):
 
 
 class DrawFile(FileModel):
-    """A sampler by name."""
+    """A named sampler and its parameters."""
 
     name: str = Field(description="Name of the sampler; docs/draws.md lists them.")
     parameters: dict[str, JsonValue] = Field(default_factory=dict, description="Parameters of the sampler.")
@@ -195,7 +202,7 @@ class SampledFile(ScheduleFile):
 
     kind: Literal["sampled"] = Field(description="Kind of schedule: each round is drawn at random.")
     mixing: Literal["doubly-stochastic", "column-stochastic", "row-stochastic"] = Field(
-        default="doubly-stochastic", description="Which sums equal one in rounds given as a list."
+        default="doubly-stochastic", description="Whether rows, columns or both sum to one in the listed rounds."
     )
     seed: Seed = Field(description=SEED)
     rounds: list[RoundFile] | None = Field(
@@ -249,7 +256,9 @@ class PairwiseFile(ScheduleFile):
 class TreeFile(FileModel):
     """A share of the vector: it is summed from the leaves up to the root, and returns down the same edges."""
 
-    share: Share = Field(description='The part of the vector, as an exact fraction in a string ("1/3", "1").')
+    share: Share = Field(
+        description='The part of the vector that this tree averages, as an exact fraction in a string ("1/3", "1").'
+    )
     parents: list[Parent] = Field(min_length=1, description="The parent of each node; -1 for the root.")
 
 
@@ -272,7 +281,7 @@ KINDS: dict[str, type[ScheduleFile]] = {
     "trees": TreesFile,
 }
 
-# Every key of a file, for whoever misspells one.
+# All valid keys of a file, for suggesting corrections of misspelt keys.
 KEYS = {key for models in (KINDS.values(), PARTS) for model in models for key in model.model_fields}
 
 AnyFile = Annotated[
@@ -319,7 +328,7 @@ def _sentence(error: ValidationError, document: Any) -> str:
     """
     faults = error.errors(include_url=False)
     faults.sort(key=lambda fault: fault["type"] != "extra_forbidden")
-    # A weight fails once as a whole number, once as a number and once as text: that is one fault, not three.
+    # An invalid weight fails validation three times (as int, float and str), so count locations instead of errors.
     others = len({_found_at(fault["loc"], document)[0] for fault in faults}) - 1
     more = f" (and {others} more {'place' if others == 1 else 'places'} with errors)" if others else ""
     return _fault(faults[0], document) + more
@@ -334,7 +343,8 @@ def _fault(fault: Any, document: Any) -> str:
         hint = f"did you mean {_shown(near[0])}?" if near else "remove it"
         return f"{_name(outer)}unknown key {_shown(last)}; {hint}"
     place, value = _found_at(fault["loc"], document)
-    if len(place) < len(fault["loc"]) and place[0] != "provenance":  # a number, which may be given in several ways
+    # The field is a number, whose type is a union of int, float and str.
+    if len(place) < len(fault["loc"]) and place[0] != "provenance":
         expected = (
             'should be a finite number or a fraction such as "1/3", whose numerator and denominator fit into 64 bits'
         )
@@ -344,7 +354,7 @@ def _fault(fault: Any, document: Any) -> str:
 
 
 def _found_at(loc: tuple[int | str, ...], document: Any) -> tuple[tuple[int | str, ...], Any]:
-    """Return the place of a fault and what is there, without the branches of a union that pydantic tried."""
+    """Return the location of a validation error and the value there, without the union branches in pydantic's path."""
     for depth, part in enumerate(loc):
         try:
             document = document[part]
@@ -354,7 +364,7 @@ def _found_at(loc: tuple[int | str, ...], document: Any) -> tuple[tuple[int | st
 
 
 def _name(loc: Any) -> str:
-    """Name a place: ``rounds[3].weight[7]: `` for ("rounds", 3, "weight", 7)."""
+    """Format a location for a message: ``rounds[3].weight[7]: `` for ("rounds", 3, "weight", 7)."""
     parts = (f"[{part}]" if isinstance(part, int) else f".{shortened(ascii(part)[1:-1])}" for part in loc)
     return f"{''.join(parts).removeprefix('.')}: " if loc else ""
 

@@ -31,7 +31,8 @@ from topokit.schedule.files import from_bytes, from_text, to_text, write
 from topokit.schedule.formats import ScheduleFile
 
 CHUNK = 1 << 16  # entries of a round that are hashed at a time
-ARRAY = {"an array\0": None}  # stands for an array of a round in the text of all the rest
+# Placeholder for a round's array in the JSON text, which `canonical_text` replaces chunk by chunk.
+ARRAY = {"an array\0": None}
 
 
 @dataclass(frozen=True)
@@ -356,7 +357,7 @@ def _check_sums(rule: Kind) -> None:
 
 
 def _plain(provenance: Mapping[str, Any]) -> dict[str, Any]:
-    """Copy into plain JSON values, so that a schedule equals what its file says."""
+    """Copy the provenance into plain JSON values, so that it is unchanged by saving and loading."""
     try:
         plain: dict[str, Any] = json.loads(json.dumps(dict(provenance), allow_nan=False, default=_numpy_scalar))
     except (TypeError, ValueError, RecursionError) as error:

@@ -28,8 +28,8 @@ from topokit.kinds.kind import pair_averages
 from topokit.matrix import INT64_MAX, IntArray, MixingMatrix
 from topokit.schedule.model import Schedule
 
-NEGLIGIBLE = 1e-12  # what rounding may leave of an entry that is zero
-DRAWS = 256  # rounds of a sampler that are looked at for messages between survivors
+NEGLIGIBLE = 1e-12  # entries up to this size are rounding errors, and count as zero
+DRAWS = 256  # number of random rounds that are sampled to check whether the survivors are connected
 
 
 def stochastic_complement(matrix: MixingMatrix, lost: Iterable[int]) -> MixingMatrix:
@@ -61,8 +61,8 @@ class _Weights:
     """The weights of a round, fractions or floats, from which nodes are eliminated one at a time."""
 
     def __init__(self, matrix: MixingMatrix) -> None:
-        self._rows: list[dict[int, Any]] = [{} for _ in range(matrix.nodes)]  # of each target, by source
-        self._targets: list[set[int]] = [set() for _ in range(matrix.nodes)]  # of each source
+        self._rows: list[dict[int, Any]] = [{} for _ in range(matrix.nodes)]  # `_rows[target][source]` is a weight
+        self._targets: list[set[int]] = [set() for _ in range(matrix.nodes)]  # the nodes that receive from each source
         for k, (target, source) in enumerate(zip(matrix.target.tolist(), matrix.source.tolist(), strict=True)):
             self._rows[target][source] = matrix.value(k)
             self._targets[source].add(target)
@@ -151,7 +151,7 @@ class Survivors:
         if isinstance(rule, Pairwise):
             yield pair_averages(self.nodes, self._edges(rule), Fraction(1, 2 * self.nodes))
         elif isinstance(rule, Sampled | Matchings):
-            # Matchings: the round in which all that can be are active, whose chains of messages are those of any other.
+            # For matchings, the round with all of them active is enough: it contains every path of any other round.
             yield from (stochastic_complement(matrix, self.lost) for matrix in rule.connections())
         else:
             yield from (self.round(t) for t in range(self.period or DRAWS))
@@ -188,7 +188,7 @@ def survivors(schedule: Schedule, lost: Iterable[int]) -> Schedule:
     """
     left = Survivors(schedule, lost)
     rule, provenance = schedule.rule, dict(schedule.provenance) | {"without": list(left.lost)}
-    provenance.pop("optimality", None)  # of the weights before
+    provenance.pop("optimality", None)  # the certificate applies only to the original weights
     if schedule.labels is not None:
         provenance["labels"] = [schedule.labels[node] for node in left.living]
     kept: Cyclic | Sampled | Pairwise

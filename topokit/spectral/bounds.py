@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from math import ceil, log10
 
-DENSE_LIMIT = 1000  # nodes up to which dense eigenvalues cost less than a second
+DENSE_LIMIT = 1000  # up to this many nodes, a dense eigendecomposition takes less than a second
 TOLERANCE = 1e-3  # width of an interval, relative to the spectral gap
-FAILURE = 1e-6  # probability with which an interval may be wrong, over the random start
-MAX_SECONDS = 60.0  # after which the interval that was reached is reported
-ROUNDING = 1e-5  # relative to the gap: bounds that close are printed as one number
+FAILURE = 1e-6  # allowed probability that an interval is wrong because of the random start vector
+MAX_SECONDS = 60.0  # time limit of an iteration, after which its current interval is reported
+ROUNDING = 1e-5  # bounds that are closer than this, relative to the spectral gap, are printed as one number
 
 
 @dataclass(frozen=True)

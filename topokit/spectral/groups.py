@@ -18,8 +18,8 @@ from scipy import sparse
 from topokit.matrix import FloatArray, IntArray
 from topokit.matrix.factors import divisors
 
-MAX_RADIXES = 4000  # sizes of digits that are tried on a few rows
-MAX_SHAPES = 8  # shapes that are compared with the whole matrix
+MAX_RADIXES = 4000  # maximum number of partial shapes that are tested on a few rows
+MAX_SHAPES = 8  # maximum number of shapes that are tested on the whole matrix
 
 
 def group_shape(W: sparse.csr_array) -> tuple[int, ...] | None:
@@ -43,7 +43,10 @@ def _first_row(W: sparse.csr_array) -> FloatArray:
 
 
 def _candidates(W: sparse.csr_array, first: FloatArray) -> Iterator[tuple[int, ...]]:
-    """Build shapes from the last digit on, depth first: a shift of it has to turn row 0 into row 1, and so forth."""
+    """Yield candidate shapes, built depth first from the last digit to the first.
+
+    A digit is accepted if shifting it by 1 and by -1 maps row 0 to the corresponding rows of W.
+    """
     waiting: list[tuple[int, ...]] = [(size,) for size in divisors(first.size)]
     for _ in range(MAX_RADIXES):
         if not waiting:
@@ -57,7 +60,7 @@ def _candidates(W: sparse.csr_array, first: FloatArray) -> Iterator[tuple[int, .
 
 
 def _invariant(W: sparse.csr_array, first: FloatArray, shape: tuple[int, ...], rows: IntArray) -> bool:
-    """Compare every entry of some rows with that of row 0 at the same difference."""
+    """Return whether the given rows equal row 0, shifted digit by digit according to `shape`."""
     columns, values = (entries.reshape(first.size, -1)[rows] for entries in (W.indices, W.data))
     difference, stride = np.zeros(columns.shape, dtype=np.int64), 1
     for size in reversed(shape):

@@ -21,7 +21,7 @@ def factorised(matrix: sparse.csr_array) -> Any:
     options = {"SymmetricMode": True, "Equil": False}
     try:
         return splu(sparse.csc_array(matrix), permc_spec="MMD_AT_PLUS_A", diag_pivot_thresh=0.0, options=options)
-    except (RuntimeError, MemoryError):  # singular, or too large after all
+    except (RuntimeError, MemoryError):  # the matrix is singular, or its factors do not fit into memory
         return None
 
 

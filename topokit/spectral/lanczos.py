@@ -20,14 +20,15 @@ from scipy.linalg import eigvalsh_tridiagonal
 from topokit.matrix import EPS, FloatArray
 from topokit.spectral.bounds import FAILURE, MAX_SECONDS, TOLERANCE, Interval
 
-FREE_WORK = 2e8  # multiplications that cost so little that bounds are narrowed beyond the tolerance
+FREE_WORK = 2e8  # below this many multiplications, steps are so cheap that the bounds are narrowed beyond the tolerance
 
 Apply = Callable[[FloatArray], FloatArray]
-TooWide = Callable[[Interval, Interval, float], bool]  # of the low end, the high end, and a relative tolerance
+# Takes the bounds on the smallest and the largest eigenvalue, and a relative tolerance.
+TooWide = Callable[[Interval, Interval, float], bool]
 
 
 class Goal(NamedTuple):
-    """The stopping criteria of an iteration, and the seed of its start; see `topokit.spectral.spectrum`."""
+    """The stopping criteria of an iteration, and the seed of its start vector; see `topokit.spectral.spectrum`."""
 
     tolerance: float = TOLERANCE
     failure: float = FAILURE
@@ -90,7 +91,7 @@ def _coefficients(apply: Apply, nodes: int, seed: int) -> Iterator[tuple[float, 
         w -= alpha * v
         beta = float(np.linalg.norm(w))
         norm = max(norm, coupling + abs(alpha) + beta)
-        if beta <= 10 * EPS * norm:  # the vectors span an invariant subspace: further steps tell nothing
+        if beta <= 10 * EPS * norm:  # the vectors span an invariant subspace, so further steps add no information
             yield alpha, EPS * EPS * norm, norm
             return
         yield alpha, beta, norm
@@ -99,13 +100,14 @@ def _coefficients(apply: Apply, nodes: int, seed: int) -> Iterator[tuple[float, 
 
 
 def _largest(diagonal: FloatArray, off_diagonal: FloatArray, limit: float, least: float, floor: float) -> Interval:
-    """Bound the largest eigenvalue by its Ritz value, and by the orthogonal polynomials of the start's measure.
+    """Bound the largest eigenvalue from below by its Ritz value, and from above by orthogonal polynomials.
 
-    Let p_0, ..., p_k be the orthonormal polynomials, whose recurrence the iteration finds. The mass of the start at an
-    eigenvalue x is at most 1 / sum_j p_j(x)^2 (the Christoffel function), which falls beyond the largest Ritz value.
-    With a component of `least` or more, x is at most where that equals its square; it is searched from `floor` beyond
-    the Ritz value up to `limit`. Van Dorsselaer, Hochstenbach and van der Vorst (SIAM J. Matrix Anal. Appl. 22(3),
-    2000) use the last polynomial alone; the sum of squares is sharper.
+    Let p_0, ..., p_k be the orthonormal polynomials whose recurrence the Lanczos iteration computes. The squared
+    component of the start vector along an eigenvalue x is at most 1 / sum_j p_j(x)^2 (the Christoffel function), which
+    decreases beyond the largest Ritz value. If the component is at least `least`, x cannot exceed the point where this
+    function equals ``least**2``. That point is searched between the Ritz value plus `floor`, and `limit`. Van
+    Dorsselaer, Hochstenbach and van der Vorst (SIAM J. Matrix Anal. Appl. 22(3), 2000) use only the last polynomial;
+    the sum of squares gives a tighter bound.
     """
     last = diagonal.size - 1
     ritz = float(eigvalsh_tridiagonal(diagonal, off_diagonal[:-1], select="i", select_range=(last, last))[0])
@@ -115,7 +117,7 @@ def _largest(diagonal: FloatArray, off_diagonal: FloatArray, limit: float, least
         before, value, norm, coupling = 0.0, 1.0, 1.0, 0.0
         for alpha, beta in steps:
             before, value, coupling = value, ((point - alpha) * value - coupling * before) / beta, beta
-            norm = hypot(norm, value)  # squares would overflow where the failure probability is tiny
+            norm = hypot(norm, value)  # a plain sum of squares would overflow if the failure probability is tiny
             if norm * least > 1:
                 return True
         return False

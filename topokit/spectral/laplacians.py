@@ -24,9 +24,9 @@ from topokit.spectral.groups import group_shape, laplacian_modes
 from topokit.spectral.inertia import factorised, proved_floor
 from topokit.spectral.lanczos import Ends, Goal, TooWide, lanczos
 
-SEPARATOR = 4.0  # bandwidth of matrices that are factorised, relative to that of a square grid
-PROVED_NODES = 250_000  # up to which bounds are proved: the factors of such a grid take seconds
-BACK = 1e-6  # relative distance from mu_2 at which the signs of pivots are clear
+SEPARATOR = 4.0  # a matrix is factorised if its bandwidth is at most this many times that of a square grid
+PROVED_NODES = 250_000  # bounds are proved up to this many nodes; factorising a grid of this size takes seconds
+BACK = 1e-6  # relative distance from mu_2 at which rounding errors no longer affect the signs of the pivots
 
 
 @dataclass(frozen=True)
@@ -84,7 +84,7 @@ def laplacian_extremes(graph: GraphLike) -> tuple[float, float]:
     (1.0, 5.0)
     """
     found = laplacian_bounds(graph)
-    # Rayleigh quotients bound mu_2 from above and mu_n from below, and are nearer to them than the other sides.
+    # Rayleigh quotients bound mu_2 from above and mu_n from below, and are more accurate than the opposite bounds.
     if found.method in ("Lanczos", "inertia"):
         return found.fiedler.upper, max(found.largest.lower, found.fiedler.upper)
     low, high = ((end.lower + end.upper) / 2 for end in (found.fiedler, found.largest))
@@ -146,7 +146,10 @@ def _adjacency(graph: GraphLike) -> sparse.csr_array:
 
 
 def _bounds(weights: sparse.csr_array, goal: Goal, *, both: bool) -> LaplacianBounds:
-    """Bound the ends of the spectrum of a weighted Laplacian; `both` to the tolerance, or the smaller one alone."""
+    """Bound the smallest nontrivial and the largest eigenvalue of a weighted Laplacian.
+
+    If `both` is False, only the bounds on the smaller eigenvalue must meet the tolerance.
+    """
     nodes = weights.shape[0]
     if (shape := group_shape(weights)) is not None:
         values = np.sort(laplacian_modes(weights, shape)[1:])
@@ -179,9 +182,9 @@ def laplacian_ends(weights: sparse.csr_array, too_wide: TooWide, goal: Goal) -> 
         known = Interval(0.0, 0.0)
     elif nonnegative and _has_small_separators(L):
         known = _by_inverse(L, gershgorin.upper, goal)
-    # No further step narrows an end that is known, so its width must not keep the iteration going.
+    # Further steps cannot narrow the bounds in `known`, so their width must not keep the iteration running.
     settled = known and Interval(known.upper, known.upper)
-    # The constant vector gets the mean of the other eigenvalues, and is at no end of the spectrum.
+    # Move the constant vector's eigenvalue from 0 to the mean of the other eigenvalues, so that it is not extreme.
     mean = float(degree.sum()) / max(1, nodes - 1)
     found = lanczos(
         lambda x: L @ x + mean * x.mean(),
@@ -198,7 +201,7 @@ def laplacian_ends(weights: sparse.csr_array, too_wide: TooWide, goal: Goal) -> 
 
 
 def _proved(L: sparse.csr_array, found: Ends, too_wide: TooWide, tolerance: float) -> Ends:
-    """Prove the two bounds that rest on a random start, unless rounding errors would make them too wide."""
+    """Prove the two bounds that depend on the random start vector, unless rounding errors make them too wide."""
     floor = proved_floor(-L, -found.high.upper * (1 + 16 * EPS))
     if floor is None:
         return found
@@ -212,7 +215,7 @@ def _proved(L: sparse.csr_array, found: Ends, too_wide: TooWide, tolerance: floa
 
 
 def _has_small_separators(L: sparse.csr_array) -> bool:
-    """Tell whether a factorisation has little fill-in: of trees and rings, and where the bandwidth is small."""
+    """Return whether a factorisation will have little fill-in: for trees, rings, and matrices of small bandwidth."""
     nodes = L.shape[0]
     if L.nnz < 3.02 * nodes:
         return True
@@ -223,7 +226,7 @@ def _has_small_separators(L: sparse.csr_array) -> bool:
 
 def _by_inverse(L: sparse.csr_array, largest: float, goal: Goal) -> Interval | None:
     """Bound mu_2 by Lanczos on the inverse Laplacian. Return None if the factorisation fails."""
-    # Row and column 0 hold nothing that the others do not, as rows sum to 0: without them the matrix is definite.
+    # Rows sum to 0, so row and column 0 are redundant. Without them, the matrix is positive definite.
     factors = factorised(L[1:, 1:])
     if factors is None:
         return None
@@ -235,7 +238,7 @@ def _by_inverse(L: sparse.csr_array, largest: float, goal: Goal) -> Interval | N
     def too_wide(_: Interval, high: Interval, tolerance: float) -> bool:
         return high.width > tolerance * high.lower
 
-    within = Interval(0.0, 1 / (EPS * largest))  # what is smaller than the rounding of the matrix is 0
+    within = Interval(0.0, 1 / (EPS * largest))  # eigenvalues of L below its rounding error count as 0
     inverse = lanczos(solve, L.shape[0], within, too_wide, 8 * factors.L.nnz, goal).high
     error = 4 * EPS * largest
     return Interval(max(0.0, 1 / inverse.upper - error), 1 / max(inverse.lower, 1e-300) + error)

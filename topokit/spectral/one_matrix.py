@@ -26,13 +26,13 @@ from topokit.spectral.groups import group_shape, group_symbol, laplacian_modes
 from topokit.spectral.lanczos import Ends, Goal, lanczos
 from topokit.spectral.laplacians import laplacian_ends, off_diagonal
 
-SUMS = 1e-9  # row and column sums that close to 1 are 1 up to rounding
-SYMMETRIC = 1e-12  # difference of entries that is taken for rounding
-ROUNDED = 0.05  # how far from 1 row sums may be: weights may have been rounded to two digits
-SMALL_GAP = 1e-3  # below it, 1 - SLEM has lost digits that the gap may have
+SUMS = 1e-9  # row and column sums within this distance of 1 count as 1
+SYMMETRIC = 1e-12  # W[i, j] and W[j, i] count as equal if they differ by at most this much
+ROUNDED = 0.05  # allowed distance of row sums from 1, since a user's weights may be rounded to two digits
+SMALL_GAP = 1e-3  # a smaller gap is computed directly, because 1 - SLEM would lose digits
 NOT_NORMAL = "W is not normal, so its eigenvalues cannot be computed reliably; use beta or the norm of a period"
 
-# A report asks for the spectrum of a round more than once: a matrix keeps its own while it lives.
+# A report needs the spectrum of a round several times, so the spectrum is cached for as long as the matrix exists.
 _KEPT: WeakKeyDictionary[MixingMatrix, dict[Goal, Spectrum]] = WeakKeyDictionary()
 
 
@@ -49,7 +49,7 @@ def is_symmetric(matrix: MatrixLike, tolerance: float = 1e-12) -> bool:
 
 
 def is_normal(matrix: MatrixLike, tolerance: float = 1e-12) -> bool:
-    """Whether W commutes with its transpose, which is compared on random vectors, up to an absolute tolerance.
+    """Whether W commutes with its transpose. This is tested on random vectors, with an absolute tolerance.
 
     Examples
     --------
@@ -58,10 +58,10 @@ def is_normal(matrix: MatrixLike, tolerance: float = 1e-12) -> bool:
     """
     W = as_csr(matrix)
     T = W.T
-    # Not signs, whose sums cancel by chance in small matrices.
+    # The probes are uniform, because sums of random signs can cancel by chance in small matrices.
     probes = np.random.default_rng(0).uniform(-1, 1, (W.shape[0], 3))
     difference = np.abs(W @ (T @ probes) - T @ (W @ probes)).max()
-    # Row sums of an absolute value: what entries within the tolerance, and rounding, can add up to.
+    # The absolute row and column sums bound how large the accumulated rounding errors can be.
     size = largest_row_sum(W) * largest_row_sum(W.T)
     return bool(difference <= tolerance * W.shape[0] + 100 * EPS * size) or is_symmetric(W, tolerance)
 
@@ -123,12 +123,12 @@ def _spectrum(W: sparse.csr_array, goal: Goal) -> Spectrum:
     ones = np.ones(W.shape[0])
     error = float(np.abs(np.append(W @ ones, W.T @ ones) - 1).max())
     if symmetric and apart:
-        # Off by rounding: the mean of both triangles is half of that away, which the bounds allow for.
+        # W is symmetric only up to rounding. Symmetrising moves it by at most `apart` / 2, which the bounds allow for.
         W = as_csr((W + W.T) / 2)
     normal = symmetric or is_normal(W, SYMMETRIC)
     cover: Any = [[None, W], [W.T, None]]
     if error <= SUMS and (W.data >= 0).all() and connected_components(sparse.block_array(cover), directed=False)[0] > 1:
-        # Where receivers fall into groups that share no sender, what is 1 on one and 0 on others keeps its norm.
+        # If the receivers split into groups that share no sender, W preserves the norm of a group's indicator vector.
         return _result(1.0, _around(1.0, error, "groups of nodes that share no sender"), normal, "components")
     slack = apart if symmetric else 0.0
     if W.shape[0] <= DENSE_LIMIT:
@@ -166,7 +166,7 @@ def spectral_gap(matrix: MatrixLike) -> float:
 
 
 def _rates(matrix: MatrixLike) -> tuple[float, float]:
-    """Return SLEM and gap, or refuse a matrix that has none."""
+    """Return the SLEM and the spectral gap. Raise `InputError` if the matrix is not a normal mixing matrix."""
     result = spectrum(matrix)
     if result.slem is None or result.gap is None:
         raise InputError(
@@ -209,7 +209,8 @@ def _by_symbol(W: sparse.csr_array, shape: tuple[int, ...], symmetric: bool) -> 
         if symbol.size > 1 and abs(symbol[0]) <= SUMS:
             ends = float(symbol[1:].real.max()), float(symbol[1:].real.min())
         if mode and symbol[mode].real > 0:
-            # A mode's distance from the row sum is its gap where that is 1; rounding of the transform does not count.
+            # If rows sum to 1, the gap is the mode's Laplacian eigenvalue. Otherwise, correct for the row sum's
+            # distance from 1, unless that distance is only the transform's rounding error.
             off = float(symbol[0].real)
             gap = float(laplacian_modes(W, shape, mode)[0]) - (off if abs(off) > error else 0.0)
     bounds = _around(norm, error, "Fourier transform")
@@ -230,7 +231,7 @@ def _dense(W: sparse.csr_array, symmetric: bool, normal: bool, error: float, apa
             ends = float(values[-1]), float(values[0])
     else:
         norm = float(np.linalg.norm(matrix, 2))
-    # The backward error of LAPACK is a modest multiple of the unit roundoff; n times it has not been seen exceeded.
+    # LAPACK's backward error is a small multiple of the unit roundoff. No error above n times it has been observed.
     bounds = _around(norm, nodes * EPS * max(norm, 1.0) + apart, "dense decomposition")
     return _result(norm, bounds, normal, "dense", ends=ends)
 
@@ -242,7 +243,8 @@ def _by_laplacian(W: sparse.csr_array, error: float, goal: Goal) -> Spectrum:
         return Interval(max(1 - low.upper, high.lower - 1, 0.0), max(1 - low.lower, high.upper - 1, 0.0))
 
     def too_wide(low: Interval, high: Interval, tolerance: float) -> bool:
-        cheap = tolerance < goal.tolerance  # then mu_n is narrowed too, even if it does not decide the SLEM
+        # If steps are cheap, narrow mu_n too, even if it does not determine the SLEM.
+        cheap = tolerance < goal.tolerance
         return _is_wide(norm(low, high), tolerance, 1.0) or (cheap and high.width > goal.tolerance)
 
     found = laplacian_ends(off_diagonal(W), too_wide, goal)
@@ -287,14 +289,14 @@ def _between(norm: Interval, error: float, found: Ends, goal: Goal, normal: bool
     if bounds.width <= 1e-12 or width <= 1.01 * goal.tolerance:
         return result
     if not result.beta > 0:
-        raise ConvergenceError("no bound on the norm was reached: allow more time")
+        raise ConvergenceError("no bound on the norm was reached in the time limit: increase max_seconds")
     far = f"{width:.2g} of the gap" if np.isfinite(width) else f"{bounds.width:.2g}, and the norm may be 1"
     wide = f"the bounds are {far} apart, wider than the {goal.tolerance:.2g} requested"
     return replace(result, reason=wide if result.reason is None else f"{result.reason}; {wide}")
 
 
 def _around(norm: float, error: float, how: str) -> Bounds:
-    """Widen a number by the rounding errors of the way it was computed."""
+    """Return the bounds `norm` - `error` and `norm` + `error`, where `error` is the rounding error of method `how`."""
     return Bounds(max(norm - error, 0.0), norm + error, 0.0, how, how)
 
 

@@ -18,8 +18,8 @@ from topokit.spectral.groups import group_shape, group_symbol
 from topokit.spectral.lanczos import Apply
 from topokit.spectral.one_matrix import is_normal, is_symmetric
 
-PRODUCT_LIMIT = 2000  # nodes up to which the product of a period is formed without being asked
-MAX_RESTARTS = 1000  # of ARPACK
+PRODUCT_LIMIT = 2000  # default limit on the nodes for which a period's product is formed as a dense matrix
+MAX_RESTARTS = 1000  # maximum number of restarts of ARPACK
 
 Rounds = Sequence[MixingMatrix]
 
@@ -57,7 +57,7 @@ def mixed(rounds: Rounds, state: FloatArray) -> FloatArray:
 
 
 def eigenvalues(rounds: Rounds) -> np.ndarray[Any, Any] | None:
-    """Return the eigenvalues of the product of a period, W^(tau-1) ... W^(0), dense: for 2,000 nodes at most.
+    """Return the eigenvalues of a period's product W^(tau-1) ... W^(0), for at most 2,000 nodes.
 
     Parameters
     ----------
@@ -80,7 +80,7 @@ def eigenvalues(rounds: Rounds) -> np.ndarray[Any, Any] | None:
     product = period_product(rounds)
     symmetric = is_symmetric(product)
     if (shape := _common_group([W.to_csr() for W in rounds])) is not None:
-        # The Fourier transform knows them to rounding, and at once.
+        # A Fourier transform gives all eigenvalues quickly, and exactly up to rounding.
         values: np.ndarray[Any, Any] = np.fft.fftn(product[0].reshape(shape)).ravel()
     elif symmetric:
         values = np.linalg.eigvalsh(product)
@@ -109,15 +109,17 @@ def squared_symbols(rounds: Rounds) -> FloatArray | None:
 
 def _common_group(matrices: Sequence[sparse.csr_array]) -> tuple[int, ...] | None:
     cycle = (matrices[0].shape[0],)
-    if len(matrices) > 1 and all(group_shape(W) == cycle for W in matrices):  # the sum of a long period is dense
+    # Checked round by round, because the sum of a long period's matrices is dense.
+    if len(matrices) > 1 and all(group_shape(W) == cycle for W in matrices):
         return cycle
-    # Where two entries of the sum are equal, those of every round are, except with a probability of about 2^-50.
+    # If two entries of a random combination are equal, they are equal in every round, except with a probability of
+    # about 2^-50.
     coefficients = np.random.default_rng(0).uniform(1, 2, len(matrices))
     return group_shape(as_csr(reduce(add, (c * W for c, W in zip(coefficients, matrices, strict=True)))))
 
 
 def require_rounds(rounds: Rounds) -> int:
-    """Check that there are rounds, all of one size, and return the number of nodes."""
+    """Check that there is at least one round and that all rounds have the same size. Return the number of nodes."""
     if not rounds:
         raise InputError("a period needs at least one round")
     nodes = rounds[0].nodes
@@ -132,7 +134,7 @@ def require_rounds(rounds: Rounds) -> int:
 def centred(rounds: Rounds, copies: int = 1) -> tuple[Apply, Apply]:
     """Return functions that apply W^(tau-1) ... W^(0) - J and its transpose, without forming the product.
 
-    With two copies it is the first block row of the product minus [J, 0].
+    With two copies, the operator is the first block row of the product minus [J, 0].
     """
     nodes = rounds[0].nodes // copies
     backward = [W.to_csr().T for W in reversed(rounds)]
@@ -180,9 +182,9 @@ def iterative_norm(apply: Apply, transposed: Apply, nodes: int) -> tuple[float, 
     try:
         values, vectors = eigsh(operator, k=1, which="LA", v0=start, ncv=40, tol=1e-12, maxiter=MAX_RESTARTS)
     except ArpackError as error:
-        raise ConvergenceError(f"the eigensolver gave up on {nodes} nodes: {error}") from error
+        raise ConvergenceError(f"the eigensolver did not converge on {nodes} nodes: {error}") from error
     value = float(values[0])
     residual = float(np.linalg.norm(square(vectors[:, 0]) - value * vectors[:, 0])) / max(value, 1e-300)
-    if residual > 1e-8:  # of an iterative eigenpair, relative to the norm
+    if residual > 1e-8:  # the eigenpair's residual, relative to the eigenvalue
         raise ConvergenceError(f"the eigensolver stopped at a relative residual of {residual:.1e} on {nodes} nodes")
     return float(np.sqrt(max(value, 0.0))), residual

@@ -218,7 +218,7 @@ def test_nothing_is_said_where_nothing_is_known():
 def test_walks_that_no_algorithm_takes_are_refused():
     column = MixingMatrix.from_matrix(np.array([[0.5, 0.0], [0.5, 1.0]]))
     for what, message in (
-        (Cyclic([column], mixing="column-stochastic"), "column-stochastic schedules are not applied"),
+        (Cyclic([column], mixing="column-stochastic"), "column-stochastic rounds are meant for push-sum"),
         (Teleport(6, [one_peer_hypercube(4)], 0), "the models move between nodes"),
         (design("ceca-2p", 8), "every node keeps two values"),
         (Matchings(5, *MATCHINGS, "7/10", 0), r"decay 0\.99 has no stationary variance"),

@@ -194,8 +194,8 @@ LINKS = "from,to,bandwidth,latency\n"
             "nodes are numbered 0 to 1, and a node can be in only one site",
         ),
         ("fabric\n1Gbit\n2Gbit\n", "line 3: the fabric already has a row in line 2"),
-        (LINKS + '"0,1,1Gbit,1ms\n', "line 2: it is not CSV"),
-        (b"PK\x03\x04\0", "it is not text; if it is a spreadsheet, save it as CSV"),
+        (LINKS + '"0,1,1Gbit,1ms\n', "line 2: the file is not CSV"),
+        (b"PK\x03\x04\0", "the file is not text; if it is a spreadsheet, save it as CSV"),
     ],
 )
 def test_mistakes_in_a_file(text, message):

@@ -210,7 +210,7 @@ def test_periods():
 def test_an_eigensolver_that_gives_up_says_so(monkeypatch):
     monkeypatch.setattr(periods, "MAX_RESTARTS", 1)
     W = metropolis_hastings_weights(graphs.path_graph(3000))
-    with pytest.raises(ConvergenceError, match="gave up on 3000 nodes"):
+    with pytest.raises(ConvergenceError, match="did not converge on 3000 nodes"):
         iterative_norm(*centred([W]), 3000)
     assert run_contraction([W, W], max_work=1e7) is None
 

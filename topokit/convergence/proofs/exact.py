@@ -1,7 +1,8 @@
 """Exact products of rounds. Exact averaging is refuted modulo one prime, and proved modulo as many as needed.
 
-A round W with common denominator D is N / D with a matrix N of integers. Two entries of a product of such N that
-are equal modulo primes whose own product exceeds their difference are equal.
+A round W with common denominator D is N / D, where N is an integer matrix. Two entries of a product of such matrices
+are equal if they are equal modulo several primes, and the product of those primes exceeds the largest possible
+difference.
 
 Random vectors modulo one prime detect nearly every product that does not average, in the time of one simulated period.
 For the remaining products, duplicate rows are merged: nodes with equal rows in the first round hold equal values after
@@ -33,13 +34,13 @@ from topokit.matrix import BoolArray, IntArray, MixingMatrix
 from topokit.matrix.factors import divisors, prime_factors
 from topokit.matrix.null_filter import NullFilter
 
-DYADIC = 1 << 20  # floating-point weights that are multiples of 1 / DYADIC (0.5, 0.25, ...) are exact as they stand
-LARGEST_PRIME = 1 << 20  # 2^23 products of two residues fit into 64 bits
-PROBES = 4  # random vectors: together they overlook a difference with a probability of about 2^-80
-SMALL = 50_000  # products of Python's integers that take no longer than merging duplicate rows
-BLOCK = 1 << 19  # entries of a dense product that are held at once
+DYADIC = 1 << 20  # floating-point weights that are multiples of 1 / DYADIC (0.5, 0.25, ...) count as exact
+LARGEST_PRIME = 1 << 20  # small enough that a sum of 2^23 products of two residues fits into 64 bits
+PROBES = 4  # number of random test vectors; together they miss a difference with a probability of about 2^-80
+SMALL = 50_000  # up to this many multiplications, Python's integers are no slower than merging duplicate rows
+BLOCK = 1 << 19  # maximum number of entries of a dense product that are in memory at once
 
-IntMatrix: TypeAlias = Any  # sparse.csr_array of int64: the stubs know float matrices best
+IntMatrix: TypeAlias = Any  # sparse.csr_array of int64; SciPy's type stubs work well only for float matrices
 
 
 def exact_rounds(rounds: Sequence[MixingMatrix]) -> list[MixingMatrix] | None:
@@ -98,7 +99,7 @@ class ExactProducts:
 
     @cached_property
     def _weights(self) -> list[tuple[IntArray, list[int], IntArray]]:
-        """The numerators of each round, its different denominators, and which of them each entry has."""
+        """For each round: its numerators, its distinct denominators, and the index of each entry's denominator."""
         result = []
         for W in self.rounds:
             assert W.numerator is not None
@@ -132,7 +133,7 @@ class ExactProducts:
 
     @cached_property
     def _bits(self) -> list[int]:
-        """Bits of the largest sum of absolute values over a row of N, for each round."""
+        """For each round, a bound on the bit length of the largest absolute row sum of its integer matrix N."""
         sizes = [float((abs(W.to_csr()) @ np.ones(self.rows)).max(initial=0.0)) for W in self.rounds]
         return [
             lcm(*denominators).bit_length() + int(size).bit_length() + 1
@@ -148,7 +149,7 @@ class ExactProducts:
         return _fractions(*self._times(run[::-1], np.eye(self.rows, 1, -i, dtype=object), transposed=True))
 
     def _times(self, run: Sequence[int], state: Any, *, transposed: bool = False) -> tuple[Any, int]:
-        """Apply rounds to columns of integers of any size; return the numerators, and their common denominator."""
+        """Apply the rounds in `run` to columns of Python integers. Return the numerators and their denominator."""
         whole = 1
         for t in run:
             W, (numerator, denominators, which) = self.rounds[t], self._weights[t]
@@ -227,7 +228,7 @@ class ExactProducts:
 
     @cached_property
     def _integers(self) -> list[IntMatrix | None]:
-        """The matrices N of integers, where 64 bits hold all sums of entries."""
+        """The integer matrix N of each round, or None if sums of its entries could overflow 64 bits."""
         result: list[IntMatrix | None] = []
         for W, bits, (numerator, denominators, which) in zip(self.rounds, self._bits, self._weights, strict=True):
             if bits + self.rows.bit_length() > 62:
@@ -238,7 +239,7 @@ class ExactProducts:
         return result
 
     def _deduplicated(self, factors: Sequence[IntMatrix], prime: int | None = None) -> list[IntMatrix]:
-        """Merge duplicate rows and columns of the factors, until none are left."""
+        """Merge duplicate rows and columns of the factors, until no duplicates are left."""
         factors = [*factors[:-1], factors[-1][: self.nodes]]
         size, before = sum(N.nnz for N in factors), np.inf
         while size < before and factors[-1].shape[0] > 1:
@@ -249,7 +250,7 @@ class ExactProducts:
 
 
 def _equal_rows_modulo(factors: Sequence[IntMatrix], prime: int) -> bool:
-    """Say whether all rows of a product are equal modulo a prime. Blocks of columns keep the memory small."""
+    """Return whether all rows of a product are equal modulo a prime. Columns are checked in blocks to save memory."""
     first, *later = (N.copy() for N in factors)
     for N in (first, *later):
         N.data %= prime
@@ -267,7 +268,7 @@ def _equal_rows_modulo(factors: Sequence[IntMatrix], prime: int) -> bool:
 
 def _fractions(column: Any, denominator: int) -> list[Fraction]:
     values = column.ravel().tolist()
-    known = {value: Fraction(value, denominator) for value in set(values)}  # few of them differ
+    known = {value: Fraction(value, denominator) for value in set(values)}  # a column has few distinct values
     return [known[value] for value in values]
 
 
@@ -277,19 +278,20 @@ def _transposed(factors: Sequence[IntMatrix]) -> list[IntMatrix]:
 
 
 def _unique_rows(factors: Sequence[IntMatrix], prime: int | None) -> list[IntMatrix]:
-    """Keep one of each set of equal rows, from the first factor to the last."""
+    """Merge the duplicate rows of each factor, going from the first factor to the last."""
     result = []
     random = np.random.default_rng(0).integers(1 << 62, size=max(N.shape[1] for N in factors))
     same = np.arange(factors[0].shape[1])
     for N in factors:
-        # Columns that are multiplied by equal rows are added up.
+        # Sum the columns of this factor that multiply equal rows of the previous factor.
         ones = np.ones(same.size, dtype=np.int64)
         N = N @ sparse.csr_array((ones, same, np.arange(same.size + 1)), (same.size, int(same.max()) + 1))
         if prime is not None:
             N.data %= prime
         _, first, same = np.unique(N @ random[: N.shape[1]], return_index=True, return_inverse=True)
         kept = N[first]
-        if (kept[same] != N).nnz:  # by a rare chance, the random vector does not tell different rows apart
+        # Rarely, the random vector maps different rows to the same number; then merge nothing.
+        if (kept[same] != N).nnz:
             kept, same = N, np.arange(N.shape[0])
         result.append(kept)
     return result
@@ -359,9 +361,9 @@ def _rational_zeros(matrix: MixingMatrix) -> tuple[BoolArray, Fraction] | None:
 def _vanishes(coefficients: dict[int, int], d: int) -> bool:
     """Whether f(x) = sum_s coefficients[s] x^s is 0 at the primitive d-th roots of unity.
 
-    x^d - 1 is the product of the cyclotomic polynomials of the divisors of d, and the product of x^(d/p) - 1 over the
-    primes p that divide d has all of them as factors but that of d itself. So the latter divides f if and only if
-    x^d - 1 divides f times that product.
+    x^d - 1 is the product of the cyclotomic polynomials of the divisors of d. Let g be the product of x^(d/p) - 1 over
+    the primes p that divide d. All those cyclotomic polynomials divide g, except the d-th. So the d-th cyclotomic
+    polynomial divides f if and only if x^d - 1 divides f g.
     """
     polynomial = Counter[int]()
     for exponent, value in coefficients.items():

@@ -18,11 +18,12 @@ from topokit.spectral import DENSE_LIMIT, beta, centred, iterative_norm, require
 from topokit.spectral.periods import Rounds, mixed, squared_symbols
 
 TOLERANCE = 1e-9  # far above rounding errors, far below any wrong weight
-DROP = 1000  # tolerances: an error that was smaller a round before has decayed, and is not exact
-PROBES = 16  # random combinations of rows that tell which columns of a product to look at
-SUSPECT = 0.1  # of the tolerance: the error in a combination from which a column is checked
-MAX_SVD = 200  # rows up to which a singular value decomposition costs nothing
-MAX_WORK = 5e9  # multiplications of an iterative norm
+# An error that was below DROP * TOLERANCE one round earlier has decayed gradually, and does not count as exact.
+DROP = 1000
+PROBES = 16  # number of random row combinations that select the columns of a product to check
+SUSPECT = 0.1  # a column is checked if its error in a combination exceeds this fraction of the tolerance
+MAX_SVD = 200  # up to this many rows, a singular value decomposition is cheap
+MAX_WORK = 5e9  # default limit on the multiplications for computing a norm iteratively
 
 
 def rounds_to_zero(errors: Iterable[float]) -> int | None:
@@ -48,7 +49,7 @@ def wrong_float_column(rounds: Rounds, tolerance: float, *, copies: int = 1) -> 
     # Random combinations of the rows show which columns to look at.
     _, transposed = centred(rounds, copies)
     state = transposed(np.random.default_rng(0).standard_normal((nodes, PROBES)))
-    suspects = np.flatnonzero(np.abs(state).max(axis=1) > SUSPECT * tolerance)[:64]  # columns looked at
+    suspects = np.flatnonzero(np.abs(state).max(axis=1) > SUSPECT * tolerance)[:64]  # check at most 64 columns
     unit = np.zeros((rows, suspects.size))
     unit[suspects, np.arange(suspects.size)] = 1
     columns = mixed(rounds, unit)[:nodes]
@@ -76,7 +77,7 @@ def run_contraction(rounds: Rounds, *, copies: int = 1, max_work: float | None =
 
     def counted(x: FloatArray) -> FloatArray:
         nonlocal left
-        left -= 2 * sum(W.nonzeros for W in rounds)  # the transpose follows
+        left -= 2 * sum(W.nonzeros for W in rounds)  # times 2, because the solver applies the transpose next
         if left < 0:
             raise ConvergenceError("computing the norm of the product of the mixing matrices takes too long")
         return apply(x)

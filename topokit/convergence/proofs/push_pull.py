@@ -4,9 +4,9 @@ Each node keeps two copies that do not mix. Pull rounds R have rows that sum to 
 sum to 1. The pull copies agree for all initial values once the product of the R has equal rows, 1 u^T; the push copies
 depend only on the sum of the initial values once the product of the C has equal columns, v 1^T.
 
-A random vector shows in one simulated step per round that a product is not of that form: 1 u^T makes every vector
-constant, and v 1^T makes every vector with sum 0 vanish. For exact weights, the vectors are computed modulo a prime. If
-they show no difference, the product itself is checked.
+A random vector detects cheaply, in one simulated step per round, that a product does not have this form: 1 u^T makes
+every vector constant, and v 1^T maps every vector with sum 0 to zero. For exact weights, the vectors are computed
+modulo a prime. If the vectors show no difference, the product itself is checked.
 """
 
 from __future__ import annotations
@@ -114,8 +114,9 @@ class PushPullProof:
 def prove_push_pull(rounds: Sequence[MixingMatrix]) -> PushPullProof:
     """Find after how many rounds the pull copies agree and the push copies are summed, for any initial values.
 
-    The rounds are one period of a push-pull schedule. It is repeated n - 1 times, for at most 2^14 rounds. No more are
-    ever needed: on the n - 1 dimensions in which the copies can differ, the period has to be nilpotent.
+    The rounds are one period of a push-pull schedule. The period is repeated n - 1 times, for at most 2^14 rounds. More
+    than n - 1 repetitions never help: the period must be nilpotent on the n - 1 dimensions in which the copies can
+    differ.
     """
     nodes, period = rounds[0].nodes // 2, len(rounds)
     enough = max(1, period * (nodes - 1))
@@ -131,7 +132,10 @@ def prove_push_pull(rounds: Sequence[MixingMatrix]) -> PushPullProof:
 
 
 def _settled(period: Sequence[MixingMatrix], part: Part, limit: int) -> Settled | Mismatch:
-    """Find the fewest rounds whose product has equal rows (pull) or columns (push), or else two that stay different."""
+    """Find the fewest rounds whose product has equal rows (pull) or equal columns (push).
+
+    If `limit` rounds are not enough, return two nodes whose rows or columns still differ.
+    """
     rounds = [push_pull_block(W, part) for W in period]
     exact, rng, size = exact_rounds(rounds), np.random.default_rng(0), (rounds[0].nodes, PROBES)
     if exact is None:
@@ -146,13 +150,16 @@ def _settled(period: Sequence[MixingMatrix], part: Part, limit: int) -> Settled 
             return number, {i: weight for i, weight in enumerate(products.row(run, 0)) if weight}
     if error.any():
         return _apart(factors, part, limit, int(error.any(axis=1).argmax()), prime)
-    # Modulo the prime there is no difference.
+    # The random vectors show no difference modulo the prime, so compare the exact rows.
     first = products.row(run, 0)
     return Mismatch(part, 0, next(i for i in range(1, products.nodes) if products.row(run, i) != first))
 
 
 def _settled_up_to_rounding(factors: Sequence[Any], part: Part, limit: int, start: Vectors) -> Settled | Mismatch:
-    """Decide by random vectors, whose errors have to vanish in one round instead of decaying gradually."""
+    """Do the work of `_settled` for floating-point weights, using random vectors.
+
+    The vectors' errors must drop to zero in one round, instead of decaying gradually.
+    """
     errors = [np.abs(error).max(axis=1) for error in _errors(factors, part, limit, start)]
     number = rounds_to_zero(float(error.max()) for error in errors)
     if number is None:
@@ -166,16 +173,19 @@ def _settled_up_to_rounding(factors: Sequence[Any], part: Part, limit: int, star
 def _errors(
     factors: Sequence[Any], part: Part, limit: int, state: Vectors, prime: int | None = None
 ) -> Iterator[Vectors]:
-    """Apply round after round to vectors, and yield their errors: 0 where rows, or columns, are equal."""
+    """Apply the rounds to test vectors, and yield the errors after each round.
+
+    The errors are 0 once the product has equal rows (pull) or equal columns (push).
+    """
     if part == "push":
-        state[0] = _reduced(-state[1:].sum(axis=0), prime)  # then the sum is 0
+        state[0] = _reduced(-state[1:].sum(axis=0), prime)  # make each vector sum to 0
     for t in range(limit):
         state = _reduced(factors[t % len(factors)] @ state, prime)
         yield state - state[0] if part == "pull" else state
 
 
 def _apart(factors: Sequence[Any], part: Part, limit: int, node: int, prime: int | None = None) -> Mismatch:
-    """Name two rows, or columns, that differ, given a node at which a vector has kept an error."""
+    """Return two nodes whose rows or columns differ, given a `node` at which a test vector still has an error."""
     if part == "pull":
         return Mismatch(part, 0, node)
     row = np.zeros(factors[0].shape[0], dtype=factors[0].dtype)

@@ -18,8 +18,8 @@ from topokit.errors import count, factor
 from topokit.kinds import Cyclic
 from topokit.spectral.periods import Rounds
 
-MIN_SEARCHED = 64  # rounds that are searched even if the period is short: a static matrix may be a root of J
-WINDOW_WORK = 5e9  # multiplications for all the windows of a period, some seconds
+MIN_SEARCHED = 64  # minimum number of rounds to search, because a power of a static matrix may equal J
+WINDOW_WORK = 5e9  # limit on the multiplications for all start rounds of a period, which take a few seconds
 OVERHEAD = 25_000  # fixed cost of a round, in multiplications
 
 
@@ -120,7 +120,7 @@ def worst_window(rounds: Rounds, *, copies: int = 1, max_work: float = WINDOW_WO
     runs = _Runs(rounds, copies, max_work)
     exact = _candidates_by_start(runs, period)
     common = sorted(set.intersection(*exact.values()))
-    if common:  # the shortest run first: others may contain it, and then need no proof of their own
+    if common:  # prove the shortest run first, because longer runs that contain it need no separate proof
         shortest = min(exact, key=lambda start: min(exact[start]))
         runs.proved(shortest, min(exact[shortest]))
     length = next((size for size in common if runs.proved_everywhere(size)), None)
@@ -136,7 +136,7 @@ def worst_window(rounds: Rounds, *, copies: int = 1, max_work: float = WINDOW_WO
 
 
 def _candidates_by_start(runs: _Runs, period: int) -> dict[int, set[int]]:
-    """Return the lengths that may be exact from each start; stop at the first start that has none."""
+    """Map each start round to the run lengths that may average exactly. Stop at the first start without any."""
     exact: dict[int, set[int]] = {start: set() for start in range(period)}
     for start in range(period):
         exact[start] = set(runs.candidates(start, max(2 * period - 1, MIN_SEARCHED)))
@@ -146,7 +146,10 @@ def _candidates_by_start(runs: _Runs, period: int) -> dict[int, set[int]]:
 
 
 def _largest_norm(rounds: Rounds, starts: list[int], copies: int, max_work: float) -> tuple[float | None, int | None]:
-    """Return the largest contraction of a period from these starts, and its start; None twice if it takes too long."""
+    """Return the largest contraction of a period over the start rounds `starts`, and the start that has it.
+
+    Return (None, None) if computing the contractions would take too long.
+    """
     period = len(rounds)
     if period * sum(OVERHEAD + W.nonzeros for W in rounds) > max_work:
         return None, None
@@ -164,7 +167,8 @@ class _Runs:
     """Runs of consecutive rounds whose weights are known exactly."""
 
     def __init__(self, rounds: Rounds, copies: int, max_work: float | None) -> None:
-        self._period, self._budget = Cyclic(rounds, copies=copies).period, Budget(max_work)  # checks the sizes
+        # Constructing `Cyclic` validates the sizes of the rounds.
+        self._period, self._budget = Cyclic(rounds, copies=copies).period, Budget(max_work)
         self.circulant = CirculantProducts.of(rounds) if copies == 1 else None
         exact = exact_rounds(rounds) if self.circulant is None else None
         self._products = None if exact is None else ExactProducts(exact, copies, max_work)
@@ -213,7 +217,7 @@ class _Runs:
         products, period = self._products, self._period
         if products is None or (start, length) in self._proofs:
             return True
-        # A run that contains an exact one is exact where all row and column sums are 1.
+        # If all row and column sums are 1, a run that contains an exact run is exact too.
         inside = any((first - start) % period + size <= length for first, size in self._proofs)
         if inside and products.doubly_stochastic:
             return True
