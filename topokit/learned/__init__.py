@@ -1,9 +1,9 @@
 """Learned topologies: search for graphs and sequences of rounds, under constraints or for a given network.
 
-`graphs` minimises one of the `objectives` within `limits`. Its `restarts` search `lifts`, which are graphs with a
-`symmetry`, and run the `barrier` search, which applies `moves` to random `starts`. `bounds` computes lower bounds for
-all graphs. `on_network` minimises the time on a network, and `growth` adds edges to a given graph. `sequences` learns
-periodic sequences of rounds, and `placement` assigns nodes to machines.
+The module `graphs` minimises one of the `objectives` within `limits`. Each restart (`restarts`) searches graphs with
+symmetry (`lifts`, `symmetry`), or runs a local search (`barrier`) that applies `moves` to a random graph (`starts`).
+`bounds` computes lower bounds for all graphs. `on_network` minimises the time on a network, and `growth` adds edges to
+a given graph. `sequences` learns periodic sequences of rounds, and `placement` assigns nodes to machines.
 """
 
 from topokit.learned.graphs import LearnedGraph, learn

@@ -6,14 +6,14 @@ distance from two levels that enclose the spectrum [1]_:
 
     -log det(L - low I) - log det(high I - L).
 
-Exchanging, adding or removing an edge changes L by a matrix U K U^T of rank two at most (a swap of the ends of two
-edges, too: its four changes are (e_a - e_y)(e_b - e_x)^T and the transpose). With the resolvents R = (L - level I)^-1,
-which are computed once, the potential after each of thousands of moves follows from a few of their entries:
+Exchanging, adding or removing an edge changes L by a matrix U K U^T of rank at most two. So does swapping the ends of
+two edges, which changes L by (e_a - e_y)(e_b - e_x)^T plus its transpose. The resolvents R = (L - level I)^-1 are
+computed once, and a few of their entries give the potential after each of thousands of candidate moves:
 
     det(L + U K U^T - level I) = det(L - level I) det(K) det(K^-1 + U^T R U),
 
-and if the last product is positive at both levels, the spectrum stays between them. A move that is made changes the
-resolvents by a matrix of rank two.
+If det(K) det(K^-1 + U^T R U) is positive at both levels, the spectrum stays between the levels. Applying a move changes
+each resolvent by a matrix of rank two.
 
 Each step picks one move, usually the best (heat bath: the largest gain after adding Gumbel noise). Every few steps, the
 ends of the spectrum are recomputed and the levels follow them, at a distance that shrinks and grows again in cycles.
@@ -43,7 +43,7 @@ COOLER = 16  # above this number of nodes, a cycle starts at a lower temperature
 CYCLE = 60  # evaluations of the spectrum per cycle
 MOST_MOVES = 6000  # candidate moves of each kind per step
 SELDOM = 4  # optimal weights are computed at every fourth evaluation of the spectrum
-BETTER = 1e-9  # relative: what counts as an improvement
+BETTER = 1e-9  # smallest relative decrease of the cost that counts as an improvement
 FAR = 1e-12  # determinant ratios below this count as 0
 
 
@@ -64,7 +64,8 @@ def barrier_search(
     the deadline. At the start of each cycle, the barrier levels leave a slack of `wide` times the spectral gap.
     """
     state, least = start, math.inf
-    steps = max(1, start.nodes // 48) if objective.fixed else 4  # between two looks; optimal weights take milliseconds
+    # Moves between two evaluations of the spectrum. Optimal weights take milliseconds, so they get more moves.
+    steps = max(1, start.nodes // 48) if objective.fixed else 4
     at_most = bound + BETTER * max(abs(bound), 1) if math.isfinite(bound) else bound
     idle = 0
     hot = max(COLD, HOT * min(1.0, (COOLER / start.nodes) ** 2))
@@ -86,7 +87,7 @@ def barrier_search(
             for _ in range(steps):
                 moves = candidate_moves(state, limits, rng, MOST_MOVES)
                 gains = barrier.gains(moves) + temperature * rng.gumbel(size=len(moves))
-                if gains.max(initial=-math.inf) == -math.inf:  # no move keeps behind the barrier
+                if gains.max(initial=-math.inf) == -math.inf:  # every move would push an eigenvalue across a level
                     break
                 move = moves[gains.argmax()]
                 barrier.apply(move)
@@ -131,7 +132,7 @@ class Barrier:
 
 
 def _change(moves: Moves) -> tuple[np.ndarray, ...]:
-    """Return the nodes a, b, x, y of the columns e_a - e_b and e_x - e_y of U, and whether K is that of a swap."""
+    """Return the nodes a, b, x, y of U's columns e_a - e_b and e_x - e_y, and whether each move is a swap."""
     swap = moves[:, 1, 0] >= 0
-    nodes = np.maximum(moves, 0).reshape(-1, 8).T  # a missing edge is node 0 with itself, whose difference is 0
+    nodes = np.maximum(moves, 0).reshape(-1, 8).T  # a missing edge becomes (0, 0), whose column e_0 - e_0 is zero
     return (*np.where(swap, nodes[[0, 3, 1, 2]], nodes[[0, 1, 4, 5]]), swap)

@@ -1,20 +1,21 @@
 """Lower bounds on the objectives of all graphs within limits.
 
-The sizes of balls bound the SLEM of all symmetric weights W with W 1 = 1: let p be a polynomial of degree k with p(1) =
-1, and V_i the number of nodes within distance k of node i. Row i of p(W) sums to 1 and has V_i entries that are not 0,
-so that its squares sum to 1/V_i at least; and they all sum to 1 + (n - 1) max p^2 at most, the maximum over [-SLEM,
-SLEM]. By the best p, Chebyshev's, T_k(1/SLEM)^2 <= (n - 1)/(sum_i 1/V_i - 1). For k = 1 this is the second moment of W.
+The sizes of balls bound the SLEM of every symmetric W with W 1 = 1. Let p be a polynomial of degree k with p(1) = 1,
+and let V_i be the number of nodes within distance k of node i. Row i of p(W) sums to 1 and has at most V_i nonzero
+entries, so its squared entries sum to at least 1/V_i. The squared entries of the whole matrix sum to at most
+1 + (n - 1) max p^2, where the maximum is over [-SLEM, SLEM]. The best p is the Chebyshev polynomial T_k, which gives
+T_k(1/SLEM)^2 <= (n - 1)/(sum_i 1/V_i - 1). For k = 1 this is the second-moment bound.
 
 Linear programming gives tighter bounds for regular graphs, whose Laplacian is d I - A. Let F_i(A)[u, v] be the number
-of walks of length i from u to v that never go straight back: F_0 = 1, F_1 = x, F_2 = x^2 - d, F_{i+1} = x F_i - (d - 1)
-F_{i-1}. A closed one has at least three steps, so that trace F_1(A) = trace F_2(A) = 0, and trace F_i(A) >= 0 beyond.
-Let f = sum_i f_i F_i with f_0 = 1, f_i >= 0 for i >= 3, and f <= 0 on an interval that has all eigenvalues of A but d.
-Then
+of non-backtracking walks of length i from u to v: F_0 = 1, F_1 = x, F_2 = x^2 - d, F_{i+1} = x F_i - (d - 1) F_{i-1}. A
+closed non-backtracking walk has at least three steps, so trace F_1(A) = trace F_2(A) = 0, and trace F_i(A) >= 0 for
+i >= 3. Let f = sum_i f_i F_i with f_0 = 1, f_i >= 0 for i >= 3, and f <= 0 on an interval that contains all eigenvalues
+of A except d. Then
 
     n <= trace f(A) = f(d) + sum of f over the other eigenvalues <= f(d),
 
-and where f(d) < n, no graph has its eigenvalues there. The solver's result is not trusted: f(d) is recomputed from the
-coefficients after their signs are enforced, and is increased by the maximum of f on the interval.
+So if f(d) < n, no graph has all its other eigenvalues in that interval. The solver's result is not trusted: f(d) is
+recomputed from the coefficients after their signs are enforced, and is corrected for the maximum of f on the interval.
 
 .. [1] H. Nozaki, "Linear programming bounds for regular graphs", Graphs and Combinatorics 31, 2015.
 .. [2] M. Fiedler, "Algebraic connectivity of graphs", Czechoslovak Mathematical Journal 23(98), 1973.
@@ -36,13 +37,13 @@ from topokit.learned.limits import Limits
 from topokit.learned.objectives import SPECTRAL, Objective
 from topokit.matrix import FloatArray
 
-MOST_DISTANCE = 2000  # of balls that grow slowly
-MOST_TERMS = 30  # of polynomials
-PROGRAMS = 12  # each with the maxima of f so far
-PIECES, FEWER = 50, 20  # into which the places of the smallest eigenvalue are cut; fewer for more than 50 nodes
-PIECES_A_SECOND = 5  # that there is time for
-CLOSE = 5e-7  # relative: how near a bound comes to what its programs allow
-MARGIN = 1e-10  # part of the nodes that may be one of rounding
+MOST_DISTANCE = 2000  # limit on the radius of balls, which matters if they grow slowly
+MOST_TERMS = 30  # maximum degree of the polynomial f
+PROGRAMS = 12  # linear programs per interval; each adds constraints at the maxima of the previous f
+PIECES, FEWER = 50, 20  # bisection steps per bound: for up to 50 nodes, and for more nodes
+PIECES_A_SECOND = 5  # bisection steps per second of the time limit
+CLOSE = 5e-7  # relative tolerance at which the bisection of a bound stops
+MARGIN = 1e-10  # f(d) must be below n by this fraction, to allow for rounding errors
 
 
 class Bound(NamedTuple):
@@ -64,8 +65,8 @@ def lower_bound(objective: Objective, limits: Limits, time_limit: float = inf) -
     name = "second moment" if distance == 1 else f"sizes of balls of radius {distance}"
     found = [Bound(objective.of_ends(1 - slem, 1 + slem), name if slem else "trivial")]
     if objective.name == "fiedler":
-        # The largest eigenvalue is n or twice the largest degree at most, and mu_2 the smallest degree if any is less
-        # than n - 1.
+        # mu_n is at most n, and at most twice the maximum degree. mu_2 is at most the minimum degree, unless the graph
+        # is complete.
         found = [Bound(-min(n, 2 * degree) * (1 - slem) / (1 + slem), name if slem else "complete graph")]
         if 2 * edges // n < n - 1:
             found.append(Bound(-float(2 * edges // n), "smallest degree"))
@@ -80,7 +81,8 @@ def lower_bound(objective: Objective, limits: Limits, time_limit: float = inf) -
             pieces = int(min(PIECES if n <= 50 else FEWER, PIECES_A_SECOND * time_limit))
             alone = objective.name in ("fiedler", "metropolis-hastings")
             cost = _regular_cost(objective.name if alone else "laplacian", n, degree, pieces)
-            # The others depend on mu_n / mu_2 alone, which the SLEM with the best constant weight tells.
+            # The remaining objectives depend only on mu_n / mu_2, which follows from the SLEM with the best constant
+            # weight.
             found.append(Bound(cost if alone else objective.of_ends(1 - cost, 1 + cost), "linear programming"))
     return max(found, key=lambda bound: bound.cost)
 
@@ -93,9 +95,9 @@ def ball_slem(nodes: int, degree: int, edges: int) -> tuple[float, int]:
     """
     ends = min(2 * edges, nodes * degree)
     each, more = divmod(ends, nodes)
-    inverse = (nodes - more) / (each + 1) + more / (each + 2)  # sum of 1/(d_i + 1), least if degrees hardly differ
+    inverse = (nodes - more) / (each + 1) + more / (each + 2)  # sum of 1/(d_i + 1), smallest for near-equal degrees
     best, at = 0.0, 1
-    paths = float(degree - 1)  # from the end of an edge, without going back, to a distance of at most k - 2
+    paths = float(degree - 1)  # maximum number of nodes within k - 1 steps of an edge's end, without going back
     for distance in range(1, MOST_DISTANCE):
         if inverse <= 1:
             break
@@ -110,15 +112,15 @@ def ball_slem(nodes: int, degree: int, edges: int) -> tuple[float, int]:
 @lru_cache(maxsize=256)
 def _regular_cost(name: str, nodes: int, degree: int, pieces: int) -> float:
     """Return a lower bound on an objective for connected regular graphs other than rings and complete graphs."""
-    lowest = float(max(-degree, degree - nodes))  # eigenvalues of L are at most 2 d, and n
+    lowest = float(max(-degree, degree - nodes))  # eigenvalues of L are at most min(2 d, n)
     close = max(CLOSE / 10, 2.0**-pieces)
     if name == "fiedler":
         return _least_high(nodes, degree, lowest, 0.0, degree, close) - degree
-    if name == "metropolis-hastings":  # the modulus of 1 - mu/(d + 1) is that of (A + 1)/(d + 1)
+    if name == "metropolis-hastings":  # |1 - mu/(d + 1)| = |(a + 1)/(d + 1)| for the eigenvalue a = d - mu of A
         scale = degree + 1
         return _largest(
             lambda slem: _excluded(nodes, degree, max(-1 - slem * scale, lowest), slem * scale - 1),
-            1 / scale,  # A has 0 or a larger one among the other eigenvalues
+            1 / scale,  # the second largest eigenvalue of A is at least 0
             1.0,
             close,
         )
@@ -126,14 +128,14 @@ def _regular_cost(name: str, nodes: int, degree: int, pieces: int) -> float:
 
 
 def _least_slem(nodes: int, degree: int, first: float, count: int) -> float:
-    """Bound the SLEM with the best constant weight, which falls with mu_2 and grows with mu_n.
+    """Return a lower bound on the SLEM with the best constant weight, which falls with mu_2 and grows with mu_n.
 
-    The smaller the smallest eigenvalue a of A is, the smaller the second largest can be, h(a). Where a lies between two
-    places, mu_2 is at most d - h(the first) and mu_n at least d - the second: the piece with the least cost is
-    bisected (branch and bound).
+    Let h(a) be a lower bound on the second largest eigenvalue of A, given that the smallest eigenvalue is at least a. h
+    increases with a. If the smallest eigenvalue is in [left, right], then mu_2 <= d - h(left) and mu_n >= d - right.
+    The interval with the smallest bound is bisected `count` times (branch and bound).
     """
     cost, last = SPECTRAL["laplacian"].of_ends, -degree / (nodes - 1)
-    # A piece is its least cost, its ends, between what h(its first end) lies, and what h is at most.
+    # Each heap entry is (bound on the cost, left, right, lower and upper estimate of h(left), upper limit of h).
     pieces = [(cost(degree, degree - last), first, last, 0.0, float(degree), float(degree))]
     for _ in range(count):
         bound, left, right, least, most, top = pieces[0]
@@ -172,7 +174,7 @@ def _excluded(nodes: int, degree: int, low: float, high: float) -> bool:
         values = _orthonormal(degree, terms, places)
         found: Any = optimize.linprog(
             at_degree[1:],
-            A_ub=np.vstack((values, -at_degree))[:, 1:],  # at d, f is not negative
+            A_ub=np.vstack((values, -at_degree))[:, 1:],  # the last row requires f(d) >= 0
             b_ub=np.append(np.full(len(places), -1.0), 1.0),
             bounds=[(None, None)] * 2 + [(0, None)] * (terms - 2),
             method="highs",
@@ -181,7 +183,7 @@ def _excluded(nodes: int, degree: int, low: float, high: float) -> bool:
             return False
         f = np.append(1.0, found.x)
         f[3:] = np.maximum(f[3:], 0)
-        # The program has fewer inequalities than there are: no polynomial gives less than this.
+        # The program requires f <= 0 only at sample points, so no valid polynomial has a smaller f(d).
         reached = float(at_degree @ f)
         if reached >= most:
             return False
@@ -194,7 +196,7 @@ def _excluded(nodes: int, degree: int, low: float, high: float) -> bool:
 
 
 def _terms(nodes: int, degree: int) -> int:
-    """Return the degree of the polynomials: twice the least diameter that a graph can have (Moore)."""
+    """Return the degree of the polynomials: twice the smallest diameter that the Moore bound allows."""
     distance, ball, sphere = 0, 1, degree
     while ball < nodes:
         distance, ball, sphere = distance + 1, ball + sphere, sphere * (degree - 1)
@@ -212,9 +214,9 @@ def _orthonormal(degree: int, terms: int, x: FloatArray) -> FloatArray:
 
 
 def _maxima(degree: int, f: FloatArray, low: float, high: float) -> tuple[FloatArray, FloatArray]:
-    """Return the places of an interval where a polynomial may be largest, and its values there."""
+    """Return the candidate maxima of a polynomial on [low, high], and the polynomial's values at those points."""
     terms = len(f) - 1
     slope = Chebyshev.interpolate(lambda x: _orthonormal(degree, terms, x) @ f, terms, (low, high)).deriv()
-    flat = slope.trim(1e-14 * np.abs(slope.coef).max()).roots().real  # those that rounding made complex, too
+    flat = slope.trim(1e-14 * np.abs(slope.coef).max()).roots().real  # includes real roots that rounding made complex
     places = np.append(flat[(low < flat) & (flat < high)], (low, high))
     return places, _orthonormal(degree, terms, places) @ f

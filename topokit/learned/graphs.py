@@ -30,11 +30,11 @@ from topokit.search import ENDINGS, News, Stopped, Tell, deadline_of
 SEARCHES = ((5, 16), (12, 48), (32, 16), (64, 8), (256, 4), (sys.maxsize, 2))
 # objectives that can get worse when an edge is added
 FEWER = ("laplacian", "metropolis-hastings", "eigenratio", "mixing-time")
-SMALL, MEDIUM = 32, 256  # above SMALL nodes every second search tries symmetry, above MEDIUM every search
-LARGE = 1500  # nodes above which only every other search refines its graph: a step takes seconds
-MOST = 4000  # nodes of local searches, which handle dense matrices
-SYMMETRIC_SHARE = 0.75  # of the time that the search for graphs with symmetry may take
-CONNECTED = 1e-9  # mu_2 that is more than rounding
+SMALL, MEDIUM = 32, 256  # above SMALL nodes, every second restart tries symmetry; above MEDIUM, every restart does
+LARGE = 1500  # above this many nodes, only every second restart refines its graph, because a step takes seconds
+MOST = 4000  # maximum number of nodes for local search, which uses dense matrices
+SYMMETRIC_SHARE = 0.75  # fraction of the remaining time that the search for graphs with symmetry may use
+CONNECTED = 1e-9  # a graph counts as connected if its mu_2 exceeds this
 
 
 @dataclass(frozen=True)
@@ -146,7 +146,7 @@ def learn(
     progress : callable, optional
         Called for every better graph, with its value and the bound as text.
     on_better : callable, optional
-        Called with the seconds since the beginning and the value of every better graph.
+        Called for every better graph, with the elapsed seconds and the graph's value.
 
     Returns
     -------
@@ -156,7 +156,7 @@ def learn(
     Raises
     ------
     InputError
-        If the objective is unknown or a number out of range, or no graph was found within the time limit.
+        If the objective is unknown, an argument is out of range, or no graph was found within the time limit.
     GraphError
         If no connected graph meets the limits, or none is found; the message names the limit.
 
@@ -192,7 +192,7 @@ def learn(
             )
         number = 1
     bound = lower_bound(kind, limits, time_limit or math.inf)
-    at_most = bound.cost + 2e-6 * max(1e-3, abs(bound.cost))  # relative: how near to a bound counts as meeting it
+    at_most = bound.cost + 2e-6 * max(1e-3, abs(bound.cost))  # a cost within this relative tolerance meets the bound
     of_degree = "regular " if limits.regular else ""
     limit = "" if bound.name == "trivial" else f", no {of_degree}graph is better than {kind.value(bound.cost):.6g}"
 
@@ -229,19 +229,19 @@ def learn(
 
 @dataclass(frozen=True)
 class _Searches:
-    """The numbered searches. Each starts from the best graph with symmetry that it finds, or from a random graph."""
+    """A callable that runs one numbered restart, from the best graph with symmetry or from a random graph."""
 
     limits: Limits
     objective: str
     seed: int
     symmetric: bool
-    at_most: float  # a cost that need not be beaten
+    at_most: float  # the search stops at this cost, which meets the lower bound
 
     def __call__(self, number: int, deadline: float, report: Report) -> None:
         objective = objective_of(self.objective)
         rng = np.random.default_rng([self.seed, number])
         nodes = self.limits.nodes
-        # Local search solves small sizes. The larger a graph is, the more it gains by symmetry.
+        # Local search suffices for small graphs. The larger a graph is, the more symmetry helps.
         if self.symmetric and (number == 0 or nodes > MEDIUM or (nodes > SMALL and number % 2 == 0)):
             self._from_symmetry(number, objective, rng, deadline, report)
             return
@@ -284,9 +284,9 @@ class _Searches:
             report(Found(number, cost, (state.edges, method, None)))
 
     def _fewer(self, rng: np.random.Generator) -> Limits:
-        """Return limits with a few edges fewer than the maximum.
+        """Return a copy of the limits that fixes the number of edges slightly below the maximum.
 
-        Such graphs can be better, but local moves rarely reach them.
+        Graphs with fewer edges can be better, but local moves rarely reach them.
         """
         most, fewest = self.limits.most_edges, self.limits.fewest_edges
         if fewest == most or self.objective not in FEWER:
@@ -299,10 +299,10 @@ class _Searches:
     ) -> Iterator[tuple[State, float, str, dict[str, Any] | None]]:
         """Search for graphs with symmetry. Yield each graph with its cost, its description, and its structure."""
         n, degree = self.limits.nodes, self.limits.regular or 0
-        if n <= MOST:  # there is a graph however soon the search has to end
+        if n <= MOST:  # yield a random graph first, so that there is a result even if time runs out
             state = random_start(self.limits, rng)
             yield state, objective.cost(state, *state.ends()), "random graph", None
-        # Optimal weights of a graph with symmetry are near to Laplacian ones.
+        # On a graph with symmetry, the optimal weights are close to the Laplacian weights.
         judge = objective if objective.fixed else SPECTRAL["laplacian"]
         scale = 1.0 / (1 + degree) if objective.weights == "metropolis-hastings" else 1.0
 

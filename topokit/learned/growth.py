@@ -1,8 +1,8 @@
 """Add edges to a graph to maximise its Fiedler value mu_2, and bound the best achievable value.
 
-Adding k of the candidates, with room for r_i more at node i, is choosing x_e in {0, 1}. With 0 <= x_e <= 1 instead, it
-is a semidefinite program [1]_. Each point of its dual is a bound: a positive semidefinite Z with Z 1 = 0 and trace 1,
-and Lagrange multipliers (prices) p >= 0 of the nodes, prove that
+Adding k of the candidate edges, at most r_i of them at node i, means choosing each x_e in {0, 1}. Relaxing this to
+0 <= x_e <= 1 gives a semidefinite program [1]_. Each feasible point of the dual program gives a bound. A positive
+semidefinite Z with Z 1 = 0 and trace 1, and one Lagrange multiplier (price) p_i >= 0 per node, prove that
 
     mu_2(L + sum_e x_e a_e a_e^T) <= <Z, L> + sum_i p_i r_i + the sum of the k largest max(a_e^T Z a_e - p_u - p_v, 0).
 
@@ -33,14 +33,16 @@ from topokit.search import Search, Stopped, Tell
 from topokit.threads import few_threads
 from topokit.weights.optimal.connectivity import ConnectivityProblem, path_of
 
-MOST_NODES, MOST_BOUNDED = 6000, 2000  # of greedy_edges, of fiedler_upper_bound
-DENSE = 300  # nodes up to which all eigenvectors are computed
-VECTORS = 12  # the smallest eigenvalues, whose eigenvectors tell which edge is best
-NEAR = 0.3  # distance of the barrier below mu_2, and the same relative to how far the eigenvalues are apart
-SHIFT = 1e-3  # that makes a Laplacian invertible
-SAME, ROUNDING = 1e-9, 1e-12  # relative: of values that are equal but for rounding; by which a bound is raised
-COLUMNS, MORE, ROUNDS = 800, 400, 60  # candidates that a relaxation begins with, that join in a round; rounds
-UNUSED = 1e-3  # of the largest weight, below which a candidate is left out again
+MOST_NODES, MOST_BOUNDED = 6000, 2000  # maximum number of nodes for greedy_edges, and for fiedler_upper_bound
+DENSE = 300  # up to this many nodes, a dense solver computes all eigenvectors
+VECTORS = 12  # number of smallest eigenvalues whose eigenvectors are used to score edges
+NEAR = 0.3  # the barrier is NEAR * min(1, spread of the smallest eigenvalues) below mu_2
+SHIFT = 1e-3  # added to the diagonal of a Laplacian to make it invertible
+# Relative tolerance for ties, and relative margin that is added to a bound for rounding errors.
+SAME, ROUNDING = 1e-9, 1e-12
+# Column generation: initial candidate edges, candidates added per iteration, and maximum number of iterations.
+COLUMNS, MORE, ROUNDS = 800, 400, 60
+UNUSED = 1e-3  # a candidate is dropped if its weight is below this fraction of the largest weight
 
 
 @dataclass(frozen=True)
@@ -75,7 +77,7 @@ class FiedlerBound:
     Attributes
     ----------
     mu2
-        The mu_2 that the relaxed weights achieve. No relaxation of the same kind can give a smaller bound.
+        The mu_2 that the relaxed weights achieve. The relaxation cannot prove a bound below this value.
     pairs : ndarray, shape (p, 2)
         The candidate edges. In a large problem, candidates without weight are omitted.
     weights : ndarray, shape (p,)
@@ -131,8 +133,8 @@ def greedy_edges(
     Notes
     -----
     To first order an edge u-v adds (x_u - x_v)^2 to mu_2, where x is the unit eigenvector. This estimate is poor if
-    other eigenvalues are nearly as small. So the edge is chosen that lowers trace (L - s)^-1 most, restricted to the
-    eigenvectors of the smallest eigenvalues, with a barrier s somewhat below mu_2.
+    other eigenvalues are nearly as small. The search therefore chooses the edge that lowers trace (L - s)^-1 most,
+    restricted to the eigenvectors of the smallest eigenvalues, with a barrier s somewhat below mu_2.
 
     Examples
     --------
@@ -141,7 +143,7 @@ def greedy_edges(
     ([[0, 3]], 2.0)
     """
     choice = _Choice(edges, nodes, k, allowed, max_degree, MOST_NODES)
-    search: Search[list[float]] = Search(deadline, tell)  # the best is the longest trace
+    search: Search[list[float]] = Search(deadline, tell)  # stores the longest history of mu_2 so far
     added: list[tuple[int, int]] = []
     with search.running(nodes):
         values, vectors = _smallest(nodes, choice.edges)
@@ -159,12 +161,12 @@ def greedy_edges(
 
 
 def _smallest(nodes: int, edges: IntArray) -> tuple[FloatArray, FloatArray]:
-    """Return the smallest eigenvalues of the Laplacian off the constant vector, and their eigenvectors."""
+    """Return the smallest Laplacian eigenvalues, except that of the constant vector, and their eigenvectors."""
     L = weighted_laplacian(nodes, edges, np.ones(len(edges)))
     if nodes <= DENSE:
         values, vectors = np.linalg.eigh(L.toarray() + 2.0)  # the constant vector comes last, with the eigenvalue 2n
         others = values[:-1]
-        # All of those that are the same: one without the others depends on the solver.
+        # Include every copy of a repeated eigenvalue, because a partial eigenspace would depend on the solver.
         count = int((others <= others[:VECTORS][-1] + SAME * (1 + others[-1])).sum())
         return np.maximum(values[:count], 0), vectors[:, :count]
     options = {"SymmetricMode": True}
@@ -209,8 +211,8 @@ def fiedler_upper_bound(
     Parameters
     ----------
     edges, nodes, k, allowed, max_degree, deadline, tell
-        As in `greedy_edges`, but at most 2,000 nodes: 50 take seconds, 100 a minute or more. If the deadline is
-        reached, the bound is still valid, but looser.
+        As in `greedy_edges`, but with at most 2,000 nodes. A graph of 50 nodes takes seconds, and one of 100 nodes a
+        minute or more. If the deadline is reached, the bound is still valid, but looser.
     tolerance : float
         Relative duality gap at which to stop.
 
@@ -222,13 +224,13 @@ def fiedler_upper_bound(
     2.0
     """
     choice = _Choice(edges, nodes, k, allowed, max_degree, MOST_BOUNDED)
-    search: Search[FiedlerBound] = Search(deadline, tell)  # the best is the least bound
+    search: Search[FiedlerBound] = Search(deadline, tell)  # stores the smallest bound so far
     pairs = choice.pairs
     everything = adjacency_of_edges(nodes, np.concatenate((choice.edges, pairs)))
     part = connected_components(everything, directed=False)[1]
     all_fit = k >= len(pairs) and (np.bincount(pairs.reshape(-1), minlength=nodes) <= choice.room).all()
     with few_threads(nodes):
-        if part.any():  # Nothing connects the graph.
+        if part.any():  # the graph is disconnected even with all candidate edges
             return choice.proved(pairs[:0], np.zeros(0), (part == 0)[:, None] * 1.0, np.zeros(nodes))[0]
         if all_fit:
             slowest = _smallest(nodes, np.concatenate((choice.edges, pairs)))[1][:, :1]
@@ -257,9 +259,10 @@ def fiedler_upper_bound(
 def _relaxed(
     choice: _Choice, pairs: IntArray, accuracy: float, deadline: float
 ) -> tuple[FloatArray, FloatArray, FloatArray]:
-    """Return the best weights of some candidates, and the certificate: a factor of Z, and prices of the nodes."""
+    """Solve the relaxation for the candidates `pairs`. Return their weights, a factor of Z, and the node prices."""
     m, p = len(choice.edges), len(pairs)
-    given = m if m <= COLUMNS else 1  # Weights of the edges that there are, at most 1, too: one for all if many.
+    # Existing edges also get weights of at most 1. If there are many existing edges, they share one variable.
+    given = m if m <= COLUMNS else 1
     K = given + p
     groups = np.concatenate((np.minimum(np.arange(m), given - 1), np.arange(given, K)))
     ends = sparse.csr_array((np.ones(2 * p), (pairs.T.reshape(-1), np.tile(np.arange(given, K), 2))), (choice.nodes, K))
@@ -297,7 +300,7 @@ class _Choice:
         self.room = limits.degrees - degree
         if (self.room < 0).any():
             i = int(np.argmax(self.room < 0))
-            raise InputError(f"node {i} has {degree[i]} edges already; its max_degree is {limits.degrees[i]}")
+            raise InputError(f"node {i} already has {degree[i]} edges, more than its max_degree of {limits.degrees[i]}")
         self.open = limits.pairs & ~State(nodes, self.edges).adjacency & (self.room > 0) & (self.room > 0)[:, None]
 
     @cached_property

@@ -21,17 +21,17 @@ import numpy as np
 from topokit.learned.symmetry import Group, Orbit, Symmetry, groups_of
 from topokit.matrix import FloatArray, IntArray
 
-STAGES = 4  # of the halving
-KEPT = 3  # one climb in three continues to the next stage
+STAGES = 4  # stages of successive halving
+KEPT = 3  # one climb in three continues to the next stage of successive halving
 FIRST = 60  # steps of a climb before it is first compared
-REPEATS = 4  # climbs that are begun for one group, at most
+REPEATS = 4  # maximum number of climbs per group
 PATIENCE = 0.05  # steps without progress before a climb starts again, relative to the number of possible moves
-SOFT = 56  # how far inside an end of the spectrum eigenvalues count, in units of sqrt(degree - 1)/nodes^1.2
-SCREENED = 8  # rows from which on a factorisation of a block is much cheaper than its eigenvalues
-MISSES = 8  # orbits in a row that do not fit, after which another one is removed
-SAME = 1e-9  # difference of costs that is rounding
+SOFT = 56  # temperature of the soft extremes of the spectrum, in units of sqrt(degree - 1)/nodes^1.2
+SCREENED = 8  # for blocks with at least this many rows, a factorisation is much cheaper than the eigenvalues
+MISSES = 8  # after this many random orbits in a row do not fit, another orbit is removed from the graph
+SAME = 1e-9  # costs that differ by less than this count as equal
 
-Cost: TypeAlias = Callable[[float, float], float]  # of the second smallest and the largest Laplacian eigenvalue
+Cost: TypeAlias = Callable[[float, float], float]  # maps the Laplacian's mu_2 and mu_n to a cost
 
 
 class Lift(NamedTuple):
@@ -120,7 +120,7 @@ class Climb:
         return float(-self._softness * math.log(near / self.symmetry.group.nodes))
 
     def _levels_around(self, low: float, high: float) -> tuple[float, float]:
-        """Return levels a little outside the adjacency spectrum; none at an end that does not matter to the cost."""
+        """Return levels just outside the adjacency spectrum. A level is infinite if the cost ignores that end."""
         cost = self.cost_of(low, high) + SAME
         slack = self._softness
         least = self.degree - high - slack if self.cost_of(low, high + slack) > cost else -math.inf
@@ -144,10 +144,10 @@ class Climb:
     def _neighbour(self) -> list[Orbit] | None:
         """Remove one or two orbits, and add random ones until the graph is regular.
 
-        Return the orbits, or None on failure.
+        Return the orbits of the new graph, or None if no regular graph was found.
         """
         orbits = list(self._orbits)
-        # Each cycle of rows, once for every neighbour that its nodes lack.
+        # `free` lists each cycle of block rows once for every neighbour that its nodes still lack.
         free = [] if orbits else list(range(len(self.symmetry.group.cycles))) * self.degree
         removals = 2 if self.rng.random() < 0.6 else 1
         for _ in range(4 if orbits else 25):
@@ -160,7 +160,7 @@ class Climb:
         return None
 
     def _fill(self, orbits: list[Orbit], free: list[int]) -> None:
-        """Add random orbits between free ends, until there are none or too many orbits have not fitted."""
+        """Add random orbits between free edge ends, until no end is free or `MISSES` orbits in a row do not fit."""
         group = self.symmetry.group
         misses = 0
         while free and misses < MISSES:
@@ -208,10 +208,11 @@ def search_lifts(
 
 def _turns(nodes: int, degree: int, cost: Cost, rng: random.Random) -> Iterator[Climb]:
     """Yield the climb that makes the next step, by successive halving."""
-    # Every size has a circulant graph. Of the others, small blocks and groups far from Abelian tend to come first.
+    # A circulant graph exists for every size. The other groups are shuffled, with a bias towards small blocks and
+    # groups that are far from Abelian.
     circulant, *others = groups_of(nodes)
     others.sort(key=lambda group: rng.random() * group.rows * group.k / group.order_of_r)
-    allowed = 1000 * min(40 * nodes**0.85, 14_000) / STAGES  # nominal microseconds of a stage
+    allowed = 1000 * min(40 * nodes**0.85, 14_000) / STAGES  # work budget per stage, in nominal microseconds
     climbs: list[Climb] = []
     spent = 0.0
     for group in [circulant, *others * REPEATS]:

@@ -267,7 +267,7 @@ def _whole(given: Any, what: str, shape: tuple[int, ...] | None = None) -> IntAr
 
 
 def _each(given: Any, what: str, count: int, things: str, default: int) -> IntArray:
-    """Return `count` integers, given one integer for all or one per item."""
+    """Broadcast one integer to `count` integers, or validate an array of `count` integers."""
     array = _whole(default if given is None else given, what)
     if array.shape not in ((), (count,)):
         raise InputError(f"{what} has shape {array.shape}; expected a number, or one for each of {count} {things}")

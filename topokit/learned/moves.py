@@ -12,7 +12,7 @@ from topokit.graphs.adjacency import sorted_edges
 from topokit.learned.limits import Limits
 from topokit.matrix import BoolArray, FloatArray, IntArray
 
-# Shape (B, 4, 2): of each move, the two edges that it removes and the two that it adds. Nodes of no edge are -1.
+# Shape (moves, 4, 2): each move lists two edges to remove, then two edges to add. An unused edge is (-1, -1).
 Moves: TypeAlias = IntArray
 
 
@@ -73,17 +73,17 @@ def candidate_moves(state: State, limits: Limits, rng: np.random.Generator, most
 
 
 def _single(removed: IntArray | int, added: IntArray | int) -> Moves:
-    """Return the moves that remove one edge and add one; -1 for none."""
+    """Return moves that remove one edge and add one edge. Pass -1 to remove nothing or to add nothing."""
     return np.stack(np.broadcast_arrays(removed, -1, added, -1), axis=1)
 
 
 def _swaps(state: State, limits: Limits, rng: np.random.Generator, most: int) -> Moves:
-    """Edges a-b and x-y become a-x and b-y."""
+    """Return the valid moves that replace two edges a-b and x-y by a-x and b-y."""
     i, j = _some(rng, len(state.edges), len(state.edges), most)
     i, j = i[i < j], j[i < j]
     a, b = np.tile(state.edges[i], (2, 1)).T
     x, y = np.concatenate((state.edges[j], state.edges[j, ::-1])).T
-    taken = state.adjacency | ~limits.pairs  # the diagonal, too
+    taken = state.adjacency | ~limits.pairs  # also excludes self-loops
     fits = ~(taken[a, x] | taken[b, y]) & (a != y) & (b != x)
     return np.stack((a, b, x, y, a, x, b, y), axis=1).compress(fits, axis=0).reshape(-1, 4, 2)
 

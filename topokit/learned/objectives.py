@@ -14,7 +14,7 @@ from topokit.graphs.adjacency import adjacency_of_edges
 from topokit.learned.moves import State
 from topokit.weights.optimal.weights import optimal_weights
 
-WIDTH = 1e-5  # of the certificates: how near to optimal weights are in the search
+WIDTH = 1e-5  # during the search, the SLEM of optimal weights is computed to this certified accuracy
 
 
 @dataclass(frozen=True)
@@ -63,11 +63,11 @@ class Objective:
         return -cost if self.name == "fiedler" else cost
 
 
-@lru_cache(maxsize=20_000)  # small graphs come back often
+@lru_cache(maxsize=20_000)  # the search often revisits small graphs
 def _optimal_slem(nodes: int, edges: bytes, name: str) -> float:
     adjacency = adjacency_of_edges(nodes, np.frombuffer(edges, dtype=np.int64).reshape(-1, 2))
     found = optimal_weights(adjacency, "fmmc" if name == "fmmc" else "fdla", width=WIDTH)
-    if found.stopped == "interrupt":  # which it keeps to itself
+    if found.stopped == "interrupt":  # optimal_weights catches Ctrl-C, so raise it again
         raise KeyboardInterrupt
     return found.slem
 

@@ -1,9 +1,9 @@
 """Search for the graph that reaches consensus fastest on a network, with few edges where messages are slow.
 
 Reducing the error by a factor F takes ln F / -ln(SLEM) rounds, and a round takes as long as the busiest resource. A
-limit on the time per round bounds the number of messages per network card, and excludes links that are too slow. It
-remains to find the graph with the smallest SLEM within those limits. This is done for several time limits, and the
-graph with the smallest total time wins.
+limit on the time per round bounds the number of messages per network card, and excludes links that are too slow. For
+each of several such limits, the search finds the graph with the smallest SLEM. The graph with the smallest total time
+wins.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from topokit.weights.optimal.on_network import rounds_to_shrink
 from topokit.weights.optimal.weights import optimal_weights
 
 FACTOR = 1000
-MESSAGES = (1, 2, 3, 4, 6, 8)  # that the slowest card may send in a round
+MESSAGES = (1, 2, 3, 4, 6, 8)  # limits to try on the number of messages that the slowest network card sends per round
 WIDTH = 1e-4
 
 
@@ -73,7 +73,7 @@ def learn_on_network(
 ) -> NetworkGraph:
     """Search for the graph that reduces the consensus error 1000-fold in the least time.
 
-    Sequences of rounds take less time on most networks: see `learn_sequence`.
+    On most networks, a sequence of rounds is faster than a static graph; see `learn_sequence`.
 
     Parameters
     ----------
@@ -126,7 +126,7 @@ def learn_on_network(
             share = None if search.time_left is None else search.time_left / (len(levels) - k)
             try:
                 graph = learn(level, seed=seed, time_limit=share, searches=None if share else 2, workers=workers)
-            except GraphError:  # too tight, though not for a simple reason
+            except GraphError:  # these limits passed `require`, but the search found no graph within them
                 continue
             found = _weighed(graph, network, size, own)
             search.offer(found, found.seconds)
@@ -148,7 +148,8 @@ def _levels(network: Network, alone: FloatArray, size: float, own: Limits) -> It
     usable = own.pairs & np.isfinite(alone)
     if not usable.any():
         return
-    unit = max(float(seconds.max()), float(alone[usable].min()))  # where cards are unlimited, links alone decide
+    # If the network cards are unlimited, the fastest link sets the time unit.
+    unit = max(float(seconds.max()), float(alone[usable].min()))
     seen = set()
     for count in MESSAGES:
         limit = count * unit * (1 + 1e-9)
@@ -172,9 +173,9 @@ def _levels(network: Network, alone: FloatArray, size: float, own: Limits) -> It
 def _weighed(graph: LearnedGraph, network: Network, size: float, own: Limits) -> NetworkGraph:
     """Choose weights for the graph, and predict its time to consensus.
 
-    The SLEM bound is dropped, as it bounds no time.
+    The graph's lower bound on the SLEM is dropped, because it does not bound the time.
     """
-    if len(graph.edges) <= 1000:  # edges up to which weights are optimised
+    if len(graph.edges) <= 1000:  # optimising the weights of more edges is too slow
         optimal = optimal_weights(graph.adjacency, "fmmc", width=WIDTH)
         if optimal.stopped == "interrupt":
             raise KeyboardInterrupt

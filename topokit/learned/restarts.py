@@ -1,4 +1,4 @@
-"""Independent restarts of a search, in one process or in several, with the same result.
+"""Run independent restarts of a search, with the same result in one process as in several.
 
 Restarts are numbered. The lowest cost wins, and ties go to the earliest restart. If a restart meets the bound, later
 restarts are ignored. The result therefore does not depend on the number of processes, unless the time limit or Ctrl-C
@@ -19,7 +19,7 @@ from topokit.errors import TopokitError
 from topokit.search import Search
 from topokit.threads import few_threads
 
-DIGITS = 10  # of costs that are compared: the same graph, numbered otherwise, has the same cost but for rounding
+DIGITS = 10  # significant digits for comparing costs, because renumbering a graph changes the rounding of its cost
 
 
 class Found(NamedTuple):
@@ -31,7 +31,8 @@ class Found(NamedTuple):
 
 
 Report: TypeAlias = Callable[[Found], None]
-Restart: TypeAlias = Callable[[int, float, Report], None]  # with its number and a deadline; reports better graphs
+# Called with the restart's number, a deadline, and a callback for better graphs.
+Restart: TypeAlias = Callable[[int, float, Report], None]
 
 
 class Restarts(Search[Found]):
@@ -52,7 +53,7 @@ class Restarts(Search[Found]):
         with self.running(order):
             if workers > 1:
                 _in_processes(restart, self, min(workers, self.count), order)
-            if self.cost is None:  # also where time was up before processes had started
+            if self.cost is None:  # one worker, or the time ran out before the worker processes found anything
                 number = 0
                 while number < self.count and not (number and self.timed_out):
                     restart(number, self.deadline, self.take)
@@ -69,15 +70,16 @@ class Restarts(Search[Found]):
 
 
 def _in_processes(restart: Restart, board: Restarts, workers: int, order: int) -> None:
-    """Let process k of P run the searches k, k + P, k + 2 P, ..."""
+    """Run the restarts in P worker processes. Process k runs restarts k, k + P, k + 2 P, ..."""
     context = multiprocessing.get_context("spawn")
     answers: Any = context.Queue()
-    left = board.deadline - time.monotonic()  # clocks of different processes need not agree on anything but durations
+    left = board.deadline - time.monotonic()  # pass a duration, because monotonic clocks may differ between processes
     processes = [
         context.Process(target=_work, args=(restart, range(k, board.count, workers), answers, left, order), daemon=True)
         for k in range(workers)
     ]
-    # Ctrl-C is for this process, which keeps what was found. The others inherit the mask; Windows has none.
+    # Only this process should handle Ctrl-C, because it holds the results. The workers inherit the blocked signal.
+    # Windows has no signal masks.
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT}) if hasattr(signal, "pthread_sigmask") else None
     try:
         for process in processes:
@@ -85,11 +87,12 @@ def _in_processes(restart: Restart, board: Restarts, workers: int, order: int) -
     finally:
         if mask is not None:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-    at = list(range(workers))  # what each process runs now
+    at = list(range(workers))  # the number of the restart that each process is running
     try:
-        while min(at) < board.count and time.monotonic() < board.deadline + 2.0:  # seconds for searches to notice
+        # 2 s for workers to notice the deadline.
+        while min(at) < board.count and time.monotonic() < board.deadline + 2.0:
             try:
-                answer = answers.get(timeout=0.2)  # seconds between two looks at whether processes are alive
+                answer = answers.get(timeout=0.2)  # wake up regularly to check that the workers are alive
             except queue.Empty:
                 dead = [process for process in processes if process.exitcode not in (None, 0)]
                 if dead:

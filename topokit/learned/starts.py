@@ -11,7 +11,7 @@ from topokit.learned.moves import State
 from topokit.matrix import BoolArray, IntArray
 
 TRIES = 20
-EVEN, HUBS = 1, -1  # degrees as equal as can be, or as unequal; 0 for neither
+EVEN, HUBS = 1, -1  # prefer equal degrees, or unequal degrees; 0 means no preference
 
 
 def random_start(limits: Limits, rng: np.random.Generator) -> State:
@@ -23,8 +23,9 @@ def random_start(limits: Limits, rng: np.random.Generator) -> State:
     culprits = [name for name, other in limits.relaxed() if _attempt(other, rng) is not None]
     named = " or ".join(culprits) or "several limits at once"
     raise GraphError(
-        f"no connected graph of {limits.nodes} nodes was found within the limits ({TRIES} attempts); there is one "
-        f"without {named}: relax {'that limit' if len(culprits) == 1 else 'one of them' if culprits else 'them'}"
+        f"no connected graph of {limits.nodes} nodes was found within the limits ({TRIES} attempts); a graph exists "
+        f"without {named}: "
+        f"relax {'that limit' if len(culprits) == 1 else 'one of these limits' if culprits else 'the limits'}"
     )
 
 
@@ -48,7 +49,7 @@ class _Room:
         self.left = limits.degrees.copy()
         self.host = np.zeros(n, dtype=np.int64) if limits.host_of is None else limits.host_of
         self.leaving = limits.leaving.copy()
-        # Where degrees may differ, so do the best ones: a star with few edges, say.
+        # If degrees may differ, the best graph can be very irregular. With few edges, for example, it can be a star.
         self.shape = EVEN if limits.regular is not None else int(rng.integers(HUBS, EVEN + 1))
 
     def edges(self) -> IntArray:
@@ -74,7 +75,7 @@ class _Room:
         n = self.limits.nodes
         inside = np.zeros(n, dtype=np.bool_)
         inside[self.rng.integers(n)] = True
-        repairs = 50 * n  # for each node: edges of a tree that are taken back, so that a node finds a place
+        repairs = 50 * n  # limit on how often a subtree is removed to make room for a node
         while not inside.all():
             outside = self.rng.permutation(np.flatnonzero(~inside))
             for u in outside.tolist():
@@ -114,7 +115,8 @@ class _Room:
     def fill(self) -> None:
         """Add random edges to the spanning tree until the limits allow no more."""
         for _ in range(self.limits.nodes - 1, self.limits.most_edges):
-            # In a regular graph, nodes of which most is missing come first: else the last have only each other left.
+            # In a regular graph, first connect the nodes that lack the most edges. Otherwise, the last nodes would have
+            # only each other left as partners.
             need = self.shape * self.left + self.rng.random(self.left.size)
             for u in np.argsort(-need).tolist():
                 fits = np.flatnonzero(self.partners(u))

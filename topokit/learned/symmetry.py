@@ -8,7 +8,7 @@ The rows form cycles whose lengths divide k. A graph has this symmetry if it is 
 cycles have the length k, the graph is a lift of a base with one node for each cycle [1]_; with one such cycle it is a
 Cayley graph. Shorter cycles hold nodes that some symmetries fix, as in many strongly regular graphs.
 
-An arc (u, v, g) stands for the edges from (u, a) to (v, a + g), for all a. The discrete Fourier transform over Z_m
+An arc (u, v, g) represents the edges from (u, a) to (v, a + g), for all a. The discrete Fourier transform over Z_m
 turns the adjacency matrix into m Hermitian blocks, in which the arc adds exp(2 pi i j g / m) to the entry (u, v) of
 block j. Blocks j, -j and r j have the same eigenvalues.
 
@@ -30,10 +30,10 @@ from scipy.linalg import lapack
 from topokit.matrix import FloatArray, IntArray
 
 MOST_ROWS = 64
-FEW = 4  # a graph on which an Abelian group has b orbits mixes well over 2^(b + FEW) nodes at most
-SHORT_CYCLES = 3  # of a group, at most
-SMALL = 128  # nodes up to which short cycles are tried
-ENTRIES = 2**20  # of blocks that are held at a time
+FEW = 4  # if an Abelian group has b orbits on a graph, the graph mixes well only up to 2^(b + FEW) nodes
+SHORT_CYCLES = 3  # maximum number of cycles shorter than k in a group
+SMALL = 128  # short cycles are tried only up to this many nodes
+ENTRIES = 2**20  # maximum number of block entries in memory at a time
 
 
 class Group(NamedTuple):
@@ -78,7 +78,7 @@ class Group(NamedTuple):
 def groups_of(nodes: int) -> list[Group]:
     """Return the symmetry groups to try for graphs with `nodes` nodes.
 
-    The first is the cyclic group (circulant graphs).
+    The first group is the cyclic group, which gives circulant graphs.
 
     Examples
     --------
@@ -111,7 +111,10 @@ def _multipliers(m: int, most: int) -> Iterator[tuple[int, int]]:
 
 
 def _cycles(rows: int, k: int, *, short: bool) -> Iterator[tuple[int, ...]]:
-    """Yield ways to divide rows into cycles of length k and, if allowed, a few short ones with up to k rows in all."""
+    """Yield ways to divide the rows into cycles of length k.
+
+    If `short` is true, a few cycles may be shorter, with at most k rows in total.
+    """
     lengths = [length for length in range(k - 1, 0, -1) if k % length == 0]
     for count in range(SHORT_CYCLES + 1 if short else 1):
         for rest in combinations_with_replacement(lengths, count):
@@ -125,7 +128,7 @@ class Orbit:
     """The orbit of one arc under the symmetries, in both directions."""
 
     arcs: IntArray  # shape (arcs, 3)
-    ends: tuple[int, ...]  # each cycle, once for every neighbour that its nodes gain
+    ends: tuple[int, ...]  # lists each cycle of rows once for every neighbour that the orbit adds to its nodes
 
 
 class Symmetry:
@@ -159,7 +162,7 @@ class Symmetry:
     def orbit(self, u: int, v: int, shift: int) -> Orbit:
         """Return the orbit of the arc (u, v, shift) under the group.
 
-        Orbits are cached, so all its arcs share one object.
+        Orbits are cached, so all arcs of an orbit return the same object.
         """
         if (u, v, shift) not in self._orbits:
             m, _, r, _ = self.group
@@ -173,7 +176,7 @@ class Symmetry:
         return self._orbits[u, v, shift]
 
     def _matrices(self, arcs: IntArray, blocks: IntArray) -> Any:
-        """Return blocks of the adjacency matrix. The constant vector gets the mean of the other eigenvalues."""
+        """Return Fourier blocks of the adjacency matrix, with the trivial eigenvalue set to the mean of the others."""
         m, rows = self.group.m, len(self._identity)
         tail, head, shift = arcs.T
         entries = np.zeros(len(blocks) * rows**2, dtype=np.complex128)

@@ -8,7 +8,7 @@ from typing import Any
 from topokit.registry import TOPOLOGIES
 from topokit.schedule import Schedule
 
-# Keys in the provenance of a schedule that was more than designed by name.
+# Provenance keys that show that a schedule was optimised, searched or modified, or has node labels.
 CHANGED = {"labels", "of", "optimality", "packing", "search", "without"}
 
 
@@ -22,7 +22,7 @@ def design_command(schedule: Schedule) -> str | None:
     if not isinstance(name, str) or not isinstance(given, dict) or told.keys() & CHANGED or not TOPOLOGIES.knows(name):
         return None
     entry, preset = TOPOLOGIES.resolve(name)
-    if entry.takes_graph and not TOPOLOGIES.knows(str(given.get("graph"))):  # a graph of one's own
+    if entry.takes_graph and not TOPOLOGIES.knows(str(given.get("graph"))):  # the user's own graph
         return None
     words = ["topokit", "design", "--topology", name, "--nodes", str(schedule.nodes)]
     if entry.leaves_weights and told.get("weights") != entry.weights:

@@ -31,13 +31,13 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 MAX_ENTRIES = 12
-OPEN_ROUNDS = 16  # up to which the table of rounds is unfolded
+OPEN_ROUNDS = 16  # the table of rounds is initially expanded if it has at most this many rounds
 MAX_ROUNDS_LISTED = 500
-MAX_TEXT = 600  # characters of one value
-WIDTH = 4.3  # inches: letters of 10 points are 10 pixels high on a phone
-VECTORS = 400_000  # characters of a picture, above which pixels are shorter
+MAX_TEXT = 600  # longer values are truncated to this many characters
+WIDTH = 4.3  # figure width in inches, at which 10-point text is 10 pixels high on a phone
+VECTORS = 400_000  # an SVG of more bytes than this is replaced by a PNG
 COLUMNS = {"slem": "SLEM", "beta": "beta", "max_in_degree": "max in-degree", "max_out_degree": "max out-degree"}
-TERMS = {  # words of pictures and tables, for the glossary
+TERMS = {  # glossary entries for the terms in pictures and tables
     "SLEM": (
         "Second largest eigenvalue modulus of a round's mixing matrix W. It is not reported if W is not normal, "
         "because the eigenvalues then cannot be computed reliably."
@@ -146,7 +146,7 @@ def _section(name: str, entry: PageEntry, anchor: str, *, headed: bool) -> str:
 
 
 def _picture(draw: Callable[[], Figure], what: str, kind: str = "wide") -> str:
-    """Return a figure of the CSS class `kind`, with `what` as its alt text; or a sentence on why there is none."""
+    """Return an HTML figure with the CSS class `kind` and the alt text `what`, or the reason why drawing failed."""
     try:
         figure = draw()
     except InputError as error:
@@ -177,7 +177,7 @@ def _rounds(report: Report) -> str:
     rows = [[str(t), *(text(value_text(each[key])) for key in keys)] for t, each in enumerate(shown)]
     more = "" if len(shown) == len(rounds) else f"<p>The first {len(shown)} of {len(rounds)} rounds.</p>"
     content = table(["round", *map(text, names)], rows, f"Rounds of {report.name}") + more
-    opened = " open" if len(rounds) <= OPEN_ROUNDS else ""  # on paper it always is
+    opened = " open" if len(rounds) <= OPEN_ROUNDS else ""  # the print style always expands the table
     return f"<details{opened}><summary>Details of the {count(len(rounds), 'round')}</summary>{content}</details>"
 
 
@@ -209,7 +209,7 @@ def _glossary(labels: Collection[str]) -> str:
 
 def text(value: object) -> str:
     """Convert a value to a string, and escape it for use in HTML text or in a quoted attribute."""
-    # Control characters (and halves of pairs) are not allowed in HTML.
+    # Control characters and lone surrogates are not allowed in HTML.
     shown = "".join(c if c.isprintable() or c in "\n\t" else "\ufffd" for c in str(value))
     return escape(shown, quote=True)
 

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 Line: TypeAlias = tuple[Any, Any]  # the name and the weights of a schedule
-Values: TypeAlias = dict[Line, dict[Any, list[float]]]  # of each line and number of nodes, one for each seed
+Values: TypeAlias = dict[Line, dict[Any, list[float]]]  # for each line and each number of nodes, one value per seed
 
 
 def plot_comparison(
@@ -42,7 +42,7 @@ def plot_comparison(
         curves = figure.add_subfigure(grid[0]).add_subplot()
         curves.set_title(fitted(title, width - 0.8, font_size(curves)), size=font_size(curves), pad=3, parse_math=False)
         draw_consensus(curves, named, own=True, seed=seed)
-        # A legend below the curves has made the figure higher.
+        # A legend below the curves may have made the figure taller.
         grid.set_height_ratios([figure.get_figheight() - rows_height, rows_height])
         draw_spectra(figure.add_subfigure(grid[1]).add_subplot(), named)
         return figure
@@ -126,7 +126,7 @@ def _values_by_column(comparison: Comparison) -> dict[Column, Values]:
 
 
 def _sweep_styles(comparison: Comparison) -> dict[Line, dict[str, Any]]:
-    """Return colour, marker, dashes and label of each line. Labels name weights where a topology has several."""
+    """Return each line's colour, marker, dashes and label. The label names the weighting if a topology has several."""
     rows = zip(comparison.rows, comparison.compared, strict=True)
     schedules = {(row["name"], row["weights"]): compared.schedule for row, compared in rows}
     weightings = Counter(name for name, _ in schedules)
@@ -143,7 +143,7 @@ def _scale_sweep(axes: Any, lines: Values) -> None:
     if min(every) > 0 and max(every) > 10 * min(every):
         axes.set_yscale("log")
     sizes = sorted({n for values in lines.values() for n in values})
-    ticks = sizes[:: ceil(len(sizes) / (3 * axes.bbox.width / axes.figure.dpi))]  # three numbers an inch
+    ticks = sizes[:: ceil(len(sizes) / (3 * axes.bbox.width / axes.figure.dpi))]  # at most three tick labels per inch
     axes.set_xscale("log", base=2)
     axes.set_xticks(ticks, map(str, ticks))
     axes.set_xticks([], minor=True)

@@ -20,7 +20,7 @@ from topokit.schedule import Schedule
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
-ROUNDING = 1e-13  # relative consensus distances below are the mean, reached
+ROUNDING = 1e-13  # a relative consensus distance below this counts as exact averaging
 PREDICTED: dict[str, Any] = {"linestyle": (0, (4, 3)), "linewidth": 1.2}
 RING: dict[str, Any] = {"marker": "o", "fillstyle": "none", "linestyle": "none"}
 
@@ -81,7 +81,7 @@ def draw_consensus(
     horizon = rounds if rounds is not None else _horizon(named, measured)
     curves = [_distances(schedule, horizon, seed) for schedule in named.values()]
     curves = [curve / curve[0] for curve in curves]
-    # The axis ends below the curves that are still above rounding.
+    # Place the bottom of the y-axis below the curves that do not reach exact averaging.
     lowest = min((float(curve[-1]) for curve in curves if curve[-1] > ROUNDING), default=1e-6)
     floor = float(10 ** np.clip(np.floor(np.log10(lowest)) - 1, -8, -4))
     lines, every = {}, max(1, ceil(horizon / 16))
@@ -89,19 +89,19 @@ def draw_consensus(
     for k, (label, curve, style) in enumerate(zip(named, curves, topology_styles(list(named.values())), strict=True)):
         gone = np.flatnonzero(curve < ROUNDING)
         shown = np.append(curve[: gone[0]], min(floor, curve[gone[0] - 1])) if gone.size else curve
-        # Curves may coincide: later ones are thinner, and mark other rounds, so that those beneath stay visible.
+        # Curves may coincide. Later curves are thinner and have markers at other rounds, so earlier ones stay visible.
         width = max(2.8 - 0.35 * k, 1.2) * (1 if font_size(axes) > 9 else 0.55)
         (lines[label],) = axes.plot(shown, label=label, linewidth=width, markevery=(k % every, every), **style)
         rate, exact_after = _prediction(measured[label])
         if exact_after is not None:
-            size = 8 + 4 * rings[exact_after]  # rings of the same round lie around each other
+            size = 8 + 4 * rings[exact_after]  # rings at the same round are drawn concentrically
             axes.plot([exact_after], [floor], markersize=size, clip_on=False, color=style["color"], **RING)
             rings[exact_after] += 1
         elif rate is not None:
             axes.plot([0, horizon], [1, max(rate**horizon, 1e-300)], color=style["color"], **PREDICTED)
             dashed = True
     axes.set_yscale("log")
-    axes.yaxis.set_minor_locator(NullLocator())  # powers of ten say enough
+    axes.yaxis.set_minor_locator(NullLocator())  # ticks at powers of ten are enough
     axes.set_ylim(floor, 2 * max(1.0, *(min(float(curve.max()), 1e6) for curve in curves)))
     axes.set_xlim(0, horizon * 1.01)
     axes.xaxis.set_major_locator(MaxNLocator(nbins="auto", steps=[1, 2, 5, 10], integer=True))
@@ -127,7 +127,7 @@ def _distances(schedule: Schedule, horizon: int, seed: int) -> FloatArray:
     distance = []
     for t in range(horizon + 1):
         weight = state[:, -1:]
-        # A node that nothing has reached yet, itself included, holds no value.
+        # A node with push-sum weight 0 has no value, so it adds nothing to the distance.
         ratio = np.divide(state[:, :-1], weight, out=np.tile(mean, (schedule.nodes, 1)), where=weight > 0)
         distance.append(np.linalg.norm(ratio - mean))
         state = np.asarray(schedule.round(t).to_csr() @ state)
@@ -135,7 +135,7 @@ def _distances(schedule: Schedule, horizon: int, seed: int) -> FloatArray:
 
 
 def _prediction(measured: Report) -> tuple[float | None, int | None]:
-    """Return the contraction per round and the number of rounds to the exact mean, as far as they are known."""
+    """Return the contraction per round and the number of rounds to the exact mean. Either is None if unknown."""
     proof = measured.exact_averaging
     if proof is not None and proof.status != "false":
         return 0.0, proof.period
@@ -143,7 +143,8 @@ def _prediction(measured: Report) -> tuple[float | None, int | None]:
 
 
 def _horizon(named: Mapping[str, Schedule], measured: Mapping[str, Report]) -> int:
-    # A linear axis cannot show 4 rounds and 4,000: the fastest decide, the slow ones are seen to be slow.
+    # A linear axis cannot show both 4 rounds and 4,000. The fastest schedule sets the range, and slower schedules show
+    # only their trend.
     needed = [
         measured[label].simulated_rounds or 1000 if schedule.mixing in ("doubly-stochastic", "row-stochastic") else 60
         for label, schedule in named.items()

@@ -10,9 +10,9 @@ from scipy.spatial.distance import cdist
 from topokit.matrix import BoolArray, FloatArray, IntArray, MixingMatrix
 from topokit.pictures.layouts import Layout
 
-HEAD = 0.8  # width of an arrow's head, as a part of its length
-MAX_BENT = 4e5  # lines times nodes, above which no picture tells them apart
-# Where the control point of a curve may lie: along the line and beside it, in parts of its length.
+HEAD = 0.8  # width of an arrowhead, as a fraction of its length
+MAX_BENT = 4e5  # edges are not bent if edges times nodes exceeds this, because they are too dense to distinguish
+# Candidate control points of a curve: offsets along the edge and perpendicular to it, as fractions of its length.
 BENDS = ((0.5, 0.0), *((along, side * k / 16) for k in range(1, 25) for along in (0.5, 0.2, 0.8) for side in (1, -1)))
 
 
@@ -20,15 +20,15 @@ class Edges(NamedTuple):
     """The pairs of nodes that are linked in a round."""
 
     pairs: IntArray  # shape (m, 2): source and target of the strongest message between the two
-    weight: FloatArray  # of that message
-    mutual: BoolArray  # whether another goes back
+    weight: FloatArray  # weight of the strongest message
+    mutual: BoolArray  # whether a message is also sent in the opposite direction
 
 
 def edges_of(W: MixingMatrix, copies: int = 1) -> Edges:
     """Return the edges of a round, without self-loops."""
     n = W.nodes // copies
     sent = np.flatnonzero((W.target % n != W.source % n) & (W.weight != 0))
-    sent = sent[np.argsort(-np.abs(W.weight[sent]), kind="stable")]  # the strongest first, so that `unique` takes it
+    sent = sent[np.argsort(-np.abs(W.weight[sent]), kind="stable")]  # `unique` keeps the first, the strongest
     pairs = np.stack((W.source[sent], W.target[sent]), axis=1) % n
     _, first, edge = np.unique(pairs.min(axis=1) * n + pairs.max(axis=1), return_index=True, return_inverse=True)
     back = pairs[:, 0] != pairs[first[edge], 0]
@@ -44,12 +44,12 @@ def curves_of(pairs: IntArray, layout: Layout, point: float, disc: float) -> Flo
     start, end = layout.at[pairs[:, 0]], layout.at[pairs[:, 1]]
     middle = (start + end) / 2
     if layout.name == "circle":
-        clear = max(1.3 * disc * point, 0.11)  # depth below the circle from which a chord keeps clear of the nodes
+        clear = max(1.3 * disc * point, 0.11)  # a chord this far inside the circle does not touch the nodes
         depth = 1 - np.linalg.norm(middle, axis=1)
         half = np.linalg.norm(end - start, axis=1) / 2
         beside = half <= np.sin(np.pi / len(layout.at)) * 1.01
         bend = np.where(beside, 0.0, 0.45 * half * np.clip(1 - depth / max(clear, 1e-12), 0, 1))
-        # The control point is as far from the chord again as the curve is.
+        # A quadratic curve's control point is twice as far from the chord as the curve's midpoint.
         middle = middle - 2 * bend[:, None] * middle / np.maximum(np.linalg.norm(middle, axis=1), 1e-12)[:, None]
     curves = np.stack((start, middle, end), axis=1)
     if layout.name != "circle" and len(curves) * len(layout.at) <= MAX_BENT:
@@ -63,7 +63,7 @@ def _bend_around(curves: FloatArray, pairs: IntArray, at: FloatArray, gap: float
         start, _, end = curve.copy()
         others = np.delete(at, pair, axis=0)
         line = end - start
-        count = int(2 * np.linalg.norm(line) / gap) + 3  # of points to try: nothing fits between them
+        count = int(2 * np.linalg.norm(line) / gap) + 3  # sample densely enough that no node fits between points
         widest = -1.0
         for along, beside in BENDS:
             control = start + along * line + beside * np.array((-line[1], line[0]))
@@ -90,11 +90,12 @@ def paths_of(curves: FloatArray) -> list[FloatArray]:
 def heads_of(curves: FloatArray, length: float, gap: float, *, back: bool) -> FloatArray:
     """Return an arrowhead for each curve, as the three corners of a triangle.
 
-    The tip stops `gap` short of the receiving node. If `back` is true, it lies at most 4/5 of the way along the edge.
+    The tip stops `gap` short of the receiving node. If `back` is true, the tip is at most 4/5 of the way along the
+    edge.
     """
     start, control, end = curves.swapaxes(0, 1)
     size = np.linalg.norm(end - start, axis=1, keepdims=True)
-    # On short edges heads are smaller rather than longer than the edge.
+    # Shrink the heads on short edges, so that no head is longer than its edge.
     head = np.minimum(length, 0.9 * np.maximum(size - 2 * gap, 0.3 * size))
     s = 1 - gap / size
     s = np.maximum(np.minimum(s, 0.8) if back else s, 0.55)

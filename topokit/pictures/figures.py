@@ -24,15 +24,15 @@ if TYPE_CHECKING:
 
 MAX_PANELS = 12
 MAX_NODES = 2000
-COLUMN = 4.0  # inches, below which text has 8 points instead of 10
-WIDE = 6.0  # inches, from which the legend stands beside the curves
+COLUMN = 4.0  # figures narrower than this many inches use 8-point text instead of 10-point
+WIDE = 6.0  # figures at least this many inches wide have the legend beside the curves
 CAPTIONS: WeakKeyDictionary[Axes, str] = WeakKeyDictionary()
-# Topologies that have a colour of their own, in the order of the colours.
+# Topologies that have a fixed colour, in the order of `COLOURS`.
 COMMON = ("ring", "torus", "exponential", "one-peer-exponential", "hypercube", "base-2", "all-reduce", "random-regular")
-LIGHT = (0, 1, 2, 3, 4, 5)  # places among the colours
+LIGHT = (0, 1, 2, 3, 4, 5)  # indices into COLOURS
 DARK = (7, 8, 9)
 GREY = COMMON.index("all-reduce")
-HANDLE, HANDLE_PAD, COLUMN_GAP = 1.8, 0.5, 1.0  # of a legend below the curves, in font sizes
+HANDLE, HANDLE_PAD, COLUMN_GAP = 1.8, 0.5, 1.0  # spacing of a legend below the curves, in units of the font size
 
 Schedules = ScheduleLike | Mapping[str, ScheduleLike]
 
@@ -50,11 +50,12 @@ def labelled(schedules: Schedules, nodes: int | None = None) -> Mapping[str, Sch
 def topology_styles(schedules: Sequence[Schedule | None]) -> list[dict[str, Any]]:
     """Return a line style for each schedule, based on its topology and not on the order. None means all-reduce.
 
-    A topology has the same colour in all figures. If that colour is already in use, it gets an unused one, light
-    colours first.
+    A topology has the same colour in all figures. If another line already has that colour, the schedule gets an unused
+    colour, preferably a light one.
     """
     keys = [_colour_key(schedule) for schedule in schedules]
-    # The first schedule of each topology chooses before any second one, and common topologies before the others.
+    # Assign colours to the first schedule of every topology before any second schedule, and to common topologies before
+    # uncommon ones.
     seen = Counter[str]()
     turns = []
     for k in sorted(range(len(keys)), key=keys.__getitem__):
@@ -70,7 +71,7 @@ def topology_styles(schedules: Sequence[Schedule | None]) -> list[dict[str, Any]
 
 
 def _colour_key(schedule: Schedule | None) -> tuple[str, bool, str, str, int]:
-    """Return the topology, and what orders its schedules independently of their order in a figure."""
+    """Return a sort key that starts with the topology's name, so that colours do not depend on the input order."""
     if schedule is None:
         return "all-reduce", False, "", "", 0
     name = str(schedule.provenance.get("topology"))
@@ -80,12 +81,12 @@ def _colour_key(schedule: Schedule | None) -> tuple[str, bool, str, str, int]:
 
 
 def _preferred(topology: str, repeated: bool, count: int) -> list[int]:
-    """Return `count` line styles in the order in which a topology tries them."""
-    # Grey comes last: it belongs to the all-reduce, and to the legend's "worst case".
+    """Return the indices of the `count` line styles, in the order of a topology's preference."""
+    # Grey is the last colour, because it marks the all-reduce and the legend's "worst case".
     free = [*LIGHT, *DARK, GREY, *range(len(COLOURS), count)]
     if topology in COMMON:
         return [COMMON.index(topology), *free]
-    if repeated:  # colours then stand for weights or parameters
+    if repeated:  # the colours then distinguish weightings or parameters
         return free
     own = crc32(ascii(topology).encode()) % len(COLOURS)
     return [DARK[1] if own == GREY else own, *free]
@@ -115,7 +116,7 @@ def canvas(ax: Any, width: float, height: float, panels: int = 1, columns: int =
         figure = new_figure(width, height)
         made = [figure.add_subplot(-(-panels // columns), columns, k + 1) for k in range(panels)]
         for axes in made:
-            axes.tick_params(labelsize=font_size(axes))  # ticks are made later, outside of this style
+            axes.tick_params(labelsize=font_size(axes))  # ticks are created later, outside this style context
         yield made
 
 
@@ -145,17 +146,17 @@ def add_legend(axes: Any, lines: Mapping[str, Any], own: bool, title: str = "") 
     for text in legend.get_texts():
         text.set_parse_math(False)
     if below:
-        with warnings.catch_warnings(action="ignore"):  # letters that the font lacks
+        with warnings.catch_warnings(action="ignore"):  # matplotlib warns about glyphs that the font lacks
             figure.set_figheight(height + legend.get_window_extent().height / figure.dpi)
 
 
 def _legend_columns(labels: Sequence[str], width: float, size: float) -> int:
-    """Return the columns of a legend that fits into `width` inches in the fewest rows, and fills them evenly."""
+    """Return the number of legend columns that fits `width` inches with the fewest, most evenly filled rows."""
     widths = [max(inches_of(line, size) for line in label.split("\n")) for label in labels]
     beside_text = (HANDLE + HANDLE_PAD + COLUMN_GAP) * size / 72
     for rows in range(1, len(labels)):
         columns = -(-len(labels) // rows)
-        # Matplotlib fills the columns in this way.
+        # Matplotlib splits the labels into columns as `array_split` does.
         needed = sum(column.max() + beside_text for column in np.array_split(widths, columns))
         if needed <= width - 0.1:
             return columns
@@ -199,5 +200,5 @@ def inches_of(text: str, size: float) -> float:
     from matplotlib.textpath import text_to_path
 
     font = FontProperties(family="DejaVu Sans", size=size)
-    with warnings.catch_warnings(action="ignore"):  # letters that the font lacks
+    with warnings.catch_warnings(action="ignore"):  # matplotlib warns about glyphs that the font lacks
         return float(text_to_path.get_text_width_height_descent(text, font, ismath=False)[0]) / 72

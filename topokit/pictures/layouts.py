@@ -16,9 +16,9 @@ from topokit.schedule import Schedule
 from topokit.topologies.common import rectangle
 
 LAYOUTS = ("auto", "circle", "spring", "spectral")
-STRESS_LIMIT = 150  # nodes up to which distances on paper are fitted to those in the graph, within a second
-SPRING_LIMIT = 450  # nodes, above which balancing springs takes many seconds
-NEAR = 0.5  # times what nodes are apart on a grid; some that are nearer are drawn over each other
+STRESS_LIMIT = 150  # up to this many nodes, the Kamada-Kawai layout takes less than a second
+SPRING_LIMIT = 450  # above this many nodes, a spring layout takes many seconds
+NEAR = 0.5  # minimum distance between nodes, in units of 1/sqrt(n); closer nodes would overlap
 
 
 class Layout(NamedTuple):
@@ -26,7 +26,7 @@ class Layout(NamedTuple):
 
     name: str
     at: FloatArray  # shape (n, 2), from -1 to 1
-    hosts: tuple[IntArray, ...] = ()  # nodes of each host, where they are drawn together
+    hosts: tuple[IntArray, ...] = ()  # the nodes of each host, if the layout groups nodes by host
 
 
 def lay_out(schedule: Schedule, layout: str = "auto") -> Layout:
@@ -39,7 +39,7 @@ def lay_out(schedule: Schedule, layout: str = "auto") -> Layout:
             return Layout("hosts", grouped(n, hosts), hosts)
         layout = _suiting(schedule, edges)
     graph: nx.Graph[int] = nx.Graph()
-    graph.add_edges_from(edges.tolist())  # neighbours beside each other: a good start for the spring model
+    graph.add_edges_from(edges.tolist())  # orders neighbours next to each other, a good start for the spring layout
     graph.add_nodes_from(range(n))
     if layout == "star":
         hub = int(np.bincount(edges.ravel()).argmax())
@@ -52,14 +52,14 @@ def lay_out(schedule: Schedule, layout: str = "auto") -> Layout:
 
 
 def _suiting(schedule: Schedule, edges: IntArray) -> str:
-    """Return the layout that shows how a topology is made."""
+    """Return the name of the layout that best shows a topology's structure."""
     n = schedule.nodes
     if _around_a_circle(n, edges):
         return "circle"
     if len(edges) == n - 1 == np.bincount(edges.ravel()).max():
         return "star"
     one_graph = schedule.period == 1 or isinstance(schedule.rule, (Matchings, Pairwise))
-    # Of many edges a spring model makes a ball, in which they cannot keep clear of the nodes.
+    # A spring layout turns a dense graph into a ball, in which edges cannot avoid the nodes.
     if not one_graph or 2 * len(edges) > n * max(n / 4, 8):
         return "circle"
     return "spectral" if n > SPRING_LIMIT else "spring"
@@ -83,7 +83,7 @@ def _circle(n: int, turn: float = 0.0) -> FloatArray:
 
 
 def _around_a_circle(n: int, edges: IntArray) -> bool:
-    """Whether the edges are those of a circulant graph, or of a path along the numbers; also where there are none."""
+    """Return whether the graph is circulant, has edges only between consecutive nodes, or has no edges."""
     shift = edges[:, 1] - edges[:, 0]
     counts = np.bincount(np.minimum(shift, n - shift))
     present = np.flatnonzero(counts)
@@ -92,7 +92,7 @@ def _around_a_circle(n: int, edges: IntArray) -> bool:
 
 
 def _hosts(schedule: Schedule) -> tuple[IntArray, ...] | None:
-    """Return the nodes of each host where the schedule says which they are."""
+    """Return the nodes of each host, or None if the schedule does not group its nodes into hosts."""
     n = schedule.nodes
     if schedule.placement is not None and len(schedule.placement) == n:
         of: dict[Any, list[int]] = {}
@@ -103,7 +103,8 @@ def _hosts(schedule: Schedule) -> tuple[IntArray, ...] | None:
     if schedule.provenance.get("topology") in ("two-level", "inner-outer-exponential"):
         given = schedule.provenance.get("parameters")
         sides = [given.get(side) for side in ("hosts", "gpus")] if isinstance(given, dict) else []
-        if all(side is None or (isinstance(side, int) and side > 0) for side in sides):  # a file may say anything
+        # A file's values may be invalid.
+        if all(side is None or (isinstance(side, int) and side > 0) for side in sides):
             hosts, gpus = rectangle(n, *sides)
             return tuple(np.arange(n).reshape(hosts, gpus)) if hosts * gpus == n else None
     return None
@@ -113,9 +114,9 @@ def grouped(n: int, hosts: Sequence[IntArray]) -> FloatArray:
     """Place the hosts on a circle, and the nodes of each host on a small circle."""
     at = np.zeros((n, 2))
     ratio = np.sin(np.pi / len(hosts))
-    radius = ratio / (1.45 + ratio)  # so that neighbouring circles keep a distance
+    radius = ratio / (1.45 + ratio)  # leaves a gap between neighbouring circles
     for centre, nodes in zip(_circle(len(hosts)) * (1 - radius), hosts, strict=True):
-        # Turned a little, so that lines to the same place in another host do not run through nodes of their own.
+        # Rotate the nodes slightly, so that an edge to the same position in another host misses this host's nodes.
         at[nodes] = centre + (radius * _circle(len(nodes), 0.25) if len(nodes) > 1 else 0)
     return at
 
@@ -128,7 +129,7 @@ def _spring(graph: nx.Graph[int]) -> dict[int, Any]:
 
 
 def _normalised(places: dict[int, Any]) -> FloatArray:
-    """Centre, and scale both directions by the same factor to -1 to 1."""
+    """Centre the positions, and scale both axes by the same factor to fit into [-1, 1]."""
     at = np.array([places[node] for node in sorted(places)], dtype=np.float64)
     low, high = at.min(axis=0), at.max(axis=0)
     return np.asarray((at - (low + high) / 2) / max(float((high - low).max()) / 2, 1e-12), dtype=np.float64)

@@ -22,8 +22,9 @@ from topokit.pictures.style import COLOURS, FAINT, INK, MUTED
 EXTENT = 1.16  # half the side of a panel, where nodes are at -1 to 1
 HANDOVER = COLOURS[1]
 LONGEST_NAME = 1.0  # inches
-READABLE = 5.5  # points
-STEPS = (1, 2, 4, 5, 8, 10, 16, 20, 25, 32, 40, 50, 64, 80, 100, 125, 128, 200, 250, 256)  # between numbered nodes
+READABLE = 5.5  # smallest readable font size, in points
+# Candidate intervals between the nodes that get a number, if not all numbers fit.
+STEPS = (1, 2, 4, 5, 8, 10, 16, 20, 25, 32, 40, 50, 64, 80, 100, 125, 128, 200, 250, 256)
 
 
 class Panel:
@@ -33,10 +34,10 @@ class Panel:
         self.axes, self.layout, at = axes, layout, layout.at
         self.point = 2 * EXTENT / (side * 72)  # a typographic point in the coordinates of the layout
         nearest = np.asarray(KDTree(at).query(at, k=2)[0])[:, 1].clip(max=4 * EXTENT) / self.point
-        # The diameter of nodes in points. A few that lie close do not make all the others small.
+        # The diameter of nodes in points. The quantile keeps a few close nodes from shrinking all nodes.
         disc = min(0.6 * float(np.quantile(nearest, 0.1)), 17.0)
         self.number_size = disc * (0.56 if len(at) <= 100 else 0.44 if len(at) <= 1000 else 0.34)
-        # Without room for a number, a dot leaves more of the lines to be seen.
+        # If the node numbers do not fit, draw smaller dots, which hide less of the edges.
         self.disc = disc if self.number_size >= READABLE else max(0.75 * disc, 2.0)
         self.head_length = float(np.clip(0.3 * self.disc + 2.4, 3.6, 7.5)) * self.point
         axes.set_aspect("equal", anchor="N")  # so that the layout knows how high the title is
@@ -61,13 +62,13 @@ class Panel:
         for chosen, dashes in ((edges.weight >= 0, "solid"), (edges.weight < 0, (0, (2.5, 1.5)))):
             if chosen.any():
                 own = widths[chosen]
-                width = float(own[0]) if np.ptp(own) < 1e-9 else own  # one number makes files much smaller
+                width = float(own[0]) if np.ptp(own) < 1e-9 else own  # a scalar width makes files much smaller
                 style: dict[str, Any] = {"colors": COLOURS[0], "linewidths": width, "linestyles": dashes}
                 self.axes.add_collection(LineCollection(paths_of(curves[chosen]), **style, **look))
         if edges.mutual.all():
             return
         length = self.head_length
-        # Many heads around a node hide each other: then they are put further back on their lines.
+        # Many arrowheads at one node would hide each other, so crowded heads are moved back along their edges.
         arrivals = np.bincount(edges.pairs[~edges.mutual, 1]).max()
         crowded = arrivals > 2 and arrivals * HEAD * length > (disc + 2) * point
         heads = heads_of(curves[~edges.mutual], length, gap=(disc / 2 + 0.6) * point, back=crowded)
@@ -78,7 +79,7 @@ class Panel:
         if not len(pairs):
             return
         curves = curves_of(pairs, self.layout, self.point, self.disc)
-        # They bend towards the middle of the panel, so that they hide no exchange between the same two nodes.
+        # Bend hand-overs towards the middle of the panel, so that they do not hide an exchange between the same nodes.
         chord = curves[:, 2] - curves[:, 0]
         sideways = np.column_stack((-chord[:, 1], chord[:, 0]))
         sideways[(sideways * curves[:, 1]).sum(axis=1) > 0] *= -1
@@ -103,14 +104,14 @@ class Panel:
             text |= {"fontsize": size, "color": INK, "path_effects": [withStroke(linewidth=2, foreground="white")]}
             for name, (x, y) in zip(names, at, strict=True):
                 shown = fitted(str(name), LONGEST_NAME, size)
-                # Half the name must not leave the panel.
+                # The name is centred, so keep its centre at least half its width inside the panel.
                 room = EXTENT - 36 * point * max(inches_of(line, size) for line in shown.split("\n"))
                 axes.text(np.clip(x, -room, room), y - (disc / 2 + 1) * point, shown, va="top", **text)
         elif self.number_size >= READABLE:
             for node, (x, y) in enumerate(at):
                 colour = "white" if dark[node] else MUTED
                 axes.text(x, y, str(node), va="center_baseline", fontsize=self.number_size, color=colour, **text)
-        elif self.layout.name == "circle":  # some of the numbers around the circle
+        elif self.layout.name == "circle":  # write some of the node numbers around the circle
             spacing = 2 * np.pi / len(at) / point
             step = next((step for step in STEPS if step * spacing >= 22), len(at))
             for node in range(0, len(at) - step // 2, step):

@@ -28,12 +28,12 @@ from topokit.pictures.layouts import Layout, lay_out, union_edges
 from topokit.pictures.trees import CAPTION, TreePanel, draw_trees, network_layout, tree_panels
 from topokit.schedule import Schedule
 
-MAX_ROUNDS_DRAWN = 24  # of a schedule that is alone
-MAX_RANDOM_DRAWN = 4  # of a schedule without a period
+MAX_ROUNDS_DRAWN = 24  # default maximum number of rounds per schedule
+MAX_RANDOM_DRAWN = 4  # default number of rounds for a schedule without a period
 MAX_ROUNDS_ASKED = 60
-MAX_TOGETHER = 96
-MAX_EDGES = 300_000  # that take seconds
-MAX_NAMED = 40  # nodes
+MAX_TOGETHER = 96  # default maximum number of rounds for all schedules together
+MAX_EDGES = 300_000  # drawing this many edges takes seconds
+MAX_NAMED = 40  # node names are shown only up to this many nodes
 
 
 @dataclass(frozen=True)
@@ -43,11 +43,11 @@ class Drawing:
     layout: Layout
     rounds: range
     edges: tuple[Edges, ...]
-    strongest: float  # weight (absolute) of the widest line
-    possible: IntArray  # edges that rounds are drawn from, where these are few; shape (m, 2)
-    active: tuple[IntArray, ...] = ()  # of TELEPORTATION, by round: the nodes that hold a model
-    handovers: tuple[IntArray, ...] = ()  # and the models that have come to them: old and new holder, shape (k, 2)
-    trees: tuple[TreePanel, ...] = ()  # of a schedule of trees, whose panels show these instead of rounds
+    strongest: float  # absolute weight that gets the widest line
+    possible: IntArray  # edges that random rounds may use, drawn in grey; shape (m, 2)
+    active: tuple[IntArray, ...] = ()  # for TELEPORTATION: the nodes that hold a model in each round
+    handovers: tuple[IntArray, ...] = ()  # for TELEPORTATION: (old, new) holder of each moved model, shape (k, 2)
+    trees: tuple[TreePanel, ...] = ()  # for a schedule of trees: the panels to show instead of rounds
 
 
 def plot_graph(
@@ -64,7 +64,7 @@ def plot_graph(
     Parameters
     ----------
     schedules, nodes, ax
-        As in `plot_consensus`; twelve schedules at most, of 2,000 nodes at most. `ax` has one Axes for each panel.
+        As in `plot_consensus`, with at most twelve schedules of at most 2,000 nodes. `ax` has one Axes for each panel.
     rounds : range, optional
         Which rounds to draw, at most 60. Default: the whole period up to 24 rounds (fewer if there are many schedules),
         or four rounds of a random schedule.
@@ -84,7 +84,7 @@ def plot_graph(
     named = labelled(schedules, nodes)
     require_few(len(named), "schedules")
     drawings = {label: _prepare(label, each, rounds, layout, len(named)) for label, each in named.items()}
-    flat = all(len(drawing.rounds) == 1 for drawing in drawings.values())  # such graphs need no row each
+    flat = all(len(drawing.rounds) == 1 for drawing in drawings.values())  # single-round schedules can share a row
     columns, side = _grid(list(drawings.values()), flat, width)
     cells = _cells(drawings, 1 if flat or ax is not None else columns)
     with canvas(ax, columns * side, ceil(len(cells) / columns) * (side + 0.5), len(cells), columns) as panels:
@@ -109,7 +109,7 @@ def _grid(drawings: Sequence[Drawing], flat: bool, width: float | None) -> tuple
     panels = len(drawings) if flat else max(len(drawing.rounds) for drawing in drawings)
     most = 4 if flat else 5
     if width is not None:
-        most = min(most, max(1, int(width)))  # an inch a panel at least
+        most = min(most, max(1, int(width)))  # at least one inch per panel
     columns = ceil(panels / ceil(panels / most))  # fills the last row best
     if width:
         return columns, width / columns
@@ -120,7 +120,7 @@ def _grid(drawings: Sequence[Drawing], flat: bool, width: float | None) -> tuple
 
 
 def _cells(drawings: Mapping[str, Drawing], row_length: int) -> list[tuple[str, int] | None]:
-    """Return the schedule and the position among its rounds for each panel; None fills a schedule's last row."""
+    """Return (label, index of the round) for each panel. None pads the last row of each schedule."""
     cells: list[tuple[str, int] | None] = []
     for label, drawing in drawings.items():
         cells += [(label, position) for position in range(len(drawing.rounds))]
@@ -129,7 +129,7 @@ def _cells(drawings: Mapping[str, Drawing], row_length: int) -> list[tuple[str, 
 
 
 def _draw_round(axes: Any, schedule: Schedule, drawing: Drawing, position: int, side: float) -> None:
-    from topokit.pictures.panel import Panel  # needs matplotlib, which `canvas` asks for
+    from topokit.pictures.panel import Panel  # imports matplotlib, which `canvas` has checked for
 
     panel = Panel(axes, drawing.layout, side)
     panel.draw_unused(drawing.possible)
@@ -156,7 +156,7 @@ def _explain_teleportation(axes: Any) -> None:
 
 
 def _prepare(label: str, schedule: Schedule, rounds: range | None, layout: str, together: int) -> Drawing:
-    """Lay out a schedule and take the edges of the rounds that are drawn."""
+    """Lay out a schedule, and collect the edges of the rounds to draw."""
     require_nodes(label, schedule.nodes, "graphs")
     if isinstance(schedule.rule, Trees):
         trees = tree_panels(schedule.rule)
@@ -166,7 +166,7 @@ def _prepare(label: str, schedule: Schedule, rounds: range | None, layout: str, 
         most = min(MAX_ROUNDS_DRAWN, max(MAX_TOGETHER // together, MAX_RANDOM_DRAWN))
         rounds = range(MAX_RANDOM_DRAWN if schedule.period is None else min(schedule.period, most))
     if not len(rounds) or min(rounds) < 0:
-        raise InputError(f"there is no round to draw from {rounds.start} to {rounds.stop}; expected 0 <= a < b")
+        raise InputError(f"there is no round to draw from {rounds.start} to {rounds.stop}; expected 0 <= start < stop")
     if len(rounds) > MAX_ROUNDS_ASKED:
         raise InputError(f"{len(rounds)} rounds do not fit in one figure; draw at most {MAX_ROUNDS_ASKED}")
     edges = tuple(edges_of(schedule.round(t), schedule.copies) for t in rounds)

@@ -27,16 +27,17 @@ from topokit.spectral import eigenvalues, period_product
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
-SAME = 1e-8  # values closer than this are one
-HALF = 0.36  # of a row: the longest tick above and below its line, and the imaginary unit
-TIED = 1e-4  # moduli that differ by this share of the gap are all the SLEM: optimal weights leave them that close
-ROW, NARROW_ROW = 0.52, 0.26  # inches, in a wide figure and in a column
+SAME = 1e-8  # values closer than this count as equal
+HALF = 0.36  # in row heights: half the length of the longest tick, and the height of the imaginary unit
+# Moduli within this fraction of the spectral gap count as the SLEM, because optimal weights tie only approximately.
+TIED = 1e-4
+ROW, NARROW_ROW = 0.52, 0.26  # row height in inches, for wide figures and for narrow figures
 
 
 class SpectrumOfPeriod(NamedTuple):
     """The n - 1 eigenvalues or singular values of a period's product that determine how fast it averages."""
 
-    normal: bool  # whether they are eigenvalues; else they are the singular values of the product minus J
+    normal: bool  # if true, `values` are eigenvalues; otherwise singular values of the product minus J
     values: np.ndarray[Any, Any]
     radius: float  # the largest modulus
 
@@ -47,7 +48,8 @@ def plot_spectra(schedules: Schedules, *, width: float = 7.2, nodes: int | None 
     Parameters
     ----------
     schedules, width, nodes, ax
-        As in `plot_consensus`; twelve schedules at most, of 2,000 nodes at most, each with a doubly stochastic period.
+        As in `plot_consensus`, with at most twelve schedules of at most 2,000 nodes. Each schedule must be periodic and
+        doubly stochastic.
 
     Returns
     -------
@@ -102,7 +104,7 @@ def draw_spectra(axes: Axes, schedules: Mapping[str, Schedule]) -> None:
 
     size, width = font_size(axes), axes.bbox.width / axes.figure.dpi
     narrow = size < 9
-    small = 6 if narrow else 7  # points, of remarks
+    small = 6 if narrow else 7  # font size of remarks, in points
     size = 7 if narrow else size
     shown: list[SpectrumOfPeriod] = []
     end: dict[str, Any] = {"transform": axes.get_yaxis_transform(), "va": "center"}

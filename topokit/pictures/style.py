@@ -17,13 +17,13 @@ from topokit.files import write_bytes
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-# Okabe and Ito's palette without its yellow, which is too pale for lines on white; and three darker ones, which the
-# colour-blind tell from these as well as these from each other.
+# Okabe and Ito's palette without its yellow, which is too pale for lines on white, plus three darker colours.
+# Colour-blind readers can distinguish the darker colours as easily as those of the palette.
 COLOURS = (
     "#0072B2", "#D55E00", "#009E73", "#CC79A7", "#56B4E9", "#E69F00", "#5B5B5B", "#332288", "#800000", "#222222",
 )  # fmt: skip
 INK, MUTED, FAINT = "#222222", "#6E6E6E", "#DDDDDD"
-# Colour alone does not tell lines apart for everyone, nor on paper: each has a mark of its own too.
+# Each line also has its own marker, for colour-blind readers and for greyscale print.
 MARKERS = ("o", "s", "^", "D", "v", "P", "X", "*", "<", ">")
 DASHES = ("-", (0, (4, 1.5)), (0, (1, 1)), (0, (5, 1.5, 1, 1.5)))
 
@@ -87,7 +87,7 @@ def new_figure(width: float, height: float) -> Figure:
 
 def line_styles(count: int) -> list[dict[str, Any]]:
     """Return matplotlib keyword arguments for `count` distinguishable lines."""
-    # Where the colours begin again, the marks do not: 100 lines differ.
+    # The markers shift whenever the colours repeat, which gives 100 distinct styles.
     return [
         {"color": COLOURS[k % len(COLOURS)], "marker": MARKERS[(k + k // len(COLOURS)) % len(MARKERS)]}
         for k in range(count)
@@ -112,7 +112,7 @@ def figure_bytes(figure: Figure, kind: str) -> bytes:
     """Render a figure as "png", "svg" or "pdf", and return the bytes. The output is deterministic."""
     buffer = BytesIO()
     with styled(), warnings.catch_warnings():
-        # Names may be written in letters that the font lacks: boxes say so well enough.
+        # Names may contain characters that the font lacks. These are drawn as boxes, so no warning is needed.
         warnings.filterwarnings("ignore", message="Glyph .* missing from font")
         figure.savefig(buffer, format=kind, metadata=UNDATED[kind])
     return buffer.getvalue()

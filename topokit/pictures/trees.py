@@ -1,4 +1,4 @@
-"""Weighted trees on their network: one panel with all of them, and one for each of the largest."""
+"""Plot weighted trees on their network: one panel with all trees, and one panel for each of the largest trees."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from topokit.trees.certificate import stored_design
 if TYPE_CHECKING:
     from topokit.pictures.panel import Panel
 
-MOST_TREES = 7  # with a panel of their own
+MOST_TREES = 7  # maximum number of trees that get their own panel
 CAPTION = "Lines carry a share of the vector both ways; wider means a larger share; dark nodes are roots."
 
 
@@ -90,4 +90,4 @@ def draw_trees(panel: Panel, trees: TreePanel, largest_share: float) -> None:
     curves = curves_of(trees.pairs, panel.layout, panel.point, panel.disc)
     widths = np.maximum(0.25 * panel.disc * trees.shares / largest_share, 0.3)
     panel.axes.add_collection(LineCollection(paths_of(curves), colors=COLOURS[0], linewidths=widths, zorder=1))
-    panel.axes.set_xlabel(trees.text, fontsize=panel.axes.xaxis.label.get_fontsize(), labelpad=9)  # below names
+    panel.axes.set_xlabel(trees.text, fontsize=panel.axes.xaxis.label.get_fontsize(), labelpad=9)  # below the names

@@ -12,7 +12,7 @@ The schedule contains the proof (`topokit.weights.optimal`).
 .. [3] L. Xiao, S. Boyd, S.-J. Kim, "Distributed average consensus with least-mean-square deviation", Journal of
    Parallel and Distributed Computing 67(1), 2007.
 
-For directed graphs, use ``balanced``, whose rows and columns sum to 1, or ``push-sum``, of which only the columns do.
+For directed graphs, use ``balanced`` (rows and columns sum to 1) or ``push-sum`` (only the columns sum to 1).
 """
 
 from topokit.graphs.messages import require_connected

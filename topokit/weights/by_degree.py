@@ -31,13 +31,13 @@ def _with_self_weights(messages: Messages, denominator: IntArray) -> MixingMatri
     The result is exact, unless a self weight needs a denominator of more than 64 bits.
     """
     n = messages.nodes
-    # Few of a node's denominators differ: they are added up as count / denominator.
+    # A node has few distinct denominators, so sum its weights as one term count / denominator for each.
     kinds, kind = np.unique(denominator, return_inverse=True)
     pair, count = np.unique(messages.target * max(1, kinds.size) + kind, return_counts=True)
     node, each = pair // max(1, kinds.size), kinds[pair % max(1, kinds.size)]
     hears, start, terms = np.unique(node, return_index=True, return_counts=True)
     if hears.size and np.add.reduceat(np.log2(each), start).max() > 62:
-        each = each.astype(object)  # whole numbers of any size, as the common denominator may not fit into 64 bits
+        each = each.astype(object)  # use Python integers, because the common denominator may not fit into 64 bits
     numerator, whole = np.ones(n, dtype=each.dtype), np.ones(n, dtype=each.dtype)
     if hears.size:
         whole[hears] = common = np.lcm.reduceat(each, start)
@@ -204,5 +204,5 @@ def laplacian_weights(graph: GraphLike) -> MixingMatrix:
         return MixingMatrix.from_entries(1, [0], [0], [1.0])
     adjacency = messages.adjacency()
     W = sparse.eye_array(messages.nodes) - 2 / sum(laplacian_extremes(adjacency)) * laplacian_of(adjacency)
-    # A self weight of 0, as in the complete graph's relatives, comes out of the eigenvalues as a rounding error.
+    # A self weight that should be 0, as in some dense graphs, comes out as a rounding error. Drop such entries.
     return MixingMatrix.from_matrix(W * (abs(W) > 1e-14))

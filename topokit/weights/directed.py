@@ -79,10 +79,10 @@ def balanced_weights(graph: GraphLike) -> MixingMatrix:
 def _circulation(messages: Messages) -> tuple[IntArray, IntArray, IntArray]:
     """Find the integer circulation, at least 1 on every edge, that minimises the largest outflow of a node.
 
-    Return sources, targets and flows. Every node is split into an entrance and an exit, between which `limit` may pass.
-    Each edge carries 1 beforehand, which is to be led on from its entrance to the exits. The maximum flow from a
-    source, which supplies the entrances, to a sink, which drains the exits, is m if and only if the circulation exists.
-    Otherwise a minimum cut raises the limit.
+    Return sources, targets and flows. Every node is split into an entrance and an exit, joined by an arc of capacity
+    `limit`. The mandatory unit of flow on each edge becomes a supply at the receiver's entrance and a demand at the
+    sender's exit. The circulation exists if and only if the maximum flow from the supplies to the demands equals the
+    number of edges. Otherwise, a minimum cut shows how far `limit` must be raised.
     """
     n, edges = messages.nodes, messages.target.size
     entrance, exit_ = np.arange(n), np.arange(n, 2 * n)
@@ -96,8 +96,9 @@ def _circulation(messages: Messages) -> tuple[IntArray, IntArray, IntArray]:
         result = maximum_flow(network, supply, drain)
         if result.flow_value == edges:
             break
-        # What the supply still reaches is one side of a minimum cut. The edges that enter it have to leave it by the
-        # nodes whose entrances alone are reached, whatever the limit.
+        # The vertices reachable from the supply in the residual graph form one side of a minimum cut. All flow that
+        # enters this side must leave through the nodes whose entrance is reachable but whose exit is not. This gives a
+        # lower bound on the limit.
         reached = reached_from(pattern_of(sparse.csr_array(network - result.flow)), supply)
         entering = int((reached[entrance[messages.target]] & ~reached[exit_[messages.source]]).sum())
         passing = int((reached[entrance] & ~reached[exit_]).sum())

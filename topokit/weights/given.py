@@ -16,12 +16,12 @@ from topokit.graphs.messages import messages_of
 from topokit.matrix import INT64_MAX, MixingMatrix
 from topokit.registry import weighting
 
-FLOAT_TOLERANCE = 1e-9  # on row and column sums of given weights
-DYADIC = 1 << 20  # given floats that are multiples of 1 / DYADIC are taken as exact
+FLOAT_TOLERANCE = 1e-9  # tolerance for the row and column sums of float weights
+DYADIC = 1 << 20  # floats that are multiples of 1 / DYADIC are treated as exact
 
 
 def _number(value: Any, source: int, target: int) -> Fraction | float:
-    """Read one given weight: exactly where it is a fraction, an integer, or a short dyadic float."""
+    """Parse one weight. Return a Fraction for a fraction, an integer or a multiple of 1 / DYADIC, else a float."""
     with suppress(TypeError, ValueError, ZeroDivisionError, OverflowError):
         exact = isinstance(value, Fraction | int) or (isinstance(value, str) and "/" in value)
         number = Fraction(value) if exact else float(value)

@@ -19,7 +19,7 @@ from topokit.registry import Optimised, weighting
 from topokit.search import in_words
 from topokit.weights.optimal import NetworkWeights, OptimalWeights, network_weights, optimal_weights
 
-WORTH = 1.01  # nonnegative weights are preferred up to this multiple of the rounds of unconstrained ones
+WORTH = 1.01  # prefer nonnegative weights if they need at most this many times the rounds of unconstrained weights
 OPTION_NAMES = {
     "upper": "a bound on weights (--max-weight)",
     "self_loops": "disabling self-loops (--no-self-loops)",

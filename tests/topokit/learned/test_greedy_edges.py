@@ -137,7 +137,7 @@ def test_lanczos_iteration_agrees_with_all_eigenvectors(graph, monkeypatch):
         ([[0, 1], [1, 2], [1, 0]], 3, 1, {}, "joins 0 and 1, which are already joined"),
         ([[0, 1]], 3, -1, {}, "cannot be negative, got -1"),
         ([[0, 1]], 3, 1, {"allowed": np.ones((2, 2), dtype=bool)}, "shape"),
-        ([[0, 1], [0, 2]], 3, 1, {"max_degree": 1}, "node 0 has 2 edges already"),
+        ([[0, 1], [0, 2]], 3, 1, {"max_degree": 1}, "node 0 already has 2 edges"),
         (NONE, 10**5, 1, {}, "at most"),
     ],
 )

@@ -157,7 +157,7 @@ IMPOSSIBLE = [
     ({"nodes": 6, "hosts": [0, 0, 1, 1, 2, 2], "host_edges": 1}, "host_edges allows only 1 edges between 3 hosts"),
     (  # not seen at once: a star needs its centre
         {"nodes": 5, "max_degree": [2, 4, 4, 4, 4], "allowed": [(0, 1), (0, 2), (0, 3), (0, 4), (1, 2)]},
-        "there is one without max_degree or allowed: relax one of them",
+        "a graph exists without max_degree or allowed: relax one of these limits",
     ),
 ]
 

@@ -282,7 +282,7 @@ def test_a_certificate_that_proves_less_is_rejected(schedule):
         ({"certificate": {"edges": [[0, 1], [0, 1]]}}, "lists an edge twice"),
         ({"certificate": {"edges": [[0, 1]]}}, "without the edge"),
         ({"certificate": {"upper": [0.1] * 15}}, "violate the limits of the certificate by"),
-        ({"lower": None}, "no number for lower"),
+        ({"lower": None}, "optimality.lower must be a number"),
         ({"slem": 0.4}, "claims a SLEM of 0.4"),
     ],
 )

@@ -11,10 +11,10 @@ import numpy as np
 from topokit.matrix import FloatArray, IntArray
 from topokit.search import Search, local_search, unless_worse
 
-KICK = 8  # nodes per random swap, when a search restarts from the best permutation
-SAME = 1e-9  # relative difference that is rounding
+KICK = 8  # a restart perturbs the best permutation with one random swap per KICK nodes
+SAME = 1e-9  # values within this relative tolerance count as equal
 
-# The second part of a cost breaks ties: the first can depend on few nodes, and most swaps then change nothing.
+# A cost is (objective, tie-breaker). The objective can depend on few nodes, so most swaps leave it unchanged.
 Cost: TypeAlias = Callable[[IntArray], tuple[float, float]]
 
 
@@ -84,7 +84,7 @@ def _grown(flow: FloatArray, distance: FloatArray, pinned: IntArray, rng: np.ran
     """Build a placement greedily, filling the nearest free position next, starting from a random one.
 
     Each position gets the unplaced node with the most flow to the nodes placed nearby. If all placed nodes are far
-    away, as on a new host, flow to any of them decides.
+    away, as on a new host, the flow to all placed nodes counts equally.
     """
     n, far = len(flow), float(distance.max(initial=0.0))
     place, left, there = np.arange(n), np.ones(n, dtype=np.bool_), np.ones(n, dtype=np.bool_)
@@ -100,15 +100,16 @@ def _grown(flow: FloatArray, distance: FloatArray, pinned: IntArray, rng: np.ran
 
 
 def _descended(flow: FloatArray, distance: FloatArray, place: IntArray, free: IntArray, deadline: float) -> IntArray:
-    """Make the swap that lowers the sum most, until none does (steepest descent).
+    """Repeatedly apply the swap that lowers the sum of flow * distance most, until no swap lowers the sum.
 
-    Ties go to the first pair, not to rounding errors: the sites of an elastic run have to find the same placement.
+    Swaps whose gains differ only by rounding count as tied, and the first pair wins, because all sites of an elastic
+    run must find the same placement.
     """
     place = place.copy()
     D = distance[np.ix_(place, place)]
     G = flow @ D
     while time.monotonic() < deadline:
-        # Half of what a swap of r and s changes: sum_k (F_rk - F_sk) (D_sk - D_rk) over all others.
+        # Swapping r and s changes the sum by twice sum_k (F_rk - F_sk) (D_sk - D_rk), over all k except r and s.
         own = np.diag(G)
         change = (G + G.T - own - own[:, None] + 2 * flow * D)[np.ix_(free, free)]
         rounding = SAME * (1 + np.abs(own).max())

@@ -19,12 +19,12 @@ from topokit.network.names import names_on_hosts
 from topokit.schedule import Schedule
 from topokit.search import Search
 
-MOST_NODES = 512  # for which the search takes seconds
-RESTARTS = 40  # and fewer for more than 64 nodes
+MOST_NODES = 512  # at this size, the search takes seconds
+RESTARTS = 40  # number of restarts for up to 64 nodes; larger schedules get fewer
 
 
 class KeptLinks(NamedTuple):
-    """A renumbered schedule. The old schedule had `links` links, and this one reuses `kept` of them."""
+    """A renumbered schedule, which reuses `kept` of the old schedule's `links` links."""
 
     schedule: Schedule
     kept: int
@@ -83,7 +83,7 @@ def keep_links(
     again[np.ix_(still, still)] = before[np.ix_(then, then)]
     worth = again.copy()
     if network is not None:
-        worth[~network.linked] -= new.sum()  # more than all links together can bring
+        worth[~network.linked] -= new.sum()  # the penalty for a missing link outweighs all reused links together
         np.fill_diagonal(worth, 0)
     flow, rng = new.astype(np.float64), np.random.default_rng(seed)
     search: Search[IntArray] = Search()
@@ -111,9 +111,12 @@ def machines_of(schedule: Schedule) -> list[int | str] | None:
 
 
 def _linked(schedule: Schedule) -> BoolArray:
-    """Return which pairs of nodes ever exchange a message, shape (n, n); of samplers the first 100 rounds count."""
+    """Return a mask of the pairs that ever exchange a message, shape (n, n).
+
+    For random schedules, only the first 100 rounds may be examined.
+    """
     rule, found = schedule.rule, np.zeros((schedule.nodes, schedule.nodes), dtype=bool)
-    if schedule.trees is not None:  # their mixing matrix joins all pairs
+    if schedule.trees is not None:  # the mixing matrix of trees joins all pairs, so use their actual messages
         messages = rule.phases(0)
     elif (rounds := rule.connections()) is not None:
         messages = [messages_of_matrix(W, rule.copies) for W in rounds]

@@ -21,7 +21,7 @@ from topokit.schedule import Place, Schedule
 from topokit.search import Search, Tell
 from topokit.sizes import PLACEMENT
 
-POLISH = 8  # swaps for each node whose seconds are predicted, after a descent
+POLISH = 8  # random swaps per node after each descent, judged by the predicted seconds
 
 
 @dataclass(frozen=True)
@@ -66,7 +66,7 @@ class Placement:
         hosts = [self.network.hosts[k].name for k in self.network.host_of]
         if sorted(hosts) != sorted(map(str, made.provenance.get("labels", []))):
             return made
-        return replace(made, provenance={**made.provenance, "labels": hosts})  # a node has the name of its machine
+        return replace(made, provenance={**made.provenance, "labels": hosts})  # each node is labelled with its host
 
     def places(self, *, device: str | None = None, nodes_per_rank: int = 1) -> list[Place]:
         """Return the host and rank of each node, indexed by the schedule's original node numbers.
@@ -118,8 +118,8 @@ def place(
     Parameters
     ----------
     schedule : Schedule
-        A schedule that can be renumbered: a period, or rounds or matchings drawn from a list. For random schedules, the
-        first 100 rounds count.
+        A schedule that can be renumbered: a cyclic schedule, or one that draws rounds or matchings from a list. For
+        random schedules, the time is averaged over the first 100 rounds.
     network : Network
         A network with the same number of nodes.
     message_bytes : str or float
@@ -175,11 +175,11 @@ def place(
         if search.cost[0] + overhead < before:
             search.say(f"{search.cost[0] + overhead:.3g} s per round, lower bound {lower:.3g} s")
 
-    traffic = np.zeros((schedule.nodes, schedule.nodes))  # vectors between two nodes, in the mean over rounds
+    traffic = np.zeros((schedule.nodes, schedule.nodes))  # mean number of vectors per round between two nodes
     for (source, target, vectors), share in rounds:
         np.add.at(traffic, (source, target), share * vectors)
     traffic += traffic.T
-    # The overhead is the same wherever nodes run, so a network with all links tells it.
+    # The overhead does not depend on the placement, so compute it on a fully connected network.
     linked = replace(Network.uniform(schedule.nodes, 1.0), overhead=network.overhead)
     overhead = sum(share * message_seconds(linked, *messages).overhead for messages, share in rounds)
     before = seconds(np.arange(schedule.nodes))[0] + overhead

@@ -1,4 +1,4 @@
-"""The same schedule with its nodes renumbered."""
+"""Renumber the nodes of a schedule."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def renumbered(schedule: Schedule, permutation: ArrayLike, *, placement: Iterabl
     [[0.333, 0.333, 0.333], [0.333, 0.667, 0.0], [0.333, 0.0, 0.667]]
     """
     if np.shape(permutation) != (schedule.nodes,) or not np.array_equal(np.sort(permutation), range(schedule.nodes)):
-        raise InputError(f"the permutation does not name each of the nodes 0 to {schedule.nodes - 1} once")
+        raise InputError(f"the permutation must contain each of the nodes 0 to {schedule.nodes - 1} once")
     new = np.asarray(permutation, dtype=np.int64)
     require_renumberable(schedule)
     order = np.argsort(new)
@@ -42,7 +42,7 @@ def renumbered(schedule: Schedule, permutation: ArrayLike, *, placement: Iterabl
     if schedule.labels is not None:
         provenance["labels"] = [schedule.labels[k] for k in order.tolist()]
     if moved:
-        provenance.pop("packing", None)  # the network that trees were designed for has the old numbers
+        provenance.pop("packing", None)  # this entry describes the trees' network with the old node numbers
     stored = provenance.get(KEY)
     if isinstance(stored, dict) and "certificate" in stored:
         provenance[KEY] = stored | {"certificate": _certificate(schedule.nodes, stored["certificate"], new)}
@@ -74,7 +74,7 @@ def require_renumberable(schedule: Schedule) -> None:
 def _rule(rule: Kind, new: IntArray) -> Kind:
     if isinstance(rule, Trees):
         order = np.argsort(new)
-        number = np.append(new, -1)  # the last entry answers the root's -1
+        number = np.append(new, -1)  # the root's parent, -1, indexes the last entry and stays -1
         return Trees(Tree(tree.share, tuple(number[np.array(tree.parents)[order]])) for tree in rule.trees)
     if isinstance(rule, Cyclic):
         rows = np.concatenate([new + copy * rule.nodes for copy in range(rule.copies)])
@@ -84,7 +84,7 @@ def _rule(rule: Kind, new: IntArray) -> Kind:
         rounds = [W.between(W.nodes, new[W.target], new[W.source]) for W in rule.rounds]
         return Sampled(rounds, rule.probabilities, rule.seed, rule.mixing)
     if isinstance(rule, Matchings):
-        # Edges stay in their order, by which they are drawn.
+        # Keep the order of the edges, because the random draws depend on it.
         matchings = [new[edges].tolist() for edges in rule.matchings]
         return Matchings(rule.nodes, matchings, rule.probabilities, rule.weight, rule.seed)
     assert isinstance(rule, Pairwise)

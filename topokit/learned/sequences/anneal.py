@@ -16,10 +16,10 @@ from topokit.search import local_search
 Chains: TypeAlias = dict[str, NDArray[Any]]  # arrays with a row for each chain; "cost" is ln ||product - J||_2
 
 HEAT = (0.1, 0.003)  # first and last temperature, in ln(norm)
-WORK = 150_000  # entries of normal equations that all chains solve together
-DIRECTED = 24  # chains of directed rounds
-SHIFTS = 200_000  # sequences of shifts that are drawn: all, where there are few
-SMALLEST = 1e-15  # norms below do not count as smaller
+WORK = 150_000  # total entries in the normal equations of all chains; determines the number of chains
+DIRECTED = 24  # number of chains in a search for directed rounds
+SHIFTS = 200_000  # number of random shift sequences to try; enough to cover a small search space
+SMALLEST = 1e-15  # floor for norms, which keeps their logarithms finite
 
 
 def anneal(periods: Exchanges | Permutations, steps: int, deadline: float) -> Iterator[Chains]:
@@ -52,7 +52,7 @@ class Exchanges:
     ) -> None:
         self.allowed, self.degree, self.period, self.rng = allowed, degree, period, rng
         self.free, self.nonnegative = free, nonnegative
-        self.asked: set[bytes] = set()  # the stubs near which exact averaging has been solved for
+        self.asked: set[bytes] = set()  # stub arrays for which the search has already tried to solve for exact weights
         self.pairs = np.argwhere(np.triu(allowed, 1))
         stubs = np.repeat(np.arange(len(allowed)), degree)
         self.edges = stubs.size // 2
@@ -75,7 +75,7 @@ class Exchanges:
         pair = self.pairs[rng.integers(len(self.pairs), size=count)]
         pair = np.where(rng.random((count, 1)) < 0.5, pair, pair[:, ::-1])
         row = stubs[b, t]
-        # One of the stubs of each node is drawn.
+        # Draw one random stub of each node of the pair.
         one, other = ((rng.random(row.shape) * (row == pair[:, k : k + 1])).argmax(axis=1) for k in (0, 1))
         alone = (one ^ 1) >= row.shape[1]
         first, second = np.where(alone, one, one ^ 1), np.where(alone, np.minimum(other ^ 1, row.shape[1] - 1), other)
@@ -83,7 +83,7 @@ class Exchanges:
         return self._fitted(stubs, chains["weights"], 6)
 
     def _fitted(self, stubs: IntArray, weights: FloatArray, iterations: int) -> Chains:
-        """Fit the weights, and work out the cost."""
+        """Fit the weights if they are free, and return the chains with their costs."""
         edges, used = self.joined(stubs)
         D = incidence(edges, used, len(self.allowed))
         if self.free:
@@ -154,7 +154,8 @@ def best_shifts(nodes: int, degree: int, period: int, rng: np.random.Generator) 
     The result s has shape (period, degree). In round t, node i receives from the nodes i + s[t] modulo `nodes`.
     """
     turn = np.exp(2j * np.pi * np.outer(np.arange(nodes), np.arange(1, nodes // 2 + 1)) / nodes)
-    batch = min(SHIFTS, max(1, 4_000_000 // (degree * period * turn.shape[1])))  # limit on Fourier coefficients
+    # Limits the Fourier coefficients per batch.
+    batch = min(SHIFTS, max(1, 4_000_000 // (degree * period * turn.shape[1])))
     best, least = np.zeros((period, degree), dtype=np.int64), np.inf
     for _ in range(0, SHIFTS, batch):
         shifts = rng.integers(nodes, size=(batch, period, degree))

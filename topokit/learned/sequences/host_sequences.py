@@ -34,10 +34,10 @@ from topokit.network.quantities import parse_size
 from topokit.search import Tell
 from topokit.weights.optimal.period import period_norm
 
-HOST_STEPS = 400  # over the hosts: orders of them that are tried
-ALIKE = 1.1  # ratio of rates that is no difference
-SEARCHED = 16  # hosts among which there is a search where links are missing
-STANDSTILL = 1e-6  # periods that shrink errors by less leave nodes disconnected, or as good as that
+HOST_STEPS = 400  # default effort of the search over orderings of the hosts
+ALIKE = 1.1  # network card rates are grouped into classes that differ by this factor
+SEARCHED = 16  # if links are missing, a sequence search runs on networks of up to this many hosts
+STANDSTILL = 1e-6  # a period that reduces the error by less than this fraction counts as not converging
 
 
 def host_sequence(
@@ -106,7 +106,7 @@ def host_sequence(
         search.run(seed, steps)
     if found.cost is None:
         raise InputError(
-            "no exchanges between the hosts were found that converge; allow the search more time or more pairs"
+            "no converging sequence of exchanges between the hosts was found; allow the search more time or more pairs"
         )
     return found.result()
 
@@ -130,7 +130,7 @@ class _HostSearch:
         self.masses = [len(host.nodes) for host in network.hosts]
         hosts = len(self.masses)
         apart = self.joined & (network.host_of[:, None] != network.host_of)
-        # Exchanges of a host at a time, each of another node.
+        # Number of nodes per host that can reach another host, and so can exchange at the same time.
         self.lanes = np.bincount(network.host_of, apart.any(axis=1), hosts).astype(np.int64)
         self.between = np.zeros((hosts, hosts), dtype=np.bool_)
         self.between[*network.host_of[np.argwhere(apart)].T] = True
@@ -149,7 +149,7 @@ class _HostSearch:
             return
         rates = card_rates(self.network)
         kinds = list(zip(np.round(np.log(rates) / math.log(ALIKE)).tolist(), self.masses, strict=True))
-        # Of equal rates, the size that most hosts have comes first.
+        # Among hosts with equal rates, those with the most common number of nodes come first.
         fastest_first = np.array(sorted(range(hosts), key=lambda k: (kinds[k][0], kinds.count(kinds[k])), reverse=True))
 
         def rounds(order: IntArray) -> Rounds:
@@ -159,11 +159,12 @@ class _HostSearch:
         def cost(order: IntArray) -> tuple[float, float]:
             return sum(map(self.seconds, rounds(order))), 0.0
 
-        order, swaps = np.arange(hosts), steps // hosts**2 * hosts  # orders of many hosts take long
+        # Fewer swaps for many hosts, where each takes longer.
+        order, swaps = np.arange(hosts), steps // hosts**2 * hosts
         try:
             for found in random_swaps(order, order, cost, np.random.default_rng(seed), swaps, self.found.deadline):
                 order = found.place
-        finally:  # after Ctrl-C, too
+        finally:  # also runs after Ctrl-C
             if math.isfinite(cost(order)[0]):
                 self._try(rounds(order))
         if self.found.cost is None:  # some hosts have no links to each other
@@ -189,7 +190,7 @@ class _HostSearch:
         return seconds + self.inside_seconds
 
     def _fastest(self, a: int, b: int) -> tuple[int, int]:
-        """Return the nodes of two hosts with the fastest link."""
+        """Return the pair of nodes, one on host `a` and one on host `b`, that has the fastest link."""
         one, other = (np.array(self.network.hosts[k].nodes) for k in (a, b))
         links = self.links[np.ix_(one, other)]
         i, j = np.unravel_index(links.argmin(), links.shape)
@@ -208,11 +209,12 @@ class _HostSearch:
             self._offer(tuple(rounds), [named for _, named in lifted])
 
     def _lifted(self, exchanges: tuple[Exchange, ...]) -> tuple[MixingMatrix, list[tuple[str, str, float]]]:
-        """Assign each exchange between hosts to their least loaded nodes.
+        """Assign each exchange between two hosts to the least loaded nodes of those hosts.
 
         Return the round, and the exchanges by host name.
 
-        If self weights must be nonnegative, each weight is scaled down by the overload of its busier node.
+        If self weights must be nonnegative, each weight is divided by the larger total weight of its two nodes, if that
+        total exceeds 1.
         """
         hosts, load = self.network.hosts, np.zeros(self.network.nodes, dtype=np.int64)
         parts: list[tuple[Fraction | float, int]] = []  # the weight of each message, and the number of its exchange
@@ -221,7 +223,7 @@ class _HostSearch:
             parts += [(Fraction(1), k)] * whole + [(weight - whole, k)]
         total: list[Fraction | float] = [Fraction(0)] * self.network.nodes
         pairs: list[tuple[int, int]] = []
-        parts.sort(key=lambda part: -part[0])  # the largest first: small ones fit beside others
+        parts.sort(key=lambda part: -part[0])  # assign large weights first, because small weights are easier to fit
         for weight, k in parts:
             *_, i, j = min(
                 (total[i] + weight > 1 or total[j] + weight > 1, max(load[i], load[j]), self.links[i, j], i, j)
@@ -240,7 +242,7 @@ class _HostSearch:
         return round_of(self.network.nodes, ((*pair, w) for pair, w in zip(pairs, weights, strict=True))), named
 
     def _inside(self) -> tuple[tuple[MixingMatrix, ...], float]:
-        """Return the fastest of the sequences in which every host averages exactly, and its seconds."""
+        """Return the fastest sequence that averages exactly inside every host, and its duration in seconds."""
         hosts = self.network.hosts
         for host in hosts:
             for i, j in combinations(host.nodes, 2):

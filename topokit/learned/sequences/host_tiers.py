@@ -25,10 +25,11 @@ from topokit.matrix import MixingMatrix
 from topokit.topologies import base_graph
 from topokit.topologies.euclid import euclid_sequence
 
-MOST_PEERS = 4  # in a round of a group, unless all exchange with all
-ALL_AT_ONCE = 8  # hosts that may do so
+MOST_PEERS = 4  # maximum number of peers per round inside a group, except in an all-to-all round
+ALL_AT_ONCE = 8  # maximum number of hosts in an all-to-all round
 
-Rounds = tuple[tuple[Exchange, ...], ...]  # of hosts, whose weight is how many nodes' worth of their difference moves
+# Rounds of exchanges between hosts. A weight w changes a host's sum by w times the difference of the two means.
+Rounds = tuple[tuple[Exchange, ...], ...]
 
 
 @lru_cache(maxsize=256)
@@ -53,7 +54,7 @@ def tiers(
     ends = [k for k in range(1, len(order)) if kinds[order[k - 1]] != kinds[order[k]]]
 
     def total(rounds: Rounds) -> float:
-        return float(f"{sum(map(seconds, rounds)):.9g}")  # rounding decides nothing
+        return float(f"{sum(map(seconds, rounds)):.9g}")  # round, so that floating-point noise cannot break ties
 
     @cache
     def among(hosts: tuple[int, ...]) -> Rounds:

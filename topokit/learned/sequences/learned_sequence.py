@@ -126,7 +126,7 @@ class BestSequence(Search[LearnedSequence]):
 
 
 def _rank(found: LearnedSequence) -> tuple[float, float, int]:
-    """Order sequences by their seconds, where they are known; else exact ones by length, and others by contraction."""
+    """Return a sort key: the seconds if known; otherwise exact sequences by length, then the rest by contraction."""
     if found.seconds is not None:
         return 0, float(f"{found.seconds:.9g}"), 0
     return (0, found.period, not found.exact) if found.solved else (1, found.per_round, found.period)
@@ -147,8 +147,8 @@ def least_rounds(nodes: int, degree: int, *, directed: bool = False) -> int:
 def sequence_seconds(rounds: tuple[MixingMatrix, ...], network: Network, message_bytes: str | float) -> float:
     """Predict the seconds to reduce the consensus error 1000-fold in the worst case; infinite if that never happens.
 
-    This is `consensus_seconds`, but at least the total time of the rounds that are actually needed. If rounds differ in
-    duration, those rounds can be slower than the mean round.
+    The result is the larger of `consensus_seconds` and the total time of the rounds that are actually needed. If rounds
+    differ in duration, the needed rounds can be slower than the mean round.
     """
     found = consensus_seconds(Schedule.cyclic(rounds), network, message_bytes)
     if found.worst_rounds is None or found.worst_seconds is None:

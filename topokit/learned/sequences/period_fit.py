@@ -27,11 +27,11 @@ from topokit.weights.given import matrix_of_entries
 
 Exchange = tuple[int, int, Fraction | float]  # two nodes, and the weight of their edge
 
-LARGEST = 100.0  # size of a weight that may have any sign
+LARGEST = 100.0  # maximum absolute weight, if negative weights are allowed
 LARGEST_DENOMINATOR = 5_000
-ROUNDING = 1e-10  # a random number is this near such a fraction in 1 of 300 cases
+ROUNDING = 1e-10  # tolerance for recognising a fraction; a random number passes in about 1 of 300 cases
 SIMPLE = 6  # largest denominator of the fractions that free weights are set to
-TRIED = 8  # of them
+TRIED = 8  # number of simple fractions that are tried for each free weight
 
 
 def incidence(edges: IntArray, used: IntArray | BoolArray, nodes: int) -> FloatArray:
@@ -105,7 +105,7 @@ def fit_weights(
 
 
 def _linearised(D: FloatArray, w: FloatArray) -> tuple[FloatArray, FloatArray, FloatArray]:
-    """Return matrix and right-hand side of the normal equations of each chain, and ||product - J||_F^2."""
+    """Return each chain's normal equations (matrix and right-hand side), and its error ||product - J||_F^2."""
     before, after = products(D, w)
     left = np.concatenate([after[t] @ D[:, t] for t in range(D.shape[1])], axis=2)
     right = np.concatenate([before[t].swapaxes(1, 2) @ D[:, t] for t in range(D.shape[1])], axis=2)
@@ -136,7 +136,8 @@ def exact_weights(
     if not good:
         return w, None
     while time.monotonic() < deadline and (at := _most_movable(D, w, free)) is not None:
-        free[at] = False  # also where it becomes no simple fraction: the others still may
+        # Fix this weight even if no simple fraction fits, because the other weights may still become fractions.
+        free[at] = False
         for value in _simple_fractions(float(w[at]), *_range(nonnegative)):
             trial = w.copy()
             trial[at] = value
@@ -176,7 +177,7 @@ def round_of(nodes: int, exchanges: Iterable[Exchange]) -> MixingMatrix:
             for i, j in ((a, b), (b, a)):
                 entries[i, j] += w
                 entries[i, i] -= w
-    # Of a float that ought to be 0, rounding leaves 1e-15 at most.
+    # Drop zero entries. A float of at most 1e-15 is a zero with a rounding error.
     kept = {key: w for key, w in entries.items() if abs(float(w)) > (0 if isinstance(w, Fraction) else 1e-15)}
     return matrix_of_entries(nodes, kept)
 

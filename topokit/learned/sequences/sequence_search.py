@@ -22,10 +22,10 @@ from topokit.topologies.common import kronecker
 from topokit.topologies.euclid import euclid_sequence
 from topokit.weights.optimal.period import period_weights
 
-STEPS = 1000  # moves of a chain
-MOST_WEIGHTS = 160  # of a period that is annealed; beyond, there are products of sequences
-LONGER = 3  # rounds beyond the bound that are tried where no exact sequence is known
-CLOSE = -7.0  # ln ||product - J||_2 from which a chain is worth an end
+STEPS = 1000  # default number of annealing moves per chain
+MOST_WEIGHTS = 160  # periods with more weights are not annealed if an exact sequence is known
+LONGER = 3  # if no exact sequence is known, try periods up to this many rounds above the lower bound
+CLOSE = -7.0  # if ln ||product - J||_2 of a chain is below this, try to solve for exact weights
 
 
 @dataclass
@@ -45,7 +45,7 @@ class SequenceSearch:
         self.nodes = len(self.allowed)
         self.degree = min(self.degree, self.nodes - 1)
         self.bound = least_rounds(self.nodes, self.degree, directed=self.directed)
-        self.known: list[tuple[str, tuple[MixingMatrix, ...]]] = []  # exact sequences that there are for every n
+        self.known: list[tuple[str, tuple[MixingMatrix, ...]]] = []  # named exact sequences, which exist for every n
         if self.free and self.allowed.sum() == self.nodes * (self.nodes - 1):
             self.known = [(f"base-{self.degree + 1}", base_graph(self.nodes, peers=self.degree))]
             if self.degree == 1:
@@ -81,14 +81,14 @@ class SequenceSearch:
                 factor = replace(self, found=BestSequence(self.found.deadline), allowed=~np.eye(size, dtype=np.bool_))
                 parts.append(factor.shortest().rounds)
                 self.found.evaluations += factor.found.evaluations
-            # Groups of b consecutive nodes average, then the a nodes of equal number in their groups.
+            # First average within groups of b consecutive nodes, then among the a nodes at each position in the groups.
             rounds = (*(kronecker(a, W, 1) for W in parts[1]), *(kronecker(1, W, b) for W in parts[0]))
             self._offer(rounds, f"product of {a} x {b}")
 
     def of_period(self, period: int) -> LearnedSequence:
         """Search among sequences of `period` rounds for an exact one or, failing that, for the best contraction."""
         for name, rounds in self.known:
-            if len(rounds) <= period:  # exact; what follows keeps it so
+            if len(rounds) <= period:  # the sequence is exact, and further rounds keep the mean
                 self._offer((rounds * period)[:period], name)
                 break
         else:
@@ -126,9 +126,9 @@ class SequenceSearch:
             self._offer_optimised(periods.rounds(best))
 
     def _solve(self, periods: Exchanges, stubs: IntArray, weights: FloatArray) -> bool:
-        """Try to refine a chain's weights to exact averaging, once per choice of pairs.
+        """Try to refine a chain's weights to exact averaging. Each choice of pairs is tried only once.
 
-        Return whether it is proved exact.
+        Return whether the refined sequence is proved exact.
         """
         if stubs.tobytes() in periods.asked:
             return False
@@ -147,7 +147,7 @@ class SequenceSearch:
         """Record the rounds with locally optimal weights, or unchanged if the optimisation fails or time is up."""
         optimal = None
         if self.free and not self.found.timed_out:
-            with suppress(ConvergenceError, GraphError):  # too few rounds to connect the nodes, too
+            with suppress(ConvergenceError, GraphError):  # also if there are too few rounds to connect the nodes
                 optimal = period_weights(rounds, nonnegative=self.nonnegative, time_limit=self.found.time_left)
         self._offer(rounds if optimal is None else optimal.rounds)
         if optimal is not None and optimal.stopped == "interrupt":

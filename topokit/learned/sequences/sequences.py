@@ -2,7 +2,8 @@
 
 With one peer per round and one copy of the values, base-2 averages exactly in about 2 log2 n rounds if n is not a power
 of two. Other weights need fewer rounds. For each choice of pairs, these weights solve a system of polynomial equations,
-and the search is over the pairs. It starts from `topokit.topologies.euclid`, which generalises its results for small n.
+and the search is over the pairs. The search starts from `topokit.topologies.euclid`, a construction that generalises
+the sequences found for small n.
 """
 
 from __future__ import annotations
@@ -47,8 +48,8 @@ def learn_sequence(
     degree : int, default 1
         Maximum number of peers per node per round. With one peer, the rounds are matchings.
     period : int, optional
-        Number of rounds. Default: the fewest rounds found to average exactly or, if none do, the number with the best
-        contraction per round.
+        Number of rounds. By default, the search returns the shortest exact sequence that it finds or, if it finds none,
+        the sequence with the best contraction per round.
     allowed : ndarray of bool, shape (n, n), optional
         Symmetric mask of the pairs that may exchange. Default: all pairs.
     network, message_bytes : optional
@@ -63,7 +64,7 @@ def learn_sequence(
         Whether a node may receive from one peer and send to another, with the same number of messages. If the period is
         too short for exact averaging, this improves the contraction. Requires `period`.
     steps : int, optional
-        Steps of simulated annealing for each period that is tried: 1000 by default, and 400 among hosts.
+        Steps of simulated annealing for each period that is tried. Default: 1000, or 400 if `network` is given.
     deadline, tell, on_better
         The value of `time.monotonic` at which to stop; callbacks for progress, and for every better sequence.
 
@@ -135,9 +136,9 @@ def _check(degree: int, period: int | None, steps: int | None, weights: str) -> 
 def _connected(
     found: LearnedSequence, pairs: BoolArray, degree: int, period: int | None, directed: bool
 ) -> LearnedSequence:
-    """Replace a sequence that does not converge by an edge colouring.
+    """Replace a sequence that does not converge by rounds from an edge colouring of the allowed pairs.
 
-    If none fits, raise if the search was cut short.
+    If no colouring fits the period, and the time limit or Ctrl-C ended the search, raise `InputError`.
     """
     if found.exact or found.contraction <= 1 - STANDSTILL:
         return found

@@ -11,7 +11,7 @@ from topokit.matrix import EPS, FloatArray, IntArray
 from topokit.weights.optimal.central_path import LinearLimits, Matrices, Point
 from topokit.weights.optimal.problem import WeightProblem
 
-BLOCK = 4_000_000  # entries of the linear system that are made at a time
+BLOCK = 4_000_000  # entries of the Newton system that are computed at a time, to limit memory
 
 
 class Laplacians:

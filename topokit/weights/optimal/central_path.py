@@ -6,9 +6,9 @@ With S_k = C_k + s A_k0 + sum_i x_i A_ki, the problem and its dual are
     maximise -sum_k <C_k, Y_k> - h^T y             subject to  Y_k >= 0, y >= 0, sum_k <A_k0, Y_k> = 1,
                                                                sum_k <A_ki, Y_k> + (G^T y)_i = 0,
 
-and the points with S_k Y_k = mu I and z_i y_i = mu are the central path, which ends in the centre of all optima as mu
+The points with S_k Y_k = mu I and z_i y_i = mu form the central path, which ends in the centre of the optimal set as mu
 goes to 0. A `Program` exploits the structure of the matrices to compute the entries tr(A_ki S_k^-1 A_kj Y_k) of each
-step's linear system. A general solver would need n times as much work for them.
+step's linear system. A general solver would need n times as much work for these entries.
 
 The steps use Mehrotra's predictor-corrector method with the direction of Helmberg, Kojima and Monteiro (HKM). About 15
 steps give eight digits, regardless of the size.
@@ -33,17 +33,17 @@ from topokit.matrix import EPS, FloatArray
 
 Matrices: TypeAlias = "Sequence[FloatArray]"
 
-MOST = 100  # steps
+MOST = 100  # maximum number of steps
 PATIENCE, STUCK = 8, 0.5  # stop unless the duality gap shrinks by the factor STUCK in PATIENCE steps
 BOUNDARY = 0.98  # step length, as a fraction of the distance to the boundary
-SHORTER = 0.8 ** np.arange(40)  # backtracking, as the distance to the boundary is estimated
+SHORTER = 0.8 ** np.arange(40)  # backtracking factors, because the distance to the boundary is only an estimate
 
 
 class Program(Protocol):
     """A semidefinite program with the constraints C_k + s A_k0 + sum_i x_i A_ki >= 0, as the solver accesses it."""
 
-    limits: LinearLimits  # of the weights
-    basis: FloatArray | None  # columns that span the directions that equations leave free; None without equations
+    limits: LinearLimits  # linear constraints on the weights
+    basis: FloatArray | None  # columns that span the null space of the equality constraints, if there are any
 
     @property
     def fixed(self) -> Matrices:
@@ -69,10 +69,10 @@ class Point:
         self.s, self.x, self.duals, self.multipliers = s, x, duals, multipliers
         self.matrices, self.slacks = _matrices(program, s, x), program.limits.slacks(x)
         if min(self.slacks.min(initial=1), multipliers.min(initial=1)) <= 0:
-            raise linalg.LinAlgError("rounding errors leave the limits")
+            raise linalg.LinAlgError("rounding errors have made the point infeasible")
         self.factors = [_cholesky(S) for S in self.matrices]
         self.dual_factors = [_cholesky(Y) for Y in duals]
-        # sum_k <S_k, Y_k> + z^T y: how far s is from its optimum, once the equations of the dual hold.
+        # The duality gap sum_k <S_k, Y_k> + z^T y. Once the dual is feasible, it bounds how far s is from optimal.
         self.products = _products(self.matrices, duals) + float(self.slacks @ multipliers)
 
 
@@ -152,7 +152,7 @@ def _step(program: Program, point: Point, least: float) -> Point:
         s, x = point.s + float(a * found.step[0]), point.x + a * found.step[1:]
         with suppress(linalg.LinAlgError):
             return Point(program, s, x, _along(point.duals, found.duals, b), y + b * found.multipliers)
-    raise linalg.LinAlgError("no step stays within the limits")
+    raise linalg.LinAlgError("no step length keeps the point feasible")
 
 
 def _along(matrices: Matrices, directions: Matrices, length: float) -> list[FloatArray]:
@@ -166,7 +166,7 @@ def _solver(system: FloatArray, basis: FloatArray | None) -> Callable[[FloatArra
         system = free.T @ system @ free
     scale = 1 / np.sqrt(np.maximum(np.diag(system), np.finfo(np.float64).tiny))
     system = system * scale * scale[:, None]
-    factor = _cholesky(system + len(system) * EPS * np.eye(len(system)))  # rounding errors may make it indefinite
+    factor = _cholesky(system + len(system) * EPS * np.eye(len(system)))  # the shift offsets rounding errors
 
     def solve(right: FloatArray) -> FloatArray:
         scaled = scale * (right if free is None else free.T @ right)
@@ -229,7 +229,7 @@ class LinearLimits:
         eye = sparse.eye_array(self.low.size, format="csr")
         rows = eye[np.isfinite(self.low)], -eye[np.isfinite(self.high)], -self.sums
         slope = sparse.csr_array(sparse.vstack(rows))
-        return slope.toarray() if slope.shape[0] * slope.shape[1] <= 100_000 else slope  # entries
+        return slope.toarray() if slope.shape[0] * slope.shape[1] <= 100_000 else slope  # dense if it has few entries
 
     @cached_property
     def _constant(self) -> FloatArray:

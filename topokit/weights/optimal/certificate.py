@@ -1,13 +1,14 @@
-"""Certificates of optimality: a lower bound on the SLEM of all weights on the same edges that anyone can recompute.
+"""Certificates of optimality: lower bounds, which anyone can recompute, on the SLEM of all weights on given edges.
 
 Let ||Y||_* <= 1 (the nuclear norm). For every W = I - sum_e w_e L_e within the limits of a problem, ||W - J||_2 >= <Y,
 W - J> = <Y, I - J> - sum_e w_e y_e with y_e = <Y, L_e>. An upper bound on the sum follows from the range of each weight
-and from prices p_i, the Lagrange multipliers of the nodes' sums (at least 0 where the sum of weights at a node is at
-most 1, of any sign where it is 1):
+and from prices p_i, the Lagrange multipliers of the nodes' weight sums. A price must be at least 0 if the sum is
+constrained to at most 1, and may have any sign if the sum must equal 1:
 
     sum_e w_e y_e <= sum_i p_i + sum_e max over w_e in its range of w_e (y_e - p_u - p_v).
 
-Weights of a directed graph are a circulation, so adding q_u - q_v to y_e changes no sum, for any potentials q.
+The weights of a directed graph form a circulation, so adding q_u - q_v to y_e leaves sum_e w_e y_e unchanged, for any
+node potentials q.
 
 Y and the prices have no further conditions to satisfy: any choice gives a valid bound, and a good choice gives a tight
 one. Y is stored in factored form, Y = L R^T, so ||Y||_* is at most the sum of ||l_k|| ||r_k|| over the columns.
@@ -27,9 +28,9 @@ from topokit.errors import ScheduleError
 from topokit.matrix import EPS, FloatArray
 from topokit.weights.optimal.problem import WeightProblem
 
-ALLOWED = 32  # rounding errors, besides one for each column
+ALLOWED = 32  # number of rounding errors that a bound allows for, plus one per column of the factors
 LARGE = 2_000_000  # arrays with at least this many entries are stored in single precision
-UNUSED = 1e-6  # weights that solvers leave on edges that the optimum does not use
+UNUSED = 1e-6  # smaller weights count as 0, because solvers leave tiny weights on edges that the optimum does not use
 LOSS = 0.05  # fraction of the duality gap that truncating a certificate may cost
 NOTHING = 1e-8  # fraction of the spectral gap that truncation may always cost
 
@@ -112,8 +113,8 @@ class Certificate:
 
         ``edges`` and the limits ``nonnegative``, ``self_weights``, ``upper`` and ``directed`` are those of the problem.
         ``left`` and ``right`` are the factors of Y; ``signs`` replaces ``right`` if the columns of ``right`` are those
-        of ``left`` times 1 or -1. Arrays of n rows, ``prices`` among them, are ``{"type": "<f8" or "<f4", "columns": r,
-        "base64": ...}``: n r little-endian numbers, row by row.
+        of ``left`` times 1 or -1. Each array with n rows, including ``prices``, is stored as ``{"type": "<f8" or "<f4",
+        "columns": r, "base64": ...}``, which encodes n * r little-endian numbers, row by row.
         """
         problem = self.problem
         signs = np.where((self.left * self.right).sum(axis=0) < 0, -1, 1)
@@ -154,7 +155,7 @@ class Certificate:
             potentials = _unpacked(content["potentials"], nodes).reshape(nodes) if "potentials" in content else None
             return cls(problem, left, right, _unpacked(content["prices"], nodes).reshape(nodes), potentials)
         except KeyError as error:
-            raise ScheduleError(f"the certificate has no {error.args[0]}") from None
+            raise ScheduleError(f"the certificate lacks the key {error.args[0]!r}") from None
         except (TypeError, ValueError, OverflowError) as error:
             raise ScheduleError(f"the certificate is malformed: {error}") from None
 
@@ -212,7 +213,7 @@ def compact(certificate: Certificate, upper: float) -> Certificate:
     values, vectors = np.linalg.eigh(triangle @ (right.T @ basis))
     order = np.argsort(-np.abs(values))
     values, vectors = values[order], basis @ vectors[:, order]
-    norm = np.abs(values).sum() / (left * left).sum()  # what the columns did not show of the norm
+    norm = np.abs(values).sum() / (left * left).sum()  # nuclear norm of Y, relative to its bound from the old factors
     columns, signs = vectors * np.sqrt(np.abs(values)), np.sign(values)
 
     def with_columns(count: int) -> Certificate:

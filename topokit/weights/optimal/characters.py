@@ -32,8 +32,8 @@ from topokit.spectral.laplacians import off_diagonal
 from topokit.weights.optimal.certificate import Certificate, Iterate
 from topokit.weights.optimal.problem import WeightProblem, no_weights
 
-TOLERANCE = 1e-9  # of HiGHS, and of the gap, relative to itself
-PROGRAMS = 60  # that are solved at most
+TOLERANCE = 1e-9  # tolerance of HiGHS, and relative tolerance of the spectral gap
+PROGRAMS = 60  # maximum number of linear programs to solve
 
 
 def cayley_shape(problem: WeightProblem) -> tuple[int, ...] | None:
@@ -46,7 +46,7 @@ def cayley_shape(problem: WeightProblem) -> tuple[int, ...] | None:
 def character_weights(problem: WeightProblem, shape: tuple[int, ...], deadline: float) -> Iterate:
     """Compute optimal weights of an Abelian Cayley graph by linear programming. `shape` comes from `cayley_shape`."""
     program = _Program(problem, shape)
-    # The first cuts are at the slowest and the fastest characters of each difference, and of all.
+    # The initial cuts are at the characters with the smallest and the largest d_k, for each k and for their sum.
     sizes = np.column_stack((program.parts.real, program.parts.real.sum(axis=1)))
     cuts = list(product(np.union1d(sizes.argmin(axis=0), sizes.argmax(axis=0)).tolist(), (0.0, np.pi)))
     best, reached = program.start, float(program.gaps(program.start).min())
@@ -99,7 +99,7 @@ class _Program:
             ahead if problem.directed else np.minimum(ahead, back), return_index=True, return_inverse=True
         )
         self.peers = np.where((ahead[first] != back[first]) & (not problem.directed), 2.0, 1.0)
-        # Entries of W - J are at most its norm, and that is at most 1 for weights 0, or some not negative ones.
+        # Entries of W - J are at most its norm, which is at most 1 for zero weights or feasible nonnegative weights.
         most = np.full(classes.size, 1 + 1 / n)
         self.high = most if problem.upper is None else np.minimum(most, problem.upper[first])
         self.low = np.zeros(classes.size) if problem.nonnegative else -most
@@ -127,7 +127,7 @@ class _Program:
         return np.asarray(weights - room * excess / max(self.peers @ room, EPS), dtype=np.float64)
 
     def gaps(self, weights: FloatArray) -> FloatArray:
-        """Return 1 - |lambda| of every character, accurate where that is tiny."""
+        """Return 1 - |lambda| for every character, computed so that tiny values stay accurate."""
         lost = self.parts @ weights
         square = 2 * lost.real - np.abs(lost) ** 2
         return np.asarray(square / (1 + np.sqrt(np.maximum(1 - square, 0))), dtype=np.float64)
@@ -170,7 +170,7 @@ class _Program:
         size = np.sqrt(worth / n)
         columns = [size * np.cos(theta), size * np.sin(theta)]
         turned = [size * np.cos(theta - angle), size * np.sin(theta - angle)]
-        if not self.problem.directed:  # the same columns up to signs, which files of certificates make use of
+        if not self.problem.directed:  # the columns differ only in sign, so a certificate file stores them once
             turned = [np.where(angle > 0, -1.0, 1.0) * column for column in columns]
         left, right = np.hstack(columns), np.hstack(turned)
         real = np.abs(left).max(axis=0, initial=0) > 1e-9 * np.abs(left).max(initial=0)

@@ -1,7 +1,8 @@
 """Weights, rates and probabilities of edges that maximise the algebraic connectivity within linear limits.
 
-Maximise mu_2(sum_k x_k L_k) subject to A x <= b and x >= 0, L_k being the Laplacian of a group of edges. The bound is
-dual: let Z be positive semidefinite with Z 1 = 0 and trace 1, and p >= 0 prices of the limits, then
+Maximise mu_2(sum_k x_k L_k) subject to A x <= b and x >= 0, where L_k is the Laplacian of a group of edges. The upper
+bound comes from the dual. Let Z be positive semidefinite with Z 1 = 0 and trace 1, and let p >= 0 be the Lagrange
+multipliers (prices) of the limits. Then
 
     mu_2(sum_k x_k L_k) <= sum_k x_k <Z, L_k> <= b^T p + sum_k x_k (<Z, L_k> - (A^T p)_k).
 
@@ -28,7 +29,7 @@ from topokit.weights.optimal.central_path import LinearLimits, Point, central_pa
 from topokit.weights.optimal.problem import WeightProblem, numbers_of
 
 TOLERANCE = 1e-8  # relative duality gap at which to stop
-MEMORY = 4e9  # bytes, for some 12 matrices of n^2 numbers and 4 of K^2
+MEMORY = 4e9  # maximum bytes; the solver holds about 12 matrices of n^2 numbers and 4 of K^2
 
 
 @dataclass(frozen=True)
@@ -115,8 +116,8 @@ class ConnectivityProblem:
         The dual matrix is Z = P F F^T P / trace(P F F^T P), with P = I - J and F = `factor`. `prices` are the
         multipliers of the linear constraints, on the same scale as F F^T.
         """
-        F = np.ascontiguousarray(factor - factor.mean(axis=0))  # by rows, which are gathered
-        rounding = (self.nodes + 8) * EPS  # of a sum of n squares
+        F = np.ascontiguousarray(factor - factor.mean(axis=0))  # row-major, because rows are gathered below
+        rounding = (self.nodes + 8) * EPS  # relative rounding error of a sum of n squares
         trace = float(np.vdot(F, F)) * (1 - rounding)
         if not (np.isfinite(trace) and trace > 0):
             return np.inf
@@ -155,7 +156,8 @@ def maximal_connectivity(
             bound = min(bound, problem.bound(point.dual_factors[0], point.multipliers[problem.count :]))
             if -point.s > most - (bound - most) * (centring > 0):
                 values, most = point.x, max(most, -point.s)
-            centring += bound - most <= tolerance / 2 * most  # two more iterations go to the centre of the optima
+            # Once the gap is small enough, two more iterations move towards the centre of the optimal set.
+            centring += bound - most <= tolerance / 2 * most
             if centring > 2 or now - last > (search.time_left or np.inf):
                 break
             last = now
@@ -178,7 +180,7 @@ def path_of(problem: ConnectivityProblem, accuracy: float) -> Iterator[Point]:
 def _without_remnants(problem: ConnectivityProblem, values: FloatArray, tolerance: float) -> tuple[FloatArray, float]:
     """Set tiny weights to 0 if the connectivity does not suffer. Return the weights and their connectivity."""
     mu2 = problem.connectivity(values)
-    for most in (1e-5, 1e-7, 1e-9):  # of the largest value
+    for most in (1e-5, 1e-7, 1e-9):  # thresholds, as fractions of the largest weight
         remnants = values < most * values.max()
         if not remnants.any():
             break
@@ -225,7 +227,7 @@ def fastest_mixing_process(
     InputError
         If the budget or a cost is not positive, or there are fewer than 2 nodes or too many.
     GraphError
-        If the graph cannot be given weights.
+        If the graph is directed, not connected or not simple.
 
     References
     ----------
@@ -277,7 +279,8 @@ def optimal_rates(
     InputError
         If a limit is not positive, an upper bound is negative, or there are fewer than 2 nodes or too many.
     GraphError
-        If the graph cannot be given weights, or edges bounded by 0 disconnect it.
+        If the graph is directed, not connected or not simple, or if removing the edges with upper bound 0 disconnects
+        it.
 
     References
     ----------
@@ -288,7 +291,7 @@ def optimal_rates(
 
     Examples
     --------
-    Two triangles that share an edge, and a node at one end of it:
+    Two triangles that share an edge, with a fifth node attached to node 3:
 
     >>> import networkx as nx
     >>> graph = nx.Graph([(0, 1), (0, 2), (1, 2), (1, 3), (2, 3), (3, 4)])
@@ -301,7 +304,7 @@ def optimal_rates(
     most = np.full(int(tied.max()) + 1, np.inf)
     np.minimum.at(most, tied, numbers_of(edges, np.inf if upper is None else upper, "the largest rate"))
     usable, kept = most > 0, most[tied] > 0
-    left = np.unique(tied[kept], return_inverse=True)[1]  # numbers of the groups that are left
+    left = np.unique(tied[kept], return_inverse=True)[1]  # renumber the remaining groups
     bounded = np.isfinite(most[usable])
     at_nodes = WeightProblem(nodes, edges[kept]).sums @ group_sums(left).T
     rows = sparse.csr_array(sparse.vstack((at_nodes, sparse.eye_array(bounded.size, format="csr")[bounded])))
@@ -321,7 +324,7 @@ def connectivity_remark(mu2: float, bound: float) -> dict[str, Any]:
 
 
 def _edges_of(graph: GraphLike, groups: Any) -> tuple[int, IntArray, IntArray]:
-    """Return the number of nodes, the edges, sorted, smaller node first, and the group of each."""
+    """Return the number of nodes, the sorted edges (smaller node first), and the group of each edge."""
     messages = messages_of(graph, "optimal")
     if messages.nodes < 2:
         raise InputError(f"rates of edges need at least 2 nodes, got {messages.nodes}")

@@ -1,11 +1,12 @@
 """Optimal weights of large graphs, by an augmented Lagrangian: each step needs only a few extreme eigenpairs.
 
 ||W - J||_2 is the largest <P - N, W - J> over positive semidefinite P and N whose traces sum to 1. For multipliers P'
-and N', subtracting ||P - P'||^2 / (2 s_P) and ||N - N'||^2 / (2 s_N) makes it a smooth function of the weights. Its
-maximiser comes from the eigenvalues a > s_P t of P' + s_P (W - J), lowered by s_P t, and from those of N' - s_N (W - J)
-in the same way, with one t for both traces. Only few eigenvalues are that large, regardless of the number of edges.
-Limits of node sums and of weights enter as in any augmented Lagrangian [1]_. Quasi-Newton steps minimise this function,
-and the maximiser becomes the next multiplier. Any maximiser is a dual point that proves a bound.
+and N', subtracting ||P - P'||^2 / (2 s_P) and ||N - N'||^2 / (2 s_N) makes this maximum a smooth function of the
+weights. The maximising P consists of the eigenpairs of P' + s_P (W - J) whose eigenvalues exceed s_P t, with the
+eigenvalues lowered by s_P t. N follows from N' - s_N (W - J) in the same way, and the common level t makes the traces
+sum to 1. Only a few eigenvalues are that large, regardless of the number of edges. Constraints on node sums and on
+weights enter as in any augmented Lagrangian [1]_. Quasi-Newton steps minimise the smooth function, and the maximiser
+becomes the next multiplier. Any maximiser is a dual point that proves a bound.
 
 The two ends of the spectrum have different scales: 1 - SLEM at the upper end and 1 + SLEM at the lower end, with traces
 in the inverse ratio. Choosing s_P / s_N = (1 + SLEM) / (1 - SLEM) balances the steps at both ends. With a single s,
@@ -37,7 +38,7 @@ from topokit.weights.optimal.problem import WeightProblem
 
 SPARE = 12  # extra vectors in a block; more of them allow filters of lower degree
 INNER = 5  # quasi-Newton steps between two changes of the multipliers
-ALTERNATIONS = 3  # projections of a repair without self-loops
+ALTERNATIONS = 3  # alternating projections that make weights feasible if self-loops are forbidden
 STALLED = 150  # stop after this many multiplier updates that hardly reduce the duality gap
 
 
@@ -74,14 +75,14 @@ class _Repair:
             return problem.repaired(weights)
         low = 0.0 if problem.nonnegative else -np.inf
         sums = problem.sums[:, ~self.fixed]
-        # Alternate between the bounds and the sums of 1.
+        # Project alternately onto the bounds and onto the constraint that each node's weights sum to 1.
         for _ in range(ALTERNATIONS):
             weights = np.where(self.fixed, self.start, np.clip(weights, low, problem.upper))
             missing = 1 - problem.node_sums(weights)
             weights[~self.fixed] += sparse.linalg.lsqr(sums, missing, atol=1e-15, btol=1e-15)[0]
         if np.abs(1 - problem.node_sums(weights)).max() > 1e3 * KEPT:  # LSQR has not converged
             return self.start
-        # A step towards the start keeps the sums, and removes what is still beyond a bound.
+        # A step towards the initial weights preserves the sums, and removes the remaining violations of the bounds.
         excess = np.abs(weights - np.clip(weights, low, problem.upper))
         outside = (excess > KEPT) & ~self.fixed
         step = self.start - weights
@@ -265,13 +266,13 @@ class _Lagrangian:
     def _solve_eigenproblems(self, weights: FloatArray) -> None:
         """Update the top eigenpairs of P' + s_P (W - J) and N' - s_N (W - J); all vectors are orthogonal to J."""
         W, lower, (s_P, s_N) = self.problem.sparse_matrix(weights), self._blocks[1].basis, self.sizes
-        # A Ritz value of I - W is too small, by 2 % at most, to bound the spectrum.
+        # The Ritz value underestimates the largest eigenvalue of I - W by at most 2 %, so add that margin.
         least = min(-1.0, 1 - 1.02 * (1 - np.linalg.eigvalsh(lower.T @ (W @ lower))[0]))
         centre = self.centre
         operators = _Operator(W * s_P, centre.positive, s_P * least), _Operator(W * -s_N, centre.negative, -s_N)
         for block, A in zip(self._blocks, operators, strict=True):
             block.project(A)
-        for k in range(12):  # filters in one evaluation
+        for k in range(12):  # maximum number of filter passes per evaluation
             # Ritz values underestimate the level, so every eigenvalue that matters exceeds this threshold.
             level = self._level()
             done = [
@@ -282,7 +283,7 @@ class _Lagrangian:
                 break
 
     def _level(self) -> float:
-        """Find t >= 0 with the sum of (a - s t)_+ over the eigenvalues a of both ends equal to 1; 0 if it is less."""
+        """Return the level t at which max(a - s t, 0) sums to 1 over the eigenvalues a of both ends, or 0 if t < 0."""
         slope = np.repeat(self.sizes, [block.values.size for block in self._blocks])
         ratio = np.concatenate([block.values for block in self._blocks]) / slope
         order = np.argsort(-ratio)
@@ -347,7 +348,8 @@ class _Block:
         span = cut - A.low
         if top - cut > 1e-14 * abs(top) and span > 0:
             highest, rate = (acosh(1 + 2 * (value - cut) / span) for value in (top, last))
-            # Wanted vectors grow 2000 times over others; rounding errors along the first would swamp the last of them.
+            # Choose the degree that amplifies the wanted vectors 2000-fold relative to the others. Cap it, because
+            # rounding errors along the first vector would otherwise swamp the last wanted vector.
             degree = min(ceil(log(4e3) / max(rate, 1e-3)), int(20 / max(highest - rate, 1e-3)))
             self.basis = _orthonormal(A.filter(self.basis, min(max(degree, 6), 120), cut))
         self.project(A)

@@ -1,8 +1,8 @@
 """Optimal weights of graphs with up to a few thousand edges, to ten digits, by a primal-dual interior-point method.
 
 The spectral gap of an undirected graph is the largest g with L - g (I - J) and (2 - g) (I - J) - L positive
-semidefinite, for L = I - W. For a directed graph, ||W - J||_2 is minimised. Its rows sum to 1 by the self weights, and
-its columns do so if the weights of the edges are a circulation: the method moves within circulations.
+semidefinite, for L = I - W. For a directed graph, ||W - J||_2 is minimised. The self weights make the rows of W sum to
+1. The columns sum to 1 if the edge weights form a circulation, so the method searches only among circulations.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from topokit.weights.optimal.certificate import Certificate, Iterate, compact, d
 from topokit.weights.optimal.problem import WeightProblem, no_weights
 
 ROOM = 0.1  # relative margin between the initial weights and their bounds
-TOLERANCE = 1e-10  # of the linear programs, and on the slack that they find
-MOST_NODES, MOST_EDGES = 1000, 5000  # of directed graphs, whose matrices are all dense
+TOLERANCE = 1e-10  # tolerance of the linear programs; a smaller slack counts as 0
+MOST_NODES, MOST_EDGES = 1000, 5000  # size limits for directed graphs, whose solver uses only dense matrices
 
 
 def interior_point(problem: WeightProblem) -> Iterator[Iterate]:
@@ -130,9 +130,9 @@ def _directed(problem: WeightProblem) -> Iterator[Iterate]:
         Y = -2 * point.duals[0][:n, n:]
         Y -= Y.mean(axis=0)
         left, values, right = np.linalg.svd(Y - Y.mean(axis=1, keepdims=True))
-        scale = values.sum() or 1.0  # of an exact average, Y is 0
+        scale = values.sum() or 1.0  # Y is 0 if the weights average exactly
         prices = limits.prices(point.multipliers) / scale if limits.most.size else np.zeros(n)
-        # The multipliers of the column sums are what the equations of the dual leave over.
+        # Recover the multipliers of the column sums from the residual of the dual equations.
         potentials = inverse @ (program.inner(Y) - limits.slope.T @ point.multipliers) / scale
         certificate = partial(Certificate, problem, left * values, right.T, prices, potentials)
         upper = program.norm(point.x)

@@ -16,11 +16,12 @@ from topokit.weights.optimal.problem import WeightProblem
 from topokit.weights.optimal.sdp import sdp_weights
 
 METHODS = ("auto", "closed-form", "characters", "interior-point", "first-order", "sdp")
-CLOSED_NODES = 1000  # up to which `auto` tries the closed form, which needs all eigenvectors
-PROVED = 1e-7  # width of a certificate that is rounding
+CLOSED_NODES = 1000  # `auto` tries the closed form only up to this many nodes, because it needs all eigenvectors
+PROVED = 1e-7  # a certificate of at most this width proves optimality, up to rounding errors
 # Above MOST_NODES or MOST_EDGES, the interior-point method is too slow. Up to FEW_NODES, it is the fastest method.
 MOST_NODES, MOST_EDGES, FEW_NODES = 2500, 10_000, 250
-CHECKPOINTS = ((400, 1e-2), (1000, 0.0))  # iterations of the first-order method, and widths that it should have then
+# Pairs (iterations, width): `auto` leaves the first-order method if its certificate is still wider by then.
+CHECKPOINTS = ((400, 1e-2), (1000, 0.0))
 
 Iterates: TypeAlias = Iterator[tuple[str, Iterate]]
 
@@ -79,12 +80,12 @@ def _closed_form(problem: WeightProblem) -> Iterate | None:
 
 
 def _interior_point_fits(problem: WeightProblem, seconds: float | None) -> bool:
-    """Tell whether the problem is small enough, and whether there is time for five iterations."""
+    """Return whether the problem is small enough for the interior-point method to run five iterations in time."""
     if problem.nodes > MOST_NODES or len(problem.edges) > MOST_EDGES:
         return False
     n = problem.nodes / 1024
     m = len(problem.edges) / 2048
-    iteration = 0.4 * n**3 + 0.3 * m**2 + 0.2 * m**3  # seconds on one thread of 2 GHz
+    iteration = 0.4 * n**3 + 0.3 * m**2 + 0.2 * m**3  # seconds on one 2 GHz core
     return seconds is None or 5 * iteration <= seconds
 
 

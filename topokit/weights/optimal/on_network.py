@@ -29,8 +29,8 @@ from topokit.weights.optimal.certificate import UNUSED, Certificate
 from topokit.weights.optimal.interior_point import interior_point
 from topokit.weights.optimal.problem import WeightProblem, weight_problem
 
-WIDTH = 1e-5  # of the certificates
-FALL = 0.9  # of the limit on a round's seconds, from one level to the next
+WIDTH = 1e-5  # certificate width at which the solver stops for each set of edges
+FALL = 0.9  # each level multiplies the limit on the seconds per round by this factor
 ROUNDING = 1 + 1e-9
 
 
@@ -157,7 +157,8 @@ def network_weights(
         edges.run()
     best, optimal = search.best, edges.solutions[0]
     metropolis = problem.dense_slem(problem.metropolis_weights())
-    # No SLEM is below that of all edges, and a round takes at least as long as the slowest edge of the quickest tree.
+    # No subset of the edges has a smaller optimal SLEM than all edges together. A round takes at least as long as the
+    # slowest edge of a minimum spanning tree.
     alone = np.array([edges.round([edge]).seconds for edge in range(len(problem.edges))])
     ends = tuple(problem.edges.T.astype(np.int32))  # SciPy 1.14 refuses wider indices
     tree = minimum_spanning_tree(sparse.csr_array((alone + 1e-300, ends), (problem.nodes,) * 2))
@@ -205,10 +206,10 @@ class _Support(NamedTuple):
     mask: BoolArray
     weights: FloatArray
     slem: float
-    lower: float  # bound on the SLEM
-    gain: FloatArray  # what each edge promises by the dual point
+    lower: float  # lower bound on the SLEM of any weights on these edges
+    gain: FloatArray  # reduced gain of each edge at the dual point; positive if the edge may help
     round_seconds: float
-    cost: float  # seconds until the nodes agree
+    cost: float  # seconds to reduce the error by the required factor
 
 
 class _EdgeSearch:
@@ -219,19 +220,19 @@ class _EdgeSearch:
     ) -> None:
         self.problem, self.network, self.size, self.factor, self.search = problem, network, size, factor, search
         self.all_edges = np.ones(len(problem.edges), dtype=np.bool_)
-        self.limit = self.round(self.all_edges).seconds  # refuses edges without links
+        self.limit = self.round(self.all_edges).seconds  # raises if an edge has no link
         self.solutions: list[_Support] = []
 
     def run(self) -> None:
         """Search all levels of `limit`.
 
-        A level with a worse result does not end the search: a later one may be better.
+        A level with a worse result does not end the search, because a later level may be better.
         """
         found: _Support | None = self.solve(self.all_edges)
         while found is not None and not self.search.timed_out:
             found = self.next_level(found)
         if not self.problem.nonnegative and not self.search.timed_out:
-            # Weights of any sign are never slower on the edges that suit nonnegative ones.
+            # Also try the best edges for nonnegative weights, so that weights of any sign never give a slower result.
             nonnegative = replace(self.problem, nonnegative=True, self_weights="nonnegative")
             other = _EdgeSearch(nonnegative, self.network, self.size, self.factor, Search(self.search.deadline))
             other.run()
@@ -308,7 +309,7 @@ class _EdgeSearch:
         return found
 
     def _gain(self, certificate: Certificate) -> FloatArray:
-        """Return the reduced gain of every edge, those outside the support too."""
+        """Return the reduced gain of every edge, including the edges that the solution does not use."""
         u, v = self.problem.edges.T
         left, right = certificate.left, certificate.right
         norm = float((np.linalg.norm(left, axis=0) * np.linalg.norm(right, axis=0)).sum()) or 1.0

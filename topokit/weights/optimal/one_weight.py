@@ -30,7 +30,7 @@ def one_weight(problem: WeightProblem) -> Iterate:
     best = 2 / (low + high)
     cap = np.inf if problem.upper is None else float(problem.upper.min())
     weight = {"free": min(best, cap), "nonnegative": min(best, cap, 1 / most), "zero": 1 / most}[problem.self_weights]
-    # The second eigenvalue decides where the weight is too small, the last one where it is too large.
+    # mu_2 determines the SLEM if the weight is below the best constant, and mu_n does if the weight is above it.
     part = high / (low + high) if weight == best else 1.0 if weight < best else 0.0
     slow = vectors[:, 1:][:, values[1:] <= low * (1 + SAME)]
     fast = vectors[:, 1:][:, values[1:] >= high * (1 - SAME)]

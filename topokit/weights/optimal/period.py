@@ -37,9 +37,9 @@ from topokit.weights.optimal.problem import WeightProblem
 
 RoundLike: TypeAlias = "MixingMatrix | GraphLike | IntArray"
 
-LARGEST_PERIOD = 2000  # nodes; a step takes seconds from 300 on
-NOTHING = 1e-6  # weights below are left out where that costs nothing
-LARGEST = 100.0  # size of a weight that may have any sign
+LARGEST_PERIOD = 2000  # maximum number of nodes; from 300 nodes on, a step takes seconds
+NOTHING = 1e-6  # weights this close to 0 or to a bound are snapped to it, unless the norm grows
+LARGEST = 100.0  # maximum absolute weight, if negative weights are allowed
 
 
 @dataclass(frozen=True)
@@ -165,7 +165,7 @@ def period_weights(
             descent.improve(weights)
             if search.timed_out or search.cost <= TOLERANCE / n:
                 break
-    found = matrices  # with exact fractions, where they are known
+    found = matrices  # unchanged rounds keep their exact fractions
     if search.best is not descent.first:
         found = tuple(graph.matrix(search.best[group]) for graph, group in descent.rounds)
     with few_threads(n):
@@ -183,7 +183,7 @@ def _start_matrices(rounds: Schedule | Sequence[RoundLike], nodes: int | None) -
         if not isinstance(rule, Cyclic) or rule.copies != 1 or rule.mixing != "doubly-stochastic":
             raise InputError(
                 "the weights of a period can be optimised only for doubly stochastic rounds that repeat, not for "
-                f"{rule.name} rounds, {rule.mixing}"
+                f"{rule.name} rounds with {rule.mixing} mixing"
             )
         rounds = rule.rounds
     given = list(rounds)
@@ -286,8 +286,8 @@ class _Descent:
         one, p = graphs[0], len(graphs)
         degrees = np.array([graph.degrees().max() for graph in graphs])[self.round_of]
         if p > 1 and all(np.array_equal(one.edges, graph.edges) and not graph.directed for graph in graphs):
-            # All edges of a round get 1/x, x a root of the Chebyshev polynomial on the Laplacian's spectrum. Of
-            # constant weights of any sign, these are the best known (Golub, Varga 1961).
+            # All edges of a round get the weight 1/x, where x is a root of the Chebyshev polynomial on the Laplacian's
+            # spectrum. These are the best known constant weights if negative weights are allowed (Golub, Varga 1961).
             low, high = np.linalg.eigvalsh(one.laplacian(np.ones(len(one.edges))))[[1, -1]]
             roots = (high + low) / 2 + (high - low) / 2 * np.cos(np.pi * (2 * self.round_of + 1) / (2 * p))
             yield np.minimum(1 / roots, 1 / degrees if self.nonnegative else LARGEST)
@@ -338,7 +338,7 @@ class _Descent:
             if after < norm * (1 - self.tolerance):
                 self._move(trial, after)
             elif after < norm or norm - model <= 0.1 * self.tolerance * norm:
-                break  # smaller gains are left: weights that are optimal already stay as they are
+                break  # ignore gains below the tolerance, so that optimal weights stay unchanged
 
     def _snap(self) -> None:
         """Snap weights that are close to 0 or to a bound, unless the norm grows. Edges of weight 0 send no messages."""
@@ -357,7 +357,7 @@ class _Descent:
             if not self._unfinished:
                 return False
             trial, after, bounds[t] = self._least([t], np.inf, 0.25 * self.norm)
-            # Smaller gains are left here too, so that all bounds hold for the same weights.
+            # Ignore gains below the tolerance, so that the bounds of all rounds refer to the same weights.
             if after < self.norm * (1 - self.tolerance):
                 self._move(trial, self._norm(trial))
         if self.weights is before is self.search.best:
@@ -365,7 +365,10 @@ class _Descent:
         return self.weights is not before
 
     def _least(self, chosen: Sequence[int], radius: float, scale: float) -> tuple[FloatArray, float, float]:
-        """Minimise the norm, to first order in the weights of some rounds; return weights, norm and a lower bound."""
+        """Minimise the norm, linearised in the weights of the `chosen` rounds.
+
+        Return the weights, their linearised norm, and a lower bound on that norm.
+        """
         self.steps += 1
         free = np.isin(self.round_of, chosen)
         program = self._linearised(chosen, self._region(free, radius), self.weights[free])
@@ -382,7 +385,7 @@ class _Descent:
     def _region(self, free: BoolArray, radius: float) -> LinearLimits:
         """Return the constraints on the `free` weights, restricted to a trust region of the given radius."""
         w, sums = self.weights[free], self.sums[:, free]
-        sums = sums[sums.sum(axis=1) > 1]  # where a node has one edge, `high` limits its sum
+        sums = sums[sums.sum(axis=1) > 1]  # for a node with one edge, `high` already limits the sum
         low, high = np.maximum(self.low, w - radius), np.minimum(self.high, w + radius)
         return LinearLimits(low, high, sums, np.ones(sums.shape[0]))
 

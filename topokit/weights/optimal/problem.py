@@ -20,7 +20,7 @@ SelfWeights = Literal["free", "nonnegative", "zero"]
 
 @dataclass(frozen=True)
 class WeightProblem:
-    """Minimise ||W - J||_2 over W = I - sum_e w_e (the Laplacian of e alone), within limits.
+    """The problem of minimising ||W - J||_2 over W = I - sum_e w_e L_e, where L_e is the Laplacian of edge e.
 
     FDLA allows weights of any sign. FMMC requires all weights, including self weights, to be at least 0.
 
@@ -104,7 +104,7 @@ class WeightProblem:
     def matrix(self, weights: FloatArray) -> MixingMatrix:
         """Return W as a `MixingMatrix`. Edges of weight 0 are omitted, so they send no messages."""
         W = self.sparse_matrix(weights)
-        W.data[np.abs(W.data) <= 1e-14] = 0  # what is left of a self weight that ought to be 0
+        W.data[np.abs(W.data) <= 1e-14] = 0  # remove rounding errors from self weights that should be 0
         return MixingMatrix.from_matrix(W)
 
     def box(self, slem: float) -> tuple[FloatArray, FloatArray]:
@@ -167,7 +167,7 @@ def weight_problem(
     InputError
         If the objective is unknown, or a bound is not a number or refers to a pair that is not an edge.
     GraphError
-        If the graph cannot be given weights.
+        If the graph is not connected or not simple, or the constraints rule out convergence.
 
     Examples
     --------
@@ -195,7 +195,7 @@ def weight_problem(
 
 
 def _is_bipartite(nodes: int, edges: IntArray) -> bool:
-    """Tell whether the component of the first edge has no odd cycle: no walk of odd length returns to a node."""
+    """Return whether the connected component of the first edge is bipartite, that is, has no odd cycle."""
     if not edges.size:
         return False
     doubled = np.concatenate((edges + np.array([0, nodes]), edges + np.array([nodes, 0])))
@@ -210,7 +210,7 @@ def no_weights(problem: WeightProblem) -> GraphError:
             "without self-loops, no weights between their bounds sum to 1 at every node of this graph: raise the "
             "bounds, or allow self-loops"
         )
-    # Larger weights than those of `box` enlarge errors.
+    # Weights outside the range of `box` would amplify the error, so they are not considered.
     which = "nonnegative weights" if problem.nonnegative else "weights between -1 and 1"
     return GraphError(f"without self-loops, no {which} sum to 1 at every node of this graph: allow self-loops")
 
@@ -224,7 +224,7 @@ def _upper(edges: IntArray, upper: Any, directed: bool) -> FloatArray:
     values = np.full(len(edges), np.inf)
     for pair, bound in upper.items():
         if pair not in index:
-            raise InputError(f"there is a bound for {pair!r}, which is not an edge of the graph")
+            raise InputError(f"an upper bound was passed for {pair!r}, which is not an edge of the graph")
         values[[index[pair]]] = numbers_of(edges[[index[pair]]], bound, "the largest weight")
     return values
 

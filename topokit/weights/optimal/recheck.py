@@ -19,12 +19,12 @@ from topokit.spectral.laplacians import off_diagonal
 from topokit.weights.optimal.certificate import Certificate, width
 from topokit.weights.optimal.problem import WeightProblem
 
-KEY = "optimality"  # in the provenance
-SEARCHED = ("network", "period")  # weights that were searched, with metrics that no certificate proves
+KEY = "optimality"  # key of the optimality claim in a schedule's provenance
+SEARCHED = ("network", "period")  # heuristic methods, whose results have no certificate
 STOPPED = {**ENDINGS, "end": "; the solver could do no better"}
 HUGE = 1e6  # larger values in a file are rejected as malformed
 NARROW = 1e-6  # below this certificate width, the reason for stopping is not shown
-TOLERANCE = 1e-9  # on limits, bounds and claims
+TOLERANCE = 1e-9  # tolerance when checking constraints, bounds and claimed values
 
 
 @dataclass(frozen=True)
@@ -120,7 +120,9 @@ def check_optimality(schedule: Schedule) -> Optimality | None:
 def _claimed(stored: Mapping[str, Any], name: str) -> float:
     claimed = stored.get(name)
     if isinstance(claimed, bool) or not isinstance(claimed, (int, float)) or abs(claimed) > HUGE:
-        raise ScheduleError(f"the file gives no number for {name} of its optimal weights, got {claimed!r}")
+        raise ScheduleError(
+            f"the file's provenance.{KEY}.{name} must be a number from {-HUGE:g} to {HUGE:g}, got {claimed!r}"
+        )
     return claimed
 
 

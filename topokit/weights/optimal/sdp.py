@@ -19,7 +19,7 @@ def sdp_weights(problem: WeightProblem, time_limit: float | None) -> Iterate:
     try:
         cp: Any = import_module("cvxpy")
     except ImportError:
-        raise InputError("the method 'sdp' needs cvxpy: pip install 'topokit[sdp]'; the other methods do not") from None
+        raise InputError("the method 'sdp' needs cvxpy: pip install 'topokit[sdp]', or use another method") from None
     n, m = problem.nodes, len(problem.edges)
     ends = problem.edges.T.ravel(), np.tile(np.arange(m), 2)
     A = sparse.csr_array((np.repeat((1.0, -1.0), m), ends), shape=(n, m))
@@ -28,7 +28,7 @@ def sdp_weights(problem: WeightProblem, time_limit: float | None) -> Iterate:
     w, s = cp.Variable(m), cp.Variable()
     W = I - A @ cp.diag(w) @ A.T
     above = W - J << s * I
-    below = W >> -s * I  # the same as W - J >> -s I, as s >= 0 by the other limit, and sparse
+    below = W >> -s * I  # equivalent to W - J >> -s I, because `above` implies s >= 0; this form is sparse
     limits = [above, below]
     node_sums = problem.sums @ w <= 1 if problem.self_weights == "nonnegative" else problem.sums @ w == 1
     if problem.self_weights != "free":
@@ -39,7 +39,7 @@ def sdp_weights(problem: WeightProblem, time_limit: float | None) -> Iterate:
         bounded = np.flatnonzero(np.isfinite(problem.upper))
         limits.append(w[bounded] <= problem.upper[bounded])
     program = cp.Problem(cp.Minimize(s), limits)
-    # Where CLARABEL stops for lack of progress, it has often got six digits or more; how good a result is, bounds say.
+    # When Clarabel stalls, it often has six or more correct digits. Accept the result; the certificate rates it.
     options = {"accept_unknown": True, "tol_gap_abs": 1e-10, "tol_gap_rel": 1e-10, "tol_feas": 1e-10}
     with warnings.catch_warnings(action="ignore"):
         program.solve(solver="CLARABEL", **options, **({} if time_limit is None else {"time_limit": time_limit}))

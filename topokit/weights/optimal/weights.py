@@ -21,9 +21,9 @@ from topokit.weights.optimal.one_weight import simple_weights
 from topokit.weights.optimal.problem import WeightProblem, weight_problem
 
 WIDTH = 1e-6
-# a lower bound within NEVER of 1 counts as 1; within HARDLY if no converging weights were found
+# A lower bound within NEVER of 1 counts as 1. If no converging weights were found, the tolerance is HARDLY.
 NEVER, HARDLY = 1e-10, 1e-5
-MANY_NUMBERS = 1_500_000  # larger certificates take megabytes in a file, and are compacted
+MANY_NUMBERS = 1_500_000  # certificates with more entries take megabytes in a file, so they are compacted
 ROUNDED = 1e-9  # fraction of the spectral gap that dropping tiny weights may cost
 
 Stop = Literal["width", "end", "time", "interrupt"]
@@ -203,9 +203,10 @@ def _as_stored(found: Iterate) -> Iterate:
 
 
 def _without_unused(problem: WeightProblem, best: Iterate, width: float | None) -> tuple[FloatArray, float]:
-    """Set tiny weights to 0 where that costs nothing, and measure by an eigensolver that the method did not use.
+    """Set tiny weights to 0 if the SLEM does not suffer. Return the weights and their independently computed SLEM.
 
-    The weights of a directed interior point have to be rebalanced, which may use up the `width`.
+    Directed weights from the interior-point method must then be rebalanced. This may raise the SLEM, as long as the
+    certificate stays within `width`.
     """
     weights, reached = best.weights, beta(problem.matrix(best.weights))
     if problem.nonnegative and problem.self_weights != "zero":
@@ -236,5 +237,5 @@ def _require_mixing(problem: WeightProblem, weights: FloatArray, reached: float,
             f"no weights that converge were found{when}: the best SLEM is {reached:.6g}, and the lower bound is "
             f"{lower:.6g}; allow more time, or {remedy}"
         )
-    if (excess := problem.excess(weights)) > 1e-9:  # what rounding errors may leave a limit by
+    if (excess := problem.excess(weights)) > 1e-9:  # smaller violations are rounding errors
         raise ConvergenceError(f"the weights that were found violate their limits by {excess:.3g}; try another method")
