@@ -1,4 +1,4 @@
-"""The uncompressed mean by the all-reduce of gloo or NCCL."""
+"""Compute the uncompressed mean over all nodes with the all-reduce of gloo or NCCL."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class AllReduce(Averaging):
         self.exact = exact
 
     def run(self, transport: Transport, block: Block, piece: int) -> Iterator[None]:
-        """Sum this rank's rows, all-reduce that sum, and replace each row by the mean over all nodes."""
+        """Sum the values of this rank's nodes, all-reduce the sum, and give every node the mean over all nodes."""
         assert isinstance(transport, RankTransport), "only a process group has an all-reduce"
         nodes = self.members.living
         self.members.count_bytes(nodes * ring_bytes(nodes, sum(x[:1].nbytes for x in block.values)))

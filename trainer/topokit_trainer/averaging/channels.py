@@ -1,8 +1,8 @@
 """Channels and links, for methods in which a receiver keeps state about each sender.
 
-The neighbours that receive from a node in the same rounds get the same messages: they are one channel. On a static
-graph a node has one channel; in one-peer rounds it has one for each partner. The state of a channel changes only in
-rounds in which the channel is open, so that other neighbours need no update.
+A channel is a group of neighbours that receive from a node in the same rounds, and therefore get the same messages. On
+a static graph, each node has one channel. In one-peer rounds, each node has one channel per partner. A channel's state
+changes only in rounds in which the node sends on that channel, so the node's other neighbours need no update.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from topokit_trainer.ranks.world import World
 
 
 class Channels:
-    """Groups the receivers of each node into channels: those that receive from it in the same rounds.
+    """Groups each node's neighbours into channels. The neighbours in a channel receive in the same rounds.
 
     Attributes
     ----------
@@ -55,7 +55,7 @@ class Channels:
 
 @dataclass(frozen=True)
 class ChannelRound:
-    """One rank's plan for one round, with one row per channel of each local node.
+    """One rank's plan for one round of gossip, on tensors that have one row per channel of each local node.
 
     A channel is open in a round if its node sends on it in that round.
 
@@ -70,7 +70,7 @@ class ChannelRound:
     owners : ndarray
         The local node that each of `rows` belongs to.
     fan_out : ndarray
-        The number of receivers of each of `rows`.
+        The number of nodes that receive each row in `rows`.
     kept : ndarray
         The index in `ChannelPlans.arriving` of each row that is received in this round.
     """
@@ -129,13 +129,13 @@ class ChannelPlans:
         return self._kept(round_number if period is None else round_number % period)
 
     def _place_of(self, node: IntArray, receiver: IntArray) -> tuple[IntArray, IntArray]:
-        """Return the ranks of nodes, and the rows there of their channels to some receivers."""
+        """Return the rank that holds each node, and the row on that rank of the node's channel to `receiver`."""
         return node // self._share, self.channels.of(receiver, node) * self._share + node % self._share
 
     def _round(self, place: int) -> ChannelRound:
         receiver, sender, weight = off_diagonal(self._schedule.round(place))
         (arrives, own), (leaves, row) = self._place_of(receiver, sender), self._place_of(sender, receiver)
-        order = np.lexsort((sender, row // self._share, own))  # neighbours by channel and then by node
+        order = np.lexsort((sender, row // self._share, own))  # sort each row's neighbours by channel, then by node
         arrives, own, leaves, row = (part[order] for part in (arrives, own, leaves, row))
         route, index = route_rows(self._world.rank, leaves, row, arrives, self.rows)
         fan_out = np.bincount(row[leaves == self._world.rank], minlength=self.rows)
@@ -205,7 +205,7 @@ def require_channels(schedule: Schedule, algorithm: str) -> None:
 
 
 def _edge_groups(schedule: Schedule) -> Sequence[MixingMatrix]:
-    """Return matrices whose edges are all open in the same rounds."""
+    """Split the schedule's edges into groups that are always used in the same rounds; return one matrix per group."""
     rule = schedule.rule
     if isinstance(rule, Matchings):
         chances = list(zip(rule.matchings, rule.probabilities, strict=True))
@@ -217,12 +217,12 @@ def _edge_groups(schedule: Schedule) -> Sequence[MixingMatrix]:
 
 
 def _numbered_edges(schedule: Schedule) -> list[IntArray]:
-    """Return the edges of each group, as receiver * n + sender."""
+    """Return the edges of each matrix in `_edge_groups`, encoded as ``receiver * nodes + sender``."""
     groups = map(off_diagonal, _edge_groups(schedule))
     return [target * schedule.nodes + source for target, source, _ in groups]
 
 
 def _arrivals(route: Route, rows: int) -> IntArray:
-    """Return the numbers of the rows that arrive, by rank and row there."""
+    """Return an ID for each row that this rank receives: ``sender's rank * rows + row index on the sender``."""
     parts = [peer * rows + there for peer, there in sorted(route.receives.items())]
     return np.concatenate(parts) if parts else np.zeros(0, dtype=np.int64)

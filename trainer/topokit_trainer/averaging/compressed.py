@@ -1,11 +1,12 @@
 """Compressed gossip (CHOCO-SGD) for a user's training loop, and the choice of its consensus step size.
 
-x_i is the model of rank i, hat x_i its replica, C the compressor, gamma the consensus step size:
+x_i is the model of rank i, hat x_i the public estimate of that model, C the compressor, and gamma the consensus step
+size:
 
     hat x_i += C(x_i - hat x_i),  x_i += gamma sum_j w_ij (hat x_j - hat x_i)
 
-gamma comes from theory, or from a short run of gossip. `topokit_trainer.algorithms.compressed` has the references, and
-the rest of the family.
+gamma is computed from a convergence proof, or tuned in short trial runs of gossip. See
+`topokit_trainer.algorithms.compressed` for the references and for related algorithms.
 """
 
 from __future__ import annotations
@@ -38,20 +39,20 @@ from topokit_trainer.transport.exchange import Exchange
 
 STEPS = tuple(float(f"{step:.3g}") for step in np.logspace(-3, 0, 19))
 COARSE = 3  # every third step size is tried first, and then the neighbours of the best one
-ROUNDS = (60, 400)  # the minimum and maximum length of a trial
+ROUNDS = (60, 400)  # the minimum and maximum number of rounds in a trial of one step size
 PATIENCE = 4  # a trial runs PATIENCE / omega rounds, clamped to ROUNDS
-NOISE = 0.7  # ratios of measured contractions above this count as noise
-SAMPLE = 32  # most vectors of the model's size on which the contraction is measured
+NOISE = 0.7  # a full-size contraction above this fraction of the trial's contraction is not treated as smaller
+SAMPLE = 32  # the maximum number of full-size random vectors on which the contraction is measured
 TENSORS = 3  # the number of the model's tensors that a trial uses
 NUMBERS = 1 << 16  # the approximate number of values in a trial, over all nodes
-TOLERANCE = 1e-5  # relative to the initial distance; below this, only rounding noise is left
-DIVERGED = 10.0  # a trial stops if the distance grows by this factor
+TOLERANCE = 1e-5  # below this fraction of the initial consensus distance, only rounding noise is left
+DIVERGED = 10.0  # a trial stops if the consensus distance grows by this factor
 
 
 class CompressedRounds:
     """Runs the rounds of compressed gossip (CHOCO-SGD) for a mixer.
 
-    Each rank has a public estimate of its model (`Replicas`), of which its peers hold copies.
+    Each rank has a public estimate of its model (`Replicas`), and the rank's peers hold copies of that estimate.
 
     Parameters
     ----------
@@ -85,7 +86,7 @@ class CompressedRounds:
         self.gamma = float(world.first(consensus_step))
 
     def mix(self, stacks: Sequence[Tensor], round_number: int) -> Tensor:
-        """Run one round in place, and return whether the model was finite before it.
+        """Run one round of compressed gossip in place, and return whether the model was finite before the round.
 
         A model with NaN or Inf is first reset to its public estimate.
         """
@@ -123,7 +124,7 @@ class CompressedRounds:
 
 
 def theoretical_step(matrix: MixingMatrix, omega: float) -> float:
-    """Return the step size of the convergence proof of SQuARM-SGD (Singh et al. 2021), for a contraction omega."""
+    """Return the consensus step size from the proof of SQuARM-SGD (Singh et al. 2021), given the contraction omega."""
     least = float(np.linalg.eigvalsh(matrix.to_dense())[0])
     if (gap := 1 - slem(matrix)) < 1e-12:
         why = (
@@ -140,16 +141,17 @@ def tuned_step(schedule: Schedule, codec: Codec, make: CompressorFactory, seed: 
     """Tune the consensus step size: return the one with which compressed gossip averages random vectors fastest.
 
     The candidates are `STEPS`. The random vectors are scaled-down versions of the model's largest tensors. If the
-    compressor loses more at full size, as a low-rank one does, the result is reduced in proportion, as theory suggests.
+    compressor loses more on full-size tensors, as a low-rank compressor does, the step size is reduced in proportion,
+    as theory suggests.
 
     A step size that is too large diverges only after about 1 / omega rounds, where omega is the compressor's
     contraction. Each trial therefore runs several times that long.
     """
-    if not codec.segments:  # a shard without numbers
+    if not codec.segments:  # this rank's shard of the model is empty
         return 1.0
     threads = torch.get_num_threads()
     try:
-        torch.set_num_threads(1)  # vectors are short: several threads would mostly wait for one another
+        torch.set_num_threads(1)  # the trial vectors are short, so several threads would mostly wait for one another
         trial = _Trial(schedule, codec, make, seed)
         residual = cache(trial.residual)
         coarse = STEPS.index(min(STEPS[::COARSE], key=residual))
@@ -178,10 +180,11 @@ class _Trial:
         scale = min(large / small if 0 < large < NOISE * small else 1.0 for small, large in pairs)
         wanted = PATIENCE / max(min(omegas), 1e-6)
         self.rounds = int(np.clip(wanted, *ROUNDS))
-        self.scale = scale * min(1.0, ROUNDS[1] / wanted)  # smaller if the trial is too short to reveal divergence
+        # Reduce the step size further if the trial is too short to reveal divergence.
+        self.scale = scale * min(1.0, ROUNDS[1] / wanted)
 
     def residual(self, gamma: float) -> float:
-        """Return the share of the consensus distance that a step size leaves; infinite unless it converges."""
+        """Return the fraction of the consensus distance that step size `gamma` leaves; inf unless the trial converges."""
         replicas = Replicas(self.plans, self.codec, self.engine, [torch.zeros(self.start.shape[1])], False)
         x, before, last = self.start.clone(), _distance(self.start), inf
         for t in range(1, self.rounds + 1):
@@ -196,7 +199,7 @@ class _Trial:
 
 
 def _contractions(codec: Codec, rows: Tensor) -> list[float]:
-    """Measure omega of each segment on some rows: the share of their squares that one message carries."""
+    """Measure the contraction omega, 1 - ||x - C(x)||^2 / ||x||^2, of each segment of the codec on `rows`."""
     keys: list[Key] = [(row, 0, 0) for row in range(len(rows))]
     (decoded,) = codec.decode(codec.encode([rows], keys), keys, [rows])
     shares = []
@@ -211,7 +214,11 @@ def _distance(x: Tensor) -> float:
 
 
 def _smaller(shapes: Sequence[torch.Size], room: int) -> list[Piece]:
-    """Shrink tensors, the smallest first and all sides by one factor, to equal parts of the room that is left."""
+    """Shrink tensor shapes so that together they have about `room` elements.
+
+    `shapes` is sorted by size. Each tensor gets at most an equal part of the elements that remain, and all its
+    dimensions shrink by the same factor.
+    """
     pieces, start = [], 0
     for done, whole in enumerate(shapes):
         shape = whole if len(whole) < 2 else torch.Size(as_matrix(whole))

@@ -1,6 +1,6 @@
-"""The round engine: it plans a round of gossip, sends what the round needs, mixes, and counts the bytes.
+"""The round engine, which plans a round of gossip, sends its messages, mixes the values, and counts the bytes.
 
-`GossipMixer`, the algorithms of ``topokit train``, outer steps and compressed rounds all run their rounds with it.
+`GossipMixer`, the algorithms of ``topokit train``, outer steps and compressed rounds all use this engine.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from topokit_trainer.mixing.rounds import RoundPlan, RoundPlans
 from topokit_trainer.transport.distributed import RankTransport
 from topokit_trainer.transport.exchange import Exchange, Messages
 
-Mix: TypeAlias = Callable[[RoundPlan, Tensor, Tensor | None, Tensor], None]  # as `RoundPlan.mix_`
+Mix: TypeAlias = Callable[[RoundPlan, Tensor, Tensor | None, Tensor], None]  # the signature of `RoundPlan.mix_`
 
 
 class RoundUnderWay:
@@ -37,7 +37,7 @@ class RoundUnderWay:
         self._received: list[Tensor | None] | None = None
 
     def wait(self) -> list[Tensor | None]:
-        """Wait until everything is sent and received, and return the rows of other ranks."""
+        """Wait until all messages are sent and received, and return the rows received from other ranks."""
         if self._received is None:
             self._received = self._messages.wait()
         return self._received
@@ -106,7 +106,7 @@ class RoundEngine:
     def start(
         self, *parts: tuple[RoundPlan, Sequence[Tensor]], keep: bool = False, mark: bool = False
     ) -> RoundUnderWay:
-        """Start sending tensors without waiting. Each part pairs a round's plan with the tensors that follow it.
+        """Start sending tensors without waiting. Each part pairs a round's plan with the tensors to mix by that plan.
 
         `keep` and `mark` are passed to `Exchange.start`.
         """

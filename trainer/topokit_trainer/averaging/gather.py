@@ -4,11 +4,12 @@ g_i is the value of node i, e_i its error buffer, beta the decay, and C selects 
 
     e_i = beta e_i + g_i,  s_i = C(e_i),  e_i = e_i - s_i
 
-Entry j of the result is sum_i s_ij / c_j, where c_j nodes have sent it, and 0 if none has. Messages are forwarded
-unchanged, along the routes of `topokit.trees.gather`. All nodes add the same numbers in the order of the nodes, and so
-get the same bits. If a part of a node's message for a block is lost, that block is averaged without the node.
+Entry j of the result is sum_i s_ij / c_j, where c_j is the number of nodes that sent entry j. If no node sent the
+entry, it is 0. Messages are forwarded unchanged, along the routes of `topokit.trees.gather`. All nodes add the messages
+in the same order, and so get bit-identical results. If any part of a node's message for a block of the model is lost,
+that block is averaged without the node.
 
-SparseLoCo: arXiv:2508.15706. The divisor c_j is that of the authors' code.
+SparseLoCo: arXiv:2508.15706. The authors' code also divides by c_j.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from topokit_trainer.transport.interface import Receive, Send, Transport
 
 
 class Transfer(NamedTuple):
-    """One share of the message of node `origin`, which this rank sends to or receives from the rank `peer`."""
+    """One part (`share`) of the message of node `origin`, which this rank sends to or receives from rank `peer`."""
 
     peer: int
     origin: int
@@ -88,7 +89,8 @@ class SparseGather(Averaging):
         self._stages = stages_of(floods, world)
         self.stages = len(self._stages)
         if world.firewalled is not None:
-            # A receive that is posted ahead would wait for its connection, and hold up earlier sends.
+            # Connect now. Otherwise a receive that is posted early would block until its connection is open, and delay
+            # the sends that come before it.
             for peer in sorted({one.peer for stage in self._stages for one in stage.sends + stage.receives}):
                 world.connect(peer)
 
@@ -102,7 +104,7 @@ class SparseGather(Averaging):
         codec = self._codec(block)
         nodes = self.members.living
         for x, error in zip(block.values, block.errors, strict=True):
-            # An overflow must not stay in the buffer for good.
+            # Replace NaN and Inf by zero, or they would stay in the error buffer forever.
             error.mul_(self._sparsity.decay).add_(x).nan_to_num_(0.0, 0.0, 0.0)
         table = torch.empty((nodes, codec.size), dtype=torch.uint8)
         table[self._local.start : self._local.stop] = codec.encode(block.errors)
@@ -117,11 +119,11 @@ class SparseGather(Averaging):
         return SparseCodec(block.shape.layout.pieces(block.dtypes), self._sparsity.density, self._sparsity.bits)
 
     def _cuts(self, size: int) -> list[slice]:
-        """Return the bytes of a message that belong to each share."""
+        """Split a message of `size` bytes into byte ranges, one for each share that is routed separately."""
         return [slice(int(first * size), int(last * size)) for first, last in pairwise(self._share_bounds)]
 
     def _gather(self, transport: Transport, table: Tensor) -> Generator[None, None, set[int]]:
-        """Fill in the rows of the other ranks' nodes; return the nodes whose messages are incomplete."""
+        """Receive the remote nodes' messages into `table`; return the nodes whose messages are incomplete."""
         cuts = self._cuts(table.shape[1])
         lost: set[tuple[int, int]] = set()
 
@@ -145,7 +147,7 @@ class SparseGather(Averaging):
         return {origin for origin, _ in lost}
 
     def _average(self, block: Block, codec: SparseCodec, messages: Sequence[Tensor | None]) -> None:
-        """Replace the values of all local nodes by the mean, and subtract what they have sent from their buffers."""
+        """Replace each local node's values by the mean, and subtract the entries it sent from its error buffer."""
         totals = [x[0].zero_() for x in block.values]
         divisors = [torch.zeros_like(total) for total in totals]
         for node, (message, weight) in enumerate(zip(messages, self.weights, strict=True)):
@@ -158,14 +160,14 @@ class SparseGather(Averaging):
                 if node in self._local:
                     block.errors[entries.stack][node - self._local.start].index_add_(0, columns, -values)
         for x, total, divisor in zip(block.values, totals, divisors, strict=True):
-            total.div_(divisor.clamp_(min=min(self.weights)))  # the total is 0 where nobody has sent
+            total.div_(divisor.clamp_(min=min(self.weights)))  # entries that no node has sent stay 0
             x[1:] = total
 
 
 class RecordedGather(SparseGather):
     """Replays a sparse gather from the messages recorded in `results`, without communicating.
 
-    A site uses this to catch up with a run.
+    A site uses this class to catch up with an elastic run.
     """
 
     def run(self, transport: Transport, block: Block, piece: int) -> Iterator[None]:
@@ -195,7 +197,7 @@ def stages_of(floods: Sequence[Flood], world: World) -> list[Stage]:
         nodes = len(flood.hops)
         per_rank = nodes // world.size
         nearest = flood.hops.reshape(nodes, world.size, per_rank).argmin(axis=2) + per_rank * np.arange(world.size)
-        hops = np.take_along_axis(flood.hops, nearest, axis=1)  # these two have shape (origins, ranks)
+        hops = np.take_along_axis(flood.hops, nearest, axis=1)  # nearest and hops have shape (origins, ranks)
         sources = np.take_along_axis(flood.senders, nearest, axis=1) // per_rank
         stages += [Stage() for _ in range(len(stages), int(hops.max()))]
         for origin, rank in np.argwhere((hops > 0) & (sources == world.rank)).tolist():

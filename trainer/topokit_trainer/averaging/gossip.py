@@ -15,7 +15,8 @@ from topokit_trainer.mixing.rounds import RoundPlan, Route
 from topokit_trainer.transport.exchange import selected_rows
 from topokit_trainer.transport.interface import Transport
 
-CompressedRound: TypeAlias = Callable[[], tuple[Replicas, float]]  # returns replicas that agree, and the step size
+# Returns the synchronized public estimates and the consensus step size.
+CompressedRound: TypeAlias = Callable[[], tuple[Replicas, float]]
 
 
 class GossipRound(Averaging):
@@ -36,7 +37,7 @@ class GossipRound(Averaging):
         self._half = half
 
     def run(self, transport: Transport, block: Block, piece: int) -> Iterator[None]:
-        """Send the block to the neighbours, and mix it with theirs."""
+        """Send this block of the model to the neighbours, and mix it with the blocks received from them."""
         plan = self._plans(block.turn)
         sent = [x.to(torch.bfloat16) if self._half else x for x in block.values]
         self.members.count_bytes(plan.messages * sum(x[:1].nbytes for x in sent))
@@ -70,7 +71,7 @@ class CompressedGossipRound(Averaging):
 
 
 def start_rows(transport: Transport, route: Route, tensors: Sequence[Tensor]) -> Callable[[], list[Tensor | None]]:
-    """Send rows along a route; the returned function waits for the rows of each tensor that other ranks send."""
+    """Start sending tensor rows along a route; return a function that waits for the rows from other ranks."""
     senders = sorted(route.receives.items())
     sends = [(peer, selected_rows(x, rows)) for x in tensors for peer, rows in sorted(route.sends.items())]
     receives = [(peer, len(rows) * x.shape[1] * x.element_size()) for x in tensors for peer, rows in senders]

@@ -1,4 +1,4 @@
-"""The interface of a kind of averaging, and what it needs from the nodes that take part."""
+"""The interfaces of an averaging method (`Averaging`) and of the set of nodes that take part (`Membership`)."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from topokit_trainer.transport.interface import Receive, Transport
 
 Results: TypeAlias = dict[tuple[int, int], list[Tensor | None]]  # recorded messages, by block and piece
 
-LEAST_LAG = 2  # pieces under way in each stage, so that a link does not idle while one is processed
-WINDOW = 8  # this many blocks may always be in flight at once
-WINDOW_SHARE = 16  # for a larger model, the limit is the number of blocks divided by this
+LEAST_LAG = 2  # the minimum number of pieces in flight per pipeline stage, so that links stay busy during processing
+WINDOW = 8  # the number of blocks that may be in flight at once, for a small model
+WINDOW_SHARE = 16  # a larger model may have 1 / WINDOW_SHARE of its blocks in flight at once
 
 
 class Membership(Protocol):
@@ -104,10 +104,10 @@ class Averaging(ABC):
 
     @abstractmethod
     def run(self, transport: Transport, block: Block, piece: int) -> Iterator[None]:
-        """Average one piece of a block in place. This generator yields after it starts each stage's messages."""
+        """Average one piece of a block in place. This generator yields after starting the messages of each stage."""
 
     def pieces(self, block: Fragment, fragment: Fragment) -> int:
-        """Return the number of pieces in which a block of a fragment is pipelined."""
+        """Return the number of pieces into which `block`, a part of `fragment`, is split for pipelining."""
         return 1
 
     def receives(self, block: Block, piece: int) -> Sequence[Sequence[Receive]] | None:
@@ -120,6 +120,6 @@ class Averaging(ABC):
     def lag(self, blocks: int, pieces: int, overlap: int) -> int:
         """Return the pipeline's lag: the number of pieces that start before the first piece enters its next stage."""
         if overlap:
-            return pieces  # each stage is then hidden behind its own share of the local steps
+            return pieces  # each communication stage then overlaps with its own range of local steps
         window = max(WINDOW, blocks // WINDOW_SHARE) * pieces // blocks
         return max(window // max(self.stages, 1), LEAST_LAG)

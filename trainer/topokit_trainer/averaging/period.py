@@ -1,15 +1,15 @@
-"""The exact mean by one period of a schedule, in compressed messages with error feedback.
+"""Compute the exact mean by running one period of a schedule, with compressed messages and error feedback.
 
 C is the compressor, e_i the error that node i keeps from one mean to the next, and x_i = g_i + e_i at the start:
 
     e_i = 0;  in each round:  e_i += x_i - C(x_i),  x_i = sum_j w_ij C(x_j)
 
-The sum of all x_i + e_i stays the same, so that what compression drops arrives with a later mean.
+The sum of all x_i + e_i stays the same, so the values that compression drops are included in a later mean.
 
 A node mixes its own value in compressed form too, and all nodes compress with the same random draws. Nodes that have
-averaged the same values therefore stay equal. Schedules that merge such groups end with the same numbers on all nodes,
-however coarse C is. This is required: an isotropic step amplifies a difference in the last bit, and the weights
-are never mixed.
+averaged the same values therefore stay bit-identical. If the rounds merge these groups of identical nodes into one
+group, all nodes end with the same values, however coarse C is. Identical values are required: an isotropic outer step
+amplifies even a difference in the last bit, and the nodes never average their weights to remove that difference.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from topokit_trainer.transport.interface import Transport
 
 
 def _merges_groups(schedule: Schedule, order: Sequence[int]) -> bool:
-    """Say whether all nodes evaluate the same expression in these rounds, whatever is done to values between them."""
+    """Return whether the rounds in `order` leave all nodes with identical values, even if messages are compressed."""
     groups = list(range(schedule.nodes))
     for number in order:
         W = schedule.round(number)
@@ -61,7 +61,7 @@ def order_of_rounds(schedule: Schedule) -> Sequence[int]:
 
 
 def _in_integers(W: MixingMatrix) -> tuple[MixingMatrix, int]:
-    """Return a round times the common denominator of its weights, and that denominator."""
+    """Scale a mixing matrix by the common denominator of its weights; return the scaled matrix and the denominator."""
     scale = lcm(*(Fraction(w).limit_denominator(W.nodes).denominator for w in np.unique(W.weight).tolist()))
     return MixingMatrix.from_entries(W.nodes, W.target, W.source, (scale * W.weight).round(9)), scale
 

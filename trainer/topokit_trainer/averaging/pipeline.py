@@ -1,7 +1,8 @@
-"""The order in which the pieces of an exchange pass through their stages.
+"""The pipeline of an exchange, which orders the communication stages of all pieces of the model.
 
-The order follows from three numbers, and so is the same on all ranks. A rank therefore never waits for a message that
-its sender would post later than this wait, and messages match without tags, on NCCL as well.
+The order depends only on the number of pieces, the number of stages and the lag, and so is the same on all ranks.
+Every send therefore comes before the wait for that message, which rules out deadlocks. Sends and receives also match
+without tags, so the pipeline works on NCCL.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Replicas: the copy of a node's weights that its receivers know. The node and its receivers hold identical bits.
+"""Public estimates: approximations of a node's weights, of which the node and its receivers hold identical copies.
 
-A node sends the compressed difference between its values and its replica. Sender and receivers add the decoded message
-to the replica. What compression drops stays in the difference, and is sent later.
+A node sends the compressed difference between its values and its public estimate. The sender and the receivers add the
+decoded message to the estimate. The part that compression drops remains in the difference, and is sent in later rounds.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ StartRows: TypeAlias = Callable[[Route, Sequence[Tensor]], Callable[[], list[Ten
 
 
 class Replicas:
-    """The public estimates of CHOCO-SGD that this rank holds, for its own nodes and for their senders.
+    """The public estimates of CHOCO-SGD that this rank holds, for its own nodes and for their neighbours.
 
     A node has one estimate per channel, that is, per group of neighbours that receive in the same rounds.
 
@@ -64,7 +64,7 @@ class Replicas:
         part.remote = block.of(self.remote)
         pieces = block.layout.pieces([x.dtype for x in self.own])
         part.codec = Codec(pieces, self.codec.make, self.codec.seed + number)
-        part.counts_messages = number == 0  # the blocks of a model are one message
+        part.counts_messages = number == 0  # all blocks of a model together count as one message
         return part
 
     def exchange(self, values: Sequence[Tensor], round_number: int, threshold: float = 0.0) -> list[Tensor]:
@@ -87,7 +87,7 @@ class Replicas:
         differences = [_difference(plan, x, own) for x, own in zip(values, self.own, strict=True)]
         fires = np.ones(plan.rows.size, dtype=bool)
         if self.triggered:
-            # A NaN fires as well: silence would hide that the run has diverged.
+            # A NaN also triggers a message. Skipping the message would hide that the run has diverged.
             fires = (~(row_norms(differences).double().square().sum(0) <= threshold)).cpu().numpy()
             if not fires.all():
                 chosen = torch.from_numpy(np.flatnonzero(fires)).to(differences[0].device)
@@ -120,7 +120,7 @@ class Replicas:
             counts.silent += int(plan.fan_out[~fires].sum())
 
     def _route(self, plan: ChannelRound, fires: np.ndarray, device: torch.device) -> tuple[Route, np.ndarray]:
-        """Return the route of the rows that fire, and the places of those that will arrive."""
+        """Return the route of the rows that are sent in this round, and the index in `remote` of each arriving row."""
         fired = plan.rows[fires]
         place = np.full(self.plans.rows, -1)
         place[fired] = np.arange(fired.size)
@@ -145,7 +145,7 @@ def _change(plan: ChannelRound, own: Tensor, remote: Tensor, nodes: int) -> Tens
     senders = own if len(rows) == len(own) else own[rows]
     others = remote if len(kept) == len(remote) else remote[kept]
     change = plan.operator.correction(senders, others if len(kept) else None)
-    if np.array_equal(plan.owners, np.arange(nodes)):  # one open channel of each node
+    if np.array_equal(plan.owners, np.arange(nodes)):  # each node sends on exactly one channel in this round
         return change
     return change.new_zeros((nodes, change.shape[1])).index_add_(0, owners, change)
 

@@ -1,4 +1,4 @@
-"""What one rank sends and receives along a tree, stage by stage. Each rank works this out by itself."""
+"""The messages that one rank sends and receives along a tree, in each stage. Each rank computes its own route."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Ascent:
     parents : list of int
         The row of the parent of each sender in `inside`.
     receives : dict
-        For each other rank, the local rows to which its messages are added.
+        For each other rank, the local rows to which the messages from that rank are added.
     """
 
     rows: Rows
@@ -61,9 +61,9 @@ class TreeRoute:
     source : int
         The rank from which this rank receives the broadcast.
     arrival : int
-        The stage of the broadcast in which this rank receives it.
+        The stage in which the broadcast reaches this rank.
     forwards : list of list of int
-        For each stage of the broadcast, the ranks to which this rank forwards it.
+        For each stage of the broadcast, the ranks to which this rank forwards the message.
     """
 
     ascents: list[Ascent]
@@ -86,7 +86,7 @@ def route_of(tree: Tree, rank: int, ranks: int) -> TreeRoute:
     per_rank = len(parents) // ranks
     heights = _heights(parents, levels)
     ascents = [_ascent(np.flatnonzero(heights == height), parents, rank, per_rank) for height in range(tree.depth)]
-    # A rank gets the message from the parent of its node that is nearest to the root.
+    # Each rank receives the broadcast once: at the local node that is nearest to the root, from that node's parent.
     nearest = levels.reshape(ranks, per_rank).argmin(axis=1) + per_rank * np.arange(ranks)
     sources = parents[nearest] // per_rank
     arrivals = levels[nearest] - 1

@@ -1,15 +1,16 @@
-"""The exact mean along weighted spanning trees, in compressed messages with error feedback.
+"""Compute the exact mean along weighted spanning trees, with compressed messages and error feedback.
 
-Each share of a block has its own tree. C is the compressor, g_i the value of node i, and e_i the error that the node
-keeps from one mean to the next. From the leaves up:
+Each block of the model is split into shares, and each share is summed along its own tree. C is the compressor, g_i the
+value of node i, and e_i the compression error that node i carries from one mean to the next. From the leaves up:
 
     s_i = g_i + e_i + the sum of C(s_j) over its children j;  node i sends C(s_i), and keeps e_i = s_i - C(s_i)
 
-The root sends C(s / n) down, and keeps e = s - n C(s / n). All nodes decode these same bytes. What compression drops
-stays in the sum of the errors, and arrives with a later mean. Stars with equal shares are the all-to-all of DeepSpeed's
-1-bit Adam.
+The root sends C(s / n) down, and keeps e = s - n C(s / n). All nodes decode these same bytes. The values that
+compression drops stay in the errors, and are included in a later mean. With one star per node and equal shares, this
+method is the all-to-all of DeepSpeed's 1-bit Adam.
 
-If a child's message is lost, its subtree is left out of the sum. If the parent's is lost, the mean of that share is 0.
+If a child's message is lost, the child's subtree is left out of the sum. If the message from a node's parent is lost,
+the node uses 0 as the mean of that share.
 """
 
 from __future__ import annotations
@@ -33,10 +34,11 @@ from topokit_trainer.specs import parse_compressor
 from topokit_trainer.transport.interface import Receive, Send, Transport
 
 Post: TypeAlias = tuple[list[Send], list[Receive]]
-Stages: TypeAlias = Generator[Post, Sequence[Tensor | None], None]  # yields what to post, and is sent what arrived
+# Yields the sends and receives to start, and is sent the received data.
+Stages: TypeAlias = Generator[Post, Sequence[Tensor | None], None]
 Cut: TypeAlias = tuple[TreeRoute, list[slice], Codec]  # the columns of each stack that travel along one tree
 
-SAMPLE = 1 << 16  # numbers for which the size of a message is looked up
+SAMPLE = 1 << 16  # the length of the vector whose compressed size gives the bytes per value
 
 
 def bytes_per_number(compressor: str | None) -> float:
@@ -87,7 +89,7 @@ class TreeMean(Averaging):
         self.shares = len(trees) if self._pipelined else 1
 
     def _connect(self) -> None:
-        """Open all connections now: a receive that is posted ahead would wait for one, and hold up earlier sends."""
+        """Open all connections now. Otherwise an early receive would block until connected, and delay earlier sends."""
         world = self.members.world
         per_rank = self.members.living // world.size
         edges = [(node, parent) for tree in self.trees for node, parent in enumerate(tree.parents) if parent >= 0]
@@ -96,7 +98,7 @@ class TreeMean(Averaging):
             world.connect(peer)
 
     def pieces(self, block: Fragment, fragment: Fragment) -> int:
-        """Return the number of pieces for a block: its proportion of the cost model's count for the fragment."""
+        """Return the number of pipeline pieces of a block: the cost model's count for the fragment, scaled by size."""
         if not self._pipelined:
             return 1
         count = piece_count(fragment.size * self._bytes_per_number, len(self.trees), self.stages // 2)
@@ -144,7 +146,7 @@ class TreeMean(Averaging):
             self.results[block.number, piece] = [share.message for share in shares]
 
     def _columns(self, block: Block, piece: int) -> Iterator[tuple[Tensor, Tensor | None]]:
-        """Yield the values and the errors of a piece in each stack."""
+        """Yield, for each stack, the values and the compression errors in the columns of one pipeline piece."""
         for x, error in zip_longest(block.values, block.errors):
             columns = _piece_of(x.shape[1], piece, block.pieces)
             yield x[:, columns], None if error is None else error[:, columns]
@@ -159,7 +161,10 @@ class TreeMean(Averaging):
         return shares
 
     def _cuts(self, block: Block, piece: int) -> list[Cut]:
-        """Divide a piece among the trees. A compressor of matrices sends whole blocks, along the trees in turn."""
+        """Divide a piece's columns among the trees. With low-rank compression, each whole block uses one tree instead.
+
+        The trees then take turns, from block to block and from exchange to exchange.
+        """
         seed = block.number * block.pieces + piece
         widths = [columns.stop - columns.start for columns in block.shape.columns]
         if self.unit == "tensors":
@@ -182,7 +187,7 @@ class TreeMean(Averaging):
         return cuts
 
     def _by_share(self, columns: slice) -> list[slice]:
-        """Return the part of some columns that each tree carries."""
+        """Split a range of columns into one range per tree, in proportion to the trees' shares."""
         first = columns.start
         parts = []
         for tree in self.trees:
@@ -197,7 +202,7 @@ def _piece_of(width: int, piece: int, pieces: int) -> slice:
 
 
 def _resumed(stages: Stages, arrived: Sequence[Tensor | None]) -> Post | None:
-    """Return what a share posts in its next stage; None once it is complete."""
+    """Pass received data to a `Share.stages` generator; return its next sends and receives, or None if it is done."""
     try:
         return stages.send(arrived)
     except StopIteration:
@@ -207,11 +212,11 @@ def _resumed(stages: Stages, arrived: Sequence[Tensor | None]) -> Post | None:
 class RecordedTreeMean(TreeMean):
     """Replays a tree mean from the messages recorded in `results`, without communicating.
 
-    A site uses this to catch up with a run.
+    A site uses this class to catch up with an elastic run.
     """
 
     def run(self, transport: Transport, block: Block, piece: int) -> Iterator[None]:
-        """Replace the values of one piece by the means that the recorded messages of the roots contain."""
+        """Replace the values of one piece of a block by the means decoded from the roots' recorded messages."""
         assert self.results is not None
         for share, message in zip(self._shares(block, piece), self.results[block.number, piece], strict=True):
             share.take_mean(None if message is None else message.to(block.values[0].device))
@@ -220,7 +225,7 @@ class RecordedTreeMean(TreeMean):
 
 
 class Share:
-    """The columns of one piece that are averaged along one tree.
+    """The part of a block's values that is averaged along one tree, in one piece of the pipeline.
 
     Attributes
     ----------
@@ -265,7 +270,7 @@ class Share:
         self.take_mean(message)
 
     def _send_up(self, ascent: Ascent) -> list[Send]:
-        """Compress the sums that are complete, add them to local parents, and return the messages for the others."""
+        """Compress the finished subtree sums, add them to local parents, and return the sends to remote parents."""
         if not ascent.count:
             return []
         keys = [self._up_key] * ascent.count

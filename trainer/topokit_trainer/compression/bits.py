@@ -16,7 +16,7 @@ from topokit_trainer.compression.compressor import on_cpu
 
 
 def bytes_of(x: Tensor) -> Tensor:
-    """Return the bytes of rows of numbers, as a copy."""
+    """Return a copy of each row of `x`, viewed as bytes."""
     return x.clone(memory_format=torch.contiguous_format).view(torch.uint8)
 
 
@@ -26,19 +26,19 @@ def numbers_of(packed: Tensor, dtype: torch.dtype) -> Tensor:
 
 
 def pack_signs(x: Tensor) -> Tensor:
-    """Return a bit for each number, set where it is below zero, shape (rows, ceil(m / 8))."""
-    # NumPy compares several times as fast.
+    """Pack one bit per value, set if the value is negative. For m values per row, the shape is (rows, ceil(m / 8))."""
+    # NumPy's comparison is several times faster than PyTorch's.
     return pack_bits(torch.from_numpy(x.numpy() < 0) if on_cpu(x) and x.dtype != torch.bfloat16 else x < 0)
 
 
 def unpack_signs(packed: Tensor, count: int) -> Tensor:
-    """Return -1 for each bit that is set and 1 for the others, int8."""
+    """Unpack sign bits into an int8 tensor: -1 where the bit is set, and 1 elsewhere."""
     bits = unpack_bits(packed, count).view(torch.int8)
     return torch.from_numpy(1 - 2 * bits.numpy()) if on_cpu(bits) else 1 - 2 * bits
 
 
 def pack_bits(bits: Tensor) -> Tensor:
-    """Put eight bits of a row into a byte, the first one lowest."""
+    """Pack each row of bits into bytes. The first bit of each group of eight becomes the least significant bit."""
     if on_cpu(bits):
         return torch.from_numpy(np.packbits(bits.numpy(), axis=1, bitorder="little"))
     rows, count = bits.shape
@@ -129,10 +129,10 @@ def unpack_places(packed: Tensor, k: int, d: int) -> Tensor:
 
 
 def _ones(bits: Tensor, k: int) -> Tensor:
-    """Return where the k ones of each row are."""
+    """Return the column indices of the k set bits in each row."""
     rows, columns = bits.shape
     flat = bits.reshape(-1)
-    # NumPy finds them several times as fast.
+    # NumPy finds nonzero entries several times faster than PyTorch.
     places = torch.from_numpy(np.flatnonzero(flat.numpy())) if on_cpu(bits) else flat.nonzero().squeeze(1)
     if len(places) != rows * k:
         raise TopokitError(f"a compressed message is damaged: it has {len(places)} positions instead of {rows * k}")

@@ -16,7 +16,7 @@ Key = tuple[int, ...]
 
 
 class Piece(NamedTuple):
-    """Columns of a stack that are compressed together: one flattened tensor of the given shape."""
+    """A range of columns in a stack of parameters that is compressed as one tensor of the given shape."""
 
     stack: int
     columns: slice
@@ -25,7 +25,7 @@ class Piece(NamedTuple):
 
 
 class Segment(NamedTuple):
-    """A piece with its compressor, and the position of its compressed bytes in a message."""
+    """A `Piece` together with its compressor, and the range of its compressed bytes within a message."""
 
     stack: int
     columns: slice
@@ -104,6 +104,6 @@ def whole_rows(stacks: Sequence[Tensor]) -> list[Piece]:
 
 
 def drawn_seeds(seed: int, segments: int, *key: int) -> list[int]:
-    """Return a seed for each segment of one row. All come from one generator, because creating one is slow."""
+    """Return one seed per segment of a row. All seeds come from one generator, because creating a generator is slow."""
     seeds: list[int] = keyed_generator(seed, "compression", *key).integers(2**63 - 1, size=segments).tolist()
     return seeds

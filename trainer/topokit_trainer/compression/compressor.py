@@ -24,7 +24,7 @@ class Compressor(ABC):
     contraction : float
         The omega for which E ||x - C(x)||^2 <= (1 - omega) ||x||^2 holds for every x, up to rounding.
     random : bool
-        Whether the compressor uses `draws`, the per-row seeds. They are its only source of randomness.
+        Whether the compressor uses `draws`, the per-row seeds. These seeds are its only source of randomness.
     """
 
     size: int

@@ -1,14 +1,15 @@
 """Low-rank compression: project a matrix onto a subspace that one power iteration finds from a random start.
 
 A tensor of shape (a, ...) is a matrix X of a rows and b columns. P is an orthonormal basis of the range of X Omega,
-where Omega has r Gaussian columns, and C(X) = P P^T X = P Q^T: only P and Q are sent: r (a + b) numbers instead of
-a b.
+where Omega has r Gaussian columns, and C(X) = P P^T X = P Q^T. Only P and Q are sent, which takes r (a + b) values
+instead of a b.
 
-Contraction. Let s_1 >= s_2 ... be the singular values of X, at most m = min(a, b), and p_k the share of the k-th left
-singular vector in the range of X Omega, so that E ||C(X)||^2 = sum_k E[p_k] s_k^2. Row k of U^T X Omega is s_k g_k with
-g_k Gaussian and independent of the others; p_k grows with s_k, the other shares shrink, and rows with equal s_k are
-exchangeable: hence the E[p_k] are in the order of the s_k. The shares add up to r (a matrix of smaller rank is kept
-whole), and by Chebyshev's sum inequality E ||C(X)||^2 >= (r / m) ||X||^2. Equality holds where all s_k are equal.
+Proof of the contraction: let s_1 >= ... >= s_m be the singular values of X, where m = min(a, b), and let U hold the
+left singular vectors. Let p_k be the squared norm of the projection of the k-th of these vectors onto the range of
+X Omega, so that E ||C(X)||^2 = sum_k E[p_k] s_k^2. Row k of U^T X Omega is s_k g_k, where the g_k are independent
+Gaussian vectors. If s_k grows, p_k grows and every other p_j shrinks, and rows with equal s_k are exchangeable. Hence
+E[p_1] >= ... >= E[p_m]. The p_k sum to r (if X has a rank below r, C(X) = X). By Chebyshev's sum inequality,
+E ||C(X)||^2 >= (r / m) ||X||^2, with equality if all s_k are equal.
 """
 
 from __future__ import annotations
@@ -41,7 +42,9 @@ def orthonormal(block: Tensor) -> Tensor:
 
 
 class LowRank(Compressor):
-    """C(X) = P Q^T with r columns each; vectors, and matrices whose factors would be no smaller, are sent in full.
+    """Approximates a matrix by C(X) = P Q^T, where the factors P and Q have `rank` columns each.
+
+    Vectors are not factorized, and neither are matrices whose factors would take at least as many bytes as the matrix.
 
     T. Vogels, S. P. Karimireddy, M. Jaggi, PowerSGD: Practical low-rank gradient compression for distributed
     optimization, NeurIPS 2019.
@@ -63,13 +66,14 @@ class LowRank(Compressor):
         self.contraction = _contraction(rank / min(self.matrix), rank, left, right)
 
     def encode(self, x: Tensor, draws: Sequence[int]) -> Tensor:
-        """Return P and then Q of each row, each encoded by the value compressor."""
+        """Return, for each row, the factor P followed by the factor Q. Both are encoded by the compressor `values`."""
         if self._factors is None:
             return self._whole.encode(x, draws)
         left, right = self._factors
         (a, b), kind = self.matrix, self._wide
         packed = x.new_empty((len(x), self.size), dtype=torch.uint8)
-        for row, draw in enumerate(draws):  # one by one: products in batches round differently for each number of rows
+        # Encode the rows one by one, because the rounding of a batched product depends on the batch size.
+        for row, draw in enumerate(draws):
             values = x[row].to(kind).reshape(a, b)
             start = torch.randn((b, self.rank), generator=torch.Generator().manual_seed(draw), dtype=torch.float64)
             basis = orthonormal(values @ start.to(values))
@@ -95,7 +99,10 @@ class LowRank(Compressor):
 
 
 def _solve(square: Tensor, right: Tensor) -> Tensor:
-    """Solve for a small matrix near the unit matrix, or zero; after a divergence, the matrix may hold NaN."""
+    """Solve ``square @ x = right``, where `square` is close to the identity or is zero. NaN raises no error.
+
+    The matrix can contain NaN after training has diverged.
+    """
     if len(square) == 1:
         return right / torch.where(square == 0, 1.0, square)
     solved: Tensor = torch.linalg.solve_ex(square, right).result
@@ -106,8 +113,8 @@ def _contraction(share: float, rank: int, left: Compressor, right: Compressor) -
     """Return the contraction, reduced by the largest error that rounding the factors can add.
 
     The rounded basis P' differs from P by at most e, which is sqrt(r) times the relative error. The part of X outside
-    the range of P' is then at most sqrt(1 - c) + e sqrt(c), where c is the share of X inside the range of P. The error
-    of Q lies in the range of P', so it is orthogonal to that part.
+    the range of P' is then at most sqrt(1 - c) + e sqrt(c), where c is the fraction of ||X||^2 in the range of P. The
+    rounding error of Q lies in the range of P', so it is orthogonal to the part of X outside that range.
     """
     e, f = sqrt(max(1 - left.contraction, 0) * rank), sqrt(max(1 - right.contraction, 0))
     if e >= 1:

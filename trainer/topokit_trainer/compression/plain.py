@@ -14,7 +14,7 @@ from topokit_trainer.compression.compressor import Compressor
 class Cast(Compressor):
     """Keeps values in their dtype, C(x) = x, or rounds them to bfloat16.
 
-    From 2^-126 to 3.3e38 the relative error of bfloat16 is below 2^-8, its unit roundoff. 1 - omega is its square.
+    From 2^-126 to 3.3e38 the relative error of bfloat16 is below its unit roundoff, 2^-8. So 1 - omega = 2^-16.
     """
 
     def __init__(self, shape: Sequence[int], dtype: torch.dtype, kind: torch.dtype) -> None:
@@ -23,7 +23,7 @@ class Cast(Compressor):
         self.contraction = 1.0 if kind == dtype else 1 - 2.0**-16
 
     def encode(self, x: Tensor, draws: Sequence[int]) -> Tensor:
-        """Return the bytes of the numbers."""
+        """Cast the values to the dtype that is sent, and return their bytes."""
         return bytes_of(x.to(self.kind))
 
     def decode(self, packed: Tensor, draws: Sequence[int]) -> Tensor:
@@ -36,7 +36,7 @@ class ScaledHalf(Compressor):
 
     float16 has 11 significant bits down to 2^-14. The scaling puts a row's largest magnitude M between 2^14 and 2^15.
     Values below 2^-28 M therefore have an error of at most 2^-39 M. 1 - omega is the square of the unit roundoff. The
-    errors of the larger values stay far enough below that bound to cover those of the tiny ones.
+    errors of the larger values stay far enough below that bound to make up for the errors of the tiny values.
     """
 
     def __init__(self, shape: Sequence[int], dtype: torch.dtype) -> None:
@@ -61,5 +61,5 @@ class ScaledHalf(Compressor):
 
 
 def _power(exponents: Tensor, dtype: torch.dtype) -> Tensor:
-    """Return 2 to the power of integers from -1022 to 1023, exactly: `torch.exp2` need not be."""
+    """Return 2 ** exponents exactly, for integers from -1022 to 1023. `torch.exp2` is not guaranteed to be exact."""
     return ((exponents.long() + 1023) << 52).view(torch.float64).to(dtype)

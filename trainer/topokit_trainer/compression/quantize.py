@@ -23,7 +23,7 @@ from topokit_trainer.compression.bits import (
 from topokit_trainer.compression.compressor import Compressor, on_cpu
 from topokit_trainer.mixing.operators import cpu_kernels
 
-MANY = 1 << 14  # the most squares that are summed in float32
+MANY = 1 << 14  # the norms of buckets with more values than this are computed in float64
 LONG = 1 << 11  # compiled kernels are worth loading for rows longer than this
 
 Floats: TypeAlias = NDArray[np.float32]
@@ -36,7 +36,7 @@ def uniform_numbers(draw: int, count: int, device: torch.device | str = "cpu") -
     """
     if torch.device(device).type != "cpu":
         return torch.rand(count, generator=torch.Generator(device).manual_seed(draw), device=device)
-    # Several times as fast as PyTorch's generator.
+    # NumPy's SFC64 is several times faster than PyTorch's generator.
     halves = np.random.SFC64(draw).random_raw(-(-count // 2)).view(np.uint32)[:count]
     return torch.from_numpy((halves >> 8).astype(np.float32) * np.float32(2.0**-24))
 
@@ -75,7 +75,7 @@ class Quantize(Compressor):
         self.size = self._head + (1 + self._bits) * self._plane
 
     def encode(self, x: Tensor, draws: Sequence[int]) -> Tensor:
-        """Return the norms, and then levels and signs."""
+        """Return, for each row, the norms of its buckets, followed by the quantization levels and the signs."""
         packed = torch.empty((len(x), self.size), dtype=torch.uint8, device=x.device)
         if not draws:
             return packed
@@ -97,7 +97,7 @@ class Quantize(Compressor):
         return packed
 
     def _rounding_of(self, numbers: Floats, draw: int, kernels: ModuleType) -> tuple[Floats | None, Floats]:
-        """Return the offsets and the norms of one row, for the compiled kernel."""
+        """Return the random rounding offsets and the bucket norms of one row, as the compiled kernel needs them."""
         norms = self._norms(self._in_buckets(torch.from_numpy(numbers)[None]))
         return uniform_numbers(draw, self.columns).numpy(), norms[0, :, 0].numpy()
 
@@ -110,7 +110,7 @@ class Quantize(Compressor):
     def _norms(self, x: Tensor) -> Tensor:
         norms: Tensor = torch.linalg.vector_norm(x, dim=2, keepdim=True)
         if x.dtype == torch.float32:
-            # Squares may be too large or too small for float32, or too many to be added up in it.
+            # Fall back to float64 if the squares could overflow or underflow, or are too many to sum accurately.
             fits = (norms > 1e-15) & (norms < 1e15) & (self.bucket <= MANY)
             if not fits.all():
                 wide = torch.linalg.vector_norm(x, dim=2, keepdim=True, dtype=torch.float64).float()
@@ -133,11 +133,14 @@ class Quantize(Compressor):
         targets = target.numpy()
         per_level = np.float32(1 / (self.levels * self.tau))
         for data, row in zip(packed.numpy(), range(len(targets)) if rows is None else rows.tolist(), strict=False):
-            units = data[: self._head].copy().view(np.float32) * per_level  # the copy is aligned
+            units = data[: self._head].copy().view(np.float32) * per_level  # copying aligns the bytes for float32
             kernels.add_levels(targets[row], self._planes(data), units, self.bucket)
 
     def _fits(self, x: Tensor) -> bool:
-        """Whether compiled kernels can work on rows, and are worth it; there a level and its sign share a byte."""
+        """Return whether the compiled CPU kernels support `x`, and its rows are long enough to benefit from them.
+
+        The kernels store a level and its sign in one byte, so levels can have at most 7 bits.
+        """
         long = on_cpu(x) and self.columns > LONG
         return long and self.dtype == torch.float32 and x.stride(1) == 1 and self._bits <= 7
 
@@ -147,7 +150,7 @@ class Quantize(Compressor):
         return units, packed[:, self._head :].unflatten(1, (1 + self._bits, self._plane))
 
     def _in_buckets(self, x: Tensor) -> Tensor:
-        """Return a row for each bucket, the last one filled up with zeros."""
+        """Reshape `x` to (rows, buckets, bucket size), padding the last bucket of each row with zeros."""
         filled: Tensor = torch.nn.functional.pad(x, (0, -x.shape[1] % self.bucket))
         return filled.reshape(len(x), filled.shape[1] // self.bucket, self.bucket)
 
@@ -176,7 +179,7 @@ class Integers(Quantize):
 
 
 class Sign(Compressor):
-    """C(x) = (||x||_1 / d) sign(x), where sign(0) = 1.
+    """Sends one sign bit per value and one scale per row: C(x) = (||x||_1 / d) sign(x), where sign(0) = 1.
 
     Then ||x - C(x)||^2 = ||x||^2 - ||x||_1^2 / d for every x, and ||x||_1^2 is at least ||x||^2.
 

@@ -18,7 +18,7 @@ from topokit_trainer.compression.quantize import Sign
 from topokit_trainer.local.seeding import keyed_generator
 
 INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
-SAMPLE = 1 << 16  # entries that are sampled to estimate the threshold
+SAMPLE = 1 << 16  # the number of entries that are sampled to estimate the top-k threshold
 
 
 class Sparse(Compressor):
@@ -54,7 +54,7 @@ class Sparse(Compressor):
 
     @abstractmethod
     def _decode(self, packed: Tensor, draws: Sequence[int]) -> tuple[Tensor, Tensor]:
-        """Return places and numbers, both of shape (rows, k)."""
+        """Return the positions and the values of the entries that were sent, both of shape (rows, k)."""
 
 
 class TopK(Sparse):
@@ -88,7 +88,7 @@ class TopK(Sparse):
 
 
 class RandK(Sparse):
-    """k entries drawn uniformly at random. Receivers draw the same positions, so only the values are sent."""
+    """Sends k entries, drawn uniformly at random. Receivers draw the same positions, so only the values are sent."""
 
     random = True
 
@@ -103,7 +103,7 @@ class RandK(Sparse):
         return self.values.encode(x.gather(1, self._places([self._known[draw] for draw in draws], x.device)), draws)
 
     def _decode(self, packed: Tensor, draws: Sequence[int]) -> tuple[Tensor, Tensor]:
-        # The sender decodes next, with the same draws.
+        # Reuse the positions from `encode`: the sender decodes its own message next, with the same seeds.
         known, self._known = self._known, {}
         drawn = [known[draw] if draw in known else drawn_places(draw, self.kept, self.columns) for draw in draws]
         return self._places(drawn, packed.device), self.values.decode(packed, draws)
@@ -165,7 +165,10 @@ def _largest_of_row(bits: NDArray[np.signedinteger], k: int) -> NDArray[np.int64
 
 
 def _candidates(bits: NDArray[np.signedinteger], k: int) -> NDArray[np.int64] | None:
-    """Return the positions of slightly more than the k largest entries, using a sampled threshold; None on failure."""
+    """Narrow down the search for the k largest entries, with a threshold that is estimated from a sample.
+
+    Return the positions of at least k candidates, or None if sampling does not help.
+    """
     d, top = bits.size, np.iinfo(bits.dtype).max
     if d <= (1 << 18) or 4 * k > d:  # sampling would not save time
         return None

@@ -4,12 +4,13 @@ The quantizer works on the selected values v of one tensor, with mean m and stan
 
     bin = round((v - m) / (6 s / L) + L / 2),  clamped to 0 ... L - 1,
 
-and each bin stands for the mean of its members. For each stack, a message holds
+and each bin is decoded as its level: the mean of the values in that bin. For each stack, a message holds
 
     L levels per tensor, in the stack's dtype | the positions, ascending | the bins, one bit plane after another
 
-Its size depends only on the shapes. Zeros are not sent: the slots that they leave unused get positions behind the last
-column. Only the selection runs on the device of the model; the few selected entries are packed on the CPU.
+The size of a message depends only on the tensors' shapes. Zeros are not sent, so a message can have unused slots, which
+get positions past the last column. Only the top-k selection runs on the model's device. The few selected entries are
+encoded on the CPU.
 """
 
 from __future__ import annotations
@@ -36,11 +37,11 @@ from topokit_trainer.compression.codec import Piece
 from topokit_trainer.compression.compressor import on_cpu
 from topokit_trainer.compression.tiles import tiling_of
 
-SPREAD = 6  # standard deviations that all bins cover together
+SPREAD = 6  # the total width of all bins, in standard deviations
 
 
 class Entries(NamedTuple):
-    """The nonzero entries that one message has for one stack, on the CPU."""
+    """The decoded nonzero entries of one stack of parameters, from one message. The tensors are on the CPU."""
 
     stack: int
     columns: Tensor
@@ -48,7 +49,7 @@ class Entries(NamedTuple):
 
 
 class SparseCodec:
-    """Packs the largest entries of some tensors into one message of `size` bytes per node."""
+    """Encodes the largest entries of the given tensors in one message of `size` bytes per node."""
 
     def __init__(self, pieces: Sequence[Piece], density: float, bits: int) -> None:
         by_stack: dict[int, list[Piece]] = {}
@@ -74,7 +75,7 @@ class SparseCodec:
 
 
 class _StackCode:
-    """The part of a message for the tensors of one stack, which are given in the order of their columns."""
+    """Encodes and decodes the part of a message that belongs to one stack. `tensors` must be sorted by column."""
 
     def __init__(self, tensors: Sequence[Piece], density: float, bits: int) -> None:
         self._tensors = tensors
@@ -84,7 +85,7 @@ class _StackCode:
         self._ends = np.array([tensor.columns.stop for tensor in tensors])
         self._width = tensors[-1].columns.stop
         self._slots = sum(tiling.capacity for tiling in self._tilings)
-        self._positions = self._width + self._slots  # those behind the last column mark unused slots
+        self._positions = self._width + self._slots  # positions past the last column mark unused slots
         level_bytes = (len(tensors) << bits) * self._dtype.itemsize
         position_bytes = -(-places_bits(self._slots, self._positions) // 8)
         bin_bytes = bits * -(-self._slots // 8)
@@ -98,7 +99,7 @@ class _StackCode:
         return torch.stack([self._packed(row, mask) for row, mask in zip(stack, selected, strict=True)])
 
     def _packed(self, row: Tensor, mask: Tensor) -> Tensor:
-        # NumPy finds them several times as fast.
+        # NumPy finds nonzero entries several times faster than PyTorch.
         found = torch.from_numpy(np.flatnonzero(mask.numpy())) if on_cpu(mask) else mask.nonzero()[:, 0]
         values = row.index_select(0, found).cpu().double().numpy()
         columns = found.cpu().numpy()
@@ -122,13 +123,13 @@ class _StackCode:
         if (columns[1:] <= columns[:-1]).any() or (columns[-1:] >= self._width).any():
             raise TopokitError("a sparse message is damaged: its positions are not in ascending order")
         values = levels[(self._tensor_of(columns) << self._bits) + bins[:used]]
-        if not values.all():  # the members of a bin can cancel
+        if not values.all():  # a level is zero if the values in its bin cancel out
             columns = columns[values != 0]
             values = values[values != 0]
         return torch.from_numpy(columns), torch.from_numpy(values)
 
     def _tensor_of(self, columns: IntArray) -> IntArray:
-        """Return the index of the tensor that each of some ascending columns belongs to."""
+        """Return, for each column in `columns` (ascending), the index of the tensor that contains the column."""
         counts = np.diff(np.searchsorted(columns, self._ends), prepend=0)
         return np.repeat(np.arange(len(counts)), counts)
 
@@ -144,7 +145,7 @@ def quantize(values: FloatArray, tensor_of: IntArray, tensors: int, bits: int) -
     """
     count = 1 << bits
     sizes = np.bincount(tensor_of, minlength=tensors)
-    with np.errstate(over="ignore", invalid="ignore"):  # float64 weights that diverge
+    with np.errstate(over="ignore", invalid="ignore"):  # diverging float64 weights can overflow here
         centered = values - _means(values, tensor_of, tensors)[tensor_of]
         deviations = np.sqrt(np.bincount(tensor_of, centered**2, tensors) / np.maximum(sizes - 1, 1))
         widths = np.where(deviations > 0, SPREAD * deviations / count, 1.0)
@@ -153,7 +154,7 @@ def quantize(values: FloatArray, tensor_of: IntArray, tensors: int, bits: int) -
 
 
 def _means(values: FloatArray, group_of: IntArray, groups: int) -> FloatArray:
-    """Return the mean of each group; 0 for an empty one."""
+    """Return the mean of the values in each group, or 0 for an empty group."""
     sums = np.bincount(group_of, values, groups)
     means: FloatArray = sums / np.maximum(np.bincount(group_of, minlength=groups), 1)
     return means

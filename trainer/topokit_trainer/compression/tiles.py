@@ -1,7 +1,8 @@
 """Top-k in tiles: the entries of largest absolute value in each tile of a tensor.
 
-A matrix is cut into tiles of 64 x 64, and a vector into tiles of 4,096 entries. Tiles at the edges are smaller and keep
-the same density, rounded up. A tensor with more dimensions is a matrix with one row per index of its first dimension.
+A matrix is cut into tiles of 64 x 64, and a vector into tiles of 4,096 entries. Tiles at the edges are smaller. Every
+tile selects the same fraction of its entries, rounded up to a whole entry. A tensor with more than two dimensions is
+viewed as a matrix with one row per index of its first dimension.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from torch import Tensor
 from topokit_trainer.compression.compressor import on_cpu
 
 SIDE = 64
-BAND = 1 << 20  # entries that are searched at once, which bounds the temporary memory for a large matrix
+BAND = 1 << 20  # the number of entries searched at once; this bounds the temporary memory for a large matrix
 
 
 class Region(NamedTuple):
@@ -76,7 +77,7 @@ class Tiling(NamedTuple):
 
 @lru_cache(maxsize=4096)
 def tiling_of(shape: tuple[int, ...], density: float) -> Tiling:
-    """Cut a tensor that has at least one entry into tiles.
+    """Return the tiling of a tensor with the given shape. The tensor must not be empty.
 
     Examples
     --------
@@ -87,7 +88,7 @@ def tiling_of(shape: tuple[int, ...], density: float) -> Tiling:
     is_matrix = len(sides) > 1
     rows = sides[0] if is_matrix else 1
     columns = prod(sides) // rows
-    exact_density = Fraction(str(density))  # in binary, 0.07 of 100 is a little more than 7
+    exact_density = Fraction(str(density))  # in floating point, 0.07 * 100 is slightly more than 7
     regions = []
     for row_span, height in _spans(rows, SIDE, most_tiles=max(1, BAND // (SIDE * columns))):
         for column_span, width in _spans(columns, SIDE if is_matrix else SIDE**2, most_tiles=BAND // SIDE**2):
@@ -96,7 +97,7 @@ def tiling_of(shape: tuple[int, ...], density: float) -> Tiling:
 
 
 def _spans(length: int, side: int, most_tiles: int) -> Iterator[tuple[slice, int]]:
-    """Yield ranges along one axis with the side of their tiles: first the full tiles, and then the remainder."""
+    """Split one axis into ranges, and yield each with its tile length: first the full tiles, then the remainder."""
     full = length - length % side
     for start in range(0, full, side * most_tiles):
         yield slice(start, min(start + side * most_tiles, full)), side
@@ -108,10 +109,10 @@ def _largest(magnitudes: Tensor, k: int) -> Tensor:
     """Return a mask of the k largest entries of each row, without zeros."""
     last_kept, first_dropped = _around_the_cut(magnitudes, k)
     threshold = last_kept.clamp(min=torch.finfo(magnitudes.dtype).tiny).unsqueeze(1)
-    # NumPy compares several times as fast.
+    # NumPy's comparison is several times faster than PyTorch's.
     mask = torch.from_numpy(magnitudes.numpy() >= threshold.numpy()) if on_cpu(magnitudes) else magnitudes >= threshold
     tied = torch.nonzero(first_dropped >= threshold[:, 0])[:, 0]
-    if len(tied):  # common with bfloat16 weights, whose differences have few distinct values
+    if len(tied):  # ties are common with bfloat16 weights, whose differences have few distinct values
         above = magnitudes[tied] > threshold[tied]
         equal = mask[tied] & ~above
         missing = k - above.sum(1, keepdim=True, dtype=torch.int16)
@@ -120,7 +121,7 @@ def _largest(magnitudes: Tensor, k: int) -> Tensor:
 
 
 def _around_the_cut(magnitudes: Tensor, k: int) -> tuple[Tensor, Tensor]:
-    """Return the k-th largest entry of each row, and the next one; that is 0 if there are only k."""
+    """Return the k-th and the (k + 1)-th largest entry of each row. The latter is 0 if rows have only k entries."""
     dropped = magnitudes.shape[1] - k
     if on_cpu(magnitudes):  # NumPy's selection is vectorised
         parted = np.partition(magnitudes.numpy(), dropped, axis=1)

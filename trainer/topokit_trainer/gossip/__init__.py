@@ -1,12 +1,12 @@
-"""Gossip between the fixed ranks of a process group, in one's own training loop.
+"""Gossip between the fixed ranks of a process group, in a user's own training loop.
 
 =============================================  =========================================================================
 `mixer`, `hooks`                               `GossipMixer`, called by hand or by the optimizer
-`hugging_face`, `lightning`                    the callbacks, on `callback_mixer` and `checkpoint_transfer`
-`hugging_face_site`, `lightning_site`          the callbacks in an elastic run, on `elastic_callback`
-`member`, `memory`                             one rank's rounds; its outer steps and compression
-`ranks`, `sites`, `initial_sync`, `broadcast`  the process group, DDP inside a site, and the common start
-`coordinator`, `equal_steps`                   ranks that end early or take fewer steps; ranks that never differ
+`hugging_face`, `lightning`                    the callbacks, built on `callback_mixer` and `checkpoint_transfer`
+`hugging_face_site`, `lightning_site`          the callbacks in an elastic run, built on `elastic_callback`
+`member`, `memory`                             one rank's rounds; the state of its outer steps and compression
+`ranks`, `sites`, `initial_sync`, `broadcast`  the process group, DDP inside a site, and the initial broadcast
+`coordinator`, `equal_steps`                   handling ranks that stop early; warning if ranks stay identical
 `averaged`                                     the mean of all models
 =============================================  =========================================================================
 """

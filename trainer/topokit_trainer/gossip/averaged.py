@@ -1,4 +1,4 @@
-"""The averaged model: the mean over ranks of what each of them trains."""
+"""Compute the averaged model: the mean of the parameters and buffers over all ranks."""
 
 from __future__ import annotations
 
@@ -30,7 +30,8 @@ def averaged(rows: ParameterRows, buffers: Sequence[Tensor], world: World) -> It
     `GossipMixer.averaged`.
     """
     stacks = rows.gather()
-    differing = find_differing(world, buffers)  # tables and masks are the same everywhere, and can be large
+    # Skip buffers that are equal on all ranks, such as lookup tables and masks, which can be large.
+    differing = find_differing(world, buffers)
     floating = [real_values(buffers[index]) for index in differing if _has_mean(buffers[index])]
     discrete = {index: ranks for index, ranks in differing.items() if not _has_mean(buffers[index])}
     weight = _weight(world, stacks)

@@ -16,7 +16,8 @@ from topokit_trainer.ranks.raw_bytes import as_bytes
 from topokit_trainer.ranks.world import World
 from topokit_trainer.transport.exchange import Exchange
 
-BUCKET = 1 << 26  # bytes that travel together: small tensors must not wait for the link's latency one by one
+# Tensors are sent in buckets of this many bytes, so that small tensors do not each pay the link's latency.
+BUCKET = 1 << 26
 ONLY_ROW = np.array([0])
 
 
@@ -69,12 +70,12 @@ def _buckets(tensors: Sequence[Tensor]) -> Iterator[list[Tensor]]:
 
 
 def _binomial_steps(rank: int, members: tuple[int, ...]) -> list[Route]:
-    """Return what a rank receives and sends, in turn, on a binomial tree from the first member to the others."""
+    """Return the receives and sends of `rank`, in order, for a binomial-tree broadcast from the first of `members`."""
     if rank not in members:
         return []
     position = members.index(rank)
     steps = []
-    served = 1  # members that have the values; each phase doubles them
+    served = 1  # the number of members that already have the values; it doubles in each phase
     while served < len(members):
         if position < served and position + served < len(members):
             steps.append(Route({members[position + served]: ONLY_ROW}, {}))
@@ -85,7 +86,10 @@ def _binomial_steps(rank: int, members: tuple[int, ...]) -> list[Route]:
 
 
 def _linked_steps(world: World, members: tuple[int, ...]) -> list[Route]:
-    """Like `_binomial_steps`, on the tree of working links. Non-members already have the values, and only send."""
+    """Like `_binomial_steps`, but along the tree of working links.
+
+    Ranks that are not in `members` already have rank 0's values, so they only send.
+    """
     assert world.firewalled is not None
     parent, children = world.firewalled.parent_and_children(world.rank)
     steps = [Route({child: ONLY_ROW}, {}) for child in children if child in members]

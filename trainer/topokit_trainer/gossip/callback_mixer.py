@@ -1,7 +1,8 @@
-"""The mixer under a library's training loop: it swaps the averaged model in, and saves and restores a rank's state.
+"""The mixer for trainer callbacks. It swaps the averaged model in and out, and saves and restores each rank's state.
 
-A library's checkpoint has one model and one optimizer, as DistributedDataParallel keeps all ranks equal. With gossip
-they differ. The library saves the averaged model, and `CallbackMixer.rank_state` has the rest.
+A checkpoint of Hugging Face's or Lightning's Trainer has one model and one optimizer, because DistributedDataParallel
+keeps all ranks equal. With gossip, the ranks differ. The Trainer therefore saves the averaged model, and
+`CallbackMixer.rank_state` returns the additional state that each rank needs to resume.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from topokit_trainer.gossip.mixer import GossipMixer, Round
 from topokit_trainer.parameters.rows import writable
 from topokit_trainer.ranks.raw_bytes import fingerprint
 
-SAMPLE = 1024  # parameters from which logs estimate the consensus distance
+SAMPLE = 1024  # the number of parameter values that are sampled to estimate the logged consensus distance
 
 RankState: TypeAlias = dict[str, Any]
 
@@ -56,7 +57,7 @@ class CallbackMixer(GossipMixer):
         super().__init__(model, schedule, **options)
         self._optimizers = optimizers
         self.shows_average = False
-        self._own_values: dict[str, Tensor] = {}  # on the CPU, while the model holds the average
+        self._own_values: dict[str, Tensor] = {}  # a CPU copy of this rank's weights, while the model holds the average
         self._average_fingerprints: dict[str, str] = {}
         self._initial_buffers = {} if _is_alone() else _fingerprints(self._saved_buffers())
         self._trained_names: set[str] = set()
@@ -82,12 +83,13 @@ class CallbackMixer(GossipMixer):
         return super().bytes_sent + self._checkpoint_bytes
 
     def count_checkpoint_bytes(self, count: int) -> None:
-        """Add bytes that the callback has sent to save or load a checkpoint."""
+        """Add to `bytes_sent` the bytes that the callback has sent to save or load a checkpoint."""
         self._checkpoint_bytes += count
 
     def metrics(self) -> dict[str, float]:
         """Return the metrics to log for the time since the last call; all ranks call this together."""
-        distance = self.consensus_distance(sample=SAMPLE)  # first, so that its bytes are counted
+        # Measure first, so that the bytes of the measurement are counted.
+        distance = self.consensus_distance(sample=SAMPLE)
         metrics = {
             "gossip_waited": self._unlogged_wait,
             "gossip_bytes_sent": self.bytes_sent - self._logged_bytes,
@@ -104,8 +106,8 @@ class CallbackMixer(GossipMixer):
         if self.shows_average:
             return
         if not _is_alone():
-            # `averaged` is not left open: after an exception, the garbage collector would close it at some later time,
-            # and overwrite whatever the model holds then.
+            # Do not leave the `averaged` context open. After an exception, the garbage collector would close it at some
+            # later time, which would overwrite the weights that the model holds by then.
             with self.averaged():
                 average = _copies(self._changing_tensors())
             self._own_values = _copies(self._changing_tensors())
@@ -114,7 +116,7 @@ class CallbackMixer(GossipMixer):
         self._set_shows_average(True)
 
     def show_own(self) -> None:
-        """Restore this rank's own weights after `show_average`. Otherwise, do nothing."""
+        """Restore this rank's own weights after `show_average`. Do nothing if the model does not hold the average."""
         self._write(self._own_values)
         self._own_values = {}
         self._set_shows_average(False)
@@ -122,7 +124,8 @@ class CallbackMixer(GossipMixer):
     def _set_shows_average(self, shows: bool) -> None:
         self.shows_average = shows
         if self._member is not None and self._member.memory is not None:
-            # As inside `averaged`: `show_own` discards what is loaded meanwhile, so slow weights must not follow it.
+            # `show_own` discards weights loaded while the model holds the average, so they must not reset the slow
+            # weights. `averaged` ignores such loads too.
             self._member.memory.loaded.suspended = shows
 
     def end_training(self) -> None:
@@ -152,7 +155,8 @@ class CallbackMixer(GossipMixer):
         if not values:
             return
         for name, tensor in (*self.model.named_parameters(), *self.model.named_buffers()):
-            if name in values and values[name].shape == writable(tensor).shape:  # a cache may have grown since
+            # Skip a buffer whose shape has changed, such as a cache that has grown.
+            if name in values and values[name].shape == writable(tensor).shape:
                 writable(tensor).copy_(values[name])
 
     # Checkpoints
@@ -195,7 +199,7 @@ class CallbackMixer(GossipMixer):
         state : dict or None
             The saved result of `rank_state`, or None if the checkpoint has none for this rank.
         """
-        if state is None and _is_alone():  # the library's checkpoint is complete
+        if state is None and _is_alone():  # with a single rank, the Trainer's checkpoint has all the state
             self.skip_to(steps)
             return
         obstacle = _first_obstacle(self._obstacle(state))
@@ -226,7 +230,7 @@ class CallbackMixer(GossipMixer):
         self.load_state_dict(state)
 
     def _obstacle(self, state: RankState | None) -> str | None:
-        """Return why this rank cannot use its state, if so."""
+        """Return the reason why this rank cannot resume from `state`, or None if it can."""
         if state is None:
             return (
                 f"the checkpoint has no state of rank {dist.get_rank()} (it is from an older topokit, a single "
@@ -235,27 +239,28 @@ class CallbackMixer(GossipMixer):
         ranks = 1 if _is_alone() else dist.get_world_size()
         if state["ranks"] != ranks:
             return f"the checkpoint was saved by {state['ranks']} ranks, and this run has {ranks}"
-        if dist.get_rank() == 0:  # which has saved the model
+        if dist.get_rank() == 0:  # rank 0 is the rank that saved the checkpoint's model
             saved = {name: value for name, value in self.model.named_parameters() if name in state["average"]}
             if _fingerprints(saved) != state["average"]:
                 return "the checkpoint's model is not the one that the ranks' states were saved with"
         return None
 
     def _restore(self, state: RankState, stateful: Mapping[str, Any]) -> str | None:
-        """Load this rank's state; if the mixer refuses its part, keep the averaged model and return the reason."""
+        """Load this rank's state. If the mixer's part is rejected, keep the averaged model and return the reason."""
         self._trained_names.update(state["average"])
         average = _copies(self._changing_tensors())
         self._write(state["weights"])
         try:
             self.load_state_dict(state["mixer"])
-        except InputError as error:  # on all ranks, as they have the same settings
+        except InputError as error:  # all ranks raise this error together, because they have the same settings
             self._write(average)
             return f"the gossip settings have changed ({error})"
         for name, module in _with_extra_state(self.model).items():
             if name in state["extra"]:
                 module.set_extra_state(state["extra"][name])
         for name, each in stateful.items():
-            if state["stateful"].get(name):  # a run in another precision had no gradient scaler
+            # A checkpoint from a run in another precision may have no gradient scaler state.
+            if state["stateful"].get(name):
                 each.load_state_dict(state["stateful"][name])
         return None
 
@@ -297,12 +302,12 @@ def replace_attribute(patches: ExitStack, owner: Any, name: str, value: Any) -> 
 
 
 def read_state(path: Path) -> dict[str, Any] | None:
-    """Read the file that a callback has added to a checkpoint; return None if there is none."""
+    """Read the state file that a callback has added to a checkpoint. Return None if the file does not exist."""
     if not path.exists():
         return None
     try:
         state: dict[str, Any] = torch.load(path, map_location="cpu", weights_only=True)
-    except Exception as error:  # torch raises many kinds for a damaged file
+    except Exception as error:  # torch.load raises many types of exceptions for a damaged file
         raise InputError(
             f"{path} cannot be read ({error}); use another checkpoint, or delete this file to resume from the "
             "checkpoint's model"

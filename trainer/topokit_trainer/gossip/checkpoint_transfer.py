@@ -1,4 +1,4 @@
-"""Move the ranks' states to and from a checkpoint that is one file on rank 0."""
+"""Transfer each rank's state to and from rank 0, for a checkpoint that is a single file on rank 0."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from topokit_trainer.gossip.callback_mixer import RankState, from_all_ranks
 from topokit_trainer.ranks.routed_group import reachability_of
 from topokit_trainer.torch_private import default_store
 
-KEY = "gossip_ranks"  # under which a checkpoint has the ranks' states, by rank
-PATIENCE = timedelta(seconds=10)  # for the other ranks after an exception
+KEY = "gossip_ranks"  # the checkpoint key that holds a dict from each rank to its state
+PATIENCE = timedelta(seconds=10)  # how long a rank waits for the other ranks after an exception
 
 
 def gather_states(state: RankState) -> tuple[dict[int, RankState], int]:
@@ -26,7 +26,7 @@ def gather_states(state: RankState) -> tuple[dict[int, RankState], int]:
     """
     states = {0: state} if dist.get_rank() == 0 else {}
     sent = 0
-    # One after the other: with NCCL, a collective would need room for all of them on the GPU.
+    # Transfer one state at a time: with NCCL, a collective would need GPU memory for all states at once.
     for rank in range(1, dist.get_world_size()):
         arrived, size = _transfer(state, rank, 0)
         sent += size
@@ -75,7 +75,7 @@ def all_stopped_at(run: str, position: str) -> bool:
     verdict_key = f"topokit stopped {run}"
     keys = [f"{verdict_key} {rank}" for rank in range(dist.get_world_size())]
     verdict = "apart"
-    with suppress(RuntimeError):  # a rank has not come in time
+    with suppress(RuntimeError):  # the wait timed out, because some rank did not arrive
         if not store.check([verdict_key]):
             store.set(keys[dist.get_rank()], position)
             store.wait(keys, PATIENCE)
@@ -83,15 +83,15 @@ def all_stopped_at(run: str, position: str) -> bool:
                 verdict = "together"
     try:
         first_verdict: bytes = store.compare_set(verdict_key, "", verdict)
-    except RuntimeError:  # whoever held the store has ended
+    except RuntimeError:  # the process that hosted the store has exited
         return False
     return first_verdict == b"together"
 
 
 def _transfer(value: Any, source: int, target: int) -> tuple[Any, int]:
-    """Move the value of one rank to another, through others where a firewall is in the way; all call this together.
+    """Send `value` from rank `source` to rank `target`, through other ranks if a firewall blocks the direct link.
 
-    Returns the value on the target and None elsewhere, and the bytes that this rank has sent.
+    All ranks must call this. Return the value (None on all ranks but `target`), and the bytes that this rank sent.
     """
     reachability = reachability_of(None)
     path = [source, target] if reachability is None else reachability.path(source, target)
@@ -106,7 +106,7 @@ def _transfer(value: Any, source: int, target: int) -> tuple[Any, int]:
         message = [buffer.getvalue()]
     else:
         dist.recv_object_list(message, src=path[position - 1])
-    if rank == target:  # as trusted as any object of a rank
+    if rank == target:  # the data comes from a rank of this run, so it is trusted like any object that ranks exchange
         return torch.load(BytesIO(message[0]), map_location="cpu", weights_only=False), 0
     dist.send_object_list(message, dst=path[position + 1])
     return None, len(message[0])

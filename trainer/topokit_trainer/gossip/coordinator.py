@@ -1,10 +1,11 @@
-"""Coordination through the launcher's store: joining loops of unequal lengths, and a watchdog for ranks that ended.
+"""Coordinate ranks through the launcher's store: join training loops of unequal lengths, and detect exited ranks.
 
-A rank that leaves its loop sets a key, which the watchdogs of the others poll. From then on these publish each step
-that they begin. The rank that has left shadows it without a batch, until all have arrived.
+A rank that leaves its training loop sets a key, which the watchdog threads of the other ranks poll. From then on, the
+other ranks publish each step that they begin. The rank that has left shadows these steps: it takes part in their
+communication without training on a batch, until all ranks have left their loops.
 
-With NCCL the GPU waits, and the program goes on until it asks for a value. Where the GPU waits for a rank that has
-ended, the watchdog aborts the process group, so that the program can report it.
+With NCCL, only the GPU waits for a message, and the program continues until it reads a value from the GPU. If the GPU
+waits for a rank that has exited, the watchdog aborts the process group, so that the program can report the lost rank.
 """
 
 from __future__ import annotations
@@ -28,18 +29,18 @@ from topokit_trainer.local.timing import Span
 from topokit_trainer.ranks.world import PeerLostError, World, name_ranks
 
 STALL = 1.0  # seconds that a GPU waits for a message before the watchdog checks whether the peer has ended
-# What ranks join for
+# The reasons for which a rank can wait for all other ranks
 AVERAGE = "average"
 JOIN = "join"
 UNFREEZE = "unfreeze"
 LOAD = "load"
-ON_ALL_RANKS = {  # what no rank may do alone: the deed, and the remedy
+ON_ALL_RANKS = {  # actions that all ranks must take together, with the two parts of each error message
     UNFREEZE: ("has unfrozen a layer", "trains without it; unfreeze it"),
     LOAD: ("has loaded weights", "has not; with this outer step or compressor, call load_state_dict"),
 }
-CATCH_UP = 10  # most rounds that a rank shadows outside of `GossipMixer.join`
+CATCH_UP = 10  # the maximum number of rounds that a rank shadows outside of `GossipMixer.join`
 COLLECTIVE = "averaged(), average_state_dict() and save_average() are for all ranks together, not for rank 0 alone"
-BACKOFF = 1e-3, 0.1  # seconds between two polls of the store, at first and at most
+BACKOFF = 1e-3, 0.1  # the initial and the maximum seconds between two polls of the store
 
 
 class Counters(NamedTuple):
@@ -47,7 +48,7 @@ class Counters(NamedTuple):
 
     steps: int = 0
     measured: int = 0
-    sample: int | None = None  # of the last measurement
+    sample: int | None = None  # the sample size of the last measurement
 
 
 class Arrival(NamedTuple):
@@ -60,7 +61,7 @@ class Arrival(NamedTuple):
     what : str
         Why it waits: `AVERAGE`, `JOIN`, `UNFREEZE` or `LOAD`.
     came : int
-        Its number of steps when it left the loop.
+        The number of steps that the rank had taken when it left the loop.
     """
 
     begun: Counters
@@ -77,11 +78,12 @@ class Coordinator:
         self._store = PrefixStore(f"topokit gossip {world.first(uuid4().hex)}", torch_private.default_store())
         self._own = Counters()
         self._joins = 0
-        self._shadowed = False  # whether another rank has left its loop, and follows this one's counters
+        # Whether some rank has left its loop, and needs this rank's counters to shadow its steps.
+        self._shadowed = False
         self._compared = False
-        self._lock = Lock()  # both threads publish
+        self._lock = Lock()  # the main thread and the watchdog both publish the counters
         self._publish()
-        self._waits: deque[tuple[int, Span]] = deque()  # with the numbers of their rounds, from 1
+        self._waits: deque[tuple[int, Span]] = deque()  # each wait, with the number of its round (from 1)
         self._round = 0
         self._lost: PeerLostError | None = None
         self._closed = Event()
@@ -112,16 +114,16 @@ class Coordinator:
             ) from None
 
     def waited(self) -> float:
-        """Return the seconds of the waits that have ended since the last call."""
+        """Return the total seconds of the waits for peers that have completed since the last call."""
         seconds = 0.0
         while self._waits and self._waits[0][1].over:
             seconds += self._waits.popleft()[1].seconds
         return seconds
 
     def _watch(self) -> None:
-        """Poll whether another rank has left its loop, and whether a GPU waits for one that has ended."""
+        """Poll whether another rank has left its training loop, and whether the GPU is waiting for an exited rank."""
         while not self._closed.wait(STALL / 2):
-            with suppress(dist.DistError, RuntimeError):  # whoever held the store has ended
+            with suppress(dist.DistError, RuntimeError):  # the process that hosted the store has exited
                 if not self._shadowed and self._store.check([f"left {self._joins + 1}"]):
                     self._shadowed = True
                     self._publish()
@@ -130,7 +132,7 @@ class Coordinator:
                     self._abort_if_ended(waits[0][0])
 
     def _abort_if_ended(self, round_number: int) -> None:
-        """Abort the messages for which the GPU waits, if a rank has ended before that round."""
+        """Abort the process group if some rank has exited before round `round_number`, in which the GPU is waiting."""
         for rank in range(self.world.size):
             if self._store.check([f"ended {rank}"]) and int(self._store.get(f"ended {rank}")) < round_number:
                 self._lost = PeerLostError("a round of gossip", RuntimeError("its mixer is gone"), rank)
@@ -140,8 +142,9 @@ class Coordinator:
         """Stop the watchdog, and publish the last round of this rank."""
         self._closed.set()
         if self._watchdog is not None and self._watchdog is not current_thread():
-            self._watchdog.join(STALL)  # a thread that is still at the store when Python ends would abort the process
-        with suppress(dist.DistError, RuntimeError):  # whoever held the store has ended
+            # A thread that is still inside a store call when Python exits would abort the process.
+            self._watchdog.join(STALL)
+        with suppress(dist.DistError, RuntimeError):  # the process that hosted the store has exited
             self._store.set(f"ended {self.world.rank}", str(self._round))
 
     # Leaving a loop
@@ -151,7 +154,7 @@ class Coordinator:
         self._note(self._own._replace(steps=steps))
 
     def measure(self, sample: int | None) -> None:
-        """Note that this rank is about to measure the consensus distance, from a sample of this size or exactly."""
+        """Record that this rank is about to measure the consensus distance, from `sample` values or (None) exactly."""
         self._note(self._own._replace(measured=self._own.measured + 1, sample=sample))
 
     def resume(self, steps: int) -> None:
@@ -195,7 +198,7 @@ class Coordinator:
     def _shadow(
         self, name: str, what: str, rounds: int, take_step: Callable[[], int], measure: Callable[[int | None], object]
     ) -> list[Arrival]:
-        """Do what the other ranks begin, until all have arrived with the same counters."""
+        """Take part in the steps and measurements that other ranks begin, until all ranks wait with equal counters."""
         came = self._own.steps
         first_round = rounds
         missing = deque(range(self.world.size))
@@ -222,8 +225,12 @@ class Coordinator:
             self._write(name, Arrival(self._own, what, came))
 
     def _poll(self, name: str, missing: deque[int]) -> tuple[list[Counters], list[Arrival]]:
-        """Return the latest counters of each rank, and the arrivals once no rank is missing; update `missing`."""
-        begun = [Counters(*each) for each in self._read("begun")]  # read first: a rank that has seen all arrive goes on
+        """Return each rank's latest counters, and the ranks' `Arrival` records if all ranks have published theirs.
+
+        Ranks that have arrived are removed from the front of `missing`.
+        """
+        # Read the counters before the arrivals: a rank that has seen all ranks arrive resumes training.
+        begun = [Counters(*each) for each in self._read("begun")]
         while missing and self._store.check([f"{name} {missing[0]}"]):
             missing.popleft()
         if missing:
@@ -235,7 +242,8 @@ class Coordinator:
     def _require_alive(self, rank: int, name: str) -> None:
         if not self._store.check([f"ended {rank}"]):
             return
-        key = f"{name} {rank}"  # read second: the rank may have arrived before it ended
+        # Check the arrival after the exit, because the rank may have arrived just before it exited.
+        key = f"{name} {rank}"
         if not self._store.check([key]) or json.loads(self._store.get(key))[0][0] < self._own.steps:
             raise InputError(f"rank {rank} has ended, and rank {self.world.rank} waits for it: {COLLECTIVE}")
 
@@ -253,7 +261,7 @@ class Coordinator:
 
     def publish(self, name: str, text: str) -> None:
         """Store this rank's `text` under `name`, so that `collect` can read it."""
-        with suppress(dist.DistError, RuntimeError):  # whoever held the store has ended, which the next round reports
+        with suppress(dist.DistError, RuntimeError):  # if the store's host has exited, the next round reports it
             self._store.set(f"note {name} {self.world.rank}", text)
 
     def collect(self, name: str) -> list[str] | None:
@@ -282,7 +290,7 @@ class Coordinator:
 
 
 def _check_arrivals(arrivals: Sequence[Arrival]) -> None:
-    """Refuse what only some ranks have done although all must, and warn of uneven loops outside of ``join()``."""
+    """Raise an error if only some ranks unfroze a layer or loaded weights. Warn of uneven loops outside ``join()``."""
     reasons = [each.what for each in arrivals]
     for what in ON_ALL_RANKS:
         others = [rank for rank, reason in enumerate(reasons) if reason != what]
@@ -300,7 +308,7 @@ def _check_arrivals(arrivals: Sequence[Arrival]) -> None:
 
 
 def _left_behind(what: str, rank: int, steps: int, rounds: int, other: int) -> str:
-    """Explain that a rank has left its loop after some steps and rounds, while another one trains on."""
+    """Return the error message for a rank that has left its training loop while rank `other` keeps training."""
     if what in ON_ALL_RANKS:
         return _done_alone(what, rank, steps, other)
     return (
@@ -318,6 +326,6 @@ def _done_alone(what: str, rank: int, steps: int, other: int) -> str:
 
 
 def _by_steps(steps: Sequence[int]) -> str:
-    """List the ranks by their number of steps."""
+    """Format the ranks, grouped by their number of steps, for an error message."""
     ranks = {count: [rank for rank, own in enumerate(steps) if own == count] for count in sorted(set(steps))}
     return "; ".join(f"{name_ranks(those)}: {count}" for count, those in ranks.items())

@@ -1,4 +1,4 @@
-"""A warning for ranks that stay exactly equal through local steps: something else keeps them in sync."""
+"""Warn if ranks stay exactly equal through local steps, which means that something besides gossip synchronizes them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from torch import nn
 from topokit_trainer.parameters.fingerprints import digest
 from topokit_trainer.parameters.rows import sample_of
 
-CHECKED_STEPS = (2, 4, 8, 16, 32, 64)  # more than one, because a warm-up may move nothing at first
+# Check several steps, because a warm-up may leave the parameters unchanged at first.
+CHECKED_STEPS = (2, 4, 8, 16, 32, 64)
 EQUAL = (
     "all ranks hold exactly the same parameters after a local step. Either they communicate in every step, so that "
     "gossip saves nothing (DistributedDataParallel over the ranks that gossip, ZeroRedundancyOptimizer, or another "
@@ -45,13 +46,13 @@ class EqualSteps:
         self._before = ""
 
     def before_step(self) -> None:
-        """Call this when the mixer has done its part of a step, before the next optimizer step."""
+        """Call this after the mixer has handled a step, and before the next optimizer step."""
         if self._steps + 1 in CHECKED_STEPS:
             self._before = self._fingerprint()
 
     def after_step(self) -> None:
         """Call this after every optimizer step, before the round."""
-        # One step later: ranks that communicate in every step have all published by then.
+        # Compare one step late. If the ranks communicate in every step, they have all published their values by then.
         if self._steps in CHECKED_STEPS and self._collect is not None:
             self._judge(self._collect(f"step {self._steps}"))
         self._steps += 1
@@ -63,7 +64,7 @@ class EqualSteps:
         return digest(sample_of(self._parameters)).hex()
 
     def _judge(self, everyone: list[str] | None) -> None:
-        if everyone is None or not any(everyone):  # nothing has moved
+        if everyone is None or not any(everyone):  # a fingerprint is missing, or no rank's parameters have changed
             return
         self._collect = None
         if len(set(everyone)) == 1:

@@ -1,4 +1,4 @@
-"""Gossip by hooks of the optimizer, so that the training loop needs no change."""
+"""Run gossip from optimizer hooks, so that the training loop needs no change."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def gossip(
     Notes
     -----
     A step that `torch.amp.GradScaler` skips on this rank, because its gradients are not finite, counts like any
-    other, because the peers still wait for this rank. The dummy step with which `torch.distributed.checkpoint`
+    other step, since the peers still wait for this rank. The dummy step with which `torch.distributed.checkpoint`
     initializes the optimizer's state does not count.
 
     Examples
@@ -75,7 +75,7 @@ def gossip(
 
     def around_step(*_: Any) -> None:
         if _is_step(optimizer) and (mixer.finish if overlap else mixer.mix)().replaced:
-            optimizer.state.clear()  # what made parameters infinite is in its momentum, too
+            optimizer.state.clear()  # the NaN or Inf has probably reached the optimizer's momentum too
 
     with ExitStack() as hooks:
         if overlap:
@@ -88,7 +88,7 @@ def gossip(
 
 
 def _innermost(optimizer: Optimizer) -> Optimizer:
-    """Return the optimizer that takes the steps, and calls hooks: Accelerate wraps it in one that does not."""
+    """Unwrap the optimizer that takes the steps and calls step hooks. Accelerate's wrapper does not call hooks."""
     while isinstance(within := getattr(optimizer, "optimizer", None), Optimizer):
         optimizer = within
     if not calls_step_hooks(optimizer):
@@ -100,9 +100,9 @@ def _innermost(optimizer: Optimizer) -> Optimizer:
 
 
 def _is_step(optimizer: Optimizer) -> bool:
-    """Whether a step is one of training.
+    """Return whether the current optimizer step is a real training step.
 
-    `torch.distributed.checkpoint` takes one with gradients and learning rates of zero, to make the optimizer's state.
+    `torch.distributed.checkpoint` initializes the optimizer's state by a step with zero gradients and learning rates.
     """
     if any(group.get("lr", 1.0) != 0 for group in optimizer.param_groups):
         return True
@@ -113,7 +113,7 @@ def _is_step(optimizer: Optimizer) -> bool:
 def _on_skipped_steps(
     optimizer: Optimizer, scaler: GradScaler | None, act: Callable[[], None], hooks: ExitStack
 ) -> None:
-    """Act also where a `GradScaler` skips a step, which calls no hooks, until the stack is closed."""
+    """Call `act` whenever a `GradScaler` skips a step, since no step hooks run then. Closing `hooks` undoes this."""
     taken: list[bool] = []
     hooks.enter_context(optimizer.register_step_pre_hook(lambda *_: taken.append(True)))
     owner: Any = GradScaler if scaler is None else scaler

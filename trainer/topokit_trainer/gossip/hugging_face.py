@@ -1,4 +1,4 @@
-"""Gossip under the `Trainer` of Hugging Face transformers."""
+"""A callback that makes the `Trainer` of Hugging Face transformers train with gossip."""
 
 from __future__ import annotations
 
@@ -32,18 +32,19 @@ class GossipCallback(TrainerCallback):
     During training, DistributedDataParallel synchronizes nothing. Losses are means over the tokens of their own rank
     (``average_tokens_across_devices`` is off), because counting all tokens would make the ranks wait for each other.
 
-    If ``TOPOKIT_INVITE``, ``invite`` or ``lighthouse`` is set, the script is one site of an elastic run instead. Its
-    ranks then use DistributedDataParallel as usual, and the run decides its step and its share of the data.
+    If ``TOPOKIT_INVITE``, ``invite`` or ``lighthouse`` is set, the script is one site of an elastic run instead. The
+    site's ranks then use DistributedDataParallel as usual, and the run sets the site's step and share of the data.
 
     Parameters
     ----------
     trainer : Trainer
-        Add this callback after all others, so that it sees whether they request a checkpoint.
+        Add this callback after all others, so that it sees whether another callback requests a checkpoint.
     schedule : str, Path or Schedule
-        As for `GossipMixer`. An elastic run needs a name.
+        As for `GossipMixer`. In an elastic run, pass the name of a topology.
     **options
-        Options of `GossipMixer`, such as ``every=4``. With a mesh, gradients are averaged along its other axes. In an
-        elastic run, options of `ElasticMixer`, and ``own_data=True`` if each site has a different dataset.
+        Options of `GossipMixer`, such as ``every=4``. With ``mesh=``, gradients are averaged along the mesh axes that
+        do not gossip. In an elastic run, pass options of `ElasticMixer`, and ``own_data=True`` if each site has a
+        different dataset.
 
     Attributes
     ----------
@@ -55,10 +56,11 @@ class GossipCallback(TrainerCallback):
         self.trainer = trainer
         self.schedule = schedule
         self.options = options
-        self._site: TrainerSite | None = None  # in an elastic run
+        self._site: TrainerSite | None = None  # set only in an elastic run
         self._resumed_from: Path | None = None
-        self._user_arguments: dict[str, Any] = {}  # the values of those that are changed during training
-        # Callbacks are not told when the model is wrapped, nor which folder a checkpoint has.
+        # The original values of the TrainingArguments that this callback changes during training.
+        self._user_arguments: dict[str, Any] = {}
+        # The Trainer tells callbacks neither when it wraps the model, nor which folder a checkpoint is in.
         self._call_after("_wrap_model", self._configure_ddp)
         self._call_after("_save_optimizer_and_scheduler", self._save_state)
         self._call_after("_load_optimizer_and_scheduler", self._note_checkpoint)
@@ -96,7 +98,8 @@ class GossipCallback(TrainerCallback):
         self._average_among(None if self.options.get("mesh") is None else self._beside)
         self._set_argument("average_tokens_across_devices", False)
         if args.save_strategy != "no" and not args.save_on_each_node and _has_unshared_disks(args):
-            self._set_argument("save_on_each_node", True)  # Trainer resumes only where every node finds the model
+            # The Trainer can resume only if every machine has the saved model.
+            self._set_argument("save_on_each_node", True)
         if checkpoint is not None:
             self._mixer.resume(state.global_step, read_state(self._rank_file(checkpoint)), self._stateful())
         if args.eval_on_start:
@@ -115,7 +118,7 @@ class GossipCallback(TrainerCallback):
             self._site.end_step(control)
         if control.should_log:
             self.trainer.log(self.mixer.metrics())
-            control.should_log = True  # of the loss, after this
+            control.should_log = True  # log() has cleared this flag, but the Trainer still has to log the loss
         self._show_average_if_asked(control)
 
     def on_epoch_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
@@ -146,7 +149,7 @@ class GossipCallback(TrainerCallback):
         return self in self.trainer.callback_handler.callbacks
 
     def _wrap_train(self) -> None:
-        """Decide at each call of ``train`` whether it is part of an elastic run."""
+        """Wrap ``trainer.train``, so that each call checks whether it should join an elastic run."""
         train = self.trainer.train
 
         @wraps(train)
@@ -161,7 +164,10 @@ class GossipCallback(TrainerCallback):
         self.trainer.train = train_as_site
 
     def _call_after(self, name: str, hook: Callable[[Any], None]) -> None:
-        """Have a method of the trainer pass its first argument to a hook, while the trainer has this callback."""
+        """Wrap the trainer's method `name`, so that `hook` is called afterwards with the method's first argument.
+
+        The hook runs only while this callback is added to the trainer.
+        """
         method = getattr(self.trainer, name)
 
         def with_hook(first: Any, *others: Any, **keywords: Any) -> Any:
@@ -188,11 +194,11 @@ class GossipCallback(TrainerCallback):
             return {}
         options: dict[str, Any] = {"process_group": self._beside}
         if self.options.get("mesh") is None:
-            options["static_graph"] = False  # it fails without an all-reduce in the first step
+            options["static_graph"] = False  # a static graph fails unless the first step has an all-reduce
         return options
 
     def _average_among(self, ranks: dist.ProcessGroup | None) -> None:
-        """Have DistributedDataParallel average gradients among these ranks, or not at all."""
+        """Make DistributedDataParallel average gradients within the group `ranks`. With None, disable the averaging."""
         for wrapper in self._wrappers:
             wrapper.require_backward_grad_sync = wrapper.require_forward_param_sync = ranks is not None
             if ranks is not None and ranks is not wrapper.process_group:
@@ -201,7 +207,7 @@ class GossipCallback(TrainerCallback):
     # Checkpoints
 
     def _stateful(self) -> dict[str, Any]:
-        """Return the objects whose state differs between ranks. The scheduler can, if a scaler skips a step."""
+        """Return the objects whose state can differ between ranks. Schedulers differ if a scaler skips a step."""
         trainer = self.trainer
         named = {
             "optimizer": trainer.optimizer,
@@ -223,17 +229,18 @@ class GossipCallback(TrainerCallback):
             self._site.save(Path(folder))
 
     def _save_rank_state(self, folder: str) -> None:
-        # A checkpoint that `control` has not announced, as after a signal, may be of this rank alone.
+        # If `control` has not announced this checkpoint, as after a signal, this rank may be the only one saving.
         if self.trainer.args.world_size == 1 or not (self.trainer.control.should_save and self._mixer.shows_average):
             return
         Path(folder).mkdir(parents=True, exist_ok=True)
         with replacing(self._rank_file(folder)) as file:
             torch.save(self._mixer.rank_state(self._stateful()), file)
-        dist.barrier()  # before Trainer completes this checkpoint, and deletes older ones
+        # All ranks must have written their files before the Trainer completes this checkpoint and deletes older ones.
+        dist.barrier()
 
 
 class _DDPHandler:
-    """Accelerate's settings of DistributedDataParallel, with arguments for which it has no field."""
+    """Wraps Accelerate's DistributedDataParallel settings, to add arguments that Accelerate has no field for."""
 
     def __init__(self, handler: Any, options: Callable[[], dict[str, Any]]) -> None:
         self._handler: Any = handler._handler if isinstance(handler, _DDPHandler) else handler
@@ -247,7 +254,7 @@ class _DDPHandler:
 
 
 def _has_unshared_disks(args: TrainingArguments) -> bool:
-    """Return whether the output folder of some node is not that of rank 0; all ranks call this together."""
+    """Return whether some rank cannot see rank 0's output folder. All ranks must call this."""
     if args.world_size == 1:
         return False
     marker = Path(args.output_dir, f".gossip-{from_all_ranks(uuid4().hex)[0]}")

@@ -1,4 +1,4 @@
-"""The `Trainer` of Hugging Face transformers as one site of an elastic run."""
+"""Run the `Trainer` of Hugging Face transformers as one site of an elastic run."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from topokit.schedule import Schedule
 from topokit_trainer.gossip.callback_mixer import read_state, replace_attribute
 from topokit_trainer.gossip.elastic_callback import ElasticCallbackMixer, SharedLoader
 
-STATE_FILE = "elastic_state.pt"  # in the folder of a checkpoint
+STATE_FILE = "elastic_state.pt"  # the file in a checkpoint's folder that holds the mixer's state
 
 
 class TrainerSite:
@@ -50,8 +50,9 @@ class TrainerSite:
             self._replace("training_step", partial(self._training_step, trainer.training_step))
             if not own_data:
                 self._replace("get_train_dataloader", partial(self._shared_loader, trainer.get_train_dataloader))
-                replace_attribute(self._patches, trainer.args, "ignore_data_skip", True)  # the run knows the position
-                if hasattr(trainer, "_init_training_state"):  # transformers 4 lacks it
+                # The elastic run tracks the position in the data.
+                replace_attribute(self._patches, trainer.args, "ignore_data_skip", True)
+                if hasattr(trainer, "_init_training_state"):  # transformers 4 does not have this method
                     self._replace("_init_training_state", partial(_with_all_epochs, trainer._init_training_state))
             try:
                 yield
@@ -68,7 +69,8 @@ class TrainerSite:
         with ExitStack() as patches:  # Accelerate would split the batches between the ranks a second time
             replace_attribute(patches, self._trainer.accelerator, "prepare_data_loader", lambda loader, **_: loader)
             loader = get_loader()
-        if self._loader is not None:  # another callback asks, and must not use up the site's batches
+        # A later call comes from another callback, which must not consume the site's batches.
+        if self._loader is not None:
             return loader
         self._loader = SharedLoader(loader, args.world_size, args.max_steps * args.gradient_accumulation_steps)
         self._steps_per_epoch = ceil(len(self._loader) / args.gradient_accumulation_steps)
@@ -80,7 +82,7 @@ class TrainerSite:
         return loss
 
     def join(self, checkpoint: Path | None) -> None:
-        """Join the run, now that the Trainer has made its optimizer and loaded its checkpoint."""
+        """Join the run, now that the Trainer has created its optimizer and loaded its checkpoint."""
         trainer = self._trainer
         args = trainer.args
         self.mixer = ElasticCallbackMixer(
@@ -111,10 +113,11 @@ class TrainerSite:
         return description
 
     def end_step(self, control: TrainerControl) -> None:
-        """Count a step. If a round advances the run's step, trigger the logging, evaluation and saving it skipped."""
+        """Count a step. If the run's step jumps ahead, trigger the logging, evaluation and saving that were skipped."""
         state = self._trainer.state
         counted = state.global_step
-        if self._trainer.accelerator.optimizer_step_was_skipped:  # by gradient scaling, and only on this site
+        # The gradient scaler skipped the step on this site, but not on the other sites.
+        if self._trainer.accelerator.optimizer_step_was_skipped:
             self.mixer.advance_schedulers()
         self.mixer.end_step()
         for step in range(counted + 1, self.mixer.step + 1):
@@ -124,7 +127,8 @@ class TrainerSite:
         self._follow_step()
         length = self._steps_per_epoch
         if length and state.global_step // length > (counted - 1) // length:
-            control.should_epoch_stop = True  # a joiner's first epoch is shorter than the Trainer assumes
+            # A site that joins late has a shorter first epoch than the Trainer assumes.
+            control.should_epoch_stop = True
         self.leave_if_asked(control)
 
     def leave_if_asked(self, control: TrainerControl) -> None:
@@ -150,7 +154,8 @@ class TrainerSite:
         trainer.state.global_step = self.mixer.step
         if self._steps_per_epoch:
             trainer.state.epoch = self.mixer.step / self._steps_per_epoch
-        # The Trainer divides sums of losses by the steps since these, which must not include the steps of others.
+        # The Trainer averages the loss over the steps since these two counters. Shift them, so that the average does
+        # not count steps that only other sites have taken.
         for name in ("_globalstep_last_logged", "_initial_global_step"):
             if hasattr(trainer, name):
                 setattr(trainer, name, getattr(trainer, name) + jump)
@@ -165,6 +170,6 @@ class TrainerSite:
 
 
 def _with_all_epochs(init_training_state: Callable[..., Any], *arguments: Any, **keywords: Any) -> tuple[int, int]:
-    """Have the Trainer skip no epoch or batch after a checkpoint: the run may be at an earlier step."""
+    """Keep the Trainer from skipping epochs or batches on resume, because the elastic run may be at an earlier step."""
     init_training_state(*arguments, **keywords)
     return 0, 0

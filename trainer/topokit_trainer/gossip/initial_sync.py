@@ -1,4 +1,4 @@
-"""Collectives before the first round: check that ranks agree on schedule, settings and model; broadcast the model."""
+"""Before the first round, check that all ranks have the same schedule, settings and shapes, and broadcast the model."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ from topokit_trainer.parameters.rows import ParameterRows
 from topokit_trainer.ranks.raw_bytes import fingerprint
 from topokit_trainer.ranks.world import World
 
-Forms: TypeAlias = dict[str, tuple[str, tuple[int, ...]]]  # of each parameter by name: type and shape, and strides
+# Maps each parameter's name to a description of its dtype and shape, and to its strides.
+Forms: TypeAlias = dict[str, tuple[str, tuple[int, ...]]]
 
 
 class Overwritten(NamedTuple):
@@ -32,7 +33,8 @@ class Overwritten(NamedTuple):
 
         That happens if each rank loads its model before the mixer is created.
         """
-        belonged = state.get("weights", self.before) == self.before  # old states do not say
+        # States from older versions have no fingerprint of the weights.
+        belonged = state.get("weights", self.before) == self.before
         if state["rounds"] and belonged and fingerprint_of(rows) == self.after:
             raise InputError(
                 "the model that was loaded was replaced by that of rank 0 when the mixer was created; create the mixer "
@@ -48,7 +50,7 @@ def fingerprint_of(rows: ParameterRows) -> str:
 def verify_across_ranks(
     world: World, schedule: Schedule, rows: ParameterRows, settings: dict[str, Any], model: nn.Module | None = None
 ) -> None:
-    """Refuse ranks whose schedules, settings or parameter shapes differ."""
+    """Raise `InputError` if the ranks have different schedules, settings or parameter shapes."""
     names = {} if model is None else {parameter: name for name, parameter in model.named_parameters()}
     forms = {
         names.get(slot.parameter, f"number {number}"): (form_of(slot.place), slot.place.stride())
@@ -106,7 +108,7 @@ def broadcast_model(world: World, rows: ParameterRows, others: Iterable[Tensor])
 
 
 def warn_of_unequal_buffers(world: World, buffers: Sequence[Tensor]) -> None:
-    """Warn where buffers that are not broadcast differ between ranks."""
+    """Warn if `buffers`, which are not broadcast, differ between ranks."""
     everyone = world.gather(digests(plain_tensors(x for x in buffers if x.layout == torch.strided)))
     if world.rank == 0 and any(theirs != everyone[0] for theirs in everyone):
         warnings.warn(

@@ -1,4 +1,4 @@
-"""Gossip under the `Trainer` of Lightning."""
+"""A callback that makes the `Trainer` of Lightning train with gossip."""
 
 from __future__ import annotations
 
@@ -42,17 +42,17 @@ class GossipCallback(Callback):
 
     Use ``strategy="ddp"``. During training, the strategy holds the bare module instead of DistributedDataParallel.
 
-    If ``TOPOKIT_INVITE``, ``invite`` or ``lighthouse`` is set, the script is one site of an elastic run instead. Its
-    ranks then use DistributedDataParallel as usual, and the run decides its step and its share of the data.
+    If ``TOPOKIT_INVITE``, ``invite`` or ``lighthouse`` is set, the script is one site of an elastic run instead. The
+    site's ranks then use DistributedDataParallel as usual, and the run sets the site's step and share of the data.
 
     Parameters
     ----------
     schedule : str, Path or Schedule
-        As for `GossipMixer`. An elastic run needs a name.
+        As for `GossipMixer`. In an elastic run, pass the name of a topology.
     **options
-        Options of `GossipMixer`, such as ``every=4``; a step is a batch after which an optimizer has stepped. With a
-        mesh, DistributedDataParallel averages gradients along its other axes. In an elastic run, options of
-        `ElasticMixer`, and ``own_data=True`` if each site has a different dataset.
+        Options of `GossipMixer`, such as ``every=4``. A batch counts as a step if an optimizer has stepped in it. With
+        ``mesh=``, DistributedDataParallel averages gradients along the mesh axes that do not gossip. In an elastic run,
+        pass options of `ElasticMixer`, and ``own_data=True`` if each site has a different dataset.
 
     Attributes
     ----------
@@ -66,12 +66,12 @@ class GossipCallback(Callback):
         self.schedule = schedule
         self.options = options
         self.steps = 0
-        self._patches = ExitStack()  # of the strategy
-        self._site: LightningSite | None = None  # in an elastic run
+        self._patches = ExitStack()  # undoes this callback's changes to the Trainer's strategy
+        self._site: LightningSite | None = None  # set only in an elastic run
         self._reset()
         if reachability_of(None) is not None:
-            # After `prepare_data`, Lightning waits in a new gloo group of all pairs, which would hang at a firewall.
-            # That is before any hook of a callback, and no argument changes it.
+            # After `prepare_data`, Lightning waits in a new gloo group that connects all pairs of ranks, which would
+            # hang at a firewall. This happens before any callback hook runs, and no Trainer argument disables it.
             vars(data_connector)["_InfiniteBarrier"] = _barrier_afterwards
 
     @property
@@ -82,8 +82,8 @@ class GossipCallback(Callback):
     def _reset(self) -> None:
         self._patches.close()
         self._resuming = False
-        self._rank_state: RankState | None = None  # from the checkpoint, until training starts
-        self._checkpoint_bytes = 0  # sent before the mixer is created
+        self._rank_state: RankState | None = None  # read from the checkpoint, and held until training starts
+        self._checkpoint_bytes = 0  # the bytes sent for loading a checkpoint, before the mixer is created
         self._started = False
         self._can_communicate = True
 
@@ -131,9 +131,10 @@ class GossipCallback(Callback):
             self._mixer.resume(self.steps, self._rank_state, _stateful(trainer))
             self._rank_state = None
         else:
-            self._mixer.skip_to(self.steps)  # those of an earlier fit
+            self._mixer.skip_to(self.steps)  # count the steps of an earlier call of fit()
         self._started = True
-        # Strategies that spread a model put it together here. Callbacks are not asked when weights alone are saved.
+        # Patch the method in which sharding strategies gather the model, because Lightning calls no callback hook when
+        # it saves only the weights.
         strategy = trainer.strategy
         average = partial(self._average_state_dict, trainer, strategy.lightning_module_state_dict)
         replace_attribute(self._patches, strategy, "lightning_module_state_dict", average)
@@ -171,7 +172,7 @@ class GossipCallback(Callback):
             self._site.close(exception)
 
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
-        """Undo the changes to the Trainer, even if it had no steps left to train."""
+        """Undo this callback's changes to the Trainer, even if the Trainer had no steps left to train."""
         if self._site is not None and stage == "fit":
             self._site.close()
 
@@ -188,7 +189,7 @@ class GossipCallback(Callback):
         if trainer.loggers and every and self.steps // every > before // every:
             metrics = self.mixer.metrics()
             for logger in trainer.loggers:
-                logger.log_metrics(metrics, self.steps - 1)  # as the trainer counts
+                logger.log_metrics(metrics, self.steps - 1)  # Lightning numbers logged steps from 0
 
     @contextmanager
     def _communicating(self) -> Iterator[None]:
@@ -223,7 +224,7 @@ class GossipCallback(Callback):
             return
         if not trainer.interrupted:
             with self._communicating():
-                self._mix_if_stepped(trainer)  # a callback before this one may save at the end of a batch
+                self._mix_if_stepped(trainer)  # an earlier callback may save before on_train_batch_end has mixed
         checkpoint[SITE_KEY] = site.mixer.checkpoint()
 
     def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
@@ -241,7 +242,7 @@ class GossipCallback(Callback):
         return checkpoint
 
     def _all_ranks_save(self, trainer: Trainer) -> bool:
-        """Return whether the other ranks take part in this checkpoint: after an exception, they may not."""
+        """Return whether all ranks take part in saving this checkpoint. After an exception, some ranks may not."""
         if not trainer.interrupted or trainer.world_size == 1:
             return True
         # Once the exception has left `fit`, Lightning has moved the module to the CPU.
@@ -262,7 +263,7 @@ class GossipCallback(Callback):
             )
             return _with_copies(state_dict())
         with self._communicating():
-            self._mix_if_stepped(trainer)  # a callback before this one may save at the end of a batch
+            self._mix_if_stepped(trainer)  # an earlier callback may save before on_train_batch_end has mixed
             self._mixer.show_average()
         state = _with_copies(state_dict())
         self._mixer.show_own()
@@ -284,7 +285,7 @@ def _stateful(trainer: Trainer) -> dict[str, Any]:
 
 
 def _with_copies(state: dict[str, Any]) -> dict[str, Any]:
-    """Replace the tensors of a state dict by copies; in place, as it carries the versions of its modules."""
+    """Replace a state dict's tensors by CPU copies. The dict is changed in place, to keep its version metadata."""
     for name, value in state.items():
         if isinstance(value, Tensor):
             state[name] = value.detach().to("cpu", copy=True)

@@ -1,6 +1,6 @@
-"""The `Trainer` of Lightning as one site of an elastic run.
+"""Run the `Trainer` of Lightning as one site of an elastic run.
 
-Lightning has no public way to move its loop to another step, so this file writes to its progress counters.
+Lightning has no public way to move its loop to another step, so this module sets Lightning's progress counters.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from topokit_trainer.elastic.state import PeriodicScheduler
 from topokit_trainer.gossip.callback_mixer import replace_attribute
 from topokit_trainer.gossip.elastic_callback import ElasticCallbackMixer, SharedLoader
 
-SITE_KEY = "topokit_elastic"  # in a checkpoint
+SITE_KEY = "topokit_elastic"  # the checkpoint key that holds the mixer's state
 
 
 class LightningSite:
@@ -44,7 +44,7 @@ class LightningSite:
         self._options = options
         self._patches = ExitStack()
         self._loader: SharedLoader | None = None
-        self._steps_per_epoch = 0  # 0 if epochs are the site's own, or have no fixed number of steps
+        self._steps_per_epoch = 0  # 0 if each site counts its own epochs, or if epochs have no fixed number of steps
         if not options.get("own_data"):
             source = self._loop._data_source
             replace_attribute(self._patches, source, "dataloader", partial(self._shared_loader, source.dataloader))
@@ -58,12 +58,12 @@ class LightningSite:
         trainer = self._trainer
         endless_length = trainer.max_steps * trainer.accumulate_grad_batches
         self._loader = SharedLoader(get_loader(), trainer.world_size, endless_length)
-        if self.has_joined:  # with reload_dataloaders_every_n_epochs
+        if self.has_joined:  # Lightning has reloaded the DataLoader, because of reload_dataloaders_every_n_epochs
             self.mixer.use_loader(self._loader)
         return self._loader
 
     def join(self) -> None:
-        """Join the run, now that Lightning has made its optimizers and loaded its checkpoint."""
+        """Join the run, now that Lightning has created its optimizers and loaded its checkpoint."""
         trainer = self._trainer
         if self._has_fixed_epochs():
             self._steps_per_epoch = ceil(trainer.num_training_batches / trainer.accumulate_grad_batches)
@@ -113,7 +113,7 @@ class LightningSite:
         return PeriodicScheduler(config.scheduler, steps * config.frequency)
 
     def add_loss(self, outputs: Any) -> None:
-        """Note the loss among the outputs of a training step, if there is one."""
+        """Record the loss from the outputs of a training step, if the outputs contain a loss."""
         loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
         if isinstance(loss, Tensor) and loss.numel() == 1:
             self.mixer.add_loss(loss)
@@ -132,7 +132,7 @@ class LightningSite:
             if self._steps_per_epoch:
                 self._jump_within_epoch()
         if not mixer.has_steps_left:
-            mixer.leave()  # before the last validation and checkpoint, so that they have the final model
+            mixer.leave()  # leave before the last validation and checkpoint, so that both use the final model
 
     def close(self, error: BaseException | None = None) -> None:
         """Leave the run, if this site has not left it yet. Pass `error` to tell the other sites the reason."""
@@ -156,10 +156,10 @@ class LightningSite:
             steps = epoch_loop.manual_optimization.optim_step_progress.total
         steps.ready += jump
         steps.completed += jump
-        epoch_loop._batches_that_stepped += jump  # the step of loggers
+        epoch_loop._batches_that_stepped += jump  # the step number that loggers use
 
     def _begin_at_step(self) -> None:
-        """Begin each epoch at the run's step. That replaces Lightning's own position after a checkpoint."""
+        """Make each epoch start at the elastic run's step, instead of the position in Lightning's checkpoint."""
         loop = self._loop
         loop.restarting = False
         for part in (loop, loop.epoch_loop, loop.epoch_loop.val_loop):
@@ -174,7 +174,10 @@ class LightningSite:
         replace_attribute(self._patches, loop.epoch_loop, "reset", reset_to_step)
 
     def _jump_within_epoch(self) -> None:
-        """Move the loop to the run's step. If that is in another epoch, end this one, with its validation and hooks."""
+        """Move Lightning's loop to the elastic run's step.
+
+        If that step is in another epoch, end the current epoch normally, with its validation and hooks.
+        """
         trainer = self._trainer
         epoch = self.mixer.step // self._steps_per_epoch
         ends_epoch = epoch != trainer.current_epoch

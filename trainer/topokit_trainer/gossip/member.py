@@ -1,4 +1,4 @@
-"""One rank's part in gossip: what a `GossipMixer` does when there are other ranks."""
+"""One rank's part in gossip: the implementation of `GossipMixer` for runs with several ranks."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ class Member:
         common = {name: getattr(options, name) for name in ("every", "outer", "compressor", "broadcast")}
         initial_sync.verify_across_ranks(world, schedule, self.rows, common, tensors.model)
         if options.outer is None or not options.outer.all_reduces or schedule.trees is not None:
-            require_links(world, schedule)  # the others do not use the schedule
+            require_links(world, schedule)  # outer steps that all-reduce do not use the schedule's links
         self.coordinator = Coordinator(world)
         weakref.finalize(self, self.coordinator.close)
         self._overwritten = self._broadcast() if options.broadcast else None
@@ -78,7 +78,7 @@ class Member:
         self._engine = RoundEngine(schedule, self.exchange)
         self.memory = Memory(schedule, self._engine, tensors, self.rows, options) if options.need_memory else None
         self.under_way: RoundUnderWay | OuterSteps | None = None
-        self._started = (-1, -1)  # steps at the last start, and the version of a parameter then
+        self._started = (-1, -1)  # the step count and a parameter's version counter at the last call of `start`
         self._reported_bytes = 0
         self._shadowing = False
 
@@ -98,7 +98,7 @@ class Member:
     # Rounds
 
     def mix(self, measure: bool) -> Round:
-        """Count a step, and run the round that is due after it."""
+        """Count an optimizer step, and run a gossip round if one is due."""
         self._add_unfrozen()
         self._follow_loaded()
         with self._step():
@@ -114,7 +114,7 @@ class Member:
                 self._finite.note(outer.mend(stacks), number)
                 with self.coordinator.waiting(number):
                     outer.after(steps, stacks)
-                if outer.rounds < number:  # an exchange has begun, and none is complete
+                if outer.rounds < number:  # an overlapped exchange has started, but no round has completed in this step
                     self._write_back()  # values that were not finite may have been replaced
                     return Round(self._progress.rounds, self.coordinator.waited(), replaced=self._finite.replaced)
             elif self.memory is not None and self.memory.compressed is not None:
@@ -133,7 +133,7 @@ class Member:
             under_way.add_to(stacks, self._finite.mix_)
 
     def start(self) -> None:
-        """Begin the next round, unless one is in progress."""
+        """Start the next round, unless a round is already in progress."""
         steps = self._progress.steps
         if self.under_way is not None:
             if self._started[0] == steps and self._started[1] != self._version():
@@ -158,7 +158,8 @@ class Member:
         self._add_unfrozen()
         self._follow_loaded()
         every = self._options.every
-        self.coordinator.begin(self._progress.steps // every * every + every)  # those who have left take part
+        # Announce the round's last step, so that ranks that have left their loops take part in the round.
+        self.coordinator.begin(self._progress.steps // every * every + every)
         number = self._progress.rounds + 1
         stacks = self._stacks()
         if self.memory is not None and self.memory.outer is not None:
@@ -175,7 +176,7 @@ class Member:
         self._started = self._progress.steps, self._version()
 
     def finish(self, measure: bool) -> Round:
-        """Count a step, and end the round in progress if it is due."""
+        """Count an optimizer step, and finish the round in progress if this is the round's last step."""
         with self._step():
             if self._progress.steps % self._options.every:
                 return Round(self._progress.rounds)
@@ -188,7 +189,8 @@ class Member:
             self._complete(under_way, stacks)
             if self._finite.replaced:
                 for parameter in self._tensors.parameters:
-                    if parameter.grad is not None:  # it belongs to values that are gone
+                    # The gradient was computed from the parameters that were just replaced.
+                    if parameter.grad is not None:
                         parameter.grad.zero_()
             return self._done(measure)
 
@@ -203,7 +205,7 @@ class Member:
 
     @contextmanager
     def _step(self) -> Iterator[None]:
-        """Count a step, and look at what the optimizer has done since the last one."""
+        """Count an optimizer step, and check whether the step left all ranks equal or undid the last round."""
         self._progress.steps += 1
         self.coordinator.begin(self._progress.steps)
         self._equal_steps.after_step()
@@ -234,7 +236,7 @@ class Member:
     # Changes to the model
 
     def _add_unfrozen(self) -> None:
-        """Average layers from now on that were frozen until now, as soon as all ranks train them."""
+        """Add newly unfrozen layers to the averaged parameters, once all ranks have unfrozen them."""
         if self._shadowing or not self._tensors.unfrozen():
             return
         if self.memory is not None:
@@ -254,7 +256,8 @@ class Member:
         if memory is None:
             return
         if memory.is_new:
-            self.coordinator.require_same_step()  # a collective that ranks without a batch have taken already
+            # Run this collective first, because ranks that have left their loops have already started it.
+            self.coordinator.require_same_step()
         elif memory.is_shared and memory.loaded.peek() is not None:
             if self._shadowing:
                 return
@@ -263,7 +266,7 @@ class Member:
         if memory.outer is not None:
             self._progress.rounds = memory.outer.rounds
 
-    # All ranks together
+    # Collective operations
 
     def consensus_distance(self, sample: int | None) -> float:
         """Return the consensus distance, estimated from `sample` values, or computed exactly if that is None."""
@@ -277,7 +280,7 @@ class Member:
 
     @contextmanager
     def averaged(self) -> Iterator[None]:
-        """Wait for all ranks, and hold the mean of their models in the model within this context."""
+        """Wait for all ranks, and replace this rank's weights by the mean over all ranks inside the context."""
         self._tensors.require_same()
         self._join(AVERAGE)
         with self._mean_of_all():
@@ -309,7 +312,7 @@ class Member:
 
     @torch.no_grad()
     def _shadow_step(self) -> int:
-        """Run a step without a batch; return the number of rounds."""
+        """Take part in one step's communication without training; return the number of completed rounds."""
         self._shadowing = True
         try:
             take_step = self.mix if self.under_way is None else self.finish

@@ -1,4 +1,4 @@
-"""What a `GossipMixer` remembers of the weights between rounds: slow weights, and CHOCO's public estimates."""
+"""The state that a `GossipMixer` keeps between rounds: the slow weights, and CHOCO-SGD's public estimates."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class Options:
 
     @property
     def steps_per_round(self) -> int:
-        """The steps from one round to the next."""
+        """The number of optimizer steps between two rounds."""
         return self.every if self.outer is None else self.every // self.outer.fragments
 
 
@@ -115,7 +115,8 @@ class Memory:
 
     def _restart(self, stacks: list[Tensor], in_sync: bool) -> None:
         if self.outer is not None:
-            if self.outer.under_way:  # its result is dropped, but it counts as a round, as on the other ranks
+            # Finish the exchange and discard its result, so that it counts as a round, as on the other ranks.
+            if self.outer.under_way:
                 self.outer.finish([stack.clone() for stack in stacks])
             self.outer.follow(self._slow_weights(stacks, in_sync))
         if self.compressed is not None:
@@ -143,7 +144,7 @@ class Memory:
             self.compressed.load_state_dict(state["compressed"])
         if state["steps"]:
             self.loaded.resume(state.get("loaded"))
-        else:  # such a state has learned nothing, and may be loaded beside any weights
+        else:  # a state from step 0 has no training history, so it can be combined with any weights
             self.loaded.restart()
 
 

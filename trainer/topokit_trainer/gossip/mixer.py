@@ -1,7 +1,7 @@
-"""Gossip in one's own training loop: an object that averages parameters along a schedule when it is told to.
+"""`GossipMixer`, which a user's own training loop calls to average parameters according to a schedule.
 
-It wraps neither the model nor the optimizer. Parameters are read and written in place, between optimizer steps, so that
-schedulers, clipping, hooks, gradient scaling, compilation and state dicts stay what they are.
+The mixer wraps neither the model nor the optimizer. It reads and writes parameters in place, between optimizer steps,
+so schedulers, clipping, hooks, gradient scaling, compilation and state dicts work unchanged.
 """
 
 from __future__ import annotations
@@ -49,34 +49,36 @@ class GossipMixer:
         tensors that differ are sent. If you pass only parameters, buffers are not synchronized. Tensors listed in
         the model's ``_ddp_params_and_buffers_to_ignore`` are never synchronized.
     schedule : str, Path or Schedule
-        A topology by name, such as ``"one-peer-exponential"``, for as many nodes as there are ranks; a schedule file;
-        or a schedule.
+        The name of a topology, such as ``"one-peer-exponential"``, the path of a schedule file, or a `Schedule`. A
+        named topology is built with one node per rank.
     mesh : DeviceMesh, optional
-        The ranks that gossip: one axis of a mesh, as ``mesh["gossip"]``. Default: all ranks.
+        The ranks that gossip: one axis of a device mesh, such as ``mesh["gossip"]``. Default: all ranks.
     every : int, optional
-        Steps from one round to the next. Default: 1, or 30 with outer steps.
+        The number of optimizer steps between two rounds. Default: 1, or 30 with outer steps.
     outer : OuterStep or str, optional
-        Follow ``every`` local steps by an outer step with momentum, as DiLoCo does: a method of `OuterStep`, such as
-        ``"gossip-isoloco"`` or ``"isotropic"``. Call `mix` after every step.
+        Take an outer step with momentum after each ``every`` local steps, as DiLoCo does. Pass an `OuterStep`, or the
+        name of one of its methods, such as ``"gossip-isoloco"`` or ``"isotropic"``. Call `mix` after every step.
     broadcast : bool
         Whether ranks begin with the parameters and buffers of rank 0, instead of their own.
     compressor : str, optional
-        Compress what is sent, as ``topokit train --compressor`` does: ``"top-k:0.01"``, ``"sign"``, ``"qsgd:16"``. For
-        `mix` on symmetric schedules; ``"bf16"`` with outer steps on all; any with an exact mean (a schedule of
-        trees, or the outer steps diloco, isoloco, gossip-isoloco and average).
+        How to compress messages, as in ``topokit train --compressor``: for example ``"top-k:0.01"``, ``"sign"`` or
+        ``"qsgd:16"``. Compressed gossip needs `mix` and a symmetric schedule, except that ``"bf16"`` with outer steps
+        works on every schedule. Methods that compute the exact mean accept any compressor: a schedule of trees, and the
+        outer steps diloco, isoloco, gossip-isoloco and average.
     consensus_step : float, optional
-        The consensus step size of compressed rounds (CHOCO-SGD's gamma). Default: what a short trial finds.
+        The consensus step size of compressed rounds (CHOCO-SGD's gamma). By default, it is tuned in a short trial.
     master_weights : iterable of Tensor, dict or callable, optional
-        The copies of the parameters that the optimizer steps on, if it keeps any; they are mixed, and written to the
-        model. Pass them in the order of the parameters, as a dict by parameter, or as a function that returns the copy
-        of a parameter (or None) and is called in every round.
+        The optimizer's own copies of the parameters, if it keeps any, such as float32 master weights. The mixer
+        averages these copies, and writes the result to the model too. Pass a list in the order of the parameters, a
+        dict from each parameter to its copy, or a function that returns a parameter's copy (or None). The function is
+        called in every round.
 
     Attributes
     ----------
     rank, size : int
-        The index of this rank among the ranks that gossip, and their number.
+        The index of this rank among the ranks that gossip, and the number of ranks that gossip.
     schedule : Schedule or None
-        None if there is only one rank.
+        The schedule in use, or None if there is only one rank.
     rounds : int
         The number of completed rounds.
     bytes_sent : int
@@ -85,7 +87,7 @@ class GossipMixer:
     Raises
     ------
     InputError
-        On all ranks, if the schedule does not fit the ranks, or the ranks have different settings.
+        If the schedule does not fit the ranks, or the ranks have different settings. All ranks raise the error.
 
     Examples
     --------
@@ -124,15 +126,16 @@ class GossipMixer:
         self.size = self._world.size
         self.schedule = schedule_on(self._world, schedule)
         if outer is None and self.schedule is not None and self.schedule.trees is not None:
-            outer = OuterStep("average")  # trees carry changes of the weights, which can be compressed
+            # With this outer step, the trees carry weight changes, which can be compressed.
+            outer = OuterStep("average")
         if outer is not None:
             outer.check(self.every, compressor, self.schedule)
         self._options = Options(self.every, outer, compressor, consensus_step, broadcast)
 
         self._progress = Progress()
         self._paused = False
-        self._averaged = False  # whether the model is the averaged one now
-        self._member: Member | None = None  # a rank that is alone only counts steps
+        self._averaged = False  # whether the model currently holds the averaged weights
+        self._member: Member | None = None  # None with a single rank, where the mixer only counts steps
         if self.schedule is not None:
             self._member = Member(self._world, self.schedule, self._tensors, masters, self._options, self._progress)
 
@@ -143,7 +146,7 @@ class GossipMixer:
 
     @property
     def bytes_sent(self) -> int:
-        """All bytes that this rank has sent to those it gossips with: the start, rounds, means and measurements."""
+        """All bytes that this rank has sent to its peers: for initialization, rounds, averaging and measurements."""
         return round(self._world.traffic.bytes)
 
     # Rounds
@@ -169,9 +172,9 @@ class GossipMixer:
 
     @torch.no_grad()
     def start(self) -> None:
-        """Send the parameters as they are now to the peers of the next round; call it before the forward pass.
+        """Start sending the current parameters to the peers of the next round. Call this before the forward pass.
 
-        With ``every`` above one, a round lasts ``every`` steps, and further calls in it do nothing.
+        With ``every`` above one, a round lasts ``every`` steps, and further calls during the round do nothing.
 
         Raises
         ------
@@ -188,7 +191,7 @@ class GossipMixer:
     def finish(self, *, measure: bool = False) -> Round:
         """Apply the result of the round in progress; call it after the backward pass and before ``optimizer.step()``.
 
-        Parameters, result and errors are those of `mix`.
+        The arguments, the return value and the exceptions are the same as for `mix`.
         """
         member = self._member_for_step()
         return Round(self.rounds) if member is None else member.finish(measure)
@@ -204,7 +207,10 @@ class GossipMixer:
             self._paused = before
 
     def _member_for_step(self) -> Member | None:
-        """Return the member that takes a step; None while paused, and for a rank alone, whose step is counted here."""
+        """Return the `Member` that handles this step, or None if the mixer is paused or there is only one rank.
+
+        With only one rank, this method counts the step itself.
+        """
         if self._paused:
             return None
         self._require_own()
@@ -232,8 +238,9 @@ class GossipMixer:
         Parameters
         ----------
         sample : int, optional
-            Estimate it from this many values, the same on all ranks, at 8 to 16 bytes each. A few thousand suit
-            logging. Default: all values, which sends two to four times the size of a float32 model.
+            Estimate the distance from this many parameter values. All ranks must pass the same number. Each value costs
+            8 to 16 bytes of traffic, and a few thousand values are enough for logging. By default, all values are used,
+            which sends two to four times the size of a float32 model.
 
         Examples
         --------
@@ -250,8 +257,9 @@ class GossipMixer:
     def averaged(self) -> Iterator[None]:
         """Replace the model by the mean of all ranks' models inside the block, and restore it afterwards.
 
-        All ranks must enter the block. A rank with fewer steps catches up on at most ten rounds, with a warning; see
-        `join`. Floating-point buffers (BatchNorm's statistics) are averaged too. Other buffers are copied from rank 0.
+        All ranks must enter the block. A rank that has taken fewer steps first takes part in up to ten missed rounds,
+        with a warning; see `join`. Floating-point buffers, such as BatchNorm's statistics, are averaged too. Other
+        buffers are copied from rank 0.
 
         Raises
         ------
@@ -294,19 +302,19 @@ class GossipMixer:
             return full_state_dict(self.model, without=() if frozen else self._tensors.frozen_names())
 
     def save_average(self, path: str | Path, *, frozen: bool = True) -> None:
-        """Write `average_state_dict` to a file: as safetensors by that suffix, else with ``torch.save``.
+        """Save `average_state_dict` to a file: as safetensors if the suffix is ``.safetensors``, else with torch.save.
 
-        All ranks call this together; rank 0 writes.
+        All ranks must call this, and rank 0 writes the file.
         """
         state = self.average_state_dict(frozen=frozen)
-        if not dist.is_initialized() or dist.get_rank() == 0:  # of all ranks, also where some hold shards
+        if not dist.is_initialized() or dist.get_rank() == 0:  # only global rank 0 writes, even if the model is sharded
             write_state_dict(path, state)
 
     @contextmanager
     def join(self) -> Iterator[None]:
-        """Wrap a training loop, so that a rank whose data ends early stays in the rounds until all loops have ended.
+        """Wrap a training loop, so that a rank that runs out of data keeps gossiping until all ranks have finished.
 
-        All ranks enter together, as with the ``Join`` of DistributedDataParallel.
+        All ranks must enter the block, as with the ``Join`` of DistributedDataParallel.
 
         Examples
         --------
@@ -324,7 +332,10 @@ class GossipMixer:
     # Checkpoints
 
     def state_dict(self) -> dict[str, Any]:
-        """Return what a run needs to resume, besides the model and the optimizer; each rank saves its own."""
+        """Return the mixer's state, which is needed to resume along with the model and optimizer.
+
+        Each rank must save its own state.
+        """
         self._require_rest("the state is saved")
         state = {
             "version": 1,
@@ -339,9 +350,9 @@ class GossipMixer:
         return state if self._member is None else state | self._member.state_dict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Resume from a saved state; load the model after the mixer was created, before or after this call.
+        """Restore the mixer's state. Load the model's weights after creating the mixer, before or after this call.
 
-        A warning names changes of ``every``, and of the outer learning rate, momentum or overlap.
+        This warns if ``every``, the outer learning rate, the outer momentum or the overlap differs from the saved run.
 
         Raises
         ------
@@ -377,7 +388,10 @@ class GossipMixer:
             )
 
     def _require_memory(self, state: dict[str, Any]) -> None:
-        """Check what can be checked of an old state, which has no settings."""
+        """Check that the state and this mixer agree on whether compression and outer steps are used.
+
+        States from older versions store no settings, so they allow no closer check.
+        """
         memory = None if self._member is None else self._member.memory
         if (state["compressed"] is None) != (memory is None or memory.compressed is None):
             raise InputError(

@@ -1,4 +1,4 @@
-"""Who gossips with whom: the ranks of a training script."""
+"""Set up the process group of a training script, and check that the schedule and the model fit its ranks."""
 
 from __future__ import annotations
 
@@ -24,27 +24,28 @@ from topokit_trainer.ranks.routed_group import reachability_of
 from topokit_trainer.ranks.world import World
 from topokit_trainer.rounds import is_file, schedule_for
 
-TIMEOUTS = {"cpu": 1800.0, "cuda": 600.0}  # seconds, as PyTorch has them for gloo and NCCL
+TIMEOUTS = {"cpu": 1800.0, "cuda": 600.0}  # PyTorch's default time-outs for gloo and NCCL, in seconds
 
 
 def init_process_group(backend: str = "auto", *, timeout: float | None = None) -> None:
     """Create the default process group, even if firewalls or NAT prevent some pairs of ranks from connecting.
 
     Call it before anything else creates the group: ``TrainingArguments``, Lightning's ``Trainer``, or a device mesh.
-    With blocked pairs, ``all_reduce``, ``all_gather``, ``broadcast`` and ``barrier`` of ``torch.distributed`` follow
-    the links that exist. Without a launcher such as torchrun, it does nothing.
+    If some pairs cannot connect, ``all_reduce``, ``all_gather``, ``broadcast`` and ``barrier`` of ``torch.distributed``
+    are routed over the working links. Without a launcher such as torchrun, this function does nothing.
 
     Parameters
     ----------
     backend : {"auto", "gloo", "nccl"}
-        The default is NCCL if each rank has a GPU of its own. Blocked pairs need ``"gloo"``, also on GPUs.
+        The default is NCCL if each rank has a GPU of its own. If some pairs of ranks cannot connect, use ``"gloo"``,
+        even on GPUs.
     timeout : float, optional
         Seconds to wait for other ranks. Default: 1800, or 600 on GPUs.
 
     Raises
     ------
     InputError
-        If there is a process group already, or no connections lead to some rank.
+        If a process group already exists, or if some rank cannot be reached even through other ranks.
 
     Examples
     --------
@@ -61,7 +62,7 @@ def init_process_group(backend: str = "auto", *, timeout: float | None = None) -
         )
     if count_ranks() == 1:
         return
-    if "RANK" not in os.environ:  # as in the processes that Lightning starts by itself
+    if "RANK" not in os.environ:  # this happens in the processes that Lightning launches itself
         raise InputError("WORLD_SIZE is set, and RANK is not; start the script with torchrun")
     device = torch.device("cpu")
     if torch.cuda.is_available():
@@ -82,7 +83,7 @@ def ranks_of(mesh: DeviceMesh | None, parameters: Sequence[nn.Parameter]) -> Wor
         if count_ranks() == 1:
             return World(device=device)
         record_errors()
-        make_group(device, timeout=TIMEOUTS[device.type])  # on GPUs NCCL, unless ranks share one
+        make_group(device, timeout=TIMEOUTS[device.type])  # picks NCCL on GPUs, unless ranks share a GPU
     if mesh is not None and mesh.ndim != 1:
         names = ", ".join(mesh.mesh_dim_names or ())
         raise InputError(f"mesh has {mesh.ndim} axes ({names}); pass the one along which ranks gossip: mesh[NAME]")
@@ -115,7 +116,7 @@ def require_whole(world: World, parameters: Sequence[nn.Parameter]) -> None:
     ranks = {world.global_rank(rank) for rank in range(world.size)}
     for parameter in parameters:
         for axis, placement in enumerate(getattr(parameter, "placements", ())):
-            group = parameter.device_mesh.get_group(axis)  # type: ignore[attr-defined]  # of a DTensor
+            group = parameter.device_mesh.get_group(axis)  # type: ignore[attr-defined]  # it is a DTensor
             if not placement.is_replicate() and len(ranks & set(dist.get_process_group_ranks(group))) > 1:
                 raise InputError(
                     "the model is sharded over the ranks that are to gossip; shard it along one axis of a DeviceMesh, "
@@ -136,7 +137,7 @@ def schedule_on(world: World, schedule: str | Path | Schedule) -> Schedule | Non
 
 
 def require_links(world: World, schedule: Schedule) -> None:
-    """Refuse a schedule that needs a pair of ranks that cannot connect."""
+    """Raise `InputError` if the schedule sends messages between two ranks that cannot connect."""
     if world.firewalled is None:
         return
     pairs = _pairs_of(schedule)
@@ -152,7 +153,7 @@ def require_links(world: World, schedule: Schedule) -> None:
 
 
 def _pairs_of(schedule: Schedule) -> list[tuple[int, int]] | None:
-    """Return the pairs of nodes that exchange messages; None if any pair may."""
+    """Return the pairs of nodes that exchange messages, or None if a random round can connect any pair."""
     if schedule.trees is not None:
         return [(node, parent) for tree in schedule.trees for node, parent in enumerate(tree.parents) if parent >= 0]
     matrices = schedule.rule.connections()

@@ -1,7 +1,7 @@
-"""Gossip between sites whose ranks hold the same model, as DistributedDataParallel keeps them.
+"""Gossip between sites, where DistributedDataParallel keeps the model identical on all ranks of a site.
 
-Each rank of a site exchanges its share of what is sent with its counterparts in the other sites, and the site puts the
-shares together over its own links: between sites, a model travels once.
+Each rank of a site exchanges one shard of every message with the corresponding ranks of the other sites. The site then
+all-gathers the shards over its internal links. A model therefore crosses between two sites once, not once per rank.
 """
 
 from __future__ import annotations
@@ -64,7 +64,8 @@ class SiteExchange(Exchange):
 
     def _site_that_sends(self, values: Sequence[Tensor]) -> World | None:
         """Return the ranks of this site if, within every site, all ranks are about to send identical values."""
-        if not self._searched:  # now, as the model may have been wrapped after the mixer was created
+        # Search on first use, because DDP may have wrapped the model after the mixer was created.
+        if not self._searched:
             self._searched, self._site = True, self._find_site()
         site = self._site
         if site is None:
@@ -101,14 +102,14 @@ class SiteTransport(RankTransport):
         self._site = site
 
     def announce(self, receives: Iterable[Sequence[Receive]]) -> None:
-        """Announce this rank's shares of the coming receives."""
+        """Announce the coming receives, with each size reduced to this rank's shard of the message."""
         super().announce(map(self._own_shares, receives))
 
     def _own_shares(self, receives: Sequence[Receive]) -> list[Receive]:
         return [(peer, ceil(size / self._site.size)) for peer, size in receives]
 
     def start(self, sends: Sequence[Send], receives: Sequence[Receive]) -> Arrivals:
-        """Start to send and receive this rank's shares."""
+        """Start sending and receiving this rank's shard of each message."""
         site = self._site
         outgoing = [(peer, as_bytes(x)[_share(x.nbytes, site.size, site.rank)]) for peer, x in sends if x is not None]
         arrivals = super().start(outgoing, self._own_shares(receives))
@@ -120,7 +121,7 @@ class SiteTransport(RankTransport):
         return wait
 
     def start_sum(self, tensors: Sequence[Tensor]) -> Callable[[], list[Tensor]]:
-        """Start an all-reduce of this rank's shares."""
+        """Start an all-reduce of this rank's shard of each tensor."""
         finish = super().start_sum(_shares(tensors, self._site))
         return lambda: _joined(self._site, finish(), [tensor.shape[1] for tensor in tensors])
 
@@ -137,7 +138,7 @@ class SiteMessages(Messages):
         return _joined(self._site, self._shares.wait(), [tensor.shape[1] for tensor in self.start])
 
     def done(self) -> None:
-        """Release the received shares."""
+        """Release the buffers of the received shards."""
         self._shares.done()
 
 
@@ -146,7 +147,7 @@ def _shares(tensors: Sequence[Tensor], site: World) -> list[Tensor]:
 
 
 def _joined(site: World, shares: Sequence[Tensor | None], widths: Sequence[int]) -> list[Any]:
-    """Put the shares of all ranks together, in tensors with these numbers of columns."""
+    """All-gather the shards within the site, and assemble them into tensors with `widths` columns."""
     found: list[Any] = []
     for share, width in zip(shares, widths, strict=True):
         found.append(None if share is None else share.new_empty((len(share), width)))
@@ -178,17 +179,18 @@ def _synchronized(
 
 
 def _wrappers(model: nn.Module | None) -> list[DistributedDataParallel]:
-    """Return the wrappers that the mixer was passed, or else all of this process."""
+    """Return the DistributedDataParallel wrappers in `model`. If it has none, return all wrappers in this process."""
     modules = [] if model is None else model.modules()
     passed = [module for module in modules if isinstance(module, DistributedDataParallel)]
     if passed or not _all_wrappers():
         return passed
-    gc.collect()  # some may be left that nobody holds any more
+    gc.collect()  # drop wrappers that are no longer referenced, but have not been collected yet
     return _all_wrappers()
 
 
 def _all_wrappers() -> list[DistributedDataParallel]:
-    # A bare model does not know what wraps it, but every object refers to its class.
+    # A module has no reference to its wrapper. Find wrappers through the garbage collector instead: every instance
+    # refers to its class.
     kinds = {DistributedDataParallel, *DistributedDataParallel.__subclasses__()}
     found = [one for one in gc.get_referrers(*kinds) if type(one) in kinds]
     return [one for one in found if getattr(one, "require_backward_grad_sync", False)]

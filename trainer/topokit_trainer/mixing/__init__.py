@@ -1,1 +1,1 @@
-"""The arithmetic of a round on one rank's rows: plans, kernels, means, and the handling of NaN and Inf."""
+"""The arithmetic of a gossip round on one rank: plans, kernels, means, and the handling of NaN and Inf."""

@@ -1,4 +1,4 @@
-"""The weighted mean of the nodes and their distance from it, across all ranks."""
+"""Compute the weighted mean of all nodes' models, and the consensus distance from that mean, across all ranks."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from torch import Tensor
 
 from topokit_trainer.ranks.world import World
 
-BLOCK = 1 << 21  # columns at a time; a GPU has no room for several float64 copies of a model
+BLOCK = 1 << 21  # the number of columns processed at a time; a GPU has no room for several float64 copies of a model
 
 
 def blocks(columns: int) -> Iterator[slice]:
@@ -38,7 +38,8 @@ def _weighted_sum(stack: Tensor, weights: Tensor) -> Tensor:
     if len(stack) and weights[0] and bool((weights == weights[0]).all()):
         return stack.sum(0, dtype=torch.float64) * float(weights[0])
     total = torch.zeros(stack.shape[1:], dtype=torch.float64, device=stack.device)
-    for row, weight in zip(stack, weights.tolist(), strict=True):  # no float64 copy of the whole stack
+    # Going row by row avoids a float64 copy of the whole stack.
+    for row, weight in zip(stack, weights.tolist(), strict=True):
         if weight:
             total.add_(row, alpha=weight)
     return total
@@ -64,8 +65,8 @@ def consensus_distance(
 def sampled_columns(stacks: Sequence[Tensor], size: int, seed: int) -> list[Tensor]:
     """Sample about `size` columns, scaled so that their sum of squares estimates the total without bias.
 
-    Each stack is split into ranges of equal length, and one column is drawn from each, so that no layer is missed by
-    chance. Ranks that pass the same seed draw the same columns.
+    Each stack is split into ranges of equal length, and one column is drawn from each range, so that no layer is
+    missed by chance. Ranks that pass the same seed draw the same columns.
     """
     total = sum(stack.shape[1] for stack in stacks)
     if size >= total:

@@ -5,9 +5,9 @@ once: it copies a block of columns of all rows into a scratch buffer that stays 
 rows from there.
 
 For QSGD, NumPy and PyTorch make a dozen passes over the values, one bit plane at a time. These kernels make one pass
-and give the same bits. They pack and unpack the bits of eight values through the bytes of one 64-bit word.
+and give identical bytes. They pack and unpack eight values at a time, using one byte of a 64-bit word per value.
 
-Importing this module imports numba, so `topokit_trainer.mixing.operators.cpu_kernels` imports it on first use.
+This module imports numba, so `topokit_trainer.mixing.operators.cpu_kernels` loads the module only on first use.
 """
 
 from __future__ import annotations
@@ -28,20 +28,21 @@ from numpy.typing import NDArray
 
 Values = NDArray[Any]
 Unsigned = NDArray[np.uint64]
-Rows = tuple[Values, int]  # a one-dimensional array, and how far apart in it two rows start
+Rows = tuple[Values, int]  # a one-dimensional array, and the stride between two rows in that array
 
-# With the rows being written, twice this has to fit into the second-level cache.
+# The scratch buffer and the output rows, together twice this size, must fit into the L2 cache.
 SCRATCH_BYTES = 1 << 18
 # Rows of the scratch buffer must not all start at the same offset within a page: they would share cache sets, and
-# stores would hold up loads that have nothing to do with them.
+# stores would delay unrelated loads.
 PADDING = 16
 LINE = 64  # bytes in a cache line
 # Another thread is worth waking if it has at least this many values to read.
 VALUES_PER_THREAD = 1 << 17
-# Threads take a piece at a time, so that one that is held up (PyTorch's idle threads spin for a while) does less.
+# Each thread takes one range of columns at a time, so a delayed thread simply does less of the work. Delays occur
+# because PyTorch's idle threads spin for a while.
 PIECES_PER_THREAD = 8
 
-# Indices in compiled code are unsigned: a signed one may be negative, which NumPy counts from the end, and that case
+# Indices in compiled code are unsigned: a signed index could be negative and count from the end, and handling that case
 # keeps LLVM from using vector instructions.
 ONE, TWO, THREE, FOUR = np.uint64(1), np.uint64(2), np.uint64(3), np.uint64(4)
 
@@ -106,7 +107,8 @@ def _mix(  # compiled by _compiled
     pitch = block + np.uint64(PADDING)
     for start in range(first, last, block):
         k = min(block, last - start)
-        if rows == ONE and indptr[1] > indptr[0]:  # every row is read only once: no use for a copy in the cache
+        # With a single local row, each input is read only once, so the scratch buffer would not help.
+        if rows == ONE and indptr[1] > indptr[0]:
             for e in range(indptr[0], indptr[1]):
                 source = (index[e] - ONE) * strides[1] + start
                 _one(total, x, k, start, received, source, weight[e], e == indptr[0])
@@ -153,7 +155,7 @@ def _compiled(dtype: str) -> Callable[..., None]:
 
 
 def _copy_finite(to: Any, values: Any, infinity: Any) -> Any:  # compiled by _compiled_copy
-    kind = values.dtype.type  # numba would go on in 64 bits, which takes twice as long
+    kind = values.dtype.type  # without casts to this type, numba would compute in 64 bits, which takes twice as long
     largest, without_sign = kind(0), kind(infinity | (infinity - 1))
     for q in range(np.uint64(values.size)):
         to[q] = values[q]
@@ -163,7 +165,7 @@ def _copy_finite(to: Any, values: Any, infinity: Any) -> Any:  # compiled by _co
 
 @lru_cache
 def _compiled_copy(kind: str) -> Callable[..., Any]:
-    """Compile the copy for floating-point numbers seen as ``"uint32"`` or ``"uint64"``, or load it from disk."""
+    """Compile `_copy_finite` for floats viewed as ``"uint32"`` or ``"uint64"``, or load it from numba's cache."""
     return _compile(_copy_finite, f"boolean({kind}[::1], {kind}[::1], {kind})", f"copy_{kind}")
 
 
@@ -176,13 +178,13 @@ def copy_finite(to: Values, values: Values) -> bool:
     >>> copy_finite(copy, np.array([-1e308, 0.0])), copy_finite(copy, np.array([-np.inf, 0.0])), copy
     (True, False, array([-inf,   0.]))
     """
-    kind = f"uint{8 * values.itemsize}"  # seen as integers, numbers keep their order: NaN comes after infinity
+    kind = f"uint{8 * values.itemsize}"  # viewed as integers, magnitudes keep their order, and NaN is above infinity
     infinity = np.array(np.inf, values.dtype).view(kind)[()]
     return bool(_compiled_copy(kind)(to.view(kind), values.view(kind), infinity))
 
 
 def _compile(function: Callable[..., Any], signature: str, name: str) -> Callable[..., Any]:
-    """Compile a kernel that works without Python's lock, or load it from numba's cache on disk."""
+    """Compile a kernel that releases the GIL, or load the kernel from numba's cache on disk."""
     # Use one cache file per kernel, dtype and processor. numba's index of several kernels in one file is not safe when
     # ranks, or hosts that share a home directory, compile at the same time.
     processor = f"{llvm.get_host_cpu_name()} {llvm.get_host_cpu_features().flatten()}"
@@ -190,7 +192,7 @@ def _compile(function: Callable[..., Any], signature: str, name: str) -> Callabl
     kernel.__qualname__ = f"{name}_{zlib.crc32(processor.encode()):08x}"
     try:
         return numba.njit(signature, nogil=True, cache=True)(kernel)
-    except Exception:  # nowhere to write, disk full, unreadable cache: compiling takes a second or two
+    except Exception:  # the cache is unwritable, full or unreadable; compiling without it takes a second or two
         return numba.njit(signature, nogil=True)(kernel)
 
 
@@ -200,7 +202,7 @@ def block_columns(sources: int, itemsize: int) -> int:
 
 
 def _aligned(size: int, dtype: np.dtype[Any]) -> Values:
-    """Make an array that starts on a cache line: vectors that straddle two lines cost a fifth of the speed."""
+    """Allocate an array aligned to a cache line. Vector accesses that span two lines reduce the speed by a fifth."""
     memory = np.empty(size * dtype.itemsize + LINE, np.uint8)
     start = -memory.ctypes.data % LINE
     values: Values = memory[start : start + size * dtype.itemsize].view(dtype)
@@ -213,7 +215,7 @@ def _pool(workers: int) -> ThreadPoolExecutor:
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_pool.cache_clear)  # the threads stay behind in the parent
+    os.register_at_fork(after_in_child=_pool.cache_clear)  # a forked child does not inherit the pool's threads
 
 
 def mix_rows(
@@ -267,11 +269,11 @@ def mix_rows(
 Floats = NDArray[np.float32]
 Octets = NDArray[np.uint8]
 
-CODES = 8192  # numbers in a piece that stays in the first-level cache
+CODES = 8192  # the number of values quantized at a time, small enough to stay in the L1 cache
 EIGHT = np.uint64(8)
 HALVES = np.full(CODES, 0.5, dtype=np.float32)
 MAGNITUDE = np.uint32(0x7FFFFFFF)
-# For each byte, its bits as the lowest ones of eight bytes.
+# A lookup table from a byte to a 64-bit word: bit k of the byte becomes the lowest bit of the word's byte k.
 SPREAD = np.unpackbits(np.arange(256, dtype=np.uint8)[:, None], axis=1, bitorder="little").view(np.uint64)[:, 0].copy()
 LOWEST, GATHER, TOP_BYTE = np.uint64(0x0101010101010101), np.uint64(0x0102040810204080), np.uint64(56)
 
@@ -306,7 +308,8 @@ def _pack_codes(x: Any, uniform: Any, norms: Any, levels: Any, planes: Any, bits
         n = min(block, count - start)
         first, octets = start // EIGHT, (n + EIGHT - ONE) // EIGHT
         words[octets - ONE] = 0
-        offset = start if uniform.size == x.size else np.uint64(0)  # otherwise the offsets repeat in each piece
+        # A shorter `uniform` is reused for every block of values.
+        offset = start if uniform.size == x.size else np.uint64(0)
         j = np.uint64(0)
         while j < n:
             number = (start + j) // bucket
@@ -324,7 +327,7 @@ def _pack_codes(x: Any, uniform: Any, norms: Any, levels: Any, planes: Any, bits
 
 
 def _largest(bits: Any, bucket: Any, found: Any) -> None:
-    # Without their sign, the bits of floats are ordered as their sizes, with NaN above all. Integers vectorize.
+    # Compare floats as integers without the sign bit, which vectorizes. The order is by magnitude, with NaN on top.
     count = np.uint64(bits.size)
     for number in range(np.uint64(found.size)):
         most = np.uint32(0)
@@ -344,7 +347,10 @@ def _qsgd() -> tuple[Callable[..., None], ...]:
 
 
 def add_levels(target: Floats, planes: Octets, units: Floats, bucket: int) -> None:
-    """Add each level times its bucket's unit to `target`. `planes` holds the levels' bit planes, then the signs."""
+    """Decode quantized values, and add them to `target`: each level times its bucket's step size in `units`.
+
+    `planes` holds the bit planes of the levels, followed by the sign bits.
+    """
     _qsgd()[0](target, planes, units, len(planes) - 1, bucket, SPREAD, np.empty(CODES // 8, dtype=np.uint64))
 
 

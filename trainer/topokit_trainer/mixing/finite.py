@@ -1,8 +1,9 @@
 """Keep NaN and Inf out of gossip, so that one bad batch cannot ruin all nodes.
 
-A rank checks its parameters as it sends them (`Exchange.start`). If any is not finite, it sets the first value to NaN,
-so that its peers only need to check one number. The peers use their own values in place of such a message, and the
-sender adopts the mean of its peers. On a GPU the check is asynchronous, so the sender recovers in a later round.
+A rank checks its parameters as it sends them (`Exchange.start`). If any parameter is not finite, the rank sets the
+first value of its message to NaN, so that its peers only need to check one number. The peers use their own values in
+place of that message, and the sender adopts the mean of its peers. On a GPU the check is asynchronous, so the sender
+recovers in a later round.
 """
 
 from __future__ import annotations
@@ -17,17 +18,17 @@ from torch import Tensor
 from topokit_trainer.mixing.operators import cpu_kernels
 from topokit_trainer.mixing.rounds import RoundPlan
 
-REPEATED = 10  # rounds in a row after which a second warning comes
+REPEATED = 10  # warn a second time after this many consecutive rounds with non-finite parameters
 
 
 def finite_rows(stacks: Sequence[Tensor]) -> Tensor:
     """Return for each row whether all its values are finite in all stacks, with shape (rows, 1)."""
     fine = torch.ones((len(stacks[0]), 1), dtype=torch.bool, device=stacks[0].device)
     for stack in stacks:
-        if stack.numel():  # a shard may have none
+        if stack.numel():  # a shard may be empty
             if stack.device.type == "cpu" and bool(torch.stack([row.sum() for row in stack]).isfinite().all()):
-                continue  # the fastest check; a sum can also overflow
-            # The extremes of a whole tensor are found as fast as it is read; those along one of its axes are not.
+                continue  # a finite sum proves that all values are finite; an infinite sum may be a mere overflow
+            # Call aminmax on each row separately: over a whole tensor it runs at memory speed, but not with `dim`.
             ends = [torch.stack(row.aminmax()) for row in stack]
             fine &= torch.stack(ends).isfinite().all(dim=1, keepdim=True)
     return fine
@@ -82,16 +83,16 @@ class FiniteOnly:
         self.rank, self.replaced = rank, False
         self._pending: deque[tuple[int, Tensor, torch.cuda.Event | None]] = deque()
         self._needs_peers = False
-        self._in_a_row = 0  # rounds in which it was not finite
+        self._in_a_row = 0  # the number of consecutive rounds in which this rank's parameters were not finite
 
     def begin(self, fine: Tensor | None, round_number: int) -> None:
-        """Start a round, counted from 1. `fine` is `Messages.fine`, which tells whether this rank is finite."""
+        """Start a round, counted from 1. `fine` is `Messages.fine`: whether this rank's parameters are finite."""
         assert fine is not None, "the rows were not marked"
         self.note(fine, round_number)
         self._needs_peers, self.replaced = self.replaced, False
 
     def note(self, fine: Tensor, round_number: int) -> None:
-        """Record whether this rank was finite before a round, and warn if it was not."""
+        """Record whether this rank's parameters were finite before a round, and warn if they were not."""
         event = None
         if fine.is_cuda:
             fine, event = fine.to("cpu", non_blocking=True), torch.cuda.Event()
@@ -135,4 +136,4 @@ class FiniteOnly:
             total = operator.correction(torch.zeros_like(start), torch.where(fine, received, 0))
             target.copy_(total / weight)
             self.replaced = True
-            self._pending.clear()  # those checks were of values that are gone
+            self._pending.clear()  # the pending checks refer to the values that were just replaced

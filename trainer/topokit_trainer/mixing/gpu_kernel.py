@@ -1,7 +1,7 @@
 """The GPU kernel for mixing rows. It reads each row and its neighbours once, and writes the change once.
 
-PyTorch's own operations make about ten passes over memory per neighbour. Triton comes with PyTorch's CUDA builds. If it
-is missing, or if its result disagrees with PyTorch's operations, those operations are used instead.
+PyTorch's own operations make about ten passes over memory per neighbour. Triton comes with PyTorch's CUDA builds. If
+Triton is missing, or if the kernel's result differs from PyTorch's, mixing falls back to PyTorch's operations.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
-BLOCK = 1024  # columns of a row in one program
+BLOCK = 1024  # the number of columns of one row that each Triton program handles
 
 
 @triton.jit  # type: ignore[untyped-decorator]
@@ -58,7 +58,7 @@ def mix_columns(x: Tensor, received: Tensor, out: Tensor, edges: tuple[Tensor, T
         `MixingOperator`.
     """
     rows, columns = x.shape
-    grid = (rows * triton.cdiv(columns, BLOCK),)  # along one axis: CUDA's others end at 65,535
+    grid = (rows * triton.cdiv(columns, BLOCK),)  # use one grid axis, because CUDA limits the other axes to 65,535
     kind: Any = tl.float64 if out.dtype == torch.float64 else tl.float32
     _change_of_rows[grid](
         x,

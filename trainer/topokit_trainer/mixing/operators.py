@@ -1,10 +1,10 @@
-"""Mix the rows on this rank: x_i <- x_i + sum_j w_ij (x_j - x_i).
+"""Mix the parameter rows of this rank's nodes with their neighbours: x_i <- x_i + sum_j w_ij (x_j - x_i).
 
 This difference form preserves the mean: with symmetric weights, i gains exactly what j loses, and rounding errors
 shrink with the disagreement. The plain product W x rounds the values themselves in every round, so the mean drifts.
 
 There are kernels for float32 and float64 on CPUs (`cpu_kernels`), and for GPUs (`gpu_kernel`). All other cases use
-PyTorch's operations, one neighbour of every row at a time, which give the same bits as `cpu_kernels`.
+PyTorch's operations, one neighbour of every row at a time, with results bit-identical to `cpu_kernels`.
 
 A row's result depends only on that row, its neighbours and their order. It is therefore bit-identical however the rows
 are distributed over ranks.
@@ -27,14 +27,14 @@ from topokit_trainer.mixing.consensus import sum_type
 
 # The number of values in a scratch tensor: small enough for a CPU's cache, and large enough to keep a GPU busy.
 SCRATCH, DEVICE_SCRATCH = 1 << 18, 1 << 24
-GPU_SCRATCH = 1 << 22  # of the GPU's kernel: 16 MB of changes, still in its caches when they are added
+GPU_SCRATCH = 1 << 22  # the Triton kernel's scratch size: 16 MB of changes are still cached when they are added
 
 
 class MixingOperator:
     """One round of gossip for the rows on this rank, in compressed sparse row form without the diagonal.
 
-    An index below `rows` refers to a local row, and any other to received row ``index - rows``. If each row's indices
-    are sorted by node, results do not depend on how the nodes are distributed over ranks.
+    An index below `rows` refers to a local row, and any other index to received row ``index - rows``. If each row's
+    indices are sorted by node, results do not depend on how the nodes are distributed over ranks.
     """
 
     def __init__(self, rows: int, indptr: ArrayLike, index: ArrayLike, weight: ArrayLike) -> None:
@@ -52,14 +52,14 @@ class MixingOperator:
 
     @torch.no_grad()
     def correction(self, x: Tensor, received: Tensor | None = None) -> Tensor:
-        """Return ``sum_j w_ij (x_j - x_i)``, at least in float32; adding it gives the same bits as `mix_`."""
+        """Return ``sum_j w_ij (x_j - x_i)``, at least in float32. Adding the result to `x` exactly matches `mix_`."""
         out = torch.empty(x.shape, dtype=sum_type(x.dtype), device=x.device)
         self._apply(x.detach(), received, out, add=False)
         return out
 
     def _apply(self, x: Tensor, received: Tensor | None, out: Tensor, *, add: bool) -> None:
         received = x[:0] if received is None else received
-        # The kernels would read what lies beyond.
+        # The kernels do not check bounds, so wrong shapes would make them read past the end of a tensor.
         assert (x.shape[0], received.shape[1], received.dtype) == (self.rows, x.shape[1], x.dtype)
         assert received.shape[0] >= self.received_rows
         if x.numel() == 0:
@@ -73,12 +73,12 @@ class MixingOperator:
                 threads=torch.get_num_threads(),
             )
             if not out.is_inference():
-                torch.autograd.graph.increment_version(out)  # PyTorch has not seen the change
+                torch.autograd.graph.increment_version(out)  # the kernel wrote to `out` without autograd noticing
         elif not (x.is_cuda and self._on_gpu(x, received, out, add=add)):
             self._in_blocks(x, received, out, add=add)
 
     def _on_gpu(self, x: Tensor, received: Tensor, out: Tensor, *, add: bool) -> bool:
-        """Mix with the GPU's kernel, a block of columns at a time; say whether it could be done."""
+        """Mix with the Triton kernel, one block of columns at a time. Return False if the kernel cannot be used."""
         contiguous = x.stride(1) == 1 and (not len(received) or received.stride(1) == 1)
         mix_columns = _gpu_kernel(x.device) if contiguous else None
         if mix_columns is None:
@@ -117,7 +117,7 @@ class MixingOperator:
             store(out[:, columns], self._change(values))
 
     def _change(self, values: Tensor) -> Tensor:
-        """Sum over the first neighbours of all rows, then the second ones, and so on: the order of the kernel."""
+        """Return each row's change, adding its neighbours' terms one at a time in the same order as the CPU kernel."""
         own = values[: self.rows]
         total, buffer = torch.zeros_like(own), torch.empty_like(own)
         for rows, index, weight in self._steps(values.dtype, values.device):
@@ -138,7 +138,7 @@ class MixingOperator:
         return self._kept[dtype]
 
     def _steps(self, dtype: torch.dtype, device: torch.device) -> list[tuple[Tensor | None, Tensor, Tensor]]:
-        """Return for each k which rows have a k-th neighbour (None for all), which one, and its weight."""
+        """Return, for each k, the rows that have a k-th neighbour (None if all do), and its index and weight."""
         key = ("steps", dtype, device)
         if key not in self._kept:
             self._kept[key] = []
@@ -154,7 +154,7 @@ class MixingOperator:
 
 
 def load_kernel(dtype: torch.dtype, device: torch.device | str = "cpu") -> None:
-    """Load the kernels for a dtype in advance. Otherwise the first round does so, which takes about a second."""
+    """Load the kernels for a dtype in advance. Otherwise the first round spends about a second loading them."""
     x = torch.zeros((2, 1), dtype=dtype, device=device)
     MixingOperator(2, [0, 1, 2], [1, 0], [0.5, 0.5]).mix_(x)
     if _flat(x) and (kernels := cpu_kernels()):
@@ -162,7 +162,7 @@ def load_kernel(dtype: torch.dtype, device: torch.device | str = "cpu") -> None:
 
 
 def _flat(tensor: Tensor) -> bool:
-    """Whether the compiled kernel can work on the tensor: contiguous rows, at any distance, in main memory."""
+    """Return whether the CPU kernel supports the tensor: float32 or float64, with contiguous, non-overlapping rows."""
     return (
         tensor.device.type == "cpu"
         and tensor.dtype in (torch.float32, torch.float64)
@@ -173,7 +173,7 @@ def _flat(tensor: Tensor) -> bool:
 
 def _as_rows(tensor: Tensor) -> tuple[Any, int]:
     stride = tensor.stride(0)
-    rows, columns = tensor.shape  # len() of a tensor takes longer than all else here
+    rows, columns = tensor.shape  # calling len() on the tensor would take longer than the rest of this function
     span = (rows - 1) * stride + columns if rows else 0
     return tensor.as_strided((span,), (1,)).numpy(), stride
 
@@ -196,7 +196,7 @@ def cpu_kernels() -> ModuleType | None:
 
 @lru_cache(maxsize=8)
 def _gpu_kernel(device: torch.device) -> Callable[..., None] | None:
-    """Return the kernel where it can be compiled and agrees with PyTorch's operations on a trial."""
+    """Return the Triton kernel if it compiles and matches PyTorch on a test input. Otherwise, warn and return None."""
     try:
         from topokit_trainer.mixing.gpu_kernel import mix_columns
 
@@ -209,7 +209,7 @@ def _gpu_kernel(device: torch.device) -> Callable[..., None] | None:
         mix_columns(values[:3], values[3:], found, (pointers, index, weight))
         difference = float((found - expected).abs().max())
         obstacle = None if difference < 1e-12 else f"its results differ by {difference:.1e}"
-    except Exception as error:  # a compiler can fail in any way; PyTorch's operations remain
+    except Exception as error:  # compilation can raise any exception; fall back to PyTorch's operations
         obstacle = (str(error) or type(error).__name__).splitlines()[0]
     if obstacle is not None:
         warnings.warn(

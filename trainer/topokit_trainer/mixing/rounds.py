@@ -1,4 +1,4 @@
-"""Plan each rank's part in a gossip round: which rows it sends where, and how it mixes those it receives.
+"""Plan a rank's part in a gossip round: which parameter rows it sends to whom, and how it mixes the received rows.
 
 Each rank computes its plan from the schedule alone, without any communication.
 """
@@ -66,7 +66,7 @@ class RoundPlan:
 
     @torch.no_grad()
     def change(self, x: Tensor, received: Tensor | None) -> Tensor:
-        """Return W x - x of the local rows."""
+        """Return the round's change W x - x for this rank's parameter rows."""
         change = self.operator.correction(x, received)
         if self.gain is not None:
             # The operator only has the off-diagonal weights, and assumes that each row sums to one.
@@ -105,7 +105,7 @@ def plan_round(matrix: MixingMatrix, rank: int, size: int, copies: int = 1) -> R
     indptr = np.searchsorted(row_of[target[mine]], np.arange(copies * share + 1))
     operator = MixingOperator(copies * share, indptr, index, weight[mine])
     gain = np.bincount(matrix.target, weights=matrix.weight, minlength=matrix.nodes) - 1
-    stochastic = np.abs(gain).max() < 1e-9  # rounding, and the tolerance of schedules
+    stochastic = np.abs(gain).max() < 1e-9  # allow for rounding errors, and for the tolerance of a schedule's weights
     local_gain = None if stochastic else torch.from_numpy(gain[rank_of == rank]).unsqueeze(1)
     return RoundPlan(operator, route, traffic(matrix, copies).messages, local_gain)
 
@@ -145,13 +145,14 @@ def route_rows(rank: int, leaves: IntArray, row: IntArray, arrives: IntArray, ro
 
 
 class RoundPlans:
-    """The plans of a sequence of matrices on this rank, computed on demand and cached over a period."""
+    """Computes this rank's `RoundPlan` for each round on demand, and caches the plans of one period."""
 
     def __init__(
         self, matrix: Callable[[int], MixingMatrix], period: int | None, world: World, copies: int = 1
     ) -> None:
         self._matrix, self._period, self._world, self._copies = matrix, period, world, copies
-        self._kept = lru_cache(1 if period is None else None)(self._make)  # rounds drawn at random do not come back
+        # Random rounds do not repeat, so cache only the latest.
+        self._kept = lru_cache(1 if period is None else None)(self._make)
 
     def __call__(self, round_number: int) -> RoundPlan:
         """Return the plan of a round."""

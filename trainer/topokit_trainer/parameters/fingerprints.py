@@ -11,8 +11,8 @@ from torch.nn.parameter import is_lazy
 from topokit_trainer.parameters.rows import writable
 from topokit_trainer.ranks.raw_bytes import as_bytes
 
-PIECE = 1 << 24  # bytes that are copied from a GPU at a time
-LENGTH = 16  # bytes of a fingerprint
+PIECE = 1 << 24  # the number of bytes that are copied from a GPU at a time
+LENGTH = 16  # the length of a fingerprint, in bytes
 
 
 def digest(tensor: Tensor) -> bytes:
@@ -56,13 +56,16 @@ def differing(everyone: Sequence[Sequence[bytes]]) -> dict[int, tuple[int, ...]]
 
 
 def plain_tensors(tensors: Iterable[Tensor]) -> list[Tensor]:
-    """Return writable views of the tensors' memory, including quantized and distributed ones. Skip empty ones."""
+    """Return writable views of the plain tensors inside `tensors`, which may be quantized or distributed.
+
+    Empty, lazy and meta tensors are skipped.
+    """
     found = [part for tensor in tensors if not is_lazy(tensor) for part in _inner_tensors(tensor.detach())]
     return [writable(tensor) for tensor in found if tensor.numel() and not tensor.is_meta]
 
 
 def _inner_tensors(tensor: Tensor) -> list[Tensor]:
-    """Return the tensors that a quantized or distributed one consists of."""
+    """Return the plain tensors inside a quantized or distributed tensor."""
     if not hasattr(tensor, "__tensor_flatten__"):
         return [tensor]
     parts = [getattr(tensor, name) for name in tensor.__tensor_flatten__()[0]]

@@ -1,7 +1,7 @@
-"""The position of a model's tensors in its stacks, which of them are matrices, and their fragments and blocks.
+"""Describe where a model's tensors are in the flat parameter stacks, and split the stacks into fragments and blocks.
 
-Splits depend only on the sizes of the unsharded tensors. So ranks with different shards have the same number of
-fragments and blocks, with the same matrices in them.
+Splits depend only on the sizes of the unsharded tensors. Ranks with different shards therefore have the same number of
+fragments and blocks, and assign each weight matrix to the same fragment and block.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from topokit_trainer.local.muon import embeddings_of
 from topokit_trainer.local.stacks import NodeStacks
 from topokit_trainer.parameters.rows import ParameterRows
 
-BLOCK = 1 << 20  # numbers that are streamed together: 4 MB in float32
-BUCKET = 1024  # blocks begin at multiples of this, which the buckets of compressors divide
-WIDEST_KERNEL = 15  # of a 3-dimensional tensor that counts as a convolution if its module is unknown
+BLOCK = 1 << 20  # the number of values in a block, which is the unit of streaming: 4 MB in float32
+BUCKET = 1024  # blocks begin at multiples of this, so that they line up with the compressors' default buckets
+WIDEST_KERNEL = 15  # without the model, a 3-D parameter counts as a convolution if its last dimension is at most this
 CONVOLUTIONS = (nn.Conv1d, nn.ConvTranspose1d)
 
 
@@ -52,13 +52,13 @@ class Entry:
     size: int
 
     def transform_(self, stacks: Sequence[Tensor], function: Callable[[Tensor], Tensor]) -> None:
-        """Apply a function to this parameter in place. It receives whole tensors of shape (rows, *parameter shape)."""
+        """Apply `function` to this parameter in place. The function gets the unsharded values, shape (rows, *shape)."""
         flat, like = stacks[self.stack][:, self.columns], self.parameter
         rows = flat.as_strided((len(flat), *self.local.shape), (flat.stride(0), *self.local.stride()))
         if not hasattr(like, "placements"):
             rows.copy_(function(rows))
             return
-        from torch.distributed.tensor import DTensor  # takes a second to load
+        from torch.distributed.tensor import DTensor  # imported here because the import takes a second
 
         mesh = like.device_mesh
         shard = DTensor.from_local(rows[0], mesh, like.placements, shape=like.shape, stride=like.stride())
@@ -89,7 +89,7 @@ class Roles:
         self._convolutions = {p for module in modules if isinstance(module, CONVOLUTIONS) for p in module.parameters()}
 
     def entry(self, parameter: Any, stack: int, columns: slice, local: Tensor) -> Entry:
-        """Return the entry of a parameter."""
+        """Return the `Entry` that describes a parameter's location in the stacks."""
         ranks = parameter.device_mesh.size() if hasattr(parameter, "placements") else 1
         return Entry(parameter, stack, columns, local, self._matrices(parameter), ceil(parameter.numel() / ranks))
 
@@ -111,7 +111,7 @@ class Layout:
 
     @classmethod
     def of_rows(cls, rows: ParameterRows, model: nn.Module | None) -> Layout:
-        """Return the layout of a mixer's rows."""
+        """Return the layout of the flattened parameters of a user's model."""
         roles = Roles(model)
         return cls([roles.entry(slot.parameter, slot.stack, slot.columns, slot.place) for slot in rows.slots])
 
@@ -131,11 +131,11 @@ class Layout:
         return sum(entry.size for entry in self.entries)
 
     def pieces(self, dtypes: Sequence[torch.dtype]) -> list[Piece]:
-        """Return the tensors as pieces for a codec, given the dtype of each stack."""
+        """Return one `Piece` per parameter, for building a codec. `dtypes` has the dtype of each stack."""
         return [Piece(e.stack, e.columns, e.local.shape, dtypes[e.stack]) for e in self.entries]
 
     def fragments(self, widths: Sequence[int], count: int, by_tensor: bool) -> list[Fragment]:
-        """Split stacks of these widths into `count` similar fragments; with `by_tensor`, only between tensors."""
+        """Split stacks of the given widths into `count` fragments of similar size. `by_tensor` keeps tensors whole."""
         if count == 1:
             return [Fragment([slice(0, width) for width in widths], self, self.size)]
         if by_tensor:
@@ -150,7 +150,7 @@ class Layout:
         return found
 
     def _cuts(self, count: int) -> list[int]:
-        """Return the index of the first tensor of each fragment, and the number of tensors."""
+        """Return the index of the first tensor of each fragment, followed by the total number of tensors."""
         tensors = len(self.entries)
         if count > tensors:
             raise InputError(
@@ -217,7 +217,7 @@ def _within(first: int, last: int, width: int) -> slice:
 
 
 def _groups(entries: Sequence[Entry], block: int) -> Iterator[list[Entry]]:
-    """Yield consecutive tensors that together fill a block; a larger matrix stays whole."""
+    """Group consecutive tensors into lists of about `block` elements. A matrix larger than that is not split."""
     group: list[Entry] = []
     size = 0
     for part in (part for entry in entries for part in entry.slices()):

@@ -1,8 +1,8 @@
-"""Detect weights that are loaded into a model, so that an outer step does not mistake them for a gradient.
+"""Detect weights that are loaded into a model, so that an outer step does not mistake the change for a gradient.
 
 Calls of ``load_state_dict`` are detected at any time. Other writes look like an optimizer step, so they can only be
-detected before the first step. For that, the parameters are compared with their initial values when the first gradient
-arrives, and when the first optimizer step starts.
+detected before the first step. To detect them, the parameters are compared with their initial values when the first
+gradient arrives, and when the first optimizer step starts.
 """
 
 from __future__ import annotations
@@ -44,7 +44,8 @@ class LoadedWeights:
         self._rows = rows
         self._stacks: list[Tensor] | None = None
         self._resumed = False
-        self._histories: dict[nn.Parameter, list[bytes]] = {}  # fingerprints before the first load, and after each
+        # Each parameter's fingerprint before the first load, and after every load.
+        self._histories: dict[nn.Parameter, list[bytes]] = {}
         self._loading: dict[nn.Module, list[Slot]] = {}
         self._slots_of = {} if model is None else _slots_by_module(model, rows)
         before = _WeakHook(self._before_load)
@@ -65,9 +66,10 @@ class LoadedWeights:
         return None if self._at_start is None and self._swapped_back() else self._stacks
 
     def _swapped_back(self) -> bool:
-        """Return whether weights were swapped in and out again, as a moving average is for an evaluation."""
+        """Return whether other weights were loaded and the originals then restored, as when evaluating an EMA model."""
         histories = list(self._histories.values())
-        # A single load counts even if it changes nothing: torch.distributed.checkpoint writes in place before it.
+        # A single load counts even if it changes nothing, because torch.distributed.checkpoint writes the weights in
+        # place before it calls load_state_dict.
         return bool(histories) and all(len(each) > 2 and each[0] == each[-1] for each in histories)
 
     def take(self) -> list[Tensor] | None:
@@ -98,7 +100,7 @@ class LoadedWeights:
     # Before the first step
 
     def compare_with_start(self) -> None:
-        """Treat all changes since the start as loaded weights, unless a step has been taken."""
+        """Treat any change to the initial parameters as loaded weights. After the first step, do nothing."""
         if self._at_start is None or self.suspended:
             return
         if self._stacks is not None or self._digests() != self._at_start:
@@ -122,7 +124,8 @@ class LoadedWeights:
     # load_state_dict
 
     def _before_load(self, module: nn.Module, state: Mapping[str, Any], prefix: str, *_: Any) -> None:
-        if self._resumed or self.suspended or module not in self._slots_of:  # a shallow copy shares the hooks
+        # A shallow copy of a module shares the module's hooks, but is not tracked.
+        if self._resumed or self.suspended or module not in self._slots_of:
             return
         self._loading[module] = [slot for name, slot in self._slots_of[module].items() if prefix + name in state]
         for slot in self._loading[module]:
@@ -138,7 +141,7 @@ class LoadedWeights:
 
     @torch.no_grad()
     def _copy(self, slots: list[Slot]) -> None:
-        """Update the copy from the parameters themselves: master copies may not have been loaded yet."""
+        """Copy the loaded values from the parameters, not from their master copies, which may not be loaded yet."""
         if self._stacks is None:
             self._stacks = [stack.clone() for stack in self._rows.gather()]
         for slot in slots:
@@ -147,7 +150,7 @@ class LoadedWeights:
 
 
 def _slots_by_module(model: nn.Module, rows: ParameterRows) -> dict[nn.Module, dict[str, Slot]]:
-    """Return the slots of each module's own parameters by name: a load may begin at any module."""
+    """Map each module to the slots of its direct parameters, by name. `load_state_dict` may be called on any module."""
     slots = {slot.parameter: slot for slot in rows.slots}
     found = {}
     for module in model.modules():
@@ -163,7 +166,8 @@ class _WeakHook:
     Parameters
     ----------
     stand_in : callable
-        The no-op hook that copies get instead. It is not from topokit, so a pickled model loads without topokit.
+        The no-op hook that replaces this hook in a copied or pickled model. The stand-in must not come from topokit, so
+        that the pickled model can be loaded without topokit.
     """
 
     __slots__ = ("_method", "_stand_in")
@@ -182,7 +186,10 @@ class _WeakHook:
 
 
 class _FirstOptimizerStep:
-    """A global optimizer hook, active until every mixer has seen its first step. It catches gradients set by hand."""
+    """A global optimizer hook that detects loaded weights even if gradients are assigned without a backward pass.
+
+    The hook is active until every mixer has seen its first step.
+    """
 
     waiting: ClassVar[WeakSet[LoadedWeights]] = WeakSet()
     hook: ClassVar[RemovableHandle | None] = None

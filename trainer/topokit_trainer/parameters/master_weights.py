@@ -1,7 +1,7 @@
 """Support optimizers that update their own copies of the parameters, and then overwrite the model with them.
 
-Such an optimizer undoes every round, unless its copies are mixed too. `masters_of` finds the copies for
-`ParameterRows`, and `UndoneRounds` warns if the user has not passed them.
+Such an optimizer undoes every gossip round, unless its master copies are mixed too. `masters_of` finds the copies for
+`ParameterRows`, and `UndoneRounds` warns if the user has not passed them to the mixer.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from topokit_trainer.parameters.rows import Masters, sample_of
 
 MasterWeights: TypeAlias = Iterable[Tensor] | Mapping[nn.Parameter, Tensor] | Masters
 
-# A step has undone a round if it leaves less than this share of the round's change.
+# An optimizer step has undone a gossip round if less than this fraction of the round's change remains after the step.
 LEFT = 0.25
-LEFT_OF_ONE_STEP = 0.1  # where every step is followed by a round
-LARGER = 3  # times an ordinary step: a smaller change can be taken back by chance
+LEFT_OF_ONE_STEP = 0.1  # replaces LEFT if a round follows every step
+LARGER = 3  # a round's change must be this many times an ordinary step, or a step could undo it by chance
 
 
 def masters_of(given: MasterWeights | None, parameters: Sequence[nn.Parameter]) -> Masters | None:
@@ -91,7 +91,8 @@ class UndoneRounds:
         self._rounds = 0
         self._before: Tensor | None = None
         self._after: Tensor | None = None
-        self._suspect: tuple[Tensor, float] | None = None  # values after a step that seems to undo a round; its size
+        # After a step that seems to have undone a round: the sampled values, and the size of the round's change.
+        self._suspect: tuple[Tensor, float] | None = None
 
     def before_round(self) -> None:
         """Call this before a round changes the parameters."""
@@ -120,7 +121,8 @@ class UndoneRounds:
         if self._every_step and left < LEFT_OF_ONE_STEP * change:
             self._warn()
         elif not self._every_step and left < LEFT * change:
-            self._suspect = values, change  # the next step follows no round, and shows the size of an ordinary one
+            # Decide after the next step, which follows no round and so shows the size of an ordinary step.
+            self._suspect = values, change
 
     def _warn(self) -> None:
         self._parameters = []

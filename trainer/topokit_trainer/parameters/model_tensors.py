@@ -14,7 +14,7 @@ from topokit_trainer import torch_private
 
 
 class ModelTensors:
-    """The tensors of a model that ranks keep in sync: all except those that DistributedDataParallel would ignore.
+    """The parameters and buffers that ranks keep in sync. Tensors that DistributedDataParallel ignores are excluded.
 
     Attributes
     ----------
@@ -42,7 +42,7 @@ class ModelTensors:
         self.owner = _owner_of(given)
         modules = [] if self.owner is None else self.owner.modules()
         self._sharded: list[Any] = [module for module in modules if _is_fsdp(module)]
-        self.reshard()  # otherwise the model may list the gathered copies of its parameters
+        self.reshard()  # otherwise model.parameters() may return FSDP's temporary unsharded copies
         self.given = _parameters_of(given)
         self.parameters: list[nn.Parameter] = self._common(self.given)
         self.frozen = [parameter for parameter in self.parameters if not parameter.requires_grad]
@@ -79,7 +79,7 @@ class ModelTensors:
     def reshard(self) -> None:
         """Make FSDP2 drop its gathered parameters; call this whenever the shards are changed.
 
-        After a forward pass without a backward pass, FSDP2 keeps the gathered parameters and uses them again.
+        After a forward pass without a backward pass, FSDP2 keeps the gathered parameters and would reuse them.
         """
         for module in self._sharded:
             module.reshard()
@@ -98,7 +98,7 @@ class ModelTensors:
 
 
 def _is_fsdp(module: nn.Module) -> bool:
-    # By name, because importing FSDP takes a second.
+    # Compare class names instead of using isinstance, because importing FSDP takes a second.
     return any(kind.__name__ == "FSDPModule" for kind in type(module).__mro__)
 
 

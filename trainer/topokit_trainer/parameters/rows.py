@@ -1,9 +1,9 @@
 """Flatten a model's parameters into one row per dtype, which is the form in which nodes mix them.
 
-On a CPU, the parameters are moved into the row permanently, so nothing has to be copied. Each still has its own storage
-object, so saving, sharing or deep-copying a parameter does not include the rest of the row. Some parameters cannot be
-moved: FSDP shards, tensors on a GPU, complex tensors, and tensors that share memory. These are copied into the row
-before a round and back afterwards, as are parameters whose storage the program has since replaced.
+On a CPU, the parameters are moved into the row permanently, so nothing has to be copied. Each parameter still has its
+own storage object, so saving, sharing or deep-copying a parameter does not include the rest of the row. Some parameters
+cannot be moved: FSDP shards, tensors on a GPU, complex tensors, and tensors that share memory. These are copied into
+the row before a round and back afterwards, as are parameters whose storage the program has since replaced.
 """
 
 from __future__ import annotations
@@ -23,14 +23,15 @@ from topokit_trainer.torch_private import copy_each_
 
 ALIGNMENT = 64  # bytes; parameters are aligned for vector instructions
 SAMPLED_TENSORS = 16
-SAMPLED_VALUES = 128  # of each
+SAMPLED_VALUES = 128  # the approximate number of values that `sample_of` takes from each sampled tensor
 
-Masters: TypeAlias = Callable[[nn.Parameter], Tensor | None]  # the optimizer's copy of a parameter, if it has one
+# Returns the optimizer's master copy of a parameter, or None.
+Masters: TypeAlias = Callable[[nn.Parameter], Tensor | None]
 
 
 @dataclass(frozen=True)
 class Slot:
-    """A parameter, and its view into the row, which has the same shape and strides."""
+    """A parameter and its place in the flat row. The view `place` has the parameter's shape and strides."""
 
     parameter: nn.Parameter
     stack: int
@@ -84,7 +85,8 @@ class ParameterRows:
         for parameter, start in zip(members, accumulate(widths, initial=0), strict=False):
             values = real_values(parameter)
             columns = slice(start, start + values.numel())
-            strides = torch.empty_like(values, device="meta").stride()  # its own, where it has no gaps
+            # Keeps the parameter's strides if its memory is dense.
+            strides = torch.empty_like(values, device="meta").stride()
             place = _own_storage(stack[0, columns]).as_strided(values.shape, strides)
             slots.append(Slot(parameter, len(self.stacks), columns, place, place.data_ptr()))
         self.stacks.append(stack)
@@ -109,13 +111,13 @@ class ParameterRows:
 
     @torch.no_grad()
     def scatter(self) -> None:
-        """Write the values of the row to the parameters, and to their master copies."""
+        """Copy the values of the flat rows back to the parameters, and to their master copies."""
         apart = self._apart()
         places = [slot.place for slot in apart]
         copy_each_([real_values(slot.parameter) for slot in apart], places)
         if self._masters is not None:
             copy_each_([self._source(slot.parameter) for slot in apart], places)
-        # Autograd has not seen the change. This makes it reject a backward pass through the overwritten values.
+        # Autograd has not seen these writes. With new versions, it rejects a backward pass that needs the old values.
         torch.autograd.graph.increment_version([slot.parameter for slot in self.slots])
 
     @torch.no_grad()
@@ -170,7 +172,7 @@ def local_part(tensor: Tensor) -> Tensor:
 
 
 def writable(tensor: Tensor) -> Tensor:
-    """Return a writable view of a tensor, by dropping the repeated entries of an expanded one."""
+    """Return a view that can be written in place: each expanded dimension (stride 0) is narrowed to one entry."""
     if tensor.layout != torch.strided:
         raise InputError(
             f"the model has a sparse buffer or frozen parameter, of shape {tuple(tensor.shape)}, which ranks cannot "
@@ -197,7 +199,7 @@ def _can_move(parameter: nn.Parameter) -> bool:
 
 
 def _own_storage(row: Tensor) -> Tensor:
-    """Return a tensor that shares the row's memory but has its own storage object, where that is possible."""
+    """Return a tensor that shares the row's memory but has its own storage object. This works on a CPU only."""
     if row.device.type != "cpu" or not row.numel():
         return row
     bits = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}[row.element_size()]

@@ -24,13 +24,13 @@ def full_state_dict(model: nn.Module, without: Collection[str] = ()) -> dict[str
     if any(hasattr(value, "full_tensor") for value in state.values()):
         from torch.distributed.checkpoint.state_dict import get_model_state_dict
 
-        state = get_model_state_dict(model)  # its keys are free of the prefixes of wrappers
+        state = get_model_state_dict(model)  # these keys lack the prefixes that DDP and torch.compile add
         without = {*without, *(WRAPPERS.sub("", name) for name in without)}
     return {name: _on_cpu(value) for name, value in state.items() if name not in without}
 
 
 def _on_cpu(value: Any) -> Any:
-    if not isinstance(value, Tensor):  # what a module's get_extra_state() returns
+    if not isinstance(value, Tensor):  # a module's get_extra_state() can return any object
         return deepcopy(value)
     whole: Tensor = value.full_tensor() if hasattr(value, "full_tensor") else value
     return whole.detach().to("cpu", copy=True).contiguous()
@@ -39,7 +39,7 @@ def _on_cpu(value: Any) -> Any:
 def write_state_dict(path: str | Path, state: dict[str, Any]) -> None:
     """Save a state dict as safetensors if the path ends in ``.safetensors``, and otherwise with ``torch.save``.
 
-    If safetensors cannot store it, warn and save it with ``torch.save`` under the path plus ``.pt``.
+    If safetensors cannot store the state dict, warn and use ``torch.save``, with ``.pt`` appended to the path.
     """
     safe = Path(path).suffix == ".safetensors"
     obstacle = _obstacle_to_safetensors(state) if safe else None
@@ -57,7 +57,7 @@ def write_state_dict(path: str | Path, state: dict[str, Any]) -> None:
 
 
 def _obstacle_to_safetensors(state: dict[str, Any]) -> str | None:
-    """Return why a state dict cannot be written as safetensors, if there is a reason."""
+    """Return the reason why a state dict cannot be saved as safetensors, or None if it can."""
     if find_spec("safetensors") is None:
         return "needs safetensors: pip install safetensors"
     from safetensors.torch import save
@@ -68,6 +68,6 @@ def _obstacle_to_safetensors(state: dict[str, Any]) -> str | None:
     for dtype in {value.dtype for value in state.values()}:
         try:
             save({"probe": torch.empty(1, dtype=dtype)})
-        except Exception:  # the dtypes that it knows, and the error for others, depend on its version
+        except Exception:  # the supported dtypes, and the type of this exception, depend on the version of safetensors
             return f"cannot hold tensors of {dtype}"
     return None

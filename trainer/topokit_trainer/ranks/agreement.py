@@ -1,9 +1,10 @@
-"""Let the surviving ranks agree on their membership and on the last commit, without the broken process group.
+"""Let the surviving ranks agree on who is left and on the last committed operation, without a process group.
 
-Each rank announces in its heartbeats that it wants a new generation of the group, and how many operations it knows to
-be committed. Once every rank has done so or is lost, each publishes its list of survivors. If all lists agree, the
-ranks continue; otherwise they try the next generation. No rank retracts what it has published for a generation, so a
-rank that sees an agreement knows that the others will see it too.
+Each attempt to create a new process group has a number, its generation. In its heartbeats, each rank announces the
+generation that it wants, and how many operations it knows to be committed. Once every rank has announced this or is
+lost, each rank publishes its list of survivors. If all lists are equal, the ranks continue; otherwise they try the next
+generation. No rank retracts what it has published for a generation, so a rank that sees equal lists knows that the
+other ranks will see the same lists.
 """
 
 from __future__ import annotations
@@ -21,10 +22,10 @@ POLL = 0.05  # seconds between two liveness probes
 class Outcome(NamedTuple):
     """What the surviving ranks have agreed on after a failure."""
 
-    generation: int  # the number of the process group that they create next
-    members: tuple[int, ...]  # by their original ranks
-    done: int  # how many operations are known to be done by all
-    finished: bool = False  # whether another rank has seen the end of the run
+    generation: int  # the sequence number of the process group that the survivors create next
+    members: tuple[int, ...]  # the survivors, identified by their ranks at the start of the run
+    done: int  # the number of collective operations that all ranks are known to have completed
+    finished: bool = False  # whether another rank has already finished the run
 
 
 class Agreement:
@@ -50,7 +51,7 @@ class Agreement:
         return outcome
 
     def _try(self, members: Sequence[int], generation: int, done: int) -> Outcome | None:
-        """Try to agree on one generation. Return None if other ranks are at a later one, or list other members."""
+        """Try to agree on one generation. Return None if a rank is at a later generation or lists other members."""
         others = self._others(members)
         self.peers.publish(generation=generation, done=done, members=None)
         self._wait(lambda: [rank for rank in others if self._generation_of(rank) < generation])
@@ -90,9 +91,10 @@ class Agreement:
                 )
 
     def _require_quorum(self, left: Sequence[int], members: Sequence[int]) -> None:
-        """Raise an error in the minority of a partition. In a tie, the half with the lowest rank continues.
+        """Raise an error if this rank is on the smaller side of a network partition.
 
-        Ranks whose processes have exited do not count.
+        If both sides have the same size, the side with the lowest rank continues. Ranks whose processes have exited do
+        not count.
         """
         counted = [rank for rank in members if rank in left or rank not in self.peers.ended()]
         if 2 * len(left) > len(counted) or (2 * len(left) == len(counted) and counted[0] in left):

@@ -39,7 +39,7 @@ def record_errors() -> None:
 
 
 def _record_and_show(show: Any, kind: type[BaseException], error: BaseException, trace: Any) -> None:
-    # If another rank caused the error, that rank reports it. An existing reason is more specific, and is kept.
+    # If another rank caused the error, that rank reports it. A reason already in the file is more specific: keep it.
     if not isinstance(error, BrokenOffError) and not Path(os.environ[FILE]).exists():
         record_reason(f"{kind.__name__}: {error}")
     show(kind, error, trace)

@@ -1,4 +1,4 @@
-"""Find out which pairs of ranks can connect behind firewalls or NAT, and the paths between the others.
+"""Find out which pairs of ranks can connect despite firewalls or NAT, and find indirect paths for the other pairs.
 
 gloo always connects from the higher address to the lower, so it cannot use every connection that TCP could open.
 """
@@ -19,7 +19,7 @@ from topokit.matrix import BoolArray
 from topokit_trainer.ranks.interfaces import announced_address, listen
 from topokit_trainer.ranks.run_store import gather
 
-CONNECT_TIMEOUT = 4.0  # seconds, in which TCP tries three times
+CONNECT_TIMEOUT = 4.0  # seconds; long enough for TCP to make three connection attempts
 LOOPBACK = ip_address("127.0.0.1").packed
 
 
@@ -106,10 +106,10 @@ class Reachability:
         return divmod(int(self.linked.argmin()), len(self.linked))
 
     def path(self, source: int, target: int) -> list[int]:
-        """Return the ranks along the tree from one rank to another, both included."""
+        """Return the ranks on the spanning tree's path from `source` to `target`, including both ends."""
         return list(nx.shortest_path(self.tree, source, target))
 
     def parent_and_children(self, rank: int, root: int = 0) -> tuple[int | None, list[int]]:
-        """Return a rank's parent and children in the tree, for a given root."""
+        """Return a rank's parent and children in the spanning tree of working links, rooted at `root`."""
         parent = None if rank == root else self.path(rank, root)[1]
         return parent, sorted(set(self.tree[rank]) - {parent})

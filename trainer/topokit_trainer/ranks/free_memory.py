@@ -17,14 +17,18 @@ def free_memory() -> int:
     except (OSError, ValueError):
         return 0
     for folder, limit, used, cache in _groups():
-        with suppress(OSError, ValueError):  # without a limit, or not to be seen from inside a container
+        with suppress(OSError, ValueError):  # the cgroup has no limit, or its files are not visible inside a container
             most = _number(r"^(\d+)", folder / limit)
             free = min(free, most - _number(r"^(\d+)", folder / used) + _number(cache, folder / "memory.stat"))
     return max(free, 0)
 
 
 def _groups() -> Iterator[tuple[Path, str, str, str]]:
-    """Give each control group that limits this process: its folder, the files of limit and use, and the file cache."""
+    """Yield each cgroup that can limit this process's memory.
+
+    Each item has the cgroup's folder, the names of its limit and usage files, and a regular expression that finds the
+    size of the inactive file cache in ``memory.stat``.
+    """
     with suppress(OSError):
         for line in OWN_GROUPS.read_text().splitlines():
             _, controllers, path = line.split(":", 2)

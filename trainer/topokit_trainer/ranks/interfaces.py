@@ -29,7 +29,7 @@ def is_loopback(host: str) -> bool:
 
 
 def own_host(towards: str | None = None) -> str:
-    """Return this machine's address for other ranks to use.
+    """Return the address at which other ranks can reach this machine.
 
     That is the address of the interface in ``GLOO_SOCKET_IFNAME``, if set. Otherwise it is the local address that
     routes to the host `towards`, which defaults to ``MASTER_ADDR``.
@@ -51,8 +51,9 @@ def check_interface() -> None:
 def choose_interface(store: Store, rank: int, size: int) -> None:
     """Make gloo announce an address that all ranks can reach. All ranks must call this together.
 
-    Without ``GLOO_SOCKET_IFNAME``, gloo uses the address of the host name. That is a loopback address on many machines
-    (Debian's ``/etc/hosts`` has 127.0.1.1), and in containers that cannot resolve their names.
+    Without ``GLOO_SOCKET_IFNAME``, gloo uses the address of the host name. The host name resolves to a loopback address
+    on many machines (Debian's ``/etc/hosts`` has 127.0.1.1). gloo also uses a loopback address in containers that
+    cannot resolve their own names.
     """
     outside = [address for address in gather(store, "address", rank, size, own_host()) if not is_loopback(address)]
     announced = announced_address()
@@ -102,7 +103,7 @@ def _is_usable(interface: str) -> bool:
 
 def _address_of(interface: str) -> str | None:
     """Return the IPv4 address of an interface, if it has one."""
-    import fcntl  # not on Windows, where several ranks are refused
+    import fcntl  # imported here because Windows lacks it; runs with several ranks are not supported there
 
     with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         found = fcntl.ioctl(probe.fileno(), SIOCGIFADDR, struct.pack("256s", interface.encode()[:15]))
@@ -111,15 +112,15 @@ def _address_of(interface: str) -> str | None:
 
 
 def _address_towards(host: str) -> str:
-    """Return the address of this machine from which it would send to a host."""
+    """Return the local address that this machine would use to send to `host`."""
     family, _, _, _, address = socket.getaddrinfo(host, 9, type=socket.SOCK_DGRAM)[0]
     with socket.socket(family, socket.SOCK_DGRAM) as probe:
-        probe.connect(address)  # sends nothing: it only chooses the way
+        probe.connect(address)  # connecting a UDP socket sends nothing; it only selects the route
         return str(probe.getsockname()[0])
 
 
 def _address_of_hostname() -> str:
-    """Return the address that gloo takes by itself: the first of the host's name that is this machine's."""
+    """Return gloo's default address: the first address of the host name that this machine can bind to."""
     with suppress(OSError):
         for family, kind, _, _, address in socket.getaddrinfo(socket.gethostname(), None, type=socket.SOCK_STREAM):
             with suppress(OSError), socket.socket(family, kind) as probe:

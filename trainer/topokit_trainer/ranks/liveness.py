@@ -1,12 +1,13 @@
 """Detect which ranks are alive.
 
-Heartbeats show that a rank is running. They are UDP datagrams to all other ranks, and carry the sender's status. They
-are only sent in runs that survive lost ranks. The store is only needed for the initial rendezvous.
+Heartbeats show that a rank is running. They are UDP datagrams to all other ranks, and carry the sender's status. Only
+runs that can continue after losing a rank send heartbeats. The key-value store is needed only for the first rendezvous.
 
 A liveness probe distinguishes a dead process from a slow one. Every rank has a listening TCP socket. The operating
-system refuses connections if the process has exited, but accepts them if it is busy, swapping or stopped.
+system refuses connections if the process has exited, but accepts them if the process is busy, swapping or stopped.
 
-A run that stops at the first failure holds a roll call in the store, to name the lost rank.
+In a run that stops at the first failure, the remaining ranks check in at the key-value store (a roll call), so that the
+error message can name the lost rank.
 """
 
 from __future__ import annotations
@@ -30,14 +31,15 @@ from topokit_trainer.ranks.interfaces import is_loopback, listen, own_host
 from topokit_trainer.ranks.run_store import FAILED
 from topokit_trainer.ranks.world import BrokenOffError, PeerLostError, World, name_ranks, reason_of
 
-BEATS = 6  # heartbeats within lost_after
-SHORTEST_INTERVAL = 0.1  # seconds between heartbeats that changes of the status bring forward
-SOCKET_TIMEOUT = 0.25  # seconds of one wait for a datagram, or a connection
-ROLL_CALL = 3.0  # seconds in which the process of a lost rank ends, and the others answer
+BEATS = 6  # the number of heartbeats that a rank sends in `lost_after` seconds
+SHORTEST_INTERVAL = 0.1  # the minimum seconds between two heartbeats, when a status change triggers an early one
+SOCKET_TIMEOUT = 0.25  # seconds to wait for one datagram or one connection
+ROLL_CALL = 3.0  # seconds to wait for a lost rank's process to exit, and for the other ranks to check in
 POLL = 0.02  # seconds
 
-Address = tuple[Any, ...]  # as the socket module gives it: host and port, for IPv6 also flow and scope
-Change = Literal["lost", "back", "rejoined", "left"]  # back: the same process; rejoined: restarted; left: it said so
+Address = tuple[Any, ...]  # a socket address: host and port, and for IPv6 also flow info and scope ID
+# "back": the same process answers again. "rejoined": the rank was restarted. "left": the rank announced its exit.
+Change = Literal["lost", "back", "rejoined", "left"]
 
 
 def has_ended(address: Address) -> bool:
@@ -45,23 +47,24 @@ def has_ended(address: Address) -> bool:
     try:
         socket.create_connection(address[:2], SOCKET_TIMEOUT).close()
     except OSError as error:
-        return isinstance(error, ConnectionRefusedError)  # a missing route says nothing of the process
+        return isinstance(error, ConnectionRefusedError)  # other errors, such as a missing route, do not prove an exit
     return False
 
 
 @dataclass
 class _Peer:
-    """Another rank, as of its last heartbeat."""
+    """The state of another rank, as of its last heartbeat."""
 
-    address: Address  # of its heartbeats
-    port: int  # of its listening socket
+    address: Address  # the address from which the rank sends its heartbeats
+    port: int  # the port of the rank's listening TCP socket
     incarnation: int
-    condition: Literal["unknown", "living", "silent", "ended"] = "living"  # unknown to a restarted rank, at first
+    # After this rank restarts, each peer is "unknown" until its first heartbeat arrives.
+    condition: Literal["unknown", "living", "silent", "ended"] = "living"
     last_seen: float = field(default_factory=time.monotonic)
-    number: int = -1  # of its newest heartbeat: datagrams may overtake one another
+    number: int = -1  # the sequence number of the newest heartbeat, because datagrams can arrive out of order
     status: dict[str, Any] = field(default_factory=dict)
-    drops: int = 0  # how often it has lost this rank
-    known_drops: int = 0  # of these, those that `Peers.was_dropped` has reported
+    drops: int = 0  # how often the peer has marked this rank as lost
+    known_drops: int = 0  # the value of `drops` when `Peers.was_dropped` last returned True
 
 
 class Peers:
@@ -103,12 +106,12 @@ class Peers:
             thread.start()
 
     def _rendezvous(self, store: Store, timeout: float) -> dict[int, _Peer]:
-        """Publish the address of this rank, and wait for those of the others."""
+        """Publish this rank's address in the store, and wait for the addresses of all other ranks."""
         keys, deadline = [f"peer {rank}" for rank in range(self.size)], time.monotonic() + timeout
         try:
             self.token = store.compare_set("peers token", "", uuid.uuid4().hex).decode()
             self.incarnation = store.add(f"peers started {self.rank}", 1) - 1
-            # Before the others are looked up: of two ranks that restart together, at least one finds the other.
+            # Publish first and read afterwards, so that if two ranks restart together, at least one finds the other.
             store.set(keys[self.rank], json.dumps([self._socket.getsockname(), self._port, self.incarnation]))
             for rank, key in enumerate(keys):
                 while not store.check([key]):
@@ -143,7 +146,7 @@ class Peers:
             return frozenset(rank for rank, peer in self._peers.items() if peer.condition == "ended")
 
     def was_dropped(self) -> bool:
-        """Return whether a majority of the ranks has marked this rank as lost since this last returned True.
+        """Return whether a majority of the ranks has marked this rank as lost since this method last returned True.
 
         If so, this rank was unreachable for a while.
         """
@@ -197,7 +200,7 @@ class Peers:
             self._changed.notify_all()
         for thread in self._threads:
             thread.join()
-        for _ in range(3):  # any one may be lost
+        for _ in range(3):  # send three times, because a datagram can be lost
             self._send(leaves=True)
         self._sockets.close()
 
@@ -216,7 +219,7 @@ class Peers:
             data = json.dumps(heartbeat, separators=(",", ":")).encode()
             addresses = [peer.address for peer in self._peers.values() if peer.condition != "ended"]
         for address in addresses:
-            with suppress(OSError):  # no route, or nobody there
+            with suppress(OSError):  # the peer is unreachable, or is no longer listening
                 self._socket.sendto(data, address)
 
     def _beat(self) -> None:
@@ -231,7 +234,7 @@ class Peers:
 
     def _receive(self) -> None:
         while not self._closing:
-            with suppress(OSError, ValueError):  # a time-out, or no JSON
+            with suppress(OSError, ValueError):  # the receive timed out, or the datagram is not JSON
                 data, address = self._socket.recvfrom(65536)
                 heartbeat = json.loads(data)
                 if isinstance(heartbeat, dict) and heartbeat.get("token") == self.token:
@@ -259,7 +262,7 @@ class Peers:
             self._changed.notify_all()
 
     def _tick(self) -> None:
-        """Mark the ranks that have timed out; the lock is held."""
+        """Mark ranks as lost if their heartbeats have timed out. The caller must hold the lock."""
         now = time.monotonic()
         held_up = now - self._ticked  # while this process was stopped or starved, heartbeats went unread
         self._ticked = now
@@ -287,7 +290,7 @@ def explain_failures(world: World) -> Iterator[None]:
     store = world.store
     assert store is not None
     with ExitStack() as stack:
-        with suppress(OSError):  # without it the others cannot probe this process
+        with suppress(OSError):  # the listener is optional: it only lets other ranks probe this process
             listener = stack.enter_context(listen(own_host()))
             store.set(f"listens {world.rank}", json.dumps(listener.getsockname()))
         try:
@@ -299,17 +302,17 @@ def explain_failures(world: World) -> Iterator[None]:
                 cause = "the launcher, or the rank that hosted the rendezvous store, is lost"
             raise BrokenOffError(error.sentence(cause)) from error
         except BaseException as error:
-            with suppress(RuntimeError):  # rank 0 may have taken the store with it
+            with suppress(RuntimeError):  # the store may be gone, if rank 0 hosted it and has exited
                 store.compare_set(FAILED, "", f"rank {world.rank}: {reason_of(error)}")
             raise
 
 
 def _roll_call(world: World, store: Store, timed_out: bool) -> str:
-    """Name the ranks whose processes have ended; if there are none, those that do not answer."""
+    """Describe the cause of a failure: the ranks whose processes have exited, or else the ranks that do not answer."""
 
     def is_dead(rank: int) -> bool:
         if world.firewalled is not None or not store.check([f"listens {rank}"]):
-            return False  # a firewall may refuse connections, too
+            return False  # a refused connection could also come from a firewall
         address = json.loads(store.get(f"listens {rank}"))
         reachable = is_loopback(own_host()) or not is_loopback(address[0])
         return reachable and has_ended(address)

@@ -2,7 +2,8 @@
 
 First, each link is measured alone, while nothing else uses the network cards of its two hosts. Then the links are
 measured under load, which reveals shared capacity: each host sends, receives, and does both with several others at
-once. The uplinks of sites follow, and finally all hosts at once. Pairs that cannot connect get no link.
+once. Next, the uplink of each site is measured, and finally the total rate when all hosts send at once. Pairs of ranks
+that cannot connect get no link in the result.
 """
 
 from __future__ import annotations
@@ -27,10 +28,10 @@ from topokit_trainer.ranks.probes import TRIPS, Flow, PairTime, Probes
 from topokit_trainer.ranks.process_group import open_world
 from topokit_trainer.ranks.world import BrokenOffError, PeerLostError, World, reason_of
 
-SECONDS = 0.2  # that the largest message takes, if there is time
+SECONDS = 0.2  # the target transfer time of the largest test message, if the time limit allows it
 LEAST_SECONDS = 0.005
-LARGEST = 64e6  # bytes of a message, unless asked for
-FAN = 8  # hosts that one host talks to at once under load
+LARGEST = 64e6  # the maximum size of a test message in bytes, unless --size is given
+FAN = 8  # the maximum number of hosts that one host exchanges messages with in a load test
 NOTICEABLE = 1.1  # a shared bottleneck is assumed if all hosts together take this many times the predicted time
 DIGITS = 4
 
@@ -41,10 +42,10 @@ Pair = tuple[int, int]
 class MeasureSettings:
     """The settings of a measurement. Device, backend and timeout are as in `TrainConfig`."""
 
-    size: float | None = None  # bytes of the largest message; None for what passes in 0.2 s, at most 64 MB
-    repeats: int = 4  # of each size
-    time_limit: float = 300.0  # seconds; messages get smaller to fit, and measuring gives up after twice as many
-    every_pair: bool = False  # otherwise one pair of ranks stands for two hosts; inside a host all are measured
+    size: float | None = None  # the maximum message size in bytes; None picks a size that takes 0.2 s, up to 64 MB
+    repeats: int = 4  # how often each message size is timed
+    time_limit: float = 300.0  # seconds; messages shrink to fit this limit, and measuring aborts at twice the limit
+    every_pair: bool = False  # if False, time only one pair of ranks per pair of hosts, but all pairs within a host
     device: str = "auto"
     backend: Literal["auto", "gloo", "nccl"] = "auto"
     timeout: float = 60.0
@@ -61,12 +62,12 @@ class MeasureSettings:
 class StepCost(NamedTuple):
     """The measured cost of one training step, excluding communication."""
 
-    step_seconds: float  # on the slowest rank
+    step_seconds: float  # the duration of a step on the slowest rank
     model_bytes: int
     noise_scale: float | None = None  # the gradient noise scale, in batches of one rank
-    speeds: tuple[float, ...] = ()  # of each rank, relative to the slowest
-    frozen_bytes: int = 0  # of the parameters that are not trained, which `model_bytes` leaves out
-    jitter: float = 0.0  # the standard deviation of a step's time over its mean, on the slowest rank
+    speeds: tuple[float, ...] = ()  # the speed of each rank, relative to the slowest rank
+    frozen_bytes: int = 0  # the size of the frozen parameters, which `model_bytes` excludes
+    jitter: float = 0.0  # the standard deviation of the step time divided by its mean, on the slowest rank
     pass_seconds: float | None = None  # the time to scale the trained parameters once, on the slowest rank
 
 
@@ -233,7 +234,7 @@ def _place() -> tuple[str, str]:
 
 
 def _hosts(places: Sequence[tuple[str, str]]) -> dict[str, list[int]]:
-    """Return the ranks of each host under a name of its own."""
+    """Group the ranks by host, and return the groups under unique host names."""
     groups: dict[str, list[int]] = {}
     for rank, (_, card) in enumerate(places):
         groups.setdefault(card, []).append(rank)
@@ -256,7 +257,7 @@ def _duration(steps: int, hosts: int, repeats: int, seconds: float) -> float:
 
 
 def _affordable(steps: int, hosts: int, settings: MeasureSettings) -> float:
-    """Return the seconds that the largest message may take."""
+    """Return how many seconds the largest test message may take, so that the measurement fits the time limit."""
     fixed = _duration(steps, hosts, settings.repeats, 0.0)
     each = _duration(steps, hosts, settings.repeats, 1.0) - fixed
     seconds = min(SECONDS, (settings.time_limit - fixed) / each)
@@ -297,7 +298,7 @@ def _links(hosts: dict[str, list[int]], alone: dict[Pair, PairTime], every_pair:
         shared = every_pair or home[a] == home[b]
         source, target = (a, b) if shared else (home[a], home[b])
         links.append(Link(source, target, _rate(bandwidth), _rounded(latency)))
-    # Links between hosts before those inside them, each sorted: the file reads better.
+    # List the links between hosts before the links within hosts, which makes the links file easier to read.
     return tuple(sorted(links, key=lambda link: isinstance(link.source, int)))
 
 
@@ -337,7 +338,10 @@ def _measure_uplinks(network: Network, probes: Probes, seconds: float, size: flo
 
 
 def _under_load(network: Network, probes: Probes, pairs: list[Pair], seconds: float, size: float) -> tuple[float, ...]:
-    """Return the send, receive and combined rates of a card or uplink, each at least that of its fastest link."""
+    """Measure the send, receive and combined rates of a network card or uplink.
+
+    Each rate is at least the rate of the fastest single link.
+    """
     out, into = (_flows(network, some, seconds, size) for some in (pairs, [(b, a) for a, b in pairs]))
     send, receive = (max(probes.load(flows), _alone_rates(network, flows).max()) for flows in (out, into))
     both = max(probes.load([*out, *into]), send, receive)
@@ -345,14 +349,17 @@ def _under_load(network: Network, probes: Probes, pairs: list[Pair], seconds: fl
 
 
 def _others(network: Network, k: int) -> list[int]:
-    """Return the hosts that one has links to, in cyclic order from the next; those of its site, if there are any."""
+    """Return the hosts that host `k` has links to, in cyclic order from k + 1.
+
+    If any of these hosts are in the same site as host `k`, return only the hosts in that site.
+    """
     first = [host.nodes[0] for host in network.hosts]
     others = [j for j in (*range(k + 1, len(first)), *range(k)) if network.link_matrices[0][first[k], first[j]] > 0]
     return [j for j in others if network.site_of[first[j]] == network.site_of[first[k]]] or others
 
 
 def _pairs(network: Network, k: int, peers: list[int]) -> list[Pair]:
-    """Return pairs of ranks from one host to some others, in which all its ranks and all these hosts take part."""
+    """Pair the ranks of host `k` with ranks of the hosts `peers`, using all ranks of `k` and all hosts in `peers`."""
     own, pairs = network.hosts[k].nodes, []
     for j in range(max(len(peers), len(own))):
         theirs = network.hosts[peers[j % len(peers)]].nodes
@@ -368,7 +375,7 @@ def _flows(network: Network, pairs: Sequence[Pair], seconds: float, size: float)
 
 
 def _inside(network: Network, k: int, seconds: float, size: float) -> list[Flow]:
-    """Return flows of every node of a host to the next and the one before."""
+    """Return test messages within host `k`, from each rank to the next and to the previous rank in a ring."""
     nodes = network.hosts[k].nodes
     pairs = sorted({(a, nodes[(j + o) % len(nodes)]) for j, a in enumerate(nodes) for o in (1, -1)})
     rates = _alone_rates(network, pairs)
@@ -377,7 +384,7 @@ def _inside(network: Network, k: int, seconds: float, size: float) -> list[Flow]
 
 
 def _alone_rates(network: Network, flows: Sequence[Flow | Pair]) -> FloatArray:
-    """Return what the links of flows carry alone."""
+    """Return the bandwidth of each flow's link, as measured without other traffic."""
     return network.link([flow[0] for flow in flows], [flow[1] for flow in flows])[0]
 
 
@@ -407,7 +414,7 @@ def _measure_overhead(ranks: int, probes: Probes) -> float:
 
 
 def _rate(value: float) -> float:
-    """Round a rate so that it has few digits in bits a second."""
+    """Round a rate in bytes per second, so that it has `DIGITS` significant digits in bits per second."""
     return _rounded(8 * value) / 8
 
 

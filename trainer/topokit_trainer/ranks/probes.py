@@ -14,14 +14,14 @@ from torch import Tensor
 
 from topokit_trainer.ranks.world import World
 
-FIRST = 64 * 1024  # bytes; the first size in the search for a message that is large enough
-PINGS = 30  # round trips of a pair, at most
-BURST = 3  # of them at a time
-TRIPS = 4  # round trips that a message takes at least, so that its time tells the bandwidth
-ROUNDS = 15  # of small messages between all
+FIRST = 64 * 1024  # the first message size, in bytes, in the search for a message that is large enough to time
+PINGS = 30  # the maximum number of round trips that measure the latency of a pair of ranks
+BURST = 3  # the number of round trips that the sender announces at a time
+TRIPS = 4  # a test message must take at least this many round-trip times, so that bandwidth dominates its time
+ROUNDS = 15  # the number of repeats when all ranks exchange small messages
 STARTING = 1.1  # TCP's slow start can make a link look slower by this factor
 ATTEMPTS = 3
-GROWTH = 8.0  # at most, from one trial to the next
+GROWTH = 8.0  # the maximum factor by which the message size grows from one trial to the next
 
 
 class Flow(NamedTuple):
@@ -43,7 +43,7 @@ def rate(sizes: Sequence[float], seconds: Sequence[float], constant: float) -> f
     """Estimate a link's bytes per second from the transfer times of messages of increasing size.
 
     The estimate is the inverse slope of time against size, which excludes the fixed cost per message. Noise in the
-    small messages can make it too high, so it is capped at 1.1 times the rate of the largest message. That rate is
+    small messages can inflate the estimate, so it is capped at 1.1 times the rate of the largest message. That rate is
     computed after subtracting `constant`, the time of an empty message. The extra 10 % allows for TCP's slow start.
     """
     x, y = np.asarray(sizes, dtype=float), np.asarray(seconds, dtype=float)
@@ -72,7 +72,7 @@ class Probes:
         for work in dist.batch_isend_irecv(operations) if operations else []:
             work.wait()
         if self._place.type == "cuda":
-            torch.cuda.synchronize()  # NCCL's wait only holds up the stream
+            torch.cuda.synchronize()  # with NCCL, wait() blocks only the CUDA stream, not the CPU
 
     def _send(self, tensor: Tensor, peer: int) -> None:
         self._run([dist.P2POp(dist.isend, tensor, peer)])
@@ -96,8 +96,8 @@ class Probes:
                 self.world.connect(peer)
         self.send_all([Flow(a, b, 8) for a in range(n) for b in range(n) if a != b])
 
-    # One pair alone. The sender chooses the sizes and announces each with a number: N > 0 is a message of N bytes, -N
-    # is N round trips, and 0 is the end.
+    # Timing one pair of ranks alone. The sender chooses the message sizes, and announces each test with a number: N > 0
+    # announces a message of N bytes, -N announces N round trips, and 0 ends the measurement.
 
     def pair(self, peer: int, seconds: float) -> PairTime:
         """Measure the bandwidth and latency to `peer`, which must call `answer` at the same time.
@@ -124,7 +124,7 @@ class Probes:
             # Use the minimum of the repeats, since other load can only add time.
             best = [min(column) for column in zip(*times, strict=True)]
             if best[-1] >= 0.5 * seconds or size >= self.largest:
-                break  # else the search was held up, and ended early
+                break  # otherwise a delay made the search stop at too small a size, so search again
         self._send(self._numbers([0]), peer)
         return PairTime(rate(sizes, best, min(trips)), min(trips) / 2)
 
@@ -151,7 +151,7 @@ class Probes:
                 self._receive(self._incoming[:size], peer)
                 self._send(answer, peer)
 
-    # Many at once. All ranks call these together with the same flows.
+    # Timing many messages at once. All ranks must call these methods together, with the same flows.
 
     def send_all(self, flows: Sequence[Flow]) -> float:
         """Send all flows at once, and return the seconds from the first rank's start until the last has finished."""
@@ -160,7 +160,7 @@ class Probes:
         leaving = sorted((flow for flow in flows if flow.source == rank), key=lambda flow: flow.target)
         self._reserve(max((flow.size for flow in leaving), default=0), sum(flow.size for flow in arriving))
         operations, start = [], 0
-        # Receives first: gloo announces them on the same connection, where they would wait behind the data.
+        # Post receives first: gloo announces a receive on the data connection, where it would queue behind sends.
         for flow in arriving:
             operations.append(dist.P2POp(dist.irecv, self._incoming[start : start + flow.size], flow.source))
             start += flow.size

@@ -29,7 +29,7 @@ from topokit_trainer.ranks.world import World, collective
 
 
 def kind_of_device(config: TrainConfig) -> torch.device:
-    """Return the configured device. It has an index only if the configuration gives one."""
+    """Return the configured device. The device has an index only if the configuration specifies one, as in cuda:1."""
     available = torch.cuda.is_available()
     name = ("cuda" if available else "cpu") if config.device == "auto" else config.device
     try:
@@ -102,8 +102,8 @@ def _group_of_launcher(config: TrainConfig, device: torch.device) -> Iterator[Wo
         yield replace(world, connections=tcp_connections([int(os.environ["MASTER_PORT"])]) - before)
         failed = False
     finally:
-        # There is no group if ranks were lost and the others could not create a new one. After an error, NCCL may block
-        # here on ranks that are gone, which would hide the error.
+        # There is no process group if ranks were lost and the survivors could not create a new one. After an error,
+        # destroying an NCCL group may block on ranks that are gone, which would hide the error.
         if dist.is_initialized() and not (failed and world.backend == "nccl"):
             dist.destroy_process_group()
 
@@ -111,7 +111,8 @@ def _group_of_launcher(config: TrainConfig, device: torch.device) -> Iterator[Wo
 def make_group(device: torch.device, asked: str = "auto", timeout: float = 600.0, needs_all: str = "") -> World:
     """Create the default process group with the backend `asked`, and return its `World`.
 
-    If `needs_all` names a feature, raise `InputError` for that feature unless all pairs of ranks can connect.
+    `needs_all` can name a feature that needs all pairs of ranks to be connected. If some pair cannot connect, an
+    `InputError` that names this feature is raised.
     """
     launched = launcher_store(timeout)
     rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
@@ -132,7 +133,8 @@ def make_group(device: torch.device, asked: str = "auto", timeout: float = 600.0
     with environment({NAME: "lo"} if found is not None and found.hidden[rank] else {}):
         dist.init_process_group(
             registered,
-            # A connection of its own: one that sleeps in a wait would keep the process group from its store.
+            # Give the process group its own connection to the store: a blocking wait on a shared connection would lock
+            # the group out of the store.
             store=PrefixStore(f"{run} group", launcher_store(timeout)),
             rank=rank,
             world_size=size,
@@ -143,7 +145,7 @@ def make_group(device: torch.device, asked: str = "auto", timeout: float = 600.0
 
 
 def _require_routing(found: Reachability, needs_all: str) -> None:
-    if needs_all or torch.__version__ < "2.8":  # whose gloo connects all pairs at the start
+    if needs_all or torch.__version__ < "2.8":  # before 2.8, gloo always connects all pairs at the start
         one, other = found.blocked_pair()
         raise InputError(
             f"ranks {one} and {other} cannot connect, but {needs_all or 'PyTorch before 2.8'} needs all pairs of "
@@ -191,7 +193,7 @@ def backends_of(group: dist.ProcessGroup | None) -> dict[str, str]:
 
 @contextmanager
 def _group_of_program(config: TrainConfig, device: torch.device) -> Iterator[World]:
-    """Take the process group that the program has made as it is."""
+    """Yield the `World` of the process group that the user's program has created, without changing the group."""
     carriers = backends_of(None)
     backend = carriers.get(device.type)
     if backend is None:
@@ -219,14 +221,14 @@ def _group_of_program(config: TrainConfig, device: torch.device) -> Iterator[Wor
 
 
 def _store_of_program(timeout: float) -> Store:
-    """Open the store that the program's process group was made with, for one run of all its ranks."""
+    """Open the store of the program's process group, with a new key prefix for this run. All ranks must call this."""
     run = [uuid.uuid4().hex]
     with collective("a barrier"):
         dist.broadcast_object_list(run)
     store = torch_private.default_store()
     while isinstance(store, PrefixStore):
         store = store.underlying_store
-    if isinstance(store, TCPStore):  # a connection of its own, beside that of the group
+    if isinstance(store, TCPStore):  # open a second connection, separate from the process group's
         store = TCPStore(store.host, store.port, wait_for_workers=False, timeout=timedelta(seconds=timeout))
     return PrefixStore(f"topokit {run[0]}", store)
 

@@ -12,7 +12,8 @@ BLOCK = 8192  # the fingerprint hashes one sum per block of this many bytes
 
 def as_bytes(tensor: Tensor) -> Tensor:
     """Return the memory of a contiguous tensor as a flat tensor of bytes."""
-    return tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8)  # of one number, strides can be anything
+    # as_strided is needed because a contiguous tensor with one element can have any stride.
+    return tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8)
 
 
 def fingerprint(tensor: Tensor) -> bytes:

@@ -1,12 +1,14 @@
 """Continue without lost ranks: the survivors roll back the interrupted round and repeat it.
 
-Collective operations (rounds, evaluations, checkpoints) are numbered. A rank copies the values before it changes them,
-and then joins an all-reduce, whose completion commits the operation. The rank only waits for the commit right before it
-changes values again. So the commit overlaps with the next gradients, and one copy is enough.
+Collective operations (rounds, evaluations, checkpoints) are numbered. A rank backs up the values that an operation
+changes, runs the operation, and then starts an all-reduce, whose completion commits the operation. The rank waits for
+the commit only right before it changes the values again. The commit therefore overlaps with the next gradient
+computation, and one backup is enough.
 
-When one of its connections breaks, a rank cuts the others, so that all ranks notice. The survivors agree on their
-membership and on the last committed operation. Ranks that had started the next operation roll it back, and repeat it
-with the weights of `topokit.schedule.survivors`. The lowest survivor hosts the store for the new process group.
+When one of a rank's connections breaks, the rank closes all its other connections, so that every rank notices. The
+survivors agree on who is left and on the last committed operation. Ranks that had started the next operation roll it
+back, and repeat it with the mixing weights of `topokit.schedule.survivors`. The survivor with the lowest rank hosts the
+store for the new process group.
 """
 
 from __future__ import annotations
@@ -38,8 +40,8 @@ from topokit_trainer.torch_private import set_group_timeout
 
 Result = TypeVar("Result")
 
-POLL = 1.0  # seconds after which the watchdog looks again, if nothing wakes it
-RENDEZVOUS = 4.0  # seconds that ranks which have agreed may take to make a group, besides lost_after
+POLL = 1.0  # the maximum seconds between two checks of the watchdog
+RENDEZVOUS = 4.0  # seconds that the survivors have to create their new process group, in addition to `lost_after`
 
 
 def require_recoverable(config: TrainConfig, world: World) -> None:
@@ -78,7 +80,7 @@ class Recovery:
         self.peers.publish(store=[self.peers.host, self._store.port])
         self._members, self._generation = tuple(range(world.size)), 0
         self._begun = self._done = 0
-        self._values: Sequence[Tensor] = ()  # that the operation under way changes
+        self._values: Sequence[Tensor] = ()  # the tensors that the current operation changes
         self._copies: list[Tensor] = []
         self._act: Callable[[], None] = lambda: None
         self._commit: dist.Work | None = None
@@ -136,14 +138,17 @@ class Recovery:
             with collective("the end of a round"):
                 self._commit = dist.all_reduce(torch.zeros(1), async_op=True)
         except PeerLostError:
-            return False  # drop the error first, because it keeps the broken group's messages alive
+            return False  # recover outside this handler, because the exception keeps the broken group's messages alive
         return True
 
     def _recover(self) -> bool:
-        """Create a group of the survivors. Roll back the last operation unless it is committed, and return which."""
+        """Create a process group of the survivors, and return whether the last operation was committed.
+
+        If that operation was not committed, it is rolled back.
+        """
         started = time.perf_counter()
         with self._lock:
-            self._cut()  # so that the others stop waiting for this rank
+            self._cut()  # closing the connections makes the other ranks stop waiting for this rank
         if dist.is_initialized():
             dist.destroy_process_group()
         world = None
@@ -167,20 +172,20 @@ class Recovery:
         return done
 
     def _cut(self) -> None:
-        """Shut the group's connections down. That ends gloo's wait for a hung rank, which PyTorch cannot abort."""
+        """Shut down the process group's sockets. This ends gloo's wait for a hung rank, which PyTorch cannot abort."""
         for descriptor in self._connections:
             with suppress(OSError), socket.socket(fileno=os.dup(descriptor)) as one:
                 one.shutdown(socket.SHUT_RDWR)
         self._connections = frozenset()
 
     def _regroup(self, outcome: Outcome) -> World | None:
-        """Make the process group of a generation; None where another rank was lost meanwhile."""
+        """Create the process group that the survivors agreed on. Return None if another rank was lost meanwhile."""
         members, before = outcome.members, tcp_connections()
         timeout = timedelta(seconds=min(self.config.timeout, self.config.lost_after + RENDEZVOUS))
         try:
             host, port = self.peers.status_of(members[0])["store"]
             store = TCPStore(host, port, is_master=False, wait_for_workers=False, timeout=timeout)
-            with self._lock:  # from now on it is shut down when one of them is lost
+            with self._lock:  # from now on, the watchdog closes the store's connection if a member is lost
                 self._connections = tcp_connections() - before
             dist.init_process_group(
                 "gloo",
@@ -200,7 +205,7 @@ class Recovery:
         return replace(self.world, rank=rank, size=size, store=None, connections=self._connections)
 
     def _watchdog(self) -> None:
-        """Break the connections if a rank stops answering or the others have left the group, to end blocked waits."""
+        """End blocked waits by closing the connections, if a rank stops answering or the others have left the group."""
         while not self._closing:
             self.peers.wait(lambda: self._closing or self._broken(), POLL)
             with self._lock:
@@ -211,11 +216,11 @@ class Recovery:
         return bool(self._connections) and self.agreement.is_broken(self._members, self._generation)
 
     def __enter__(self) -> None:
-        self.world.barrier()  # all have published their addresses, so silence now means failure
+        self.world.barrier()  # after this barrier, all ranks have published their addresses, so silence means failure
         Thread(target=self._watchdog, name="topokit watchdog", daemon=True).start()
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        """Stop the watchdog. After a successful run, wait until the other ranks know that it has ended."""
+        """Stop the watchdog. After a successful run, wait until the other ranks have finished too."""
         with self._lock:
             self._closing = True
         if error is None:

@@ -1,7 +1,7 @@
 """A process group for ranks among which some pairs cannot connect.
 
-It wraps a gloo backend that opens each connection on first use. Collectives follow a spanning tree of the existing
-links, so topokit, the training script and its libraries can all call them unchanged.
+The group wraps a gloo backend that opens each connection on first use. Collectives follow a spanning tree of the
+working links, so topokit, the training script and its libraries can all call collectives as usual.
 """
 
 from __future__ import annotations
@@ -27,9 +27,11 @@ from topokit_trainer.ranks.raw_bytes import as_bytes
 from topokit_trainer.ranks.run_store import FAILED
 
 BACKEND = "routed_gloo"
-HELLO = 0x746B01  # tags, apart from those of gossip and of a script's messages, which may be under way
+# These message tags differ from the tags of gossip and of the user's script, whose messages may be in flight.
+HELLO = 0x746B01
 COLLECTIVE = 0x746B02
-COLLECTIVES = re.compile(r"^(?!__).*(reduce|gather|scatter|all_?to_?all|anysource)")  # methods of a process group
+# Matches the names of a process group's collective methods.
+COLLECTIVES = re.compile(r"^(?!__).*(reduce|gather|scatter|all_?to_?all|anysource)")
 REDUCTIONS: dict[str, Callable[..., Tensor]] = {
     "SUM": torch.add,
     "AVG": torch.add,
@@ -50,7 +52,7 @@ def register_backend(reachability: Reachability, run_store: Store) -> str:
 
 
 def reachability_of(group: dist.ProcessGroup | None) -> Reachability | None:
-    """Return which ranks of a group can connect, or None if all can. `group` None is the default group."""
+    """Return which pairs of a group's ranks can connect, or None if all can. Pass None for the default group."""
     group = group or dist.group.WORLD
     return group.reachability if isinstance(group, RoutedGroup) else None
 
@@ -92,11 +94,11 @@ class Handshakes:
         self._timeout = timeout
 
     def announce(self, peer: int) -> None:
-        """Tell a rank that this one has connected to it."""
+        """Tell rank `peer`, through the store, that this rank has connected to it."""
         self._store.set(f"connected {self.rank} {peer}", "")
 
     def wait_for(self, peer: int) -> None:
-        """Wait until a rank has connected to this one."""
+        """Wait until rank `peer` has connected to this rank."""
         until = time.monotonic() + self._timeout.total_seconds()
         while not self._store.check([f"connected {peer} {self.rank}"]):
             if self._run_store.check([FAILED]):
@@ -120,7 +122,8 @@ class RoutedGroup(dist.ProcessGroup):
         torch_private.register_gloo(self, gloo)
         self._gloo: Any = gloo
         self._handshakes = handshakes
-        self._hellos: dict[int, dist.Work | None] = {self._rank: None}  # by connected rank; a send has to stay alive
+        # The connected ranks, each with its handshake send, which must be kept alive (or None).
+        self._hellos: dict[int, dist.Work | None] = {self._rank: None}
         self._receives: list[dist.Work] = []
         self._has_ring = bool(np.roll(self.reachability.linked, -1, axis=1).diagonal().all())
         self._connect_inside_host()
@@ -128,7 +131,7 @@ class RoutedGroup(dist.ProcessGroup):
     # Connections
 
     def _connect_inside_host(self) -> None:
-        """Connect to the ranks of this host, between which ports decide who begins."""
+        """Connect to the other ranks on this host in advance. Between them, gloo picks the connecting side by port."""
         for peer in np.flatnonzero(self.reachability.beside[self._rank]).tolist():
             if peer != self._rank:
                 post = self._gloo.send if peer > self._rank else self._gloo.recv
@@ -152,17 +155,18 @@ class RoutedGroup(dist.ProcessGroup):
             self._gloo.recv([torch.zeros(1)], peer, HELLO).wait()
             self._hellos[peer] = None
 
-    # What torch.distributed calls
+    # Methods that torch.distributed calls
 
     def send(self, tensors: list[Tensor], peer: int, tag: int) -> Any:
-        """Start to send to a linked rank."""
+        """Start a send to `peer`, which must be a rank that this rank can connect to."""
         self.connect(peer)
         return self._gloo.send(tensors, peer, tag)
 
     def recv(self, tensors: list[Tensor], peer: int, tag: int) -> Any:
-        """Start to receive from a linked rank."""
+        """Start a receive from `peer`, which must be a rank that this rank can connect to."""
         self.connect(peer)
-        # An exception may drop a receive. If its data then found no buffer, closing a lazy gloo would never return.
+        # Keep pending receives alive, because an exception may make the caller drop them. If data arrived for a dropped
+        # receive, closing a lazily connected gloo backend would hang.
         self._receives = [work for work in self._receives if not work.is_completed()]
         self._receives.append(self._gloo.recv(tensors, peer, tag))
         return self._receives[-1]
@@ -179,7 +183,7 @@ class RoutedGroup(dist.ProcessGroup):
 
     @torch.no_grad()
     def broadcast(self, tensors: list[Tensor], options: Any) -> Any:  # type: ignore[override]
-        """Overwrite tensors with those of one rank."""
+        """Overwrite `tensors` on all ranks with the values of the root rank."""
         for tensor in tensors:
             value = _on_host(tensor)
             self._pass_down(value, options.rootRank)
@@ -200,14 +204,15 @@ class RoutedGroup(dist.ProcessGroup):
         output.copy_(self._gathered(tensor).view(output.shape))
         return torch_private.completed_work([output])
 
-    def barrier(self, opts: Any = None) -> Any:  # the argument is passed by this name
+    def barrier(self, opts: Any = None) -> Any:  # torch.distributed passes `opts` as a keyword argument
         """Wait for all ranks."""
         return self.allreduce([torch.zeros(1, device="cpu")])
 
-    # Along the tree
+    # Collectives along the spanning tree
 
     def _reduce(self, total: Tensor, reduction: str) -> None:
-        if self._has_ring and reduction == "SUM":  # gloo's all-reduce needs no other links, and loads all equally
+        # gloo's all-reduce needs only the links of the ring, and loads them equally.
+        if self._has_ring and reduction == "SUM":
             self.connect((self._rank + 1) % self._size)
             self.connect((self._rank - 1) % self._size)
             self._gloo.allreduce([total]).wait()
@@ -229,7 +234,7 @@ class RoutedGroup(dist.ProcessGroup):
             self._send(value, child)
 
     def _gathered(self, tensor: Tensor) -> Tensor:
-        """Return one row from each rank: the sum of buffers in which each has filled its own row."""
+        """All-gather `tensor` into one row per rank, by summing zero buffers in which each rank fills its own row."""
         rows = torch.zeros(self._size, tensor.numel(), dtype=tensor.dtype, device="cpu")
         rows[self._rank] = tensor.flatten()
         if rows.numel():

@@ -21,10 +21,10 @@ from torch.distributed import PrefixStore, Store, TCPStore  # type: ignore[attr-
 
 from topokit.errors import InputError, TopokitError
 
-FAILED = "failed"  # key in the store: why the first rank has failed
+FAILED = "failed"  # the store key that holds the reason for the first failure of a rank
 POLL = 0.002  # seconds
 
-_runs = itertools.count()  # that this process has opened a store for without agreeing on a name
+_runs = itertools.count()  # counts the runs for which this process has opened a store without `agree_on_run`
 
 
 def open_store(timeout: float) -> Store:
@@ -55,7 +55,7 @@ def require_ranks() -> None:
 
 
 def launcher_store(timeout: float) -> TCPStore:
-    """Connect to the launcher's store. Without one (plain ``env://``, as under Slurm), rank 0 hosts it."""
+    """Connect to the launcher's store. If the launcher has none (plain ``env://``, as under Slurm), rank 0 hosts it."""
     require_ranks()
     if missing := [name for name in ("RANK", "MASTER_ADDR", "MASTER_PORT") if name not in os.environ]:
         raise InputError(

@@ -24,10 +24,11 @@ from topokit_trainer.ranks.raw_bytes import as_bytes
 from topokit_trainer.ranks.routed_group import RoutedGroup
 from topokit_trainer.ranks.run_store import FAILED
 
-SHOWN = 8  # ranks named in a message
+SHOWN = 8  # the maximum number of ranks that an error message lists
 AGAIN = "start the same command again; it resumes from the last checkpoint, if --out has one"
-WAIT_SLICE = 5.0  # seconds of one wait in the store; signals are handled in between
-# Messages of gloo and NCCL when another process is dead, silent or unreachable. Their other errors are local.
+# Waits in the store are split into slices of this many seconds, so that signals are handled in between.
+WAIT_SLICE = 5.0
+# Matches the errors of gloo and NCCL when another process is dead, silent or unreachable. Other errors are local.
 CONTACT = re.compile(r"peer|connect|socket|pipe|network|unreachable|aborted|closed|time[d-]? ?out", re.IGNORECASE)
 TIMED_OUT = re.compile(r"timed? ?out", re.IGNORECASE)
 
@@ -62,7 +63,7 @@ def is_lost_contact(error: BaseException) -> bool:
 def reason_of(error: BaseException) -> str:
     """Return a backend's error message, without its source location and its general advice."""
     text = str(error)
-    _, found, cause = text.partition("Last error:")  # NCCL's own words come last
+    _, found, cause = text.partition("Last error:")  # NCCL's own error message follows this marker
     if found and cause.strip():
         return " ".join(cause.split())
     first = (text or type(error).__name__).splitlines()[0]
@@ -126,7 +127,7 @@ class World:
                 group.connect(rank)
 
     def global_rank(self, rank: int) -> int:
-        """Return a rank's number in the default group, by which messages are addressed."""
+        """Convert a rank of this group to its rank in the default group, by which messages are addressed."""
         return rank if self.group is None else dist.get_global_rank(self.group, rank)
 
     @property
@@ -191,7 +192,7 @@ class World:
         host = (tensor.cpu() if self.staged else tensor).contiguous()
         found = [torch.empty_like(host) for _ in range(self.size)]
         self.traffic.bytes += (self.size - 1) * tensor.nbytes
-        with collective("an all-gather"):  # as bytes: gloo does not know all types
+        with collective("an all-gather"):  # send bytes, because gloo does not support all dtypes
             dist.all_gather([as_bytes(one) for one in found], as_bytes(host), group=self.group)
         return [one.to(tensor.device) for one in found]
 
@@ -206,12 +207,12 @@ class World:
                 dist.barrier(group=self.group)
 
     def notify(self, name: str) -> None:
-        """Set the key that another rank waits for."""
+        """Set the store key `name`, to wake a rank that is blocked in `wait_for`."""
         if self.store is not None:
             self.store.set(name, "")
 
     def wait_for(self, name: str) -> None:
-        """Sleep until another rank has set this key, without a time-out; then delete it."""
+        """Block, without a time-out, until another rank has set the store key `name`. Then delete the key."""
         if self.store is None:
             return
         while True:
@@ -228,7 +229,7 @@ class World:
                 return
 
     def meet(self, name: str) -> None:
-        """Wait for all ranks in the store: a barrier without a time-out."""
+        """Wait for all ranks, using the key-value store as a barrier that has no time-out."""
         if self.store is None:
             return
         if self.store.add(f"{name} count", 1) == self.size:
@@ -252,7 +253,8 @@ class World:
             if self.size == 1:
                 raise
             failure = str(error)
-        except Exception as error:  # a bug: this rank shows its traceback, and the others stop waiting
+        # An unexpected error: show its traceback here, and tell the other ranks to stop waiting.
+        except Exception as error:
             self.gather(f"{type(error).__name__}: {error}")
             raise
         failures = [(rank, text) for rank, text in enumerate(self.gather(failure)) if text]
@@ -264,7 +266,7 @@ class World:
 
 @contextmanager
 def collective(what: str, peer: int | None = None) -> Iterator[None]:
-    """Wrap a collective operation, to raise `PeerLostError` naming it if a rank is lost."""
+    """Wrap a collective operation, so that a lost rank raises `PeerLostError`. `what` names the operation."""
     try:
         yield
     except RuntimeError as error:
