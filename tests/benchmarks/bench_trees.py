@@ -8,13 +8,17 @@ behind the trees runs only once. Predictions and bounds use the rates that TCP's
     python tests/benchmarks/bench_trees.py --regions aws-10-regions.csv
 
 It takes 5 minutes. ``--regions`` reads the ten regions from a links file.
+
+With ``--design``, nothing is emulated and root is not needed: the script times `pack_trees` on larger networks, and
+compares the predicted time of the trees with the lower bound. ``--regions`` then adds two rows for that links file.
 """
 
 import math
 import sys
+import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import permutations
 from statistics import median
 from typing import Any
@@ -25,6 +29,7 @@ import torch.distributed as dist
 from timing import emulated_hosts, options, show, slowest
 
 from hosts import Pair, Uplink  # isort: skip (timing puts its folder on the path)
+from tree_oracles import hosts_in_a_plane  # isort: skip
 
 from topokit import Schedule, design
 from topokit.errors import LinkError
@@ -190,13 +195,49 @@ def measure(name: str, scene: Scene, turns: int, only: Sequence[str] = ()) -> li
     ]
 
 
+def design_cases(regions_file: str | None) -> list[tuple[str, Network, str]]:
+    """Return the name, the network and the vector size of each row of ``--design``."""
+    plane = hosts_in_a_plane(16)
+    cases = [("16 hosts, every link a bottleneck", plane, size) for size in ("10GB", "100MB")]
+    if regions_file is not None:
+        measured = Network.load(regions_file)
+        unlimited = tuple(Host(host.name, host.nodes) for host in measured.hosts)
+        slow_links = tuple(replace(link, bandwidth=link.bandwidth / 100) for link in measured.links)
+        slow = replace(measured, hosts=unlimited, links=slow_links)
+        cases.append((f"{measured.nodes} regions", measured, "1GB"))
+        cases.append(("the same links at 1/100 of their rates, unlimited network cards", slow, "10GB"))
+    rates = np.random.default_rng(0).uniform(1e7, 1e8, 512).tolist()
+    hosts = tuple(Host(f"host{k}", (k,), rate, rate) for k, rate in enumerate(rates))
+    cases.append(("512 hosts with unequal network cards", Network(hosts, (Link(None, None, math.inf),)), "10GB"))
+    return cases
+
+
+def time_design(name: str, network: Network, size: str) -> dict[str, Any]:
+    """Return a row of ``--design``: the number of trees, their distance from the bound, and the CPU time."""
+    pack_trees(Network.uniform(3, 1e6), size)  # imports the solver, which must not be timed
+    start = time.process_time()
+    packing = pack_trees(network, size)
+    seconds = time.process_time() - start
+    return {
+        "network": name,
+        "vector": size,
+        "trees": len(packing.trees),
+        "predicted time / bound": packing.seconds / packing.bound,
+        "seconds to design": seconds,
+    }
+
+
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the benchmark, and print its table."""
     parser = options(__doc__, turns=3)
     parser.add_argument("--regions", metavar="FILE", help="links file of the regions; default: made-up ones")
     parser.add_argument("--networks", nargs="+", default=[""], metavar="WORD", help="only those with such a word")
     parser.add_argument("--rivals", nargs="+", default=[], metavar="NAME", help="only these, beside the trees")
+    parser.add_argument("--design", action="store_true", help="time the design of trees instead; needs no root")
     args = parser.parse_args(arguments)
+    if args.design:
+        show([time_design(*case) for case in design_cases(args.regions)], args.json)
+        return
     chosen = {name: scene for name, scene in scenes(args.regions).items() if any(w in name for w in args.networks)}
     if not chosen:
         parser.error(f"no network has such a word; they are: {', '.join(scenes(args.regions))}")

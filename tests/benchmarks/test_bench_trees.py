@@ -8,6 +8,8 @@ import torch
 import torch.distributed as dist
 from hosts import Pair, network_hosts
 
+from topokit.network import Network
+
 
 def test_rivals_take_part_where_the_network_has_their_links():
     scene = bench_trees.scenes(None)["missing links"]
@@ -15,6 +17,15 @@ def test_rivals_take_part_where_the_network_has_their_links():
     assert list(schedules) == ["trees", "gloo's ring"]
     assert 1 < bound <= predicted["trees"] < predicted["gloo's ring"]
     assert len({(pair.source, pair.target) for pair in scene.all_pairs()}) == 8 * 7
+
+
+def test_design_rows_use_the_links_file_at_full_and_reduced_rates(tmp_path):
+    Network.uniform(4, 1e8).save(tmp_path / "links.csv")
+    *_, measured, slow, _ = bench_trees.design_cases(str(tmp_path / "links.csv"))
+    assert slow[1].link([0], [1])[0].tolist() == [1e6]
+    row = bench_trees.time_design(*measured)
+    assert (row["network"], row["trees"]) == ("4 regions", 4)
+    assert row["predicted time / bound"] == pytest.approx(1, abs=0.01)
 
 
 def transfers(cases):

@@ -9,7 +9,19 @@ import networkx as nx
 import numpy as np
 from scipy.optimize import linprog
 
+from topokit.network import Host, Link, Network
 from topokit.trees import piece_count
+
+
+def hosts_in_a_plane(nodes, card=math.inf):
+    """Return hosts at random positions, where longer links have less bandwidth and more latency."""
+    random = np.random.default_rng(0)
+    at = random.random((nodes, 2))
+    distance = np.linalg.norm(at[:, None] - at, axis=2)
+    bandwidth = 1e6 / (0.1 + distance) * random.uniform(0.7, 1.3, distance.shape)
+    pairs = [(u, v) for u in range(nodes) for v in range(nodes) if u != v]
+    links = tuple(Link(u, v, float(bandwidth[u, v]), float(0.1 * distance[u, v])) for u, v in pairs)
+    return Network(tuple(Host(f"h{k}", (k,), card, card) for k in range(nodes)), links)
 
 
 def rates_on_the_way(network, source, target):

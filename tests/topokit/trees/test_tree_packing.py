@@ -7,7 +7,7 @@ from fractions import Fraction
 import networkx as nx
 import numpy as np
 import pytest
-from tree_oracles import Simulation, optimum_over_all_trees, transfer_seconds
+from tree_oracles import Simulation, hosts_in_a_plane, optimum_over_all_trees, transfer_seconds
 
 from topokit import GraphError, InputError
 from topokit.errors import LinkError
@@ -47,17 +47,6 @@ def any_network(seed):
     members = tuple(random.permutation(nodes)[: nodes // 2].tolist())
     sites = (Site("site", members, rate(), rate(), rate(0.3)),) if random.random() < 0.5 else ()
     return Network(hosts, links, fabric=4 * rate(0.3), sites=sites)
-
-
-def regions(nodes, card=math.inf):
-    """Hosts in a plane, whose links are slower and later the farther they go."""
-    random = np.random.default_rng(0)
-    at = random.random((nodes, 2))
-    distance = np.linalg.norm(at[:, None] - at, axis=2)
-    bandwidth = 1e6 / (0.1 + distance) * random.uniform(0.7, 1.3, distance.shape)
-    pairs = [(u, v) for u in range(nodes) for v in range(nodes) if u != v]
-    links = tuple(Link(u, v, float(bandwidth[u, v]), float(0.1 * distance[u, v])) for u, v in pairs)
-    return Network(tuple(Host(f"h{k}", (k,), card, card) for k in range(nodes)), links)
 
 
 @pytest.mark.parametrize("seed", [*range(15), *(pytest.param(k, marks=pytest.mark.slow) for k in range(15, 150))])
@@ -100,7 +89,7 @@ def test_equal_hosts_get_the_even_trees_and_small_messages_one_shallow_tree():
 
 
 def test_depth_is_traded_against_bandwidth_by_the_size_of_the_message():
-    network = regions(7)
+    network = hosts_in_a_plane(7)
     small, large = (pack_trees(network, size) for size in (1e4, 1e9))
     assert max(tree.depth for tree in small.trees) < max(tree.depth for tree in large.trees)
     assert small.seconds < 0.8 * tree_seconds(large.trees, network, 1e4)
@@ -150,7 +139,7 @@ CHAIN = (Tree(Fraction(1), (-1, 0, 1, 2)),)
         (cards([0.01, 0.02, 0.05, 0.1], [0.1] * 4, latency=0.02), None, 3e4),
         (two_sites(), None, 5e5),
         (Network.uniform(4, 1e5, 0.01, duplex="half", nodes_per_host=2, inside_bandwidth=1e6), None, 1e5),
-        (regions(4), None, 1e6),
+        (hosts_in_a_plane(4), None, 1e6),
     ],
 )
 def test_predicted_seconds_against_a_simulation_of_the_pieces(network, trees, size):
@@ -185,7 +174,7 @@ def test_what_cannot_be_designed_is_refused():
 @pytest.mark.slow
 @pytest.mark.parametrize(("nodes", "card", "gap"), [(16, math.inf, 1.07), (63, 3e7, 1.02), (200, 3e7, 1.02)])
 def test_larger_networks_stay_near_their_bound(nodes, card, gap):
-    network = regions(nodes, card)
+    network = hosts_in_a_plane(nodes, card)
     packing = pack_trees(network, 1e10)
     assert transfer_seconds(packing.trees, network, 1e10) <= 1.02 * packing.bound
     assert packing.bound <= packing.seconds <= gap * packing.bound  # with the filling of the pipeline
