@@ -56,8 +56,8 @@ def active_nodes(
         rows.append([best.inner, best.active, best.bound, best.growth, best.rate, search, best.candidate])
     out.table(columns, rows)
     out.note(
-        f"best: the count with the lowest bound; all {nodes} nodes are preferred if their bound is at most {EQUAL} "
-        "times the lowest"
+        f"best: the number of active nodes with the lowest bound; all {nodes} nodes are preferred if their bound is at "
+        f"most {EQUAL} times the lowest"
     )
     for best in found:
         for label, text in best.lines():

@@ -111,7 +111,7 @@ def _survivors(schedule: topokit.Schedule, lost: str) -> topokit.Schedule:
         nodes = [int(word) for word in lost.split(",")]
     except ValueError:
         raise InputError(f"--without expects comma-separated node numbers, got {lost!r}") from None
-    if schedule.trees is not None:  # they are designed again for the nodes that are left
+    if schedule.trees is not None:  # trees are redesigned for the remaining nodes
         from topokit.trees import trees_among
 
         return trees_among(schedule, list(Survivors(schedule, nodes).living))
@@ -140,8 +140,12 @@ def _missing(report: topokit.Report, what: Property) -> str | None:
     if what is not Property.exact:
         words = what.replace("-", " ")
         if (holds := getattr(report, what.name)) is None:
-            return f"whether it is {words} depends on the random draw"
-        return None if holds else f"not {words}: {report.faults.get(what.name, 'by its rules')}"
+            return f"whether the schedule is {words} depends on the random draw"
+        return (
+            None
+            if holds
+            else f"not {words}: {report.faults.get(what.name, 'its random rounds do not guarantee this property')}"
+        )
     if report.exact_after is not None:
         return None
     if report.push_pull is not None:

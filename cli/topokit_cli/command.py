@@ -26,7 +26,8 @@ COMMON = {  # the parameters that the help shows first, for commands with many o
     "train": ("nodes", "steps", "out", "model", "lr", "algorithm", "processes"),
 }
 EXAMPLES = re.compile(r"Examples:\n(?:  .*\n?)+")
-# Typer appends bounds such as x>=2 to the help of a number. The error for a value outside them says the same.
+# Typer appends bounds such as x>=2 to the help of a number. They are removed, because the error for an out-of-range
+# value states the bounds.
 BOUNDS = r"(?:[\d.]+<=)?x[<>]=[\d.]+"
 
 

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from topokit.pictures.bands import Band
     from topokit.schedule import Schedule
 
-PAGE = 8  # columns that fit a page
+PAGE = 8  # the most columns of a LaTeX table that fit on a page
 NAMES = argument(
     "Topology names (such as 'ring', 'random-regular:degree=6' or 'learned') or schedule files.", "NAME|FILE...", []
 )
@@ -172,7 +172,7 @@ def compare(
 
 
 def _items(names: list[str], graph: str | None, weights: str | None, sizes: list[int]) -> tuple[list[Any], list[int]]:
-    """Return what is compared, and the numbers of nodes: those of the graph where none are given."""
+    """Return the items to compare, and the node counts. Without --nodes, the size of --graph is used."""
     items: list[Any] = [name_or_file(name) for name in names]
     if graph is not None:
         items.append(read_own_graph(graph, weights=weights))
@@ -186,12 +186,12 @@ def _items(names: list[str], graph: str | None, weights: str | None, sizes: list
 
 
 def _optimal(rules: list[str] | None) -> str | None:
-    """Return the first weighting that is an optimisation."""
+    """Return the name of the first weighting that runs a solver, or None."""
     return next((rule for rule in rules or () if weightings()[rule].optimise is not None), None)
 
 
 def _network_size(items: list[Any], sizes: list[int], network: NetworkOptions) -> int | None:
-    """Return the number of nodes of the network: the first of --nodes, else that of the first schedule."""
+    """Return the network's number of nodes: the first value of --nodes, or else the size of the first schedule."""
     if sizes:
         return sizes[0]
     if not network.given:
@@ -201,7 +201,7 @@ def _network_size(items: list[Any], sizes: list[int], network: NetworkOptions) -
 
 
 def _gradient_spread(sigma: float | None, zeta: float | None, run: Path | None) -> tuple[float, float]:
-    """Return sigma and zeta: as given, else as measured in the run, else 1."""
+    """Return sigma and zeta. Each defaults to the value measured on the run's last model, or to 1 without a run."""
     defaults = {"sigma": 1.0, "zeta": 1.0}
     if run is not None:
         from topokit_trainer.launch.gradient_spread import gradient_spread

@@ -45,7 +45,7 @@ def run_demo(folder: Path, steps: int = 300, processes: int = 4) -> int:
         if status:
             return status
     out.text(
-        f"\nMade in {time.perf_counter() - started:.0f} s. In {folder}/, look at rounds.png (who sends to whom), "
+        f"\nDone in {time.perf_counter() - started:.0f} s. In {folder}/, look at rounds.png (who sends to whom), "
         "consensus.png (how fast nodes agree) and training.png."
     )
     return 0

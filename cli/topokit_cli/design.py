@@ -48,7 +48,7 @@ def design(options: DesignOptions) -> None:
       topokit design --learn --nodes 10 --max-degree 3 -o learned.json
     """
     options.check()
-    from topokit.designer import was_interrupted  # after the checks, which need no NumPy
+    from topokit.designer import was_interrupted  # imported late, so that usage errors do not wait for NumPy
 
     check_schedule(options.out)
     if options.step_time is not None:
@@ -139,7 +139,7 @@ def _made(nodes: int, options: DesignOptions, graph: Graph | None, network: Netw
 
 
 def _active(nodes: int, options: DesignOptions) -> list[str]:
-    """Return --active as a parameter of the topology; find the best number where it is auto."""
+    """Convert --active to a topology parameter. For ``auto``, compute the best number of active nodes."""
     if options.active != "auto" or options.iterations is None:
         return [] if options.active is None else [f"active={options.active}"]
     from topokit.topologies.active_nodes import conclusion, optimal_active_nodes
@@ -171,7 +171,8 @@ def _ranked(nodes: int, options: DesignOptions, network: Network | None) -> Reco
         message_bytes=None if network is None else options.network.model_size,
         seed=options.seed,
         fewest=options.fewest,
-        trees=not (options.place or options.keep),  # both renumber the nodes, and trees have their places already
+        # These options renumber the nodes, but trees are already designed for specific hosts.
+        trees=not (options.place or options.keep),
     )
     if not options.json:
         out.table(*found.table(), as_note=options.out == "-" or found.best is None)
@@ -211,7 +212,7 @@ def _check_limits(schedule: Schedule, options: DesignOptions) -> None:
 
 
 def _facts(schedule: Schedule, file: str | None, ranking: Recommendation | None) -> dict[str, Any]:
-    """Return what --json prints."""
+    """Return the description of the schedule, and of the ranking if there is one, that --json prints."""
     from topokit.weights.optimal.recheck import summary
 
     facts = {

@@ -313,7 +313,7 @@ class DesignOptions:
     @cached_property
     def weight_options(self) -> dict[str, Any]:
         """The solver options for optimal weights; empty for other weights."""
-        searched = self.learn or self.place  # these need a share of the time limit
+        searched = self.learn or self.place  # --learn and --place share the time limit with the weight solver
         options = weight_options(
             self.weights,
             time_limit=None if searched else self.time_limit,
@@ -328,7 +328,7 @@ class DesignOptions:
 
     @property
     def shares(self) -> tuple[float | None, float | None]:
-        """The split of ``--time-limit``: the seconds for the search, and for the placement that follows it."""
+        """The split of ``--time-limit``: the seconds for the search, and the seconds for the placement after it."""
         if self.time_limit is not None and self.place and (self.learn or self.weight_options):
             return SEARCH_SHARE * self.time_limit, (1 - SEARCH_SHARE) * self.time_limit
         return self.time_limit, self.time_limit

@@ -41,8 +41,8 @@ def explain(error: BaseException) -> tuple[int, str] | None:
 
 
 def _explain_usage(error: BaseException) -> tuple[int, str] | None:
-    # Usage errors are recognized by this method: Typer exports no base class for them that all supported versions
-    # share.
+    # Recognize usage errors by their `format_message` method, because the supported versions of Typer export no common
+    # base class for these errors.
     format_message = getattr(error, "format_message", None)
     if format_message is None:
         return None

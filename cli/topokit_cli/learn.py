@@ -35,7 +35,8 @@ def learned(nodes: int, options: DesignOptions, graph: Graph | None, network: Ne
     options = replace(options, time_limit=options.shares[0])
     on_network = network is not None and options.objective in (None, "seconds")
     if on_network and options.max_degree == 1 and options.period is None:
-        options = replace(options, period="auto", objective=None)  # pairs alone mix in rounds that differ
+        # With one peer per node, a single graph is disconnected, so search for a sequence of rounds.
+        options = replace(options, period="auto", objective=None)
     _check(options, network, one_graph=options.period is None and not on_network)
     try:
         limits = _limits(nodes, options, graph, network)
@@ -60,7 +61,7 @@ def learned(nodes: int, options: DesignOptions, graph: Graph | None, network: Ne
 
 
 def _check(options: DesignOptions, network: Network | None, one_graph: bool) -> None:
-    """Refuse options that do not go together, before anything is searched."""
+    """Reject incompatible options before the search starts."""
     objective, period, per_host = options.objective, options.period, options.network.nodes_per_host
     if objective is not None and objective not in (*OBJECTIVES, "seconds"):
         raise InputError(f"unknown objective {objective!r}; known: {', '.join(OBJECTIVES)}, seconds")
@@ -71,7 +72,11 @@ def _check(options: DesignOptions, network: Network | None, one_graph: bool) -> 
     own_weights = "a sequence supports only fmmc (nonnegative weights, the default) and fdla (weights of any sign)"
     for wrong, option, why in (
         (objective == "seconds" and network is None, "--objective", NO_NETWORK),
-        (options.weights == "given", "--weights", "a learned graph has no given weights: choose another weighting"),
+        (
+            options.weights == "given",
+            "--weights",
+            "'given' reads weights from a file, so it cannot be used with --learn",
+        ),
         (options.width and not one_graph, "--width", alone),
         (options.method and not one_graph, "--method", alone),
         (options.max_weight is not None, "--max-weight", no_limits),
@@ -103,7 +108,8 @@ def _limits(nodes: int, options: DesignOptions, graph: Graph | None, network: Ne
         allowed = [(min(pair), max(pair)) for pair in graph.edges if pair[0] != pair[1]]
     given: dict[str, Any] = {
         "allowed": allowed,
-        "max_degree": options.max_degree if options.period is None else None,  # rounds connect all nodes together
+        # For a sequence, --max-degree limits each round, not the union of the rounds.
+        "max_degree": options.max_degree if options.period is None else None,
         "edges": options.edges,
         "min_edges": options.min_edges,
         "host_edges": options.host_edges,
@@ -120,11 +126,11 @@ def _limits(nodes: int, options: DesignOptions, graph: Graph | None, network: Ne
 
 
 def _one_graph(limits: Limits, options: DesignOptions) -> Schedule:
-    """Search for the graph that serves an objective best."""
-    # On regular graphs, uniform weights are those of Metropolis-Hastings.
+    """Search for the single graph that minimizes the objective."""
+    # On regular graphs, uniform weights equal Metropolis-Hastings weights.
     suits = {name: name for name in OBJECTIVES} | {"auto": "fmmc", "uniform": "metropolis-hastings"}
     limit, weighted = options.time_limit, dict(options.weight_options)
-    if weighted and limit is not None:  # the optimal weights of what was found take time, too
+    if weighted and limit is not None:  # reserve time to optimize the weights of the resulting graph
         limit, weighted["time_limit"] = SEARCH_SHARE * limit, (1 - SEARCH_SHARE) * limit
     found = learn(
         limits,

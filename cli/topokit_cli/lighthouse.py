@@ -52,8 +52,8 @@ def lighthouse(
     Examples:
       topokit lighthouse --invite oslo.example.org
 
-    Set the printed variable on each site. The lighthouse stores no model, and can be restarted during a run. Without
-    --invite, nothing is encrypted or authenticated.
+    Set the printed environment variable on each site. The lighthouse stores no model, and can be restarted during a
+    run. Without --invite, nothing is encrypted or authenticated.
     """
     if invite is None and (file is not None or renew):
         refuse("--new-invitation" if renew else "--invitation-file", "it needs --invite HOST")
@@ -76,7 +76,7 @@ def _start_torchft(stack: ExitStack, bind: str, heartbeat: float, join: float) -
     try:
         server = start(bind, 1, join_timeout_ms=int(1000 * join), heartbeat_timeout_ms=int(1000 * heartbeat))
     except (RuntimeError, OverflowError, ValueError) as error:
-        raise InputError(f"no lighthouse can start at {bind}: {str(error).splitlines()[0]}") from None
+        raise InputError(f"cannot start the lighthouse at {bind}: {str(error).splitlines()[0]}") from None
     stack.callback(server.shutdown)
     return host_and_port(server.address())
 
@@ -122,13 +122,14 @@ def _start_invited(
         gateway = Gateway(address, tls_of(invitation), ("127.0.0.1", inner_port))
     except OSError as error:
         reason = os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror
-        raise InputError(f"no lighthouse can start at {joined_address(address)}: {reason}") from None
+        raise InputError(f"cannot start the lighthouse at {joined_address(address)}: {reason}") from None
     stack.callback(gateway.close)
     invitation = replace(invitation, address=(host, public_port or gateway.port))
-    invitation.save(file)  # only now, so that a second lighthouse at the same port cannot replace it
+    # Save only after the port is bound, so that a second lighthouse on the same port cannot overwrite the file.
+    invitation.save(file)
     dialled = joined_address(invitation.address)
     if prints_secret:
-        out.note(f"sites dial {dialled}; keep the invitation secret (it is also in {file})")
+        out.note(f"sites connect to {dialled}; keep the invitation secret (it is also in {file})")
         return f"{VARIABLE}={invitation.text()}"
-    out.note(f"sites dial {dialled}; copy {file} to each site, and keep it secret")
+    out.note(f"sites connect to {dialled}; copy {file} to each site, and keep it secret")
     return f"{VARIABLE}={shlex.quote(str(file))}"

@@ -27,7 +27,7 @@ OTHER_OBJECTIVES = {
 What = Literal["topologies", "weights", "objectives", "algorithms", "compressors", "datasets", "models"]
 ATTRIBUTES = ("name", "summary", "kind", "sizes", "degree", "period", "exact", "directed", "source")
 COLUMNS = {"sizes": "exists for", "degree": "degree", "period": "period", "exact": "exact", "directed": "directed"}
-# Keys and labels of what is described entry by entry.
+# For the lists that print one paragraph per entry: the keys to show, and their labels.
 LABELS = {
     "topologies": COLUMNS | {"weights": "weights", "source": "source", "also": "also named"},
     "algorithms": {"needs": "needs", "memory": "memory", "traffic": "bytes", "options": "options", "source": "source"},
@@ -77,7 +77,7 @@ def list_names(
 
 
 def _description(entry: dict[str, Any], labels: dict[str, str]) -> str:
-    """Return the paragraphs of an entry, as wide as the terminal."""
+    """Format one entry of a list, wrapped to the width of the terminal."""
     width, column = min(max(shutil.get_terminal_size().columns, 60), 120), max(map(len, labels.values())) + 2
     paragraphs = {"  ": entry["summary"]}
     for key, label in labels.items():

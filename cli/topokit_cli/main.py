@@ -28,7 +28,8 @@ from topokit_cli.plot import plot
 from topokit_cli.sites import sites
 from topokit_cli.train import TrainCommand, train
 
-COMMANDS: dict[str, Callable[..., None]] = {  # in the order of a user's journey, which is the order of the help
+# The help lists the commands in this order, which follows a typical workflow.
+COMMANDS: dict[str, Callable[..., None]] = {
     "design": design,
     "analyze": analyze,
     "compare": compare,

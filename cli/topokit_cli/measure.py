@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from topokit_trainer.ranks.measure import Measurement, StepCost
 
-NOTABLE_JITTER = 0.05  # less than this changes no plan
+NOTABLE_JITTER = 0.05  # smaller jitter does not change the plan, so --jitter is not suggested
 StepOptions: Any = settings_options(("data", "data_path", "batch_size", "optimizer", "lr", "momentum", "steps"))
 
 
@@ -63,9 +63,10 @@ def measure(
       torchrun --nnodes 8 --rdzv-backend c10d --rdzv-endpoint host0:29500 -m topokit_cli measure
       torchrun --nproc-per-node 8 -m topokit_cli measure --model package.module:function --batch-size 64
 
-    It measures each link alone, then each host under load, then all hosts at once. Rank 0 prints the results and writes
-    the file. With --model, it also measures a training step and the gradient noise scale, and prints the planner's
-    command for these results. The noise scale is estimated in a run of --steps (200), limited to half of --timeout.
+    The command measures each link alone, then each host under load, then all hosts at once. Rank 0 prints the results
+    and writes the file. With --model, the command also measures a training step and the gradient noise scale, and
+    prints a `topokit design` command that plans training from these results. The noise scale is estimated by training
+    for --steps steps (default: 200), but for no longer than half of --timeout.
     """
     from topokit.network import parse_size
 
@@ -109,7 +110,7 @@ def measure(
     except TopokitError:
         if first:
             raise
-        time.sleep(2)  # the launcher stops all ranks at the first that ends: let rank 0 speak
+        time.sleep(2)  # torchrun kills all ranks when one fails, so give rank 0 time to print the error
         raise typer.Exit(BAD_INPUT) from None
     if first:
         _show(found, json)
@@ -136,11 +137,11 @@ def _show_step(cost: StepCost) -> list[str]:
 
     seconds = format_seconds(_rounded(cost.step_seconds))
     size = format_size(_rounded(cost.model_bytes))
-    out.text(f"a training step takes {seconds} without communication, and the trained parameters have {size}")
+    out.text(f"a training step takes {seconds} without communication, and the trained parameters occupy {size}")
     words = ["--step-time", seconds, "--model-size", size]
     if cost.frozen_bytes:
         frozen = format_size(_rounded(cost.frozen_bytes))
-        out.text(f"the frozen parameters have {frozen}; they need memory, but are not sent")
+        out.text(f"the frozen parameters occupy {frozen}; they need memory, but are not sent")
         words += ["--frozen-size", frozen]
     if cost.noise_scale:
         out.text(f"the gradient noise scale is {cost.noise_scale:.3g} batches; it usually grows in a longer run")
@@ -161,14 +162,14 @@ def _rounded(value: float) -> float:
 
 
 def _seconds(text: str, option: str) -> float:
-    """Read a time; a number alone is seconds, as in the options of other commands."""
+    """Parse a time. A number without a unit means seconds, as in the options of other commands."""
     from topokit.network import parse_seconds
 
     return parse_seconds(f"{text}s" if text[-1:].isdecimal() else text, option)
 
 
 def _in_words(header: Sequence[str], row: Sequence[str]) -> list[str]:
-    """Return a row of the links file with ``unlimited`` for ``inf``. A host may have that name, and keeps it."""
+    """Return a row of the links file with ``inf`` replaced by ``unlimited``, except in the column of host names."""
     return [
         "unlimited" if cell == "inf" and column != "host" else cell for column, cell in zip(header, row, strict=True)
     ]

@@ -82,7 +82,7 @@ class NetworkOptions:
         if self.links is not None:
             return self._from_file(self.links, nodes)
         if nodes is None:
-            refuse("--nodes' / '-n", "give the number of nodes")
+            refuse("--nodes' / '-n", "pass the number of nodes")
         network = Network.uniform(
             nodes,
             self.bandwidth or "",
@@ -137,7 +137,7 @@ class NetworkOptions:
         return replace(network, sites=sites)
 
     def load_links(self, nodes: int | None = None) -> Network:
-        """Load the network from --links, ignoring --avoid. --bandwidth or --latency supplies what the file lacks."""
+        """Load the network from --links, ignoring --avoid. --bandwidth or --latency fills in missing values."""
         from topokit.network import Network
 
         assert self.links is not None
@@ -151,7 +151,7 @@ class NetworkOptions:
             out.note(f"{path}: {note}")
         if not self.avoid:
             return network
-        # A links file that numbers its nodes names no hosts; these are called host0, host1 ...
+        # If a links file has only node numbers, its hosts are called host0, host1, ..., so "--avoid 3" means host3.
         names = {host.name for host in network.hosts}
         hosts = [f"host{host}" if host.isdecimal() and f"host{host}" in names else host for host in self.avoid]
         left = without_hosts(network, hosts)

@@ -52,7 +52,7 @@ def placed(
     if moved and hosts == set(schedule.provenance.get("labels", ())):
         out.note(
             "--place moved machines to other positions in the graph, so its edges now connect different machines; "
-            "omit --place to keep them"
+            "omit --place to keep the original edges"
         )
     return found.relabelled(schedule), found.stopped == "interrupt"
 
@@ -68,7 +68,8 @@ def on_machines(schedule: Schedule, network: Network | None, options: DesignOpti
         if schedule.labels is None:
             schedule = _named(schedule, node_names(network))
         if old is not None and machines_of(old) is None:
-            # The old schedule follows the order of the complete links file. Nodes beyond that file no longer exist.
+            # The old schedule has no labels, so assume that its nodes are in the order of the links file before
+            # --avoid. Any further nodes of the old schedule are machines that no longer exist.
             names = node_names(options.network.load_links() if avoid else network)
             old = _named(old, [*names, *range(len(names), old.nodes)][: old.nodes])
     return schedule if old is None else _kept(schedule, old, network, options, pinned)
@@ -81,7 +82,7 @@ def _named(schedule: Schedule, names: Sequence[int | str]) -> Schedule:
 def _kept(
     schedule: Schedule, old: Schedule, network: Network | None, options: DesignOptions, pinned: Sequence[int]
 ) -> Schedule:
-    """Renumber a schedule to reuse the links of an old one, and note the benefit and the cost."""
+    """Renumber a schedule to reuse the links of an old schedule. Print how many are reused, and any slowdown."""
     from topokit.learned import keep_links
     from topokit.network import round_seconds
 
@@ -92,7 +93,7 @@ def _kept(
         if after.seconds > 1.01 * before.seconds:
             told += (
                 f"; a round now takes {after.seconds:.3g} s instead of {before.seconds:.3g} s, limited by "
-                f"{after.bottleneck}: pass --pin with this host to keep its number"
+                f"{after.bottleneck}: pass --pin HOST to keep a slow host at its node number"
             )
     out.note(told)
     if old.trees is not None:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from topokit.schedule import Schedule
     from topokit_cli.design_options import DesignOptions
 
-HOST_NAME = re.compile(r"[A-Za-z0-9][\w.-]*", re.ASCII)  # or an IPv4 address
+HOST_NAME = re.compile(r"[A-Za-z0-9][\w.-]*", re.ASCII)  # also matches an IPv4 address
 
 
 def show_plans(options: DesignOptions) -> None:
@@ -33,7 +33,7 @@ def show_plans(options: DesignOptions) -> None:
         assumed = f"--noise-scale {plans.best.task.noise_scale:g}, which `topokit measure --model` estimates"
         out.note(f"assumed: {assumed}; {plans.sensitivity()}")
     if options.pass_time is None and plans.best.method.has_outer_momentum:
-        out.note("assumed: outer steps run on one CPU core; `topokit measure --model` finds --pass-time")
+        out.note("assumed: outer steps run on one CPU core; measure --pass-time with `topokit measure --model`")
     for line in plans.too_large():
         out.note(line)
     to_stdout = options.out == "-"
@@ -65,7 +65,7 @@ def _indented(lines: Iterable[str]) -> list[str]:
 
 
 def _instructions(plans: Plans, file: str | None, script: list[str], settings: list[str]) -> Iterator[str]:
-    """Yield what to type, and where, to run the best plan."""
+    """Yield the instructions for running the best plan: the code to add, and the commands for each host."""
     from topokit.page.command import design_command
 
     best = plans.best
@@ -104,7 +104,7 @@ def _topology_name(schedule: Schedule) -> str | None:
 
 
 def _script_lines(plan: Plan, schedule: str | None) -> Iterator[str]:
-    """Yield the lines for a training loop, and for the Hugging Face Trainer."""
+    """Yield the code to add to a plain training loop, and the alternative for the Hugging Face Trainer."""
     yield "add to your training script:"
     yield from _indented(plan.script_lines(schedule))
     callback = plan.trainer_lines(schedule)
@@ -127,22 +127,23 @@ def _settings_line(plan: Plan, settings: Sequence[str]) -> str:
 
 
 def _planned_steps(plan: Plan) -> int | None:
-    """Return the steps of the run, in whole rounds; None where the default of `topokit train` will do."""
+    """Return the number of training steps, rounded up to whole rounds; None if `topokit train`'s default is enough."""
     from topokit.planner.steps import fewest_steps
 
     if plan.seconds is not None:
         local_steps = plan.method.local_steps
         return local_steps * ceil(round(plan.seconds / plan.step_seconds, 6) / local_steps)
-    if plan.method.extrapolated or plan.method.exchange == "sparse":  # the default can have too few rounds
+    if plan.method.extrapolated or plan.method.exchange == "sparse":  # the default --steps may give too few rounds
         return fewest_steps(plan.method)
     return None
 
 
 def _train_command(plan: Plan, file: str | None, settings: Sequence[str]) -> str | None:
-    """Return the plan's command with its steps and the user's settings; None if it needs a script."""
+    """Return the plan's command with its steps and the user's settings; None if the plan needs a script."""
     flags = {word.partition("=")[0] for word in settings}
     if {"--optimizer", "--lr"} <= flags:
-        plan = replace(plan, task=plan.task._replace(optimizer="sgd"))  # whose command sets neither of the two
+        # The command of an SGD plan sets neither --optimizer nor --lr, so the user's values are not duplicated.
+        plan = replace(plan, task=plan.task._replace(optimizer="sgd"))
     command = plan.command(file)
     if command is None:
         return None
@@ -163,10 +164,13 @@ def _launch_lines(plan: Plan, hosts: Counter[str], program: str) -> Iterator[str
     order = numbered(names, 8 if equal and in_order else len(names))
     if HOST_NAME.fullmatch(first):
         address = first
-        yield f"launch it on each host, with K: {order}"
+        yield f"launch it on each host, replacing K with the host's number: {order}"
     else:  # a label, such as the name of a cloud region
         address = "ADDRESS"
-        yield f"launch it on each host, with the ADDRESS of {first}, and K: {order}"
+        yield (
+            f"launch it on each host, replacing ADDRESS with the address of {first}, and K with the host's number: "
+            f"{order}"
+        )
     yield (
         f"  torchrun --nnodes {len(hosts)} --nproc-per-node {hosts[first] if equal else 'G'} --node-rank K "
         f"--rdzv-backend static --rdzv-endpoint {address}:29500 {program}"
@@ -195,7 +199,7 @@ def _plans(options: DesignOptions) -> Plans:
     assert network is not None
     nodes = network.nodes
     if asked.avoid:
-        out.note(f"nodes of the plans: {numbered(node_names(network))}")
+        out.note(f"node numbers in the plans: {numbered(node_names(network))}")
     common, own = parse_speeds(options.speeds)
     if strange := [node for node in own if node >= nodes]:
         refuse("--speeds", f"there is no node {strange[0]}; the last is {nodes - 1}")

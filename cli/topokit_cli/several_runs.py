@@ -20,7 +20,7 @@ Evaluations = Sequence[dict[str, Any]]
 
 def check_all(runs: Sequence[Run], check: Callable[[Run], None]) -> None:
     """Raise an error if any run cannot start. The message lists each reason once."""
-    faults: dict[str, str] = {}  # by reason, the first run that has it
+    faults: dict[str, str] = {}  # maps each error message to the first method that raised it
     checked: set[str] = set()
     for run in runs:
         try:
@@ -45,7 +45,7 @@ def _settled(run: Run) -> TrainConfig:
 
 
 def _check_folder(run: Run) -> None:
-    """Refuse a folder that holds a run with other settings."""
+    """Raise an error if the run's folder already holds a run with different settings."""
     from topokit_trainer.record.checkpoint import require_same_settings
     from topokit_trainer.record.runs import read_record
 
@@ -78,7 +78,7 @@ def train_missing(runs: Sequence[Run], train: Callable[[Run], Evaluations]) -> d
 
 
 def _finished(run: Run) -> Evaluations | None:
-    """Return the evaluations of a run that has ended with the same schedule and settings."""
+    """Return the stored evaluations if this run already finished with the same schedule and settings, else None."""
     from topokit_trainer.record.runs import read_record
 
     folder = run.config.out

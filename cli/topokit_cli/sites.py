@@ -38,8 +38,8 @@ def sites(
       topokit sites run --watch
       topokit sites run --save-links links.csv
 
-    The seconds in steps and the seconds waited are sums over the whole run. With --watch, the links file is written
-    when the run ends.
+    The columns "in steps" and "waited" are total seconds over the whole run. With --watch, the file of --save-links is
+    written when the run ends.
     """
     from topokit_trainer.elastic.overview import Overview
     from topokit_trainer.elastic.quorum import read_log

@@ -64,7 +64,7 @@ def is_name(source: str) -> bool:
     if source == "-" or Path(source).is_file():
         return False
     if Path(source).is_dir() and not topologies().knows(source):
-        return False  # reading it says that it is a folder
+        return False  # treat a folder as a file, so that reading it raises an error that says it is a folder
     return isinstance(name_or_file(source), str)
 
 
@@ -128,7 +128,7 @@ def name_or_file(name: str) -> str | Path | topokit.Schedule:
 def read_own_graph(path: str, nodes: int | None = None, directed: bool = False, weights: str | None = None) -> Graph:
     """Read the user's graph file, and print notes on anything ambiguous in it.
 
-    `weights` is the name of the weighting that will be applied. A note is printed if it ignores the file's edge values.
+    `weights` names the weighting that will be applied. A note is printed if that weighting ignores the edge values.
     """
     graph = topokit.read_graph(path, directed=directed or None)
     graph.name = Path(path.removesuffix(".gz")).stem

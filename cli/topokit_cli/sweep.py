@@ -23,16 +23,16 @@ if TYPE_CHECKING:
     from topokit.schedule import Schedule
 
 MAX_RUNS = 10_000
-FIRST = ("schedule", "nodes", "weights", "algorithm")  # the order of runs, and of the words in their names
-LAST = ("lr", "seed")  # runs that differ in these alone are one row of the table
+FIRST = ("schedule", "nodes", "weights", "algorithm")  # runs are sorted and named by these options first
+LAST = ("lr", "seed")  # runs that differ only in these options share one row of the results table
 
 
 @dataclass(frozen=True, eq=False)
 class Run:
     """One training run of a ``topokit train`` command: its names, its schedule and its configuration."""
 
-    name: str  # also of its folder, where there are several
-    method: str  # its row in the table
+    name: str  # in a sweep, this is also the name of the run's folder
+    method: str  # the name of the run's row in the results table
     source: str  # the topology or file that was passed
     schedule: Schedule
     config: TrainConfig
@@ -48,7 +48,7 @@ class Method:
 
     label: str
     values: dict[str, list[Any]]
-    own: Collection[str] = ()  # the options that other methods do not share
+    own: Collection[str] = ()  # the options that come from this method's own table
 
     def combinations(self) -> Iterator[dict[str, Any]]:
         """Yield every combination of the options' values."""
@@ -82,7 +82,7 @@ def methods_of(file: Mapping[str, Any], given: Mapping[str, Any]) -> list[Method
 
 
 def _holds_mnist(folders: Sequence[str]) -> bool:
-    """Say whether there are folders, each with images in MNIST format where ``--data mnist`` looks for them."""
+    """Return whether `folders` is not empty, and each folder has MNIST image files that ``--data mnist`` would find."""
     places = ("*-images*", "raw/*-images*", "MNIST/raw/*-images*")
     return bool(folders) and all(any(any(Path(folder).glob(place)) for place in places) for folder in folders)
 
@@ -119,7 +119,7 @@ def _in_pairs(source: str, schedule: Schedule) -> Schedule:
 
     name = Name.read(source)
     if name.entry.directed or not (name.parameters or name.learned):
-        return design("pairwise", schedule.nodes, graph=name.topology)  # which refuses directed graphs
+        return design("pairwise", schedule.nodes, graph=name.topology)  # `design` raises an error for a directed graph
     matrix = schedule.round(0)
     links = {(i, j) for i, j in zip(matrix.source.tolist(), matrix.target.tolist(), strict=True) if i != j}
     if any((j, i) not in links for i, j in links):
@@ -134,7 +134,8 @@ def plan(methods: Sequence[Method]) -> list[Run]:
     """Expand the methods into runs, with one run per distinct combination of option values."""
     schedules = Schedules()
     combinations = [(method, options) for method in methods for options in method.combinations()]
-    validate = any(method.varies("lr") for method in methods)  # for all, so that all train on the same data
+    # If any method tunes its learning rate, all runs hold out validation data, so that they train on the same data.
+    validate = any(method.varies("lr") for method in methods)
     if len(combinations) > 1:
         combinations = _distributed(combinations, schedules)
     runs: dict[str, Run] = {}
@@ -144,7 +145,7 @@ def plan(methods: Sequence[Method]) -> list[Run]:
         words = [row, f"lr{config.lr:g}"] if method.varies("lr") else [row]
         name = re.sub(r"[^\w.=+-]+", "-", "-".join([*words, f"seed{config.seed}"]))
         run = Run(name, row, options["schedule"], schedules.of(options), config)
-        earlier = runs.setdefault(name, run)  # runs are equal where they differ in an option that they do not have
+        earlier = runs.setdefault(name, run)  # combinations that differed only in an ignored option become one run
         if earlier.config != config or earlier.schedule is not run.schedule:
             raise InputError(f"two of the runs would have the same name, {name}: rename a file or a method")
     return _in_folders(list(runs.values()))
@@ -167,7 +168,7 @@ def _distributed(combinations: Sequence[Combination], schedules: Schedules) -> l
     for (method, options), names in zip(combinations, ignored, strict=True):
         used.update(scope(method, name) for name in options.keys() - names)
     result = []
-    left_out: dict[str, dict[str, None]] = {}  # by option, the rows without it
+    left_out: dict[str, dict[str, None]] = {}  # maps each dropped option to the table rows that ignore it
     for (method, options), names in zip(combinations, ignored, strict=True):
         dropped = [name for name in options if name in names and scope(method, name) in used]
         kept = {name: value for name, value in options.items() if name not in dropped}
@@ -183,7 +184,7 @@ def _distributed(combinations: Sequence[Combination], schedules: Schedules) -> l
 
 
 def _ignored(options: Mapping[str, Any], schedules: Schedules) -> set[str]:
-    """Return the options that have no meaning beside the other values of a combination."""
+    """Return the options that have no effect in this combination, such as ``momentum`` with AdamW."""
 
     def value(name: str) -> Any:
         return options.get(name, getattr(TrainConfig, name))
@@ -213,14 +214,14 @@ def _read_by_algorithm(options: Mapping[str, Any], schedules: Schedules) -> set[
     """Return the options that the algorithm of a combination declares."""
     from topokit_trainer.algorithms import algorithm_for, own_class
 
-    algorithm = TrainConfig(algorithm=options.get("algorithm", "auto")).algorithm  # which refuses unknown names
+    algorithm = TrainConfig(algorithm=options.get("algorithm", "auto")).algorithm  # TrainConfig rejects unknown names
     if algorithm == "auto":
         algorithm = algorithm_for(schedules.of(options))
     return set(ALGORITHMS[algorithm].options if algorithm in ALGORITHMS else own_class(algorithm).options)
 
 
 def _row(method: Method, options: Mapping[str, Any]) -> str:
-    """Name a row of the table: by its label, or its schedule and algorithm; then by what else varies."""
+    """Name a row of the results table: the method's label (or the schedule and algorithm), then the swept values."""
     named = [name for name in options if method.varies(name) and name not in LAST]
     if method.label:
         return ", ".join([method.label, *(_word(name, options[name]) for name in named)])
@@ -242,7 +243,7 @@ def _word(name: str, value: Any) -> str:
 
 
 def _in_folders(runs: list[Run]) -> list[Run]:
-    """Give each of several runs a folder of its own below ``--out``."""
+    """If there are several runs, assign each run its own subfolder of ``--out``."""
     folder = runs[0].config.out
     if folder is None or len(runs) == 1:
         return runs

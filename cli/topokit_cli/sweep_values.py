@@ -10,15 +10,15 @@ from topokit_cli.options import parse_sizes, refuse
 from topokit_trainer.config import CHOICES, TYPES, flag
 from topokit_trainer.config_file import SINGLE
 
-SEPARATORS = {  # of options whose single values have commas; a comma separates the values of all others
-    "algorithm": r",(?![^,]*=)",  # own:Class,beta=0.9
-    "compressor": r",(?=\s*[a-z])",  # qsgd:7,64
+SEPARATORS = {  # sweep separators for options whose values may contain commas; other options split at each comma
+    "algorithm": r",(?![^,]*=)",  # "own:Class,beta=0.9" is one value
+    "compressor": r",(?=\s*[a-z])",  # "qsgd:7,64" is one value
     "outer_compressor": r",(?=\s*[a-z])",
     "trigger": r",(?=\s*[a-z])",
-    "outer_step": ";",  # 0.7,0.9
+    "outer_step": ";",  # "0.7,0.9" is one value
     "speeds": ";",
 }
-WHOLE = ("schedule", "data_path", *SINGLE)  # paths may hold any character
+WHOLE = ("schedule", "data_path", *SINGLE)  # these options are never split; a path may contain any character
 NUMBERS = {int: "a whole number, or several such as 0,1,2", float: "a number, or several such as 0.03,0.1,0.3"}
 
 
@@ -37,7 +37,7 @@ def values_of(name: str, given: Any) -> list[Any]:
         words = [given]
     values = [_value(name, word, given) for word in words]
     if len(set(values)) < len(values):
-        raise InputError(f"two of the runs would have the same name: {name.replace('_', '-')} has a value twice")
+        raise InputError(f"two of the runs would have the same name: {name.replace('_', '-')} lists a value twice")
     return values
 
 

@@ -33,7 +33,7 @@ METRICS = (
     *(f"node_{quality}_{which}" for quality in QUALITIES for which in ("mean", "worst")),
     *("train_loss", "validation_loss", "consensus_distance", "consensus_step", "contraction"),
 )
-FILE = "topokit.train.settings"  # in the context of the command: what its file of settings holds
+FILE = "topokit.train.settings"  # the key under which the command's context stores the settings file's contents
 
 
 def settings_options(only: Collection[str] = ()) -> type:
@@ -53,7 +53,7 @@ def settings_options(only: Collection[str] = ()) -> type:
             made.append((f.name, hints[f.name] | None, option(None, flag(f.name), text)))
         elif TYPES[f.name] is bool:
             made.append((f.name, bool, option(False, flag(f.name), text, heading=heading)))
-        else:  # as text, which may hold several values
+        else:  # declared as a string, because a sweep passes several values
             default = None if f.default is None else str(f.default)
             metavar = "|".join(CHOICES.get(f.name, [TYPES[f.name].__name__.lower()]))
             made.append((f.name, str | None, option(default, flag(f.name), text, f"<{metavar}>", heading)))
@@ -108,7 +108,7 @@ class Launch:
             if here:
                 run_schedule(run.schedule, config, say)
             else:
-                start_server()  # which loads PyTorch while this process does
+                start_server()  # the fork server imports PyTorch in parallel with this process
                 from topokit_trainer.launch.launcher import start_ranks
 
                 file = str(Path(scratch, "schedule.json"))

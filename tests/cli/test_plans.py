@@ -50,7 +50,7 @@ def test_nodes_have_the_names_of_the_hosts_that_are_left(run, tmp_path):
     links = [f"{a},{b},1Gbit/s,1ms" for a in "abcd" for b in "abcd" if a != b]
     (tmp_path / "links.csv").write_text("\n".join(["source,target,bandwidth,latency", *links]))
     network = ("--model-size", "1MB", "--links", "links.csv", "--avoid", "b")
-    assert "nodes of the plans: 0 = a, 1 = c, 2 = d" in run("design", "--step-time", "1s", *network).stderr
+    assert "node numbers in the plans: 0 = a, 1 = c, 2 = d" in run("design", "--step-time", "1s", *network).stderr
     assert json.loads(run("design", "-t", "ring", "--json", *network).stdout)["nodes"] == 3
 
 
@@ -110,7 +110,7 @@ def test_the_lines_of_a_plan_for_sites_train_as_it_says():
 def test_the_name_of_a_region_is_no_endpoint(run, tmp_path):
     (tmp_path / "regions.csv").write_text("from,to,bandwidth,latency\ncloudA:north-1,cloudB:west-2,10Gbit/s,1ms\n")
     said = run("design", "--links", "regions.csv", "--model-size", "1MB", "--step-time", "1s").stdout
-    assert "with the ADDRESS of cloudA:north-1, and K: 0 = cloudA:north-1" in said
+    assert "ADDRESS with the address of cloudA:north-1, and K with the host's number: 0 = cloudA:north-1" in said
     assert "--rdzv-endpoint ADDRESS:29500 " in said
 
 

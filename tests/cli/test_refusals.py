@@ -60,12 +60,12 @@ REFUSED = """
 2 | design -n 8 --explain | it only applies with --step-time: add --step-time
 2 | design -n 8 --step-time 1s -t ring | it ranks complete training plans
 2 | design -n 8 --step-time 1s --keep ring.json | then pass --keep with the plan's --topology
-2 | design --step-time 1s | give the number of nodes
+2 | design --step-time 1s | pass the number of nodes
 2 | design -n 8 --step-time 1s --speeds 9:0.5 | there is no node 9
 2 | design -n 8 --learn -t ring | pass only one of them
 1 | design -n 8 --learn --objective speed | unknown objective 'speed'; known: laplacian,
 2 | design -n 8 --learn --objective seconds | predicting seconds requires a network
-2 | design -n 8 --learn --weights given | a learned graph has no given weights
+2 | design -n 8 --learn --weights given | 'given' reads weights from a file
 1 | design -n 8 --learn --weights uniform --edges 9 | uniform weights need a regular graph
 2 | design -n 8 --learn --period auto --weights fmmc --width 0.3 | minimizing the SLEM of one graph
 2 | design -n 8 --learn $NET --weights fdla --no-self-loops | --learn does not support this limit

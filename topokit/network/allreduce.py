@@ -33,7 +33,7 @@ def allreduce_seconds(
     algorithm : {"ring", "tree"}
         Ring: n - 1 steps of reduce-scatter and n - 1 of all-gather, in each of which node i sends 1/n of the vector to
         node i + 1. Tree: node i's parent is (i - 1) // 2; every node adds what its children send and passes the sum up,
-        then the sum of all goes down.
+        then the total is broadcast back down.
     segments : int, default 1
         The number of pieces in which the tree pipelines the vector: a node forwards one while the next arrives.
 
@@ -73,16 +73,17 @@ def linked_allreduce_seconds(
 
 def _tree(network: Network, size: float, segments: int) -> float:
     children = np.arange(1, network.nodes)
-    place = np.arange(network.nodes) + 1  # that of the leftmost node h levels below is 2^h times as large
+    # In heap order from 1, the leftmost descendant h levels below a node has 2^h times that node's position.
+    place = np.arange(network.nodes) + 1
     height, depth = (np.floor(np.log2(x)).astype(np.int64) for x in (network.nodes / place, place))
     total = 0.0
     for upwards in (True, False):
-        # Up, a node passes piece s on in step s + (its height), as soon as it has that of its children; down, its
-        # parent sends it the piece in step s + (its depth - 1).
+        # On the way up, a node forwards piece s in step s + (its height), as soon as its children have sent that
+        # piece. On the way down, the node receives piece s from its parent in step s + (its depth - 1).
         turn = height[1:] if upwards else depth[1:] - 1
         last = int(turn.max())
         busy = Counter((max(0, step - segments + 1), min(step, last)) for step in range(last + segments))
-        for (low, high), steps in busy.items():  # while the pipeline is full, all steps are the same
+        for (low, high), steps in busy.items():  # while the pipeline is full, all steps take the same time
             active = children[(turn >= low) & (turn <= high)]
             ends = (active, (active - 1) // 2) if upwards else ((active - 1) // 2, active)
             total += steps * message_seconds(network, *ends, size).seconds

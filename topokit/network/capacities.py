@@ -26,11 +26,11 @@ class Limit(NamedTuple):
     Attributes
     ----------
     part : {"fabric", "uplink", "card", "inside", "link"}
-        The kind of part that has the rate.
+        The kind of network component that this limit belongs to.
     where : tuple of int
         The index of the site (uplink) or host (card, inside), the source and target of a link, nothing for the fabric.
     direction : {"send", "receive", "both"}
-        Which of the rates of a card or an uplink it is.
+        For a network card or an uplink, whether the limit applies to sending, to receiving, or to their sum.
     """
 
     part: Part
@@ -39,7 +39,7 @@ class Limit(NamedTuple):
 
 
 class _Group(NamedTuple):
-    """Limits of one sort, their rates, and arrays (n, n) that say which of them a message uses; -1 for none."""
+    """Rate limits of one kind. In each array of `used`, [i, j] is the limit that a message from i to j uses, or -1."""
 
     limits: list[Limit]
     rates: list[float]
@@ -52,11 +52,11 @@ class Capacities:
     Attributes
     ----------
     limits : list of Limit
-        The limits with a finite rate. The first entry is a placeholder that stands for no limit.
+        The rate limits that are finite. The first entry is a placeholder that means "no limit".
     byte_seconds : ndarray of shape (limits,)
         The inverse of each limit's rate.
     used : ndarray of int, shape (slots, n, n)
-        The limits that a message from i to j counts against; 0 in the slots that it does not need.
+        The limits that a message from i to j counts against, as indices into `limits`; unused slots hold 0.
     linked : ndarray of bool, shape (n, n)
         The pairs that can be an edge of a tree: those with links in both directions.
     latency : ndarray of shape (n, n)
@@ -79,7 +79,8 @@ class Capacities:
         slots = []
         for group in _groups(network):
             finite = np.flatnonzero(np.isfinite(group.rates))
-            number = np.zeros(len(group.rates) + 1, dtype=np.int64)  # the last entry answers -1
+            # The extra last entry maps the index -1 to "no limit".
+            number = np.zeros(len(group.rates) + 1, dtype=np.int64)
             number[finite] = len(self.limits) + np.arange(finite.size)
             self.limits += [group.limits[k] for k in finite]
             rates += [group.rates[k] for k in finite]
@@ -89,7 +90,7 @@ class Capacities:
 
     @cached_property
     def tightest(self) -> IntArray:
-        """The indices of the limits that can be the bottleneck for trees.
+        """The indices of the rate limits that can be the bottleneck when averaging along trees.
 
         A tree sends equally much in both directions of each edge. For each part of the network, only the tightest of
         its send, receive and combined limits therefore matters.
@@ -116,7 +117,7 @@ class Capacities:
         return f"{host}'s network card" if limit.part == "card" else f"the connection inside {host}"
 
     def loads(self, parents: IntArray) -> sparse.csc_array:
-        """Return the load of each tree on each limit in seconds per byte, shape (limits, trees).
+        """Return the seconds per byte for which each tree keeps each rate limit busy, shape (limits, trees).
 
         `parents` holds the parent of each node in each tree, shape (trees, n), with -1 for the root.
         """
@@ -158,13 +159,13 @@ def _groups(network: Network) -> Iterator[_Group]:
     number = np.full(leaves.shape, -1)
     number[network.linked] = np.arange(len(pairs))
     links = [Limit("link", tuple(pair), "send") for pair in pairs.tolist()]
-    # Uplinks are limits of their own, but their latency counts for the window of a link.
+    # The rates of uplinks are separate limits, but their latency lowers the rate that a link's TCP window allows.
     rates = np.minimum(network.bare_links[0][network.linked], network.window_rate(*pairs.T))
     yield _Group(links, rates.tolist(), [number])
 
 
 def _ports(part: Part, places: Sequence[Host | Site], place_of: IntArray) -> Iterator[_Group]:
-    """Yield the three rates of the cards of hosts, or of the uplinks of sites."""
+    """Yield the send, receive and combined rate limits of the hosts' network cards, or of the sites' uplinks."""
     leaves, arrives = np.meshgrid(place_of, place_of, indexing="ij")
     out = np.where(leaves != arrives, leaves, -1)
     into = np.where(leaves != arrives, arrives, -1)

@@ -1,4 +1,4 @@
-"""The columns of a links file: their names and units as people and tools write them, and the numbers under them."""
+"""Parse the columns of a links file: their names, units and values, in the spellings that people and tools use."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ FABRIC = ("fabric", "overhead", "window")
 LINKS = ("from", "to", "bandwidth", "latency")
 TABLES = {"host": HOSTS, "fabric": FABRIC, "from": LINKS, "site": SITES}
 REQUIRED = {"host": HOSTS[:2], "fabric": FABRIC[:1], "from": LINKS[:2], "site": SITES[:2]}
-MEASURED = ("bandwidth", "latency", "rtt")  # of a link; rtt is the time of a round trip
-QUANTITIES = {*HOSTS[2:], "fabric", "overhead", *MEASURED}  # rates and times
+MEASURED = ("bandwidth", "latency", "rtt")  # the measurements of a link; rtt is the round-trip time
+QUANTITIES = {*HOSTS[2:], "fabric", "overhead", *MEASURED}  # the columns that hold rates or times
 
-# A column of links is named by one of these words, and any of the words that may go with it.
+# In a table of links, a column name is one synonym (first set in SYNONYMS) plus optional qualifiers (second set).
 PLACES = {"region", "zone", "az", "site", "host", "hostname", "machine", "node", "name", "id", "ip", "address"}
 STATISTICS = {"avg", "average", "mean", "median", "p50", "min", "tcp", "measured"}
 SYNONYMS = {
@@ -32,9 +32,10 @@ SYNONYMS = {
     "latency": ({"latency", "delay"}, STATISTICS | {"one", "way"}),
     "success": ({"success", "successful", "ok"}, set[str]()),
 }
-VAGUE = {"speed", "rate", "capacity"}  # which may be a bandwidth, or something else
+VAGUE = {"speed", "rate", "capacity"}  # column names that may or may not mean the bandwidth
 DIRECTIONS = {"upload": "send", "up": "send", "tx": "send", "download": "receive", "down": "receive", "rx": "receive"}
-IN_BITS = {"bits_per_second", "throughput_sent", "throughput_received"}  # iperf3's, and Skyplane's tables of clouds
+# Iperf3 and Skyplane give these columns in bit/s.
+IN_BITS = {"bits_per_second", "throughput_sent", "throughput_received"}
 NOT_MEASURED = MISSING | {"", "timeout", "unreachable", "failed"}
 
 # Units whose case does not matter, because they spell out bits or bytes, or are times.
@@ -44,15 +45,16 @@ ANY_CASE |= {f"{prefix.lower()}byte{end}": f"{prefix}B/s" for prefix in "kMGT" f
 BITS_OR_BYTES = re.compile(r"([kmgt])b(/s|/sec|ps)", re.IGNORECASE)
 WITH_UNIT = re.compile(r"([^\[(]*)[\[(]\s*([^\s\[(]+)\s*[\])]")  # a column such as "latency [ms]"
 NUMBER_AND_UNIT = re.compile(r"([0-9.,]*[0-9](?:[eE][+-]?[0-9]+)?)\s*([^\W\d]\S*)?")
-THOUSAND = re.compile(r"([1-9][0-9]{0,2})[.,]([0-9]{3})(?![0-9.,])(.*)")  # or a number with three decimals
+# "1,250" is ambiguous: its separator may mark thousands or decimals.
+THOUSAND = re.compile(r"([1-9][0-9]{0,2})[.,]([0-9]{3})(?![0-9.,])(.*)")
 
 
 class Column(NamedTuple):
     """One column of a table."""
 
-    written: str  # as in the file
-    name: str  # what it means; empty if it is skipped
-    unit: str  # of the numbers that have none; may be empty
+    written: str  # the header as it is spelled in the file
+    name: str  # the standard name; empty if the column is skipped
+    unit: str  # the default unit for cells without a unit; may be empty
 
 
 def header_of(cells: Sequence[str]) -> tuple[str, list[Column]] | None:
@@ -60,7 +62,7 @@ def header_of(cells: Sequence[str]) -> tuple[str, list[Column]] | None:
     columns = [_column(cell) for cell in cells]
     as_links = [_link_column(column) for column in columns]
     meanings = {column.name for column in as_links}
-    # Without a quantity, "source" and "target" may be names of hosts.
+    # Require a measurement column too: without one, "source" and "target" could be host names in a data row.
     if {"from", "to"} <= meanings and meanings & {*MEASURED}:
         return "from", as_links
     names = [column.name for column in columns]
@@ -71,13 +73,13 @@ def header_of(cells: Sequence[str]) -> tuple[str, list[Column]] | None:
 
 
 def _column(cell: str) -> Column:
-    """Split a unit in brackets from a name."""
+    """Split a header such as ``latency [ms]`` into the column's name and its unit."""
     found = WITH_UNIT.fullmatch(cell)
     return Column(cell, found[1].strip().lower(), found[2]) if found else Column(cell, cell.lower(), "")
 
 
 def _link_column(column: Column) -> Column:
-    """Give a column of a table of links its usual name: ``src_region`` is ``from``, ``rtt_ms`` is ``rtt`` in ms."""
+    """Map a link column to its standard name: ``src_region`` becomes ``from``, ``rtt_ms`` becomes ``rtt`` in ms."""
     if column.name in IN_BITS:
         return Column(column.written, "bandwidth", column.unit or "bit/s")
     words = re.split(r"[\s_.-]+", column.name if column.unit else column.written)
@@ -104,7 +106,7 @@ def checked_columns(table: str, columns: Sequence[Column], notes: list[str]) -> 
     for written in spelled:
         if spelled.count(written) > 1:
             raise InputError(f"the column {written} is named twice")
-    # Of several columns for one thing, the one with the usual name is used, else the first.
+    # If several columns have the same meaning, prefer the column with the standard name, and otherwise the first.
     used: dict[str, int] = {}
     for k in sorted(range(len(columns)), key=lambda k: _column(columns[k].written).name != columns[k].name):
         if columns[k].name in known:
@@ -120,7 +122,7 @@ def checked_columns(table: str, columns: Sequence[Column], notes: list[str]) -> 
 
 
 def _check_complete(table: str, names: Sequence[str], skipped: Sequence[str]) -> None:
-    """Refuse a header that lacks a necessary column, or has one that looks like a misspelling."""
+    """Raise `InputError` if a required column is missing, or if a skipped column looks like a misspelled name."""
     absent = [name for name in TABLES[table] if name not in names]
     expected = f"expected {', '.join(TABLES[table])}"
     for written in skipped:
@@ -186,7 +188,7 @@ def usual_unit(unit: str, notes: list[str]) -> str | None:
     bits = ANY_CASE[f"{found[1].lower()}bit/s"]
     if unit[1:] == "bps":
         return bits
-    # Only beside a capital letter does a small b show that the writer tells b from B.
+    # A lowercase b reliably means bits only after an uppercase prefix ("Mb/s"); "mb/s" could also mean bytes.
     if unit[0].isupper() and unit[1] == "b":
         notes.append(f"{unit} was read as {bits}")
         return bits

@@ -44,7 +44,7 @@ class RoundCost:
     transfer, latency : float
         The seconds for which the bottleneck is busy, and the largest latency of the messages through it.
     overhead : float
-        The seconds that the busiest node spends on its messages after the first.
+        The seconds that the busiest node spends on per-message overhead, which its first message does not incur.
     bottleneck : str
         The resource that is busy longest; for several rounds, the most frequent one.
     messages : float
@@ -71,7 +71,7 @@ class BytesPerNode(NamedTuple):
 
 
 class _Shared(NamedTuple):
-    """One kind of shared resource: which one each message uses (-1: none), their rates and names."""
+    """Shared resources of one kind: the index that each message uses (-1: none), and each resource's rate and name."""
 
     used: IntArray
     rate: FloatArray
@@ -100,8 +100,10 @@ def message_seconds(network: Network, source: ArrayLike, target: ArrayLike, size
     if any(((ends < 0) | (ends >= network.nodes)).any() for ends in (sources, targets)):
         raise InputError(f"a message names a node that does not exist; nodes are numbered 0 to {network.nodes - 1}")
     if (sources == targets).any():
-        raise InputError(f"node {sources[sources == targets][0]} sends a message to itself; expected two nodes")
-    # Messages of one pair share its link, so that there is one longer one.
+        raise InputError(
+            f"node {sources[sources == targets][0]} sends a message to itself; the source and target must differ"
+        )
+    # Messages between the same pair of nodes share a link, so merge them into one larger message.
     pairs, place, counts = np.unique(sources * network.nodes + targets, return_inverse=True, return_counts=True)
     total = np.bincount(place, sizes, pairs.size).astype(np.float64)
     return _cost(network, MessageList(pairs // network.nodes, pairs % network.nodes, total), 1.0, counts)
@@ -110,7 +112,7 @@ def message_seconds(network: Network, source: ArrayLike, target: ArrayLike, size
 def _cost(network: Network, messages: MessageList, size: float, count: IntArray | None = None) -> RoundCost:
     """Predict the cost of a round between distinct pairs of nodes.
 
-    Each pair sends `count` messages (default: 1), with a total of `size` bytes times its number of vectors.
+    Each pair sends `count` messages (default: 1), which together hold ``size * messages.vectors`` bytes.
     """
     source, target, _ = messages
     if not source.size:
@@ -121,7 +123,7 @@ def _cost(network: Network, messages: MessageList, size: float, count: IntArray 
     for transfer, delay, names in _busy(network, messages, size):
         k = int((transfer + delay).argmax())
         total = float(transfer[k] + delay[k])
-        if total > best[0] * (1 + 1e-12):  # among equals the first is named
+        if total > best[0] * (1 + 1e-12):  # on a tie, report the first resource as the bottleneck
             best = (total, float(transfer[k]), float(delay[k]), names(k))
     handled = np.bincount(np.concatenate((source, target)), np.tile(count, 2))
     overhead = network.overhead * (float(handled.max()) - 1)
@@ -147,7 +149,7 @@ def _ports(places: Sequence[Host | Site], leaves: IntArray, arrives: IntArray) -
     """Yield the network cards of hosts, or the uplinks of sites."""
     out, into = (np.where(leaves != arrives, end, -1) for end in (leaves, arrives))
     both = np.array([place.both for place in places])
-    if (both < math.inf).any():  # a message counts at both of its ends
+    if (both < math.inf).any():  # a combined limit counts a message at both its sender and its receiver
         yield _Shared(np.concatenate((out, into)), both, lambda k: f"what {places[k].name} sends and receives")
     yield _Shared(out, np.array([place.send for place in places]), lambda k: f"what {places[k].name} sends")
     yield _Shared(into, np.array([place.receive for place in places]), lambda k: f"what {places[k].name} receives")
@@ -156,11 +158,11 @@ def _ports(places: Sequence[Host | Site], leaves: IntArray, arrives: IntArray) -
 def _busy(
     network: Network, messages: MessageList, size: float
 ) -> Iterator[tuple[FloatArray, FloatArray, Callable[[int], str]]]:
-    """Yield, for each kind of resource, the busy seconds, the largest latencies, and a function for the names."""
+    """Yield, for each kind of resource, each resource's busy seconds and largest latency, and a naming function."""
     source, target, vectors = messages
     bandwidth, latency = network.link(source, target)
     for shared in shared_things(network, source, target):
-        times = shared.used.size // max(1, source.size)  # two where a message counts at both of its ends
+        times = shared.used.size // max(1, source.size)  # 2 for combined limits, which count each message twice
         through = shared.used >= 0
         used, sizes = shared.used[through], np.tile(vectors * size, times)[through]
         delay = np.zeros(shared.rate.size)
@@ -206,11 +208,11 @@ def round_seconds(
     ----------
     what : Schedule, MixingMatrix, ndarray or SciPy sparse array of shape (n, n)
         A schedule, or the matrix of one round. For a schedule, the result is the mean over a period, or over the first
-        100 random rounds. Node i runs as node i of the network, or on the host with the same name.
+        100 random rounds. The schedule's node i runs on the network's node i, or on the host that its label names.
     message_bytes : str or float
         The size of one vector, usually the model: "100MB", or bytes.
     copies : int, default 1
-        For a matrix, the number of states per node. With two, a message holds the states that its receiver uses.
+        For a matrix, the number of states per node. With 2, a message holds only the states that its receiver uses.
 
     Raises
     ------
@@ -219,8 +221,8 @@ def round_seconds(
 
     Notes
     -----
-    Messages of a round start together. TELEPORTATION hands over its tokens before it mixes. Trees are pipelined; see
-    `topokit.trees.tree_seconds`.
+    Messages of a round start together. TELEPORTATION first sends its models to the next active nodes, and then mixes
+    them. Trees are pipelined; see `topokit.trees.tree_seconds`.
 
     Pairwise gossip is asynchronous, and its "round" is one exchange between two nodes. Exchanges overlap, but each node
     takes part in only one at a time. The result is the busy time of the busiest node or network card, divided by the
@@ -244,14 +246,14 @@ def round_seconds(
         seconds, latency, bottleneck = cost_of_trees(what.rule.trees, Capacities(network), size)
         return RoundCost(seconds, seconds - latency, latency, 0.0, bottleneck, what.rule.messages(0))
     costs = []
-    for lists in rounds:  # the phases of a round add up; its bottleneck is that of the longest
+    for lists in rounds:  # a round's phases run in sequence, and the longest phase sets the bottleneck
         parts = [_cost(network, messages, size) for messages in lists]
         costs.append(_sum(parts, max(parts, key=lambda part: part.seconds).bottleneck))
     return _sum(costs, Counter(cost.bottleneck for cost in costs).most_common(1)[0][0], len(costs))
 
 
 def _phases_by_round(what: Schedule | MatrixLike, copies: int) -> tuple[int, Iterable[Iterable[MessageList]]]:
-    """Return the number of nodes, and the phases of each round that is evaluated."""
+    """Return the number of nodes and, for each evaluated round, the messages of each of its consecutive phases."""
     if isinstance(what, Schedule):
         return what.nodes, [what.rule.phases(t) for t in rounds_looked_at(what.rule)]
     W = MixingMatrix.from_matrix(what)
@@ -304,20 +306,21 @@ def pair_seconds(network: Network, pairs: IntArray, size: float) -> tuple[FloatA
     rate = bandwidth.min(axis=0)
     for shared in shared_things(network, source, target):
         used = shared.used.reshape(-1, len(pairs))  # a column for each pair
-        messages = (used == used[:, None]).sum(axis=0)  # of that pair, through the same thing
+        messages = (used == used[:, None]).sum(axis=0)  # how many of a pair's messages use the same resource
         rate = np.minimum(rate, np.where(used >= 0, shared.rate[used] / messages, np.inf).min(axis=0))
     return size / rate, latency.max(axis=0) + network.overhead
 
 
 def _event_seconds(rule: Pairwise, network: Network, size: float) -> RoundCost:
-    """Predict for pairwise gossip: exchanges of a node come one after the other, those of different nodes overlap."""
+    """Predict the cost of pairwise gossip, where a node does one exchange at a time and disjoint pairs overlap."""
     rate, (u, v) = np.array([float(r) for r in rule.rates]), rule.edges.T
     transfer, delay = pair_seconds(network, rule.edges, size)
     both, often = np.append(u, v), np.tile(rate, 2)
     busy, waits = (np.bincount(both, np.tile(seconds, 2) * often) for seconds in (transfer + delay, delay))
     node, events = int(busy.argmax()), float(rate.sum())
     worst = float(busy[node]), float(waits[node]), f"the exchanges of node {node}"
-    *things, _ = _busy(network, MessageList(both, np.append(v, u), often), size)  # a link is as busy as its nodes
+    # Skip the links: a link is never busier than the two nodes that it joins.
+    *things, _ = _busy(network, MessageList(both, np.append(v, u), often), size)
     for through, _, names in things:
         k = int(through.argmax())
         if through[k] > worst[0] * (1 + 1e-12):

@@ -95,7 +95,7 @@ def _read(text: str, measurements: Measurements) -> dict[str, Rows]:
 
 
 def _named_hosts(measurements: Measurements) -> list[Host]:
-    """Return a host of one node for each name, in the order of the file; none if the links number their nodes."""
+    """Return one single-node host per name, in file order. Return no hosts if any link uses a node number."""
     ends = [end for pair in measurements.pairs for end in pair if end is not None]
     if not all(map(str.isdecimal, measurements.names)):
         ends = [*measurements.names, *ends]
@@ -108,7 +108,7 @@ def _named_hosts(measurements: Measurements) -> list[Host]:
 
 
 def _numbered_hosts(measurements: Measurements, sites: Sequence[Site], nodes: int | None) -> list[Host]:
-    """Return a host for each node: `nodes` of them, else up to the highest number in the file."""
+    """Return one host per node. If `nodes` is None, the highest node number in the file determines the count."""
     if nodes is None:
         numbers = [end for pair in measurements.pairs for end in pair if isinstance(end, int)]
         numbers += [node for site in sites for node in site.nodes]
@@ -147,7 +147,7 @@ def _seconds(cells: Mapping[str, str], column: str) -> float:
 
 
 def _hosts(rows: Rows) -> list[Host]:
-    """Read the table of hosts; rates of sending and receiving that it leaves out are NaN."""
+    """Read the table of hosts; missing send and receive rates become NaN."""
     hosts, seen = [], dict[int | str, int]()
     for line, cells in rows:
         with located(f"line {line}"):
@@ -169,7 +169,7 @@ def _site(line: int, cells: Mapping[str, str]) -> Site:
 def _fabric(rows: Rows) -> tuple[float, float, float]:
     """Return the rate of the fabric, the overhead of a message, and the TCP window."""
     if len(rows) > 1:
-        raise InputError(f"line {rows[1][0]}: the fabric already has a row in line {rows[0][0]}; expected one")
+        raise InputError(f"line {rows[1][0]}: the fabric already has a row in line {rows[0][0]}; remove one of them")
     line, cells = rows[0] if rows else (0, {})
     with located(f"line {line}"):
         window = parse_window(cells.get("window", WINDOW), "the column window")
@@ -183,7 +183,7 @@ def _nodes(text: str) -> tuple[int, ...]:
 
 
 def _known(end: End, nodes: int, hosts: Collection[str], notes: list[str]) -> End:
-    """Return the end of a link as the table of hosts spells it."""
+    """Check that a link's source or target exists, and return it with the spelling used in the table of hosts."""
     if isinstance(end, int) and end >= nodes:
         raise InputError(f"there is no node {end}; nodes are numbered 0 to {nodes - 1}")
     if not isinstance(end, str) or end in hosts:
@@ -219,7 +219,7 @@ def _with_cards(hosts: Sequence[Host], links: Sequence[Link]) -> tuple[Host, ...
         return tuple(hosts)
     table, host_of = LinkTable(hosts, links), index_of(hosts, sum(len(host.nodes) for host in hosts))
     fastest = send, receive = np.zeros((2, len(hosts)))
-    # What all nodes share needs no look at every pair.
+    # If every link is a wildcard, all pairs of nodes are equal, so it is enough to look up the links of one node.
     uniform = all(link.source is None and link.target is None for link in links)
     if not uniform:
         PAIRS.check(len(host_of))

@@ -1,4 +1,4 @@
-"""Links from the output of iperf3, ping and fping: several runs in one file."""
+"""Parse link measurements from the output of iperf3, ping and fping. One file may contain several runs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from topokit.network.measurements import Measurements
 from topokit.network.quantities import parse_rate, parse_seconds
 
 NUMBER = r"[0-9]+(?:\.[0-9]+)?"
-PREFIX = re.compile(r"([\w.-]+): (.*)")  # the host that printed a line, as pdsh and clush show it
+PREFIX = re.compile(r"([\w.-]+): (.*)")  # pdsh and clush prefix each line with the host that printed it
 # With IPv6, the brackets may hold a name before the address: "PING b(b.example (2001:db8::2))".
 PING = re.compile(r"PING ([^\s(]+) ?\((?:[^\s(]+ \()?([^\s()]+)\)+(?: from (\S+))?")
 PING_SUMMARY = re.compile(rf"(?:rtt|round-trip) min/avg/max\S* = ({NUMBER})/")
@@ -36,8 +36,8 @@ def is_log(text: str) -> bool:
 
 
 def read_log(text: str, measurements: Measurements) -> None:
-    """Add what a log has measured. Reports in JSON and text may follow each other."""
-    runs: dict[str, _Run] = defaultdict(_Run)  # by host: pdsh mixes their lines
+    """Add the measurements in a log to `measurements`. The log may mix JSON reports and text output."""
+    runs: dict[str, _Run] = defaultdict(_Run)  # one parser per host, because pdsh interleaves the hosts' lines
     for line, part in _parts(text):
         with located(f"line {line}"):
             if isinstance(part, str):
@@ -78,7 +78,7 @@ def _parts(text: str) -> Iterator[tuple[int, Any]]:
 
 
 def _read_report(report: Any, line: int, measurements: Measurements) -> None:
-    """Read the JSON of one run of iperf3, as its client or its server wrote it."""
+    """Read the JSON report of one iperf3 run, written by either the client or the server."""
     if isinstance(report, dict) and "error" in report:
         measurements.notes.append(f"line {line}: a failed run was skipped: {str(report['error'])[:80]!r}")
         return
@@ -91,7 +91,7 @@ def _read_report(report: Any, line: int, measurements: Measurements) -> None:
         pair = (server, client) if start["test_start"].get("reverse") else (client, server)
         keys = {pair: "sum_received", pair[::-1]: "sum_received_bidir_reverse"}
         rates = {way: end[key]["bits_per_second"] / 8 for way, key in keys.items() if key in end}
-        # TCP's own estimate in microseconds; only the side that sends has one.
+        # min_rtt is TCP's estimate of the round-trip time, in microseconds. Only the sender reports it.
         trips = [stream.get("sender", {}).get("min_rtt", 0) / 1e6 for stream in end["streams"]]
     except (LookupError, TypeError, AttributeError, OverflowError):
         raise InputError(
@@ -115,7 +115,8 @@ class _Run:
 
     pair: tuple[str, str] | None = None
     reverse: bool = False
-    summed: dict[tuple[str, str], int] = field(default_factory=dict)  # where this run's rate stands, by direction
+    # For each direction, the index of this run's rate in the list of measured bandwidths.
+    summed: dict[tuple[str, str], int] = field(default_factory=dict)
 
     def read(self, text: str, host: str, line: int, measurements: Measurements) -> None:
         """Parse one line of output. Lines without a link measurement are skipped."""
@@ -125,7 +126,7 @@ class _Run:
             measurements.of(*self.pair, line)
         elif (found := PING_SUMMARY.match(text)) and self.pair:
             measurements.add_round_trip(measurements.of(*self.pair, line), parse_seconds(f"{found[1]}ms"))
-        elif text.startswith("PING"):  # its summary would count for the pair before
+        elif text.startswith("PING"):  # if skipped, this ping's summary would be assigned to the previous pair of hosts
             raise InputError(
                 "this output format of ping is not supported; write its times into a table with the header "
                 "'from,to,rtt'"
@@ -152,23 +153,23 @@ class _Run:
             measurements.of(*self.pair, line)
         elif (found := IPERF_SUMMARY.match(text)) and self.pair:
             stream, role, number, prefix, unit, rest = found.groups()
-            if "%" in rest:  # lost datagrams
+            if "%" in rest:  # only UDP runs report a percentage of lost datagrams
                 raise InputError(UDP)
             if not float(number):
                 return
-            # iperf3 counts bits in thousands, and bytes in 1024s.
+            # iperf3's prefixes are powers of 1000 for bits, and powers of 1024 for bytes.
             rate = parse_rate(f"{number}{prefix}bit/s" if unit == "bits" else f"{number}{prefix and prefix + 'i'}B/s")
             way = self.pair[::-1] if role == "[RX-C]" else self.pair
             bandwidths = measurements.of(*way, line).bandwidths
             if way not in self.summed:
                 self.summed[way] = len(bandwidths)
                 bandwidths.append(rate)
-            elif stream == "SUM":  # of parallel streams
+            elif stream == "SUM":  # the total of parallel streams replaces the rate of the first stream
                 bandwidths[self.summed[way]] = rate
 
 
 def _without_colon(source: str) -> str:
-    """Remove the colon that some pings print after the source; an IPv6 address may end in two of its own."""
+    """Remove the colon that some pings print after the source; keep the ``::`` that may end an IPv6 address."""
     return source if source.endswith("::") and not source.endswith(":::") else source.removesuffix(":")
 
 

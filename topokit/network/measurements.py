@@ -20,7 +20,7 @@ Pair = tuple[End, End]
 class Measured:
     """The measurements from one source to one target: bandwidths in bytes per second, one-way latencies in seconds."""
 
-    line: int  # of the first value
+    line: int  # the line in the file where this pair first appears
     bandwidths: list[float] = field(default_factory=list)
     latencies: list[float] = field(default_factory=list)
 
@@ -31,8 +31,8 @@ class Measurements:
 
     notes: list[str]
     pairs: dict[Pair, Measured] = field(default_factory=dict)
-    names: list[str] = field(default_factory=list)  # of hosts, where a matrix gives their order
-    header: int | None = None  # the line of the header of a table of links
+    names: list[str] = field(default_factory=list)  # the host names in column order, if the file has a matrix
+    header: int | None = None  # the line number of the link table's header
 
     def of(self, source: str, target: str, line: int) -> Measured:
         """Return the record of measurements from `source` to `target`, creating it if necessary.
@@ -44,7 +44,7 @@ class Measurements:
     def add_round_trip(self, measured: Measured, seconds: float) -> None:
         """Record half of a round-trip time as a one-way latency in `measured`."""
         measured.latencies.append(seconds / 2)
-        if (note := "latencies are half the round trips") not in self.notes:
+        if (note := "one-way latencies were set to half the round-trip times") not in self.notes:
             self.notes.append(note)
 
     def links(self, bandwidth: float | None, latency: float | None) -> list[tuple[int, Link]]:
@@ -65,8 +65,12 @@ class Measurements:
         failed = [pair for pair in self.pairs if pair not in linked]
         self._refuse_hidden_failures(failed, list(linked))
         if not has_latencies and latency is None:
-            way = "a second matrix, with ms in its first cell," if self.names else "--latency or a column latency"
-            self.notes.append(f"latencies are assumed to be 0; {way} sets them")
+            way = (
+                "add a second matrix with ms in its first cell"
+                if self.names
+                else "pass --latency or add a latency column"
+            )
+            self.notes.append(f"latencies are assumed to be 0; to set them, {way}")
         self._note_gaps(failed, list(linked) if has_latencies else [])
         return links
 
@@ -85,7 +89,7 @@ class Measurements:
         failed = [pair for pair, measured in self.pairs.items() if not measured.bandwidths and not measured.latencies]
         if not listed or any(None in pair for pair in self.pairs):
             return
-        # Names that differ in case alone become one host.
+        # Host names are compared case-insensitively.
         graph = nx.DiGraph([_folded(pair) for pair in listed])
         if any(graph.has_edge(*_folded(pair)[::-1]) for pair in listed + failed):
             return
@@ -102,7 +106,7 @@ class Measurements:
             back.latencies = back.latencies or there.latencies
 
     def _linked(self) -> list[Pair]:
-        """Return the pairs that have a bandwidth; in a file without bandwidths, those that have a latency."""
+        """Return the pairs that have a bandwidth; in a file without bandwidths, the pairs that have a latency."""
         with_bandwidth = [pair for pair, measured in self.pairs.items() if measured.bandwidths]
         return with_bandwidth or [pair for pair, measured in self.pairs.items() if measured.latencies]
 
@@ -140,7 +144,7 @@ class Measurements:
         untimed = [pair for pair in timed if not self._latencies(pair)]
         if untimed:
             self.notes.append(
-                f"{count(len(untimed), 'latency value')} missing and set to 0, first {_shown(untimed[0])}"
+                f"{count(len(untimed), 'latency value')} missing and set to 0, the first {_shown(untimed[0])}"
             )
         repeated = [pair for pair, each in self.pairs.items() if max(len(each.bandwidths), len(each.latencies)) > 1]
         if repeated:

@@ -1,4 +1,4 @@
-"""A network: hosts, the links between their nodes, and the limits that they share."""
+"""A network: hosts, the links between their nodes, and shared rate limits such as network cards and uplinks."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from topokit.sizes import NETWORK
 
 @dataclass(frozen=True)
 class Network:
-    """Hosts, the links between their nodes, and the limits that they share.
+    """Hosts, the links between their nodes, and shared rate limits such as network cards and uplinks.
 
     Parameters
     ----------
@@ -127,7 +127,7 @@ class Network:
         if duplex not in ("full", "half"):
             raise InputError(f"duplex is {duplex!r}; expected 'full' or 'half'")
         rate, delay = parse_rate(bandwidth), parse_seconds(latency)
-        inner, inner_delay = parse_rate(inside_bandwidth, "the bandwidth inside"), parse_seconds(inside_latency)
+        inner, inner_delay = parse_rate(inside_bandwidth, "inside_bandwidth"), parse_seconds(inside_latency)
         starts = range(0, nodes, nodes_per_host)
         both = rate if duplex == "half" else math.inf
         hosts = tuple(
@@ -148,7 +148,7 @@ class Network:
         bandwidth: str | float | None = None,
         latency: str | float | None = None,
     ) -> Network:
-        """Read a links file, which docs/network.md describes; an `InputError` names the line at fault.
+        """Read a links file, which docs/network.md describes; an `InputError` names the invalid line.
 
         Parameters
         ----------
@@ -300,7 +300,10 @@ def _check_sites(sites: Sequence[Site], nodes: int) -> None:
 def _check_name(name: str, what: str) -> None:
     plain = name.strip() == name and name.isprintable() and not set(name) & set(',"*#')
     if not name or not plain or name.isdecimal() or name in RESERVED:
-        raise InputError(f"a {what} is called {name!r}; expected a name that is neither a number nor a column header")
+        raise InputError(
+            f"a {what} is called {name!r}; expected a name that is neither a number nor a column header (host, fabric, "
+            'from), is printable, and has no surrounding spaces and none of the characters , " * #'
+        )
 
 
 def _check_hosts(hosts: Sequence[Host]) -> None:

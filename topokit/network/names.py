@@ -11,7 +11,7 @@ from topokit.matrix import Graph
 from topokit.network.model import Network
 from topokit.network.parts import End
 
-SHOWN = 4  # hosts in a message
+SHOWN = 4  # the most host names that an error message lists
 
 
 def network_by_name(network: Network, labels: Sequence[int | str] | None) -> Network:
@@ -124,7 +124,7 @@ def _nodes_called(network: Network, labels: Sequence[int | str] | None) -> list[
             f"{shared} is a node of the graph, but in the network it is a host with several nodes; give each node its "
             "own name"
         )
-    if len(hosts) < network.nodes:  # nodes have names of their own
+    if len(hosts) < network.nodes:  # some hosts have several nodes, so the labels name nodes and not hosts
         return as_numbered
     if strange := [label for label in labels if str(label) not in hosts]:
         raise InputError(

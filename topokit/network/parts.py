@@ -1,4 +1,4 @@
-"""What a network is made of: hosts, sites and links."""
+"""The components of a network: hosts, sites and links."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ import numpy as np
 from topokit.matrix import FloatArray, IntArray
 
 Duplex = Literal["full", "half"]
-End = int | str | None  # a node, all nodes of a host, or all nodes
+End = int | str | None  # a link's source or target: a node number, a host name, or None for all nodes
 
-RESERVED = {"host", "fabric", "from"}  # what the tables of a links file start with
+RESERVED = {"host", "fabric", "from"}  # these words start table headers in a links file, so they cannot name a host
 WINDOW = 4.0 * 2**20  # bytes; Linux's largest TCP send buffer by default (net.ipv4.tcp_wmem)
 
 
@@ -47,7 +47,7 @@ class Host:
 
 @dataclass(frozen=True)
 class Site:
-    """Nodes in one place, which share an uplink to all others. Rates are in bytes per second.
+    """Nodes in one location, which share an uplink to the rest of the network. Rates are in bytes per second.
 
     Attributes
     ----------
@@ -104,11 +104,12 @@ class LinkTable:
 
     def __init__(self, hosts: Sequence[Host], links: Sequence[Link]) -> None:
         n = sum(len(host.nodes) for host in hosts)
-        # Ends are numbered: first the nodes, then the hosts, last "all nodes".
+        # Number all possible link endpoints: first the nodes, then the hosts, and last the wildcard "all nodes".
         number: dict[End, int] = {end: n + k for k, end in enumerate([*(host.name for host in hosts), None])}
         self._ends = n + len(number)
-        self._fitting = np.arange(n), n + index_of(hosts, n), np.full(n, number[None])  # the ends that fit each node
-        last = {self._ends**2: -1}  # a key above all others, where the search for a missing one ends
+        # Three endpoints match each node: the node itself, its host, and the wildcard.
+        self._fitting = np.arange(n), n + index_of(hosts, n), np.full(n, number[None])
+        last = {self._ends**2: -1}  # a sentinel above all real keys keeps the binary search within the array
         for k, link in enumerate(links):
             source, target = (end if isinstance(end, int) else number[end] for end in (link.source, link.target))
             last[source * self._ends + target] = k

@@ -50,13 +50,13 @@ class ConsensusTime:
 
     @property
     def seconds(self) -> float | None:
-        """The worst-case seconds if they are known, and else the simulated seconds."""
+        """The worst-case seconds if they are known, otherwise the simulated seconds."""
         return self.worst_seconds or self.simulated_seconds
 
 
 @dataclass(frozen=True)
 class Prediction:
-    """What a schedule costs on a network.
+    """The predicted time and traffic of a schedule on a network.
 
     Attributes
     ----------
@@ -67,9 +67,9 @@ class Prediction:
     iteration_seconds : float
         The time of a step followed by a round (ATC, CTA).
     overlapped_seconds : float
-        The longer of the two, which applies if the round overlaps the step (AWC).
+        The maximum of the step time and the round time, which applies if the round overlaps the step (AWC).
     allreduce_seconds, tree_seconds : float or None
-        An all-reduce of the same vector over a ring, and pipelined over a binary tree; None where a link is missing.
+        The time to all-reduce the same vector over a ring, and over a pipelined binary tree; None if a link is missing.
     """
 
     name: str
@@ -168,9 +168,9 @@ def _consensus(schedule: Schedule, seconds: float, factor: float, report: Analys
 def _rounds(schedule: Schedule, factor: float) -> tuple[int | None, int | None]:
     rule = schedule.rule
     if isinstance(rule, Cyclic) and rule.copies > 1 and not averages(rule):
-        return None, None  # push-pull pairs shrink no error by themselves
+        return None, None  # push-pull rounds do not reduce the consensus error without their algorithm
     worst = simulated = None
-    # What is not doubly stochastic does not either, and is refused.
+    # Rounds that are not doubly stochastic do not converge to the mean. The calls below then raise, leaving None.
     with suppress(InputError, ConvergenceError):
         worst = worst_case_rounds(rule.rounds, factor, copies=rule.copies) if isinstance(rule, Cyclic) else None
     with suppress(InputError, ConvergenceError):

@@ -15,13 +15,13 @@ from typing import Any
 
 from topokit.errors import InputError
 
-# Decimal, so that a number is read exactly and written as short as it was.
+# The factors are Decimals, so that a number is parsed exactly and formatted again without extra digits.
 DECIMAL = {prefix: Decimal(10) ** power for prefix, power in {"": 0, "k": 3, "M": 6, "G": 9, "T": 12}.items()}
 BINARY = {prefix: Decimal(2) ** power for prefix, power in {"Ki": 10, "Mi": 20, "Gi": 30, "Ti": 40}.items()}
 BYTES = {f"{prefix}B": factor for prefix, factor in {**DECIMAL, **BINARY}.items()} | {"KB": Decimal(1000)}
 BITS = {f"{prefix}bit": factor / 8 for prefix, factor in (DECIMAL | {"K": Decimal(1000)}).items()}
 RATES = {f"{unit}/s": factor for unit, factor in (BITS | BYTES).items()} | BITS  # "1Gbit" can only be a rate
-# As iperf, ethtool and data sheets have it.
+# Also accept the spellings that iperf, ethtool and data sheets use.
 RATES |= {f"{unit[:-3]}{end}": factor for unit, factor in BITS.items() for end in ("bits/sec", "bits/s", "bps")}
 RATES |= {f"{unit}ytes/sec": factor for unit, factor in BYTES.items()}
 TIMES = {
@@ -29,7 +29,7 @@ TIMES = {
 }
 TIMES["µs"] = TIMES["us"]
 NUMBER = re.compile(r"((?:[0-9]{1,20}\.?[0-9]{0,20}|\.[0-9]{1,20})(?:[eE][+-]?[0-9]{1,3})?)\s*(\S*)")
-LARGEST = 1e30  # of anything: far beyond every machine, and far from overflow
+LARGEST = 1e30  # the largest accepted rate, size or time: far above any real value, and far from overflow
 
 
 def parse_rate(value: str | float, what: str = "the bandwidth") -> float:
@@ -130,14 +130,14 @@ def _parse(value: Any, units: Mapping[str, Decimal], what: str, expected: str) -
     elif not isinstance(value, bool):
         with suppress(TypeError, ValueError, OverflowError):
             result = float(value)
-    if not 0 <= result <= LARGEST:  # also for NaN
+    if not 0 <= result <= LARGEST:  # NaN fails this comparison too
         found = repr(value)
         raise InputError(f"{what} is {found if len(found) <= 60 else found[:57] + '...'}; expected {expected}")
     return result
 
 
 def _format(value: float, units: Mapping[str, Decimal], shown: Sequence[str], plain: str) -> str:
-    """Use the largest unit in which the value is at least 1."""
+    """Format a value with the largest unit in which it is at least 1."""
     if value == 0:
         return f"0{plain}"
     exact = Decimal(repr(float(value)))

@@ -1,4 +1,4 @@
-"""Detect sites: groups of hosts with fast links inside, and slow ones between."""
+"""Detect sites: groups of hosts with fast links inside each group, and slow links between groups."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import numpy as np
 from topokit.network.model import Network
 
 GAP = 2.5  # links between sites are at least this many times slower than the links inside a site
-NEVER = 1e30  # seconds of a link that is missing
+NEVER = 1e30  # the message time in seconds that represents a missing link
 
 
 def find_sites(network: Network, message_bytes: float) -> list[tuple[int, ...]]:

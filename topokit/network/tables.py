@@ -26,10 +26,10 @@ from topokit.network.columns import (
 from topokit.network.measurements import Measured, Measurements, read_end
 from topokit.network.quantities import TIMES, parse_rate, parse_seconds
 
-Rows: TypeAlias = list[tuple[int, dict[str, str]]]  # of one table: the line of each, and its cells by column
+Rows: TypeAlias = list[tuple[int, dict[str, str]]]  # a table's rows: each row's line number and cells by column
 
-FAILED = {"false", "no", "0", "failed"}  # in the column success
-SLOWEST = 1000  # bytes a second; a column that is in bit/s only by its name is in another unit if it has less
+FAILED = {"false", "no", "0", "failed"}  # values in the column "success" that mark a failed measurement
+SLOWEST = 1000  # bytes per second. If only a column's name implies bit/s, a lower rate suggests a different unit
 
 
 def read_tables(text: str, measurements: Measurements) -> dict[str, Rows]:
@@ -54,7 +54,7 @@ def once(lines: dict[Any, int], key: Any, line: int, what: str) -> None:
 
 
 class _Reader:
-    """Goes through the rows, and remembers which table they belong to."""
+    """A parser that reads the rows of a links file in order, and tracks which table the current row belongs to."""
 
     def __init__(self, rows: list[Row], decimal_comma: bool, measurements: Measurements) -> None:
         self.rows = rows
@@ -62,11 +62,12 @@ class _Reader:
         self.measurements = measurements
         self.notes = measurements.notes
         self.tables: dict[str, Rows] = {"host": [], "site": [], "fabric": []}
-        self.headers: dict[str, int] = {}  # the line of each table
+        self.headers: dict[str, int] = {}  # the line number of each table's header
         self.table = ""
         self.columns: list[Column] = []
-        self.listed: dict[Any, int] = {}  # the line of each link
-        self.unnamed_times: list[tuple[Measured, float]] = []  # of matrices that do not say what they hold
+        self.listed: dict[Any, int] = {}  # the line number of each link, to detect duplicates
+        # Times from matrices that do not say whether they are one-way latencies or round trips.
+        self.unnamed_times: list[tuple[Measured, float]] = []
 
     def read(self, position: int) -> int:
         """Read the row at `position`, or the whole matrix that starts there. Return the number of rows consumed."""
@@ -89,10 +90,10 @@ class _Reader:
     def finish(self) -> None:
         """Finish reading, and interpret the times in matrices that do not say what they measure.
 
-        They are taken as round trips if the file has no bandwidths, and as one-way latencies otherwise.
+        These times are read as round trips if the file has no bandwidths, and as one-way latencies otherwise.
         """
         self.measurements.header = self.headers.get("from")
-        # A matrix of times that stands alone is what ping and the clouds' tables give.
+        # Times without bandwidths usually come from ping or a cloud provider's table, which both report round trips.
         alone = not any(measured.bandwidths for measured in self.measurements.pairs.values())
         if alone and self.unnamed_times:
             self.notes.append(
@@ -107,7 +108,8 @@ class _Reader:
     def _is_title(self, position: int) -> bool:
         if len(self.rows[position][1]) > 1 or position + 1 == len(self.rows):
             return False
-        if self.table == "fabric" and not self.tables["fabric"]:  # its row may have one cell
+        # The fabric's row may have a single cell, like a title.
+        if self.table == "fabric" and not self.tables["fabric"]:
             return False
         return bool(header_of(self.rows[position + 1][1]) or matrix_rows(self.rows, position + 1))
 
@@ -132,7 +134,7 @@ class _Reader:
 
     def _read_link(self, line: int, named: dict[str, str]) -> None:
         source, target = named["from"], named["to"]
-        # Further columns, such as a date, are what tells repeated measurements apart.
+        # A link may appear twice only if the table has extra columns, such as a date, that distinguish the rows.
         if all(column.name for column in self.columns) or "*" in (source, target):
             once(self.listed, (read_end(source), read_end(target)), line, f"the link {source},{target}")
         measured = self.measurements.of(source, target, line)
@@ -160,7 +162,7 @@ class _Reader:
         corner, *names = header
         words = re.findall(r"[a-z]+", corner.lower())
         ends = [end for word in words for end in ("from", "to") if word in SYNONYMS[end][0]]
-        transposed = ends == ["to", "from"]  # "To \ From": the rows receive
+        transposed = ends == ["to", "from"]  # with "To \ From" in the corner, rows are receivers
         with located(f"line {line}"):
             written = _unit_in(corner)
             column = Column(corner, "", usual_unit(written, self.notes) or "")
@@ -169,7 +171,9 @@ class _Reader:
         for below, (beside, *cells) in matrix:
             with located(f"line {below}"):
                 if len(cells) > len(names):
-                    raise InputError(f"there are {len(cells)} cells under {len(names)} names")
+                    raise InputError(
+                        f"this matrix row has {len(cells)} values, but the header names {len(names)} hosts"
+                    )
                 for above, cell in zip(names, cells, strict=False):
                     if cell.strip("-") and above != beside:
                         pair = (above, beside) if transposed else (beside, above)
@@ -198,7 +202,7 @@ class _Reader:
     def _refuse_broken_matrix(self, position: int) -> None:
         """Raise `InputError` if the rows look like a matrix, but its row names differ from its column names."""
         corner, *above = self.rows[position][1]
-        if self.table == "from" and not is_rate(_unit_in(corner)):  # a host may be called "us"
+        if self.table == "from" and not is_rate(_unit_in(corner)):  # "us" may be a host name, not microseconds
             return
         beside = [cells[0] for _, cells in self.rows[position + 1 : position + 1 + len(above)]]
         if (_unit_in(corner) or not self.table) and len(above) > 1 and _share_names(above, beside):
@@ -214,6 +218,6 @@ def _share_names(above: Sequence[str], beside: Sequence[str]) -> bool:
 
 
 def _unit_in(corner: str) -> str:
-    """Return the unit in the first cell of a matrix, or nothing. In "min RTT (ms)", min is no unit."""
+    """Return the unit in the first cell of a matrix, or an empty string. In "min RTT (ms)", the unit is ms."""
     units = [word for word in re.split(r"[\s()\[\]_]+", corner) if looks_like_unit(word)]
     return min(units, key=lambda unit: unit.lower() == "min", default="")

@@ -1,8 +1,9 @@
-"""Seconds of one mean along trees that run at once, each pipelined in pieces.
+"""Predict the time to average a vector along several spanning trees that run concurrently and are pipelined.
 
 The vector is cut into pieces, and each piece is divided among the trees by their shares. A piece passes through one
-stage for each level on the way up, and one for each on the way down. The busiest limit carries all pieces but one, and
-filling the pipeline adds the time that a piece spends in each stage, and the latency.
+pipeline stage per tree level on the way up, and again on the way down. The predicted time has two parts: the time that
+the busiest rate limit (such as a link or a network card) needs for all pieces but one, and the time to fill the
+pipeline, which is the time of one piece in each stage plus the latency.
 """
 
 from __future__ import annotations
@@ -21,13 +22,13 @@ from topokit.network.model import Network
 from topokit.network.names import name_of
 
 SMALLEST_PIECE = 8192  # bytes; each message costs about 300 bytes of headers and handshakes
-SMALLEST_SHARE = 2048  # bytes of a piece along one tree, on average; each is compressed by itself
+SMALLEST_SHARE = 2048  # mean bytes of one tree's share of a piece; each share is compressed separately
 LARGEST_PIECE = 1 << 20
-MANY_PIECES = 256  # beyond this number, pieces grow with the number of trees
+MANY_PIECES = 256  # beyond this many pieces, the size of a piece grows with the number of trees
 PIECES_PER_HOP = 32  # filling the pipeline then adds about 1/32 to the time of a single tree
-FILL = 8  # where trees wait for each other, one piece in this many is under way at a time
-LONGEST_LAG = 16  # pieces; in a vector that has enough for this, they fill 1 Gbit/s for 130 ms or more
-PIECE_SECONDS = 1.5e-4  # of CPU, for sending a tree's share of a piece, and again for receiving it
+FILL = 8  # if trees wait for each other, about 1/FILL of all pieces are in the pipeline at a time
+LONGEST_LAG = 16  # in pieces; in a vector large enough to reach this lag, 16 pieces take at least 130 ms at 1 Gbit/s
+PIECE_SECONDS = 1.5e-4  # CPU time to send one tree's share of a piece; receiving it costs the same
 
 
 def piece_count(message_bytes: float, trees: int, depth: int) -> int:
@@ -40,7 +41,7 @@ def piece_count(message_bytes: float, trees: int, depth: int) -> int:
     message_bytes : float
         Size of the whole vector on the wire.
     trees, depth : int
-        The number of trees, and the depth of the deepest.
+        The number of trees, and the depth of the deepest tree.
 
     Examples
     --------
@@ -132,7 +133,7 @@ def cost_of_shares(parents: IntArray, shares: FloatArray, capacities: Capacities
     children = _count_children(parents)
     loads = _stage_loads(parents, levels, shares, capacities) * size
     busy = loads.sum(axis=0)
-    # The CPU takes the place that stands for no limit.
+    # Index 0 is the placeholder for "no limit", so reuse it for the CPU time of the busiest node.
     busy[0] = 2 * handling * pieces * (children + (parents >= 0)).sum(axis=0).max()
     busiest = int(busy.argmax())
     bottleneck = capacities.name_of(capacities.limits[busiest]) if busiest else "the CPU time of pieces"
@@ -155,7 +156,7 @@ def cost_of_shares(parents: IntArray, shares: FloatArray, capacities: Capacities
 
 
 def _stage_loads(parents: IntArray, levels: IntArray, shares: FloatArray, capacities: Capacities) -> FloatArray:
-    """Return the seconds per byte of the vector for which each stage keeps each limit busy, shape (stages, limits)."""
+    """Return each pipeline stage's load on each rate limit, in seconds per vector byte, shape (stages, limits)."""
     tree, child = np.nonzero(parents >= 0)
     parent = parents[tree, child]
     level = levels[tree, child]

@@ -5,10 +5,11 @@ norm after T iterations is, up to constants, at most
 
     sqrt(L r0 (sigma^2 + (n - k)/(n - 1) zeta^2) / (k T)) + (L^2 r0^2 (h_k - 1) s^2 / T^2)^(1/3) + L r0 h_k / T,
 
-s^2 = sigma^2 + zeta^2: more active nodes average more gradients, (n - k)/(n - 1) being the correction for drawing k of
-n nodes without replacement, but mix more slowly. For one matrix with squared contraction 1 - p, h_k = 1/p and h_k - 1 =
-(1 - p)/p, in which form the bound is known; it is exactly 0 on the complete graph, which leaves no disagreement. A
-period of tau rounds has tau/p in the place of 1/p. The best k balances the first two terms; it grows slowly with T.
+where s^2 = sigma^2 + zeta^2. More active nodes average more gradients, but mix more slowly. The factor (n - k)/(n - 1)
+corrects for drawing k of n nodes without replacement. For one matrix with squared contraction 1 - p, h_k = 1/p, and the
+published bound writes h_k - 1 as (1 - p)/p. The second term is exactly 0 on the complete graph, which leaves no
+consensus error. For a period of tau rounds, h_k = tau/p. The best k balances the first two terms, and grows slowly
+with T.
 
 The bound is that of Takezawa and Stich, "Scalable Decentralized Learning with Teleportation", ICLR 2025; tau/p is from
 Koloskova et al., "A Unified Theory of Decentralized SGD with Changing Topology and Local Updates", ICML 2020.
@@ -79,7 +80,7 @@ class ActiveNodes:
     counts : ndarray of int64, shape (c,)
         Every k for which the inner topology exists and was evaluated, in ascending order.
     bounds, mixing_times : ndarray of float64, shape (c,)
-        Their bounds, and their effective mixing times h_k.
+        The bound and the effective mixing time h_k for each k in `counts`.
     left_out : tuple of int
         Every k that was skipped as too expensive to compute. The best k might be among them.
     closed_form : int or None
@@ -88,7 +89,7 @@ class ActiveNodes:
     growth, rate : str or None
         How the best k grows with T and the bound falls, while k < n; None if that is not known.
     plan : CandidatePlan
-        The numbers that a search would try, limited to those for which the inner topology exists.
+        The values of k that a search would try, limited to those for which the inner topology exists.
     candidate : int
         The best k of the plan, by the same rule as `active`.
     """
@@ -140,8 +141,8 @@ class ActiveNodes:
 def best_of(found: Sequence[ActiveNodes]) -> ActiveNodes:
     """Return the result with the lowest bound, among the results for several inner topologies.
 
-    A result with inactive nodes must win by the factor `EQUAL`. The complete graph is chosen only if there is no other
-    topology, because an all-reduce would be cheaper.
+    A result with inactive nodes is chosen only if its bound is lower by the factor `EQUAL`. The complete graph is
+    chosen only if there is no other topology, because an all-reduce would be cheaper.
     """
     sparse = [one for one in found if one.inner != "complete"] or found
     return min(sparse, key=lambda one: one.bound * (1 if one.active == one.nodes else EQUAL))
@@ -186,7 +187,7 @@ def optimal_active_nodes(
 
     Every k up to n for which the inner topology exists is compared. Closed forms or Fourier modes are used for ring,
     torus, complete, exponential, hypercube, one-peer exponential and all exact families, which takes a tenth of a
-    second up to 1,000 nodes. For other families the matrices are built, for as many k as a few seconds allow.
+    second up to 1,000 nodes. For other families the matrices are built, for as many k as fit in a few seconds.
 
     Parameters
     ----------
@@ -251,7 +252,7 @@ def optimal_active_nodes(
 
 
 def _best(bound_of: dict[int, float], nodes: int) -> int:
-    """Return the number with the lowest bound, or all nodes if their bound counts as equal to that."""
+    """Return the number of active nodes with the lowest bound, or n if the bound for n is within the factor `EQUAL`."""
     lowest = min(bound_of, key=bound_of.__getitem__)
     return nodes if bound_of.get(nodes, inf) <= EQUAL * bound_of[lowest] else lowest
 

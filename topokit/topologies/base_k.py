@@ -1,8 +1,9 @@
 """Base-(k+1) and Simple Base-(k+1): exact averaging with at most k peers per round, for any number of nodes.
 
-Simple Base writes n in base k + 1 and splits the nodes into one set per digit. First each set averages internally. Then
-each set in turn, the largest first, acts as a hub for all smaller sets, after which its own blocks average. Base saves
-rounds by handling the (k+1)-smooth part of n last, with a hyper-hypercube.
+Simple Base writes n in base k + 1 and splits the nodes into one set per digit. A digit a with place value b gives a set
+of a blocks of b nodes. First each set averages internally. Then each set in turn, the largest first, acts as a hub for
+all smaller sets, after which each of the hub's blocks averages internally. Base saves rounds by handling the
+(k+1)-smooth part of n (the product of its prime factors up to k + 1) last, with a hyper-hypercube.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ class _NodeSet:
 
 
 def _node_sets(nodes: int, base: int) -> list[_NodeSet]:
-    """Return a set for each digit of n that is not 0, the leading one first."""
+    """Return a set of nodes for each nonzero digit of n, starting with the most significant digit."""
     sets: list[_NodeSet] = []
     for exponent in range(floor_log(nodes, base), -1, -1):
         block = base**exponent
@@ -54,10 +55,10 @@ def _step(node_set: _NodeSet, factors: Sequence[int], t: int) -> list[Part]:
 
 
 def _serve(nodes: int, hub: _NodeSet, base: int) -> list[Part]:
-    """Link every later node with one hub node of each block; hub nodes left over average among themselves.
+    """Link each node of the smaller sets with one node in each block of the hub. Unlinked hub nodes average in groups.
 
-    The weight is such that the later nodes, taken together, and each block of the hub arrive at the overall mean,
-    given that every set starts out with its own.
+    The weight is chosen so that the mean of each hub block, and the mean of all smaller sets together, become the
+    overall mean. This assumes that every set has already averaged internally.
     """
     later = np.arange(hub.start + hub.size, nodes)
     link = Fraction(hub.block, nodes - hub.start)
@@ -75,7 +76,7 @@ def _simple_base(nodes: int, peers: int) -> list[MixingMatrix]:
     base = peers + 1
     sets = _node_sets(nodes, base)
     whole = [fewest_factors(node_set.size, base) for node_set in sets]
-    # A set of single nodes has no blocks to average; it averages as a whole instead.
+    # If a set's blocks are single nodes, there is nothing to average within a block, so the whole set averages instead.
     block = [fewest_factors(each.block if each.block > 1 else each.size, base) for each in sets]
     rounds = [
         [part for node_set, factors in zip(sets, whole, strict=True) for part in _step(node_set, factors, t)]
@@ -84,7 +85,7 @@ def _simple_base(nodes: int, peers: int) -> list[MixingMatrix]:
     for c in range(1 + len(block[0])):
         rounds.append([])
         for number, (node_set, factors) in enumerate(zip(sets, block, strict=True)):
-            served = number + (number < len(sets) - 1)  # the first round in which the set is done with hubs
+            served = number + (number < len(sets) - 1)  # the first round after the set's last hub exchange
             if c >= served:
                 rounds[-1] += _step(node_set, factors, c - served)
             elif c == number:
@@ -95,7 +96,8 @@ def _simple_base(nodes: int, peers: int) -> list[MixingMatrix]:
 def _length(nodes: int, peers: int, smooth: int) -> int:
     """Count the rounds of Simple Base of n / smooth nodes, and of a hyper-hypercube of `smooth` nodes.
 
-    Where its nodes are not smooth, Simple Base has 2 p + 1 + [a >= 2] rounds, a (k+1)^p their leading digit.
+    If its number of nodes is not (k+1)-smooth, Simple Base has 2 p + 1 + [a >= 2] rounds, where a (k+1)^p is the
+    leading term of that number in base k + 1.
     """
     rest, base = nodes // smooth, peers + 1
     if smooth_part(rest, base) == rest:
@@ -105,12 +107,12 @@ def _length(nodes: int, peers: int, smooth: int) -> int:
 
 
 def _smooth_part_used(nodes: int, peers: int) -> int:
-    """Return the divisor of n that Base leaves to a hyper-hypercube: the smooth part, or 1 where that is longer."""
+    """Return the divisor of n that Base averages by a hyper-hypercube: the smooth part, or 1 if 1 saves rounds."""
     return min(smooth_part(nodes, peers + 1), 1, key=lambda smooth: _length(nodes, peers, smooth))
 
 
 def _promise(nodes: int, peers: int, smooth: int) -> Promise:
-    """Describe Simple Base of n / smooth nodes, followed by a hyper-hypercube of `smooth` nodes."""
+    """Return the guarantees of Simple Base of n / smooth nodes, followed by a hyper-hypercube of `smooth` nodes."""
     # Where n is not smooth, the largest blocks end by averaging in cliques of k + 1.
     degree = peers if smooth_part(nodes, peers + 1) < nodes else fewest_factors(nodes, peers + 1)[-1] - 1
     return Promise(degree=degree, period=_length(nodes, peers, smooth), exact=True)
@@ -167,7 +169,7 @@ def base_graph(nodes: int, peers: int = 1) -> tuple[MixingMatrix, ...]:
     promise=lambda nodes, peers=1: _promise(nodes, peers, 1),
     numbered=Numbered("peers", 1),
     least={"peers": 1},
-    ranked=False,  # base is never longer
+    ranked=False,  # the period of "base" is never longer
 )
 def simple_base_graph(nodes: int, peers: int = 1) -> tuple[MixingMatrix, ...]:
     """Build one period of the Simple Base-(k+1) sequence, where k is the number of peers.

@@ -30,11 +30,11 @@ def circulant_edges(nodes: int, offsets: Sequence[int], directed: bool = False) 
     """Return the edges i + s -> i for all offsets s. For an undirected graph, each edge is listed once."""
     distances = np.array(_distances(nodes, offsets, directed))
     if not directed:
-        distances = distances[2 * distances <= nodes]  # the others are the same edges, seen from the other end
+        distances = distances[2 * distances <= nodes]  # distance n - d gives the same edges as distance d
     own = np.arange(nodes)
     edges = np.stack(((own + distances[:, None]) % nodes, np.broadcast_to(own, (distances.size, nodes))), axis=2)
     edges = edges.reshape(-1, 2)
-    # Half way round the circle, each edge has come up from both ends.
+    # At distance n/2, each undirected edge was generated twice, so drop the duplicates.
     return edges if directed or 2 * distances[-1] < nodes else edges[: edges.shape[0] - nodes // 2]
 
 
@@ -51,9 +51,9 @@ def _no_circulant(nodes: int, offsets: Sequence[int] | None = None, directed: bo
         return "needs at least 2 nodes"
     listed = ",".join(map(str, offsets))
     if any(offset % nodes == 0 for offset in offsets):
-        return f"with offsets {listed} needs a number of nodes that divides none of them"
+        return f"with offsets {listed} needs a number of nodes that divides none of the offsets"
     if gcd(nodes, *offsets) > 1:
-        return f"with offsets {listed} needs a number of nodes without a divisor common to all of them"
+        return f"with offsets {listed} is disconnected unless gcd(number of nodes, offsets) is 1"
     return None
 
 
@@ -118,7 +118,7 @@ def ring_lattice_graph(nodes: int, degree: int = 4) -> IntArray:
     """Build the regular ring lattice: each node is joined to the degree/2 nearest on both sides.
 
     With uniform weights the eigenvalues are sin(pi k (d + 1)/n) / ((d + 1) sin(pi k/n)) for k = 1 ... n - 1: the
-    spectral gap shrinks with n as that of a ring, about pi^2 d (d + 2)/(6 n^2).
+    spectral gap shrinks like 1/n^2, as on a ring, and is about pi^2 d (d + 2)/(6 n^2).
 
     Parameters
     ----------
@@ -206,8 +206,8 @@ def grid_graph(nodes: int, rows: int | None = None, columns: int | None = None) 
     Parameters
     ----------
     rows, columns : int, optional
-        The sides. Default: the factors of `nodes` closest to each other, fewer rows than columns. For a prime number
-        of nodes this is a path.
+        The numbers of rows and columns. Default: the two factors of `nodes` closest to each other, with no more rows
+        than columns. For a prime number of nodes this is a path.
 
     Examples
     --------
@@ -238,7 +238,8 @@ def torus_graph(nodes: int, rows: int | None = None, columns: int | None = None)
     Parameters
     ----------
     rows, columns : int, optional
-        The sides, at least 2. Default: the factors of `nodes` closest to each other, fewer rows than columns.
+        The numbers of rows and columns, at least 2 each. Default: the two factors of `nodes` closest to each other,
+        with no more rows than columns.
 
     Examples
     --------

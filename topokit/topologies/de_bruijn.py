@@ -88,7 +88,7 @@ def generalized_de_bruijn(nodes: int, base: int = 2) -> MixingMatrix:
     """
     distinct = min(base, nodes)
     digit = np.arange(distinct)
-    times = (base - 1 - digit) // nodes + 1  # how often r = digit, digit + n, digit + 2n, ... comes below the base
+    times = (base - 1 - digit) // nodes + 1  # how many of digit, digit + n, digit + 2n, ... are below the base
     target = np.arange(nodes).repeat(distinct)
     source = (target * (base % nodes) + np.tile(digit, nodes)) % nodes
     return MixingMatrix.from_quotients(nodes, target, source, np.tile(times, nodes), base)

@@ -16,14 +16,15 @@ from topokit.matrix import MixingMatrix
 from topokit.registry import Promise, topology
 from topokit.topologies.common import circulant
 
-ROUNDING = 1e-9  # norms closer than this are taken as equal: noise of the transform must not decide which set is kept
+# Norms closer than this count as equal, so that FFT rounding errors do not decide which shifts are chosen.
+ROUNDING = 1e-9
 
 
 def equistatic_shifts(nodes: int, epsilon: float, failure: float) -> int:
     """Return a number of shifts that makes ||W - J||_2 < epsilon likely: M = floor(8 ln(2n/P) / (3 epsilon^2)).
 
     P is the probability `failure`. Both P and epsilon are between 0 and 1. The rule is from Song et al. 2022 (arXiv
-    2210.07881). It bounds a single draw and is far from tight: for 300 nodes it requires 92 shifts to get below 0.5,
+    2210.07881). It bounds a single draw and is far from tight: for 300 nodes it requires 92 shifts for epsilon = 0.5,
     while d-equistatic reaches a norm of 0.44 on average with 28 shifts.
 
     Examples
@@ -130,7 +131,7 @@ def _best_of(nodes: int, shifts: int, tries: int, seed: int, *, mirrored: bool) 
         hits = np.bincount(1 + Words(seed, attempt).below_each([nodes - 1] * shifts), minlength=nodes)
         if mirrored:
             hits += np.roll(hits[::-1], 1)
-        # Self weights are positive, so that a circulant graph is aperiodic; it is connected if nothing divides all.
+        # Positive self weights make the graph aperiodic. It is connected if n and the shifts have no common divisor.
         if gcd(nodes, *np.flatnonzero(hits).tolist()) > 1:
             continue
         # W is circulant: its eigenvalues are the Fourier transform of its first row.

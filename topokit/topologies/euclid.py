@@ -52,7 +52,7 @@ def euclid_sequence(nodes: int) -> tuple[MixingMatrix, ...]:
 
 
 def _steps(nodes: int) -> list[Step]:
-    stride = nodes if nodes % 2 else nodes // 2  # nodes of a ring
+    stride = nodes if nodes % 2 else nodes // 2  # the number of nodes per ring
     steps: list[Step] = [(0, Fraction(1, 2))]
     for factor in _factors(stride):
         stride //= factor
@@ -61,7 +61,7 @@ def _steps(nodes: int) -> list[Step]:
 
 
 def _pairs(nodes: int, shift: int) -> IntArray:
-    """Join node i of the one ring, 2 i, with node i + s of the other, 2 (i + s) + 1; in one ring i with s - i."""
+    """Return the pairs for shift s: node 2 i with node 2 (i + s) + 1 if n is even, node i with s - i if n is odd."""
     node = np.arange(0, nodes, 1 if nodes % 2 else 2)
     partner = (shift - node if nodes % 2 else node + 2 * shift + 1) % nodes
     pairs = np.stack((node, partner), axis=1)
@@ -79,7 +79,7 @@ def _factors(number: int) -> tuple[int, ...]:
 
 @lru_cache
 def _cuts(ring: int) -> tuple[Step, ...]:
-    """Cut a ring into arcs of length 1 in the fewest rounds, the last mean included."""
+    """Return the shortest list of rounds that cuts a ring into arcs of length 1, plus the final pairwise mean."""
     lengths = np.arange((ring + 1) // 2, ring)
     longest = int(lengths[_subtractions(lengths, ring - lengths).argmin()])
     x, y, p, q = longest, ring - longest, 1, 1

@@ -74,7 +74,7 @@ def two_level(
         Number of hosts, and of GPUs per host, G: at least 2 each. If only one is given, the other is derived from
         `nodes`. Default: the factors of `nodes` closest to each other, with no more hosts than GPUs per host.
     outer : str, default "exponential"
-        Name of a static topology or a sequence among the hosts, with its own weights.
+        Name of a static topology or a sequence among the hosts. It uses its default weights.
 
     Examples
     --------
@@ -95,7 +95,7 @@ def _distances(hosts: int, gpus: int) -> tuple[int, int]:
 
 def _inner_outer_promise(nodes: int, hosts: int | None = None, gpus: int | None = None) -> Promise:
     hosts, gpus = rectangle(nodes, hosts, gpus)
-    # Products of halves are multiples of a power of 1/2, which 1/n has to be.
+    # All weights are 1/2, so a product of rounds can have the entries 1/n only if n is a power of two.
     return Promise(1, lcm(gpus, *_distances(hosts, gpus)), None if nodes & (nodes - 1) == 0 else False)
 
 
@@ -147,7 +147,8 @@ def inner_outer_exponential(nodes: int, hosts: int | None = None, gpus: int | No
     for t in range(lcm(gpus, out_distances, in_distances)):
         outside = t % gpus
         from_host = (host - (1 << t % out_distances)) % hosts
-        place = (rank - outside - 1) % gpus  # among those that stay, counted from the one that does not
+        # The position among the ranks that mix inside the host, starting after the rank that sends outside.
+        place = (rank - outside - 1) % gpus
         from_place = (place - (1 << t % in_distances)) % (gpus - 1)
         from_rank = (outside + 1 + from_place) % gpus
         source = np.where(rank == outside, from_host * gpus + rank, host * gpus + from_rank)

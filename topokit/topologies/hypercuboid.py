@@ -59,7 +59,7 @@ def _promise(sides: Sequence[int]) -> Promise:
     exact="always",
     promise=lambda nodes, peers=1: _promise(fewest_factors(nodes, peers + 1)),
     least={"peers": 1},
-    ranked=False,  # base is the same sequence wherever this one exists
+    ranked=False,  # "base" gives the same sequence for every n that hyper-hypercube supports
 )
 def hyper_hypercube(nodes: int, peers: int = 1) -> tuple[MixingMatrix, ...]:
     """Build one period of the k-peer hyper-hypercube, where k is the number of peers.
@@ -102,7 +102,7 @@ def _no_cuboid(nodes: int, sides: Sequence[int] | None = None) -> str | None:
     period="number of sides",
     exact="always",
     promise=lambda nodes, sides=None: _promise(sides or prime_factors(nodes)),
-    ranked=False,  # with enough peers, base is as good
+    ranked=False,  # with enough peers, "base" is at least as good
 )
 def hyper_cuboid(nodes: int, sides: Sequence[int] | None = None) -> tuple[MixingMatrix, ...]:
     """Build one period of the hyper-cuboid with given sides.

@@ -16,10 +16,10 @@ from topokit.registry import TOPOLOGIES
 from topokit.topologies.common import rectangle
 from topokit.topologies.underlying import rounds_obstacle, underlying_rounds
 
-MAX_WORK = 1e9  # numbers computed: some seconds for all sizes together
-FORMULA_WORK = 20  # numbers that a closed form takes for each node
-BUILD_WORK = 1000  # what building a round and looking at it costs for each node
-ITERATIVE_FROM = 100  # nodes from which norms are found by iteration
+MAX_WORK = 1e9  # the budget of arithmetic operations for all sizes together, which takes a few seconds
+FORMULA_WORK = 20  # operations per node to evaluate a closed form
+BUILD_WORK = 1000  # operations per node to build and analyse a round
+ITERATIVE_FROM = 100  # from this number of nodes, norms are computed by an iterative solver
 
 
 @lru_cache(maxsize=32)
@@ -31,13 +31,13 @@ def inner_mixing(name: str, nodes: int, seed: int = 0) -> tuple[FloatArray, tupl
     A mixing time is infinite if the topology does not exist for that size, does not contract, or was skipped. Powers of
     two and n are computed first, then the other sizes in ascending order.
     """
-    rounds_obstacle(2, name)  # refuses what is no inner topology whatever its size
+    rounds_obstacle(2, name)  # raises if the name is unknown, or if its rounds are random
     entry, parameters = TOPOLOGIES.resolve(name)
     times = np.full(nodes, np.inf)
     times[0] = 1.0
     sizes = [k for k in range(2, nodes + 1) if entry.obstacle(k, **parameters) is None]
     for k in sizes[:1]:
-        underlying_rounds(k, name, seed)  # refuses two states a node
+        underlying_rounds(k, name, seed)  # raises if the topology keeps two states per node
     missing, work_left = [], MAX_WORK
     for k in sorted(sizes, key=lambda k: (k & (k - 1) != 0 and k != nodes, k)):
         promise = None if entry.promise is None else entry.promise(k, **parameters)
@@ -65,7 +65,8 @@ def _of_norm(contraction: float, period: int = 1) -> float:
 
 
 def _torus(*sides: int) -> float:
-    # Eigenvalues of the adjacency matrix are sums of one for each ring; only its two largest and its least matter.
+    # Each adjacency eigenvalue of a torus is a sum of one eigenvalue per ring. Only the two largest and the smallest
+    # eigenvalue of each ring matter.
     rings = [min(side - 1, 2) * np.cos(2 * np.pi * np.array([0, 1, side // 2]) / side) for side in sides]
     values = 1 + reduce(np.add.outer, rings).ravel()
     return _of_norm(float(np.abs(values[1:]).max() / values[0]))
@@ -73,7 +74,7 @@ def _torus(*sides: int) -> float:
 
 def _exponential(k: int) -> float:
     m = (k - 1).bit_length()
-    if k % 2 == 0:  # the eigenvalue (m - 1)/(m + 1) at the mode that turns by half a circle; none is larger
+    if k % 2 == 0:  # the second-largest eigenvalue modulus is (m - 1)/(m + 1), at the Fourier mode k/2
         return (1 + m) ** 2 / (4 * m)
     row = np.zeros(k)
     row[[0, *(1 << j for j in range(m))]] = 1 / (1 + m)

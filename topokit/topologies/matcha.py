@@ -25,9 +25,9 @@ from topokit.topologies.common import six_decimals
 from topokit.topologies.underlying import graph_obstacle, underlying_graph
 from topokit.weights.optimal.connectivity import ConnectivityProblem, connectivity_remark, maximal_connectivity
 
-TOLERANCE = 1e-8  # on the optimum, relative to it; nearer to it, rounding errors grow in what is the centre
-ACCEPTED = 1e-4  # the same, where rounding errors allow no better
-ROUNDING = 1e-13  # on eigenvalues, relative to the largest degree
+TOLERANCE = 1e-8  # the solver's relative tolerance; a tighter one adds rounding errors to the centre of the optimal set
+ACCEPTED = 1e-4  # the largest relative gap to the bound that is accepted if rounding errors stop the solver early
+ROUNDING = 1e-13  # the rounding error of eigenvalues, relative to the largest degree
 
 
 def _connected(matchings: Sequence[Any], nodes: int, probabilities: Sequence[float]) -> Matchings:
@@ -53,7 +53,7 @@ def activation_probabilities(matchings: Sequence[Any], nodes: int, budget: float
     edges = _connected(matchings, nodes, everything.tolist()).edges
     of_edge = np.arange(len(matchings)).repeat([len(pairs) for pairs in matchings])
     if budget == 1:
-        # No eigenvalue falls when a probability rises.
+        # Raising a probability never lowers an eigenvalue, so it is optimal to activate all matchings.
         mu2 = float(np.linalg.eigvalsh(weighted_laplacian(nodes, edges, everything[of_edge]).toarray())[1])
         return everything, mu2, mu2
     limits = sparse.csr_array(np.vstack((np.eye(everything.size), everything)))
@@ -90,7 +90,8 @@ def mixing_weight(matchings: Sequence[Any], nodes: int, probabilities: Sequence[
         x = slowest(alpha)[1]
         return float(alpha * (x @ square @ x) - x @ mean @ x)
 
-    # Up to 1/(mu_n + 2) every direction still gains; at 2/mu_n W would not even contract if it always were its mean.
+    # Bracket the minimum, with mu_n the largest eigenvalue of Lbar. Below alpha = 1/(mu_n + 2), a larger alpha improves
+    # the contraction in every direction. At alpha = 2/mu_n, even the expected matrix E[W] does not contract.
     largest = float(np.linalg.eigvalsh(mean)[-1])
     weight = float(optimize.brentq(slope, 0.5 / (largest + 2), 2 / largest, xtol=1e-15))
     return weight, max(slowest(weight)[0], 0.0)

@@ -12,11 +12,11 @@ from topokit.matrix import IntArray
 from topokit.registry import Promise, graph_topology
 from topokit.topologies.common import complete_edges, edges_of, path_edges, tree_degree
 
-LEAST_CLIQUE = 3  # nodes: two nodes are an edge, and the graph would be a path
+LEAST_CLIQUE = 3  # with cliques of only two nodes, the graph would be a path
 
 
 def _cliques_promise(nodes: int, size: int, cliques: int) -> Promise:
-    """Describe cliques of `size` nodes on a path."""
+    """Return the guarantees of a graph that consists of a path and cliques of `size` nodes."""
     return Promise(degree=size, exact=False, mean_degree=2 + cliques * size**2 / nodes)
 
 

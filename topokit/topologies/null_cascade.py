@@ -1,8 +1,8 @@
 """Null-cascade: circulant rounds that remove the error's Fourier modes one group after the other, for any n.
 
-A moving average over the multiples of m = n / (b f), f of them, removes the modes that are multiples of b but not of b
-f. A filter with two peers at distance m r removes only one pair of such modes, but needs only two peers for any f. With
-b running through the products 1, f1, f1 f2, ... of the factors of n, no mode but the mean is left.
+A moving average over f nodes at a spacing of m = n / (b f) removes the modes that are multiples of b but not of b f. A
+filter with two peers at distance m r removes only one pair of such modes, but needs only two peers for any f. After b
+has run through the products 1, f1, f1 f2, ... of the factors of n, only the mean is left.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from topokit.topologies.common import circulant
 
 
 def _factors(nodes: int, peers: int) -> tuple[tuple[int, ...], tuple[int, ...]]:
-    """Return the factors of n that moving averages of k + 1 nodes can serve, and the primes that are too large."""
+    """Return the factors of n up to k + 1, which use moving averages, and the larger primes, which use filters."""
     averaged = fewest_factors(smooth_part(nodes, peers + 1), peers + 1)
     return averaged, tuple(p for p in prime_factors(nodes) if p > peers + 1)
 
@@ -40,7 +40,7 @@ def _promise(nodes: int, peers: int = 2) -> Promise:
     period="by the prime factors of n",
     exact="always",
     promise=_promise,
-    least={"peers": 2},  # as a filter has
+    least={"peers": 2},  # a filter round needs two peers
 )
 def null_cascade(nodes: int, peers: int = 2) -> tuple[MixingMatrix, ...]:
     """Build one period of the null-cascade with at most k = `peers` peers per node.

@@ -13,7 +13,9 @@ from topokit.topologies.common import edges_of, six_decimals
 from topokit.topologies.underlying import graph_obstacle, underlying_graph
 from topokit.weights.optimal.connectivity import connectivity_remark, fastest_mixing_process, optimal_rates
 
-TOLERANCE = 1e-8  # relative, on the connectivity; nearer to it, rounding errors grow where several rates are optimal
+# The solver's relative tolerance on the connectivity. A tighter tolerance adds rounding errors to the rates if the
+# optimum is not unique.
+TOLERANCE = 1e-8
 
 
 def _rate(rate: float | str) -> Fraction:

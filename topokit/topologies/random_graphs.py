@@ -20,8 +20,8 @@ from topokit.matrix import IntArray
 from topokit.registry import Promise, graph_topology
 from topokit.topologies.common import complete_edges, edges_of
 
-MAX_DRAWS = 200  # of a random graph, until one is connected
-NETWORKX_NODES = 10_000  # up to which graphs are those that networkx draws from a seed: it takes minutes for a million
+MAX_DRAWS = 200  # the most attempts to draw a connected graph
+NETWORKX_NODES = 10_000  # networkx draws graphs up to this size; it would take minutes for a million nodes
 
 Seed = int | np.random.Generator
 
@@ -57,12 +57,12 @@ def binomial_edges(nodes: int, probability: float, rng: np.random.Generator) -> 
     parts, last = [], -1
     while last < pairs:
         steps = rng.geometric(probability, int(expected + 4 * sqrt(expected)) + 16)
-        # A step beyond all pairs ends the list; as it is, it could be too large to add up.
+        # Any step past the last pair ends the list, so clip the steps to keep their sum from overflowing.
         parts.append(last + np.cumsum(np.minimum(steps, pairs + 1)))
         last = int(parts[-1][-1])
     chosen = np.concatenate(parts)
     chosen = chosen[: np.searchsorted(chosen, pairs)]
-    # Pair number v (v - 1)/2 + u is (u, v) with u < v; the root is off by rounding at most.
+    # Pair number v (v - 1)/2 + u is (u, v) with u < v; the next lines correct the square root's rounding.
     larger = ((1 + np.sqrt(1 + 8 * chosen.astype(np.float64))) / 2).astype(np.int64)
     larger -= larger * (larger - 1) // 2 > chosen
     larger += larger * (larger + 1) // 2 <= chosen
@@ -125,7 +125,7 @@ def random_regular_graph(nodes: int, degree: int = 4, seed: Seed = 0) -> IntArra
     def draw(rng: np.random.Generator) -> IntArray:
         if nodes <= NETWORKX_NODES or 4 * degree > nodes:
             return edges_of(nx.random_regular_graph(degree, nodes, seed=rng))
-        if degree == 2:  # the connected ones are the rings through all nodes
+        if degree == 2:  # a connected 2-regular graph is a ring through all nodes
             ring = rng.permutation(nodes)
             return sorted_edges(nodes, ring, np.roll(ring, 1))
         return regular_edges(nodes, degree, rng)

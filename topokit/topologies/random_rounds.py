@@ -28,7 +28,7 @@ def _no_shifts(nodes: int, shifts: Sequence[int] | None = None, **_: Any) -> str
     return None if common == 1 else f"with these shifts connects only nodes that are a multiple of {common} apart"
 
 
-# What families have in common; the samplers check what does not depend on the number of nodes.
+# Registry arguments that several families share. Checks that do not depend on the number of nodes are in the samplers.
 WITH_PEERS: dict[str, Any] = {
     "obstacle": too_few_for_peers,
     "sizes": "n > peers",
@@ -139,7 +139,7 @@ def od_equidyn(nodes: int, eta: str = "1/2", shifts: Sequence[int] | None = None
     **WITH_SHIFTS,
 )
 def ou_equidyn(nodes: int, eta: str = "1/2", shifts: Sequence[int] | None = None, seed: int = 0) -> Drawn:
-    """Draw a shift u and a start, and match i with i + u wherever both are free; pairs exchange with eta (n - 1)/n.
+    """Draw a shift u and a start, and match i with i + u if both are unmatched; pairs mix with weight eta (n - 1)/n.
 
     With 5 or more nodes, 7 to 20 % of the nodes (11 % in the limit) have no partner in a round and keep their values.
     With eta = 1/2 and all shifts, a round multiplies the expected squared consensus distance by 0.51 to 0.58.
@@ -198,12 +198,12 @@ def epidemic(nodes: int, peers: int = 1, seed: int = 0) -> Drawn:
     **WITH_PEERS
     | {
         "degree": "out: peers, in: <= n - 1",
-        # All may choose the same peer.
+        # All nodes may choose the same peer, so the in-degree can reach n - 1.
         "promise": lambda nodes, peers=1, **_: Promise(degree=nodes - 1, period=None, mean_degree=peers),
     },
 )
 def epidemic_local(nodes: int, peers: int = 1, seed: int = 0) -> Drawn:
-    """Let every node send to `peers` others in every round; a node averages its own value and all that arrive.
+    """Let every node send to `peers` others in every round; a node averages its own and all received values.
 
     Only the rows of a round sum to one, so the nodes converge to a value near their initial mean, not to the mean
     itself.

@@ -36,7 +36,7 @@ def _teams(active: Sequence[int] | int) -> tuple[int, ...]:
     except TypeError:
         raise InputError(f"active must be integers such as '4' or '1,2,4', got {active!r}") from None
     if not teams or min(teams) < 1:
-        raise InputError(f"active must be at least 1 for each team, got {active!r}")
+        raise InputError(f"each number of active nodes must be at least 1, got {active!r}")
     return teams
 
 
@@ -51,7 +51,9 @@ def _no_teleportation(nodes: int, active: Sequence[int] | None = None, inner: st
     if nodes < 2:
         return "needs at least 2 nodes"
     together = sum(teams)
-    return None if together <= nodes else f"with {'+'.join(map(str, teams))} active nodes needs at least {together}"
+    return (
+        None if together <= nodes else f"with {'+'.join(map(str, teams))} active nodes needs at least {together} nodes"
+    )
 
 
 def _rounds(active: int, inner: str, seed: int) -> tuple[MixingMatrix, ...]:
@@ -96,7 +98,8 @@ def teleportation_topology(
         Number k of simultaneously active nodes, at most n. Several numbers train in parallel on disjoint nodes, to find
         the best one (`search_plan`). Required.
     inner : str, default "base-2"
-        Name of a static topology or a sequence among the k tokens, with its own weights. A single token needs none.
+        Name of a static topology or a sequence among the k models. It uses its default weights, and is ignored if
+        k = 1.
     seed : int, default 0
         Seed for the active nodes of each round, and for the inner graph if it is random.
 

@@ -14,7 +14,7 @@ from topokit.trees.certificate import certified_trees
 
 TREE_PACKING = "tree-packing"
 
-Size: TypeAlias = str | float  # under a name of its own, so that `-p message_bytes=1GB` is passed on as text
+Size: TypeAlias = str | float  # an alias, so that the registry passes `-p message_bytes=1GB` on as a string
 
 
 def _no_trees(nodes: int, **_: object) -> str | None:
@@ -32,7 +32,7 @@ def _no_trees(nodes: int, **_: object) -> str | None:
     degree="up to n-1",
     exact="always",
     promise=lambda nodes, **_: Promise(degree=nodes - 1, exact=True),
-    ranked=False,  # `recommend` adds it where a network is given
+    ranked=False,  # `recommend` adds this topology to the ranking only if a network is given
 )
 def tree_packing(nodes: int, network: Network | str | Path | None = None, message_bytes: Size | None = None) -> Trees:
     """Assign each share of the vector to a spanning tree, to minimise the time until all nodes have the exact mean.

@@ -18,7 +18,7 @@ def graph_obstacle(nodes: int, graph: str | Graph) -> str | None:
     """Return an error text if the graph does not exist for this number of nodes, otherwise None."""
     if isinstance(graph, nx.Graph):
         size = graph.number_of_nodes()
-        return None if nodes == size else f"on a graph of {size} nodes needs {size}"
+        return None if nodes == size else f"on a graph of {size} nodes needs {size} nodes"
     entry, parameters = _graph_family(graph)
     reason = entry.obstacle(nodes, **entry.arguments(parameters))
     return None if reason is None else f"on {graph} {reason}"
@@ -40,7 +40,7 @@ def underlying_graph(nodes: int, graph: str | Graph, seed: int, what: str) -> Gr
         )
     messages_of(graph, what)
     plain = graph.copy()
-    plain.remove_edges_from(list(nx.selfloop_edges(graph)))  # self weights of a round that was exported
+    plain.remove_edges_from(list(nx.selfloop_edges(graph)))  # an exported round stores its self weights as self-loops
     return plain
 
 

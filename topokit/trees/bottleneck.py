@@ -1,4 +1,4 @@
-"""Find the part of a network that limits its trees, and the time that doubling its bandwidth would save."""
+"""Find the network bottleneck of averaging along trees, and the time that doubling its bandwidth would save."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from topokit.network.model import Network
 from topokit.network.parts import Host, Link, Site
 from topokit.trees.packing import pack_trees
 
-WORTH_NAMING = 0.02  # the saving from which a part counts as a bottleneck
-FULL = 0.97  # of the busiest limit's load
+WORTH_NAMING = 0.02  # a network part is a bottleneck if doubling its bandwidth saves this fraction of the time
+FULL = 0.97  # a rate limit counts as saturated at this fraction of the highest load
 MOST_NAMED = 3
 NOUNS = {"card": "network card", "inside": "intra-host connection"}
 
@@ -47,9 +47,9 @@ def find_bottleneck(
 ) -> Bottleneck:
     """Find the parts of the network whose bandwidth limits the trees, and the gain from doubling it.
 
-    If one limit has more than half of the total dual price, it is tried alone first. If that saves little, all limits
-    that have a positive price or are saturated are doubled together. Each attempt designs the trees again for the
-    faster network, so the saving accounts for latency and for the next bottleneck.
+    If one rate limit has more than half of the total dual price, only that limit is doubled first. If this saves
+    little, all limits that have a positive price or are saturated are doubled together. Each attempt designs the trees
+    again for the faster network, so the saving accounts for latency and for the next bottleneck.
     """
     load = capacities.loads(np.array([tree.parents for tree in trees])) @ np.array([float(t.share) for t in trees])
     full = (load > 0) & (load >= FULL * load.max())
@@ -61,7 +61,7 @@ def find_bottleneck(
 
 
 def _doubling(limits: Sequence[Limit], capacities: Capacities, size: float, seconds: float) -> Bottleneck:
-    # Both directions of a card, an uplink or a link are one part.
+    # The send and receive limits of a network card, an uplink or a link count as one part of the network.
     parts = list(dict.fromkeys(Limit(limit.part, tuple(sorted(limit.where))) for limit in limits))
     names = tuple(map(capacities.name_of, parts))
     if len(parts) <= MOST_NAMED:

@@ -1,4 +1,4 @@
-"""Lower bounds on the seconds of an exact mean: from prices, from latency, and from cuts."""
+"""Lower bounds on the time to compute an exact mean: from dual prices, from latency, and from network cuts."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from topokit.trees.growth import cheapest_cost
 
 
 def price_bound(capacities: Capacities, prices: FloatArray) -> float:
-    """Return a lower bound on the seconds per byte of any set of trees, given a dual price for each limit.
+    """Return a lower bound on the seconds per byte of any set of trees, given a dual price for each rate limit.
 
-    The busiest limit is busy at least as long as the mean of all limits, weighted by their prices. That mean is the
-    mean cost of the trees, weighted by their shares, so it is at least the cost of a minimum spanning tree.
+    The largest busy time of any rate limit is at least the price-weighted mean of all busy times. That mean equals the
+    share-weighted mean cost of the trees, so it is at least the cost of a minimum spanning tree.
     """
     if not prices.any():
         return 0.0
@@ -28,7 +28,7 @@ def price_bound(capacities: Capacities, prices: FloatArray) -> float:
 def latency_bound(capacities: Capacities) -> float:
     """Return a lower bound on the seconds of averaging along trees, from latency alone.
 
-    The bound is the largest shortest-path latency to a root plus the largest one back, minimised over all roots.
+    For each root, add the largest shortest-path latency to the root and the largest from it. The bound is the minimum.
     """
     distances = shortest_path(csgraph_from_dense(capacities.latency, null_value=np.inf))
     return float((distances.max(axis=0) + distances.max(axis=1)).min())
@@ -77,7 +77,7 @@ def _sets_of_nodes(network: Network, bandwidth: FloatArray) -> Iterator[BoolArra
 
 
 def _rate_out_of(network: Network, bandwidth: FloatArray, inside: BoolArray) -> float:
-    """Bound the rate at which a set of nodes sends to the others while it receives as much from them."""
+    """Return an upper bound on the send rate from the nodes `inside` to the rest, with equal traffic both ways."""
     rates = [float(bandwidth[np.ix_(inside, ~inside)].sum())]
     for places, place_of in ((network.hosts, network.host_of), (network.sites, network.site_of)):
         senders = set(place_of[inside].tolist())

@@ -1,4 +1,4 @@
-"""The design data of trees in a schedule file: the network, the size of the vector, and the dual prices."""
+"""Store and load the design data of a schedule of trees: the network, the size of the vector, and the dual prices."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from topokit.schedule import Schedule
 from topokit.schedule.formats import FileModel
 from topokit.trees.packing import pack_trees
 
-KEY = "packing"  # in the provenance
+KEY = "packing"  # the key of the design data in a schedule's provenance
 
 
 class _PriceFile(FileModel):
@@ -53,7 +53,7 @@ class StoredDesign(NamedTuple):
     prices: dict[Limit, float]
 
     def price_array(self, capacities: Capacities) -> FloatArray:
-        """Return the price of each limit of the network. Raise if a price refers to an unknown limit."""
+        """Return the dual price of each rate limit of the network. Raise if a price refers to an unknown limit."""
         unknown = self.prices.keys() - set(capacities.limits[1:])
         if unknown:
             raise ScheduleError(f"provenance.{KEY} has a price for {min(unknown)}, which its network does not have")
@@ -125,7 +125,7 @@ def trees_among(schedule: Schedule, nodes: Sequence[int], message_bytes: float |
     Raises
     ------
     InputError
-        If `nodes` is empty, repeats a node or names an unknown one; a `LinkError` if their links do not connect them.
+        If `nodes` is empty, repeats a node or names an unknown one; a `LinkError` if the nodes are not connected.
 
     Examples
     --------
@@ -135,7 +135,9 @@ def trees_among(schedule: Schedule, nodes: Sequence[int], message_bytes: float |
     True
     """
     if not nodes or len(set(nodes)) < len(nodes) or not set(nodes) <= set(range(schedule.nodes)):
-        raise InputError(f"expected different nodes from 0 to {schedule.nodes - 1}, at least one; got {list(nodes)}")
+        raise InputError(
+            f"nodes must be one or more distinct numbers from 0 to {schedule.nodes - 1}, got {list(nodes)}"
+        )
     stored = stored_design(schedule)
     if stored is None:
         kind = Trees(even_trees(len(nodes)))

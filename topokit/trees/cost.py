@@ -19,7 +19,7 @@ def tree_seconds(trees: Sequence[Tree], network: Network, message_bytes: str | f
     Parameters
     ----------
     trees : sequence of Tree
-        Their shares add up to 1. Node i runs on node i of the network.
+        The trees, whose shares must add up to 1. Node i of each tree runs on node i of the network.
     message_bytes : str or float
         Size of the whole vector as transmitted: "100MB", or bytes.
 

@@ -1,11 +1,11 @@
-"""Sparse messages are gathered, not added: their size, their routes, and the seconds that a gather takes.
+"""The size, routes and predicted time of sparse messages, which are all-gathered instead of summed along the way.
 
 Every node needs the message of every other node, so each receives n - 1 messages on any route. The route only decides
 which nodes upload the n (n - 1) copies.
 
 - Along trees, each message is split by the trees' shares, and each part is flooded along its tree. An edge then carries
-  one part from each node behind it: a leaf uploads its own message once, and the single edge that leaves a site carries
-  each message of that site once.
+  one part per node on its sending side: a leaf uploads its own message once, and the single edge that leaves a site
+  carries each message of that site once.
 - Without trees, each node sends its message directly to all others, or along shortest paths where pairs are blocked.
 """
 
@@ -31,8 +31,8 @@ from topokit.network.quantities import parse_size
 from topokit.network.tree_cost import check_trees_fit
 
 DENSITY = 0.03125  # the default fraction of entries in a sparse message: 128 of 4,096
-BITS = 2  # the default for each value
-BLOCK_BYTES = 37_000  # the message of one block of the model, at these defaults; blocks are pipelined
+BITS = 2  # the default number of bits per value in a sparse message
+BLOCK_BYTES = 37_000  # the message size for one block of the model at these defaults; blocks are pipelined
 
 
 @lru_cache(maxsize=4096)
@@ -63,7 +63,7 @@ def sparse_message_bytes(parameters: int, density: float = DENSITY, bits: int = 
     parameters : int
         The number of trained parameters.
     density : float
-        The fraction of them that is sent.
+        The fraction of the parameters that is sent.
     bits : int
         Bits per value.
     tensors : int
@@ -75,9 +75,9 @@ def sparse_message_bytes(parameters: int, density: float = DENSITY, bits: int = 
     35295
     """
     if parameters < 1 or not 0 < density <= 1:
-        raise InputError(f"expected at least 1 parameter and a density above 0, at most 1; got {parameters}, {density}")
+        raise InputError(f"parameters must be at least 1 and density must be in (0, 1], got {parameters} and {density}")
     count = math.ceil(density * parameters)
-    positions, _ = position_coding(count, int(parameters) + count)  # unused slots point behind the last parameter
+    positions, _ = position_coding(count, int(parameters) + count)  # unused slots hold positions past the end
     return math.ceil((positions + bits * count) / 8) + 4 * (tensors << bits)
 
 
@@ -108,7 +108,7 @@ def gather_routes(nodes: int, trees: Sequence[Tree] | None, linked: NDArray[np.b
     trees : sequence of Tree or None
         Without trees, messages use shortest paths.
     linked : ndarray of bool, shape (n, n), optional
-        The pairs that these paths may use. Default: all.
+        The pairs of nodes that the shortest paths may use as edges. Default: all.
 
     Examples
     --------
@@ -184,7 +184,7 @@ def gather_seconds(trees: Sequence[Tree] | None, network: Network, message_bytes
     Parameters
     ----------
     trees : sequence of Tree or None
-        Node i runs as node i of the network. Without trees, messages use shortest paths.
+        Node i of each tree runs on node i of the network. Without trees, messages use shortest paths.
     network : Network
     message_bytes : str or float
         The size of one node's message: "1MB", or bytes. See `sparse_message_bytes`.
@@ -192,7 +192,7 @@ def gather_seconds(trees: Sequence[Tree] | None, network: Network, message_bytes
     Raises
     ------
     InputError
-        If the network has another number of nodes, or lacks a link that a tree needs.
+        If the network has a different number of nodes, or lacks a link that a tree needs.
 
     Examples
     --------
@@ -208,14 +208,14 @@ def gather_seconds(trees: Sequence[Tree] | None, network: Network, message_bytes
     floods = gather_routes(network.nodes, trees, capacities.linked)
     loads = size * _stage_loads(floods, capacities)
     blocks = max(1.0, size / BLOCK_BYTES)
-    # The busiest limit carries all blocks but one, and that one passes through the stages in turn.
+    # Add the time that the busiest rate limit needs for all blocks but one, and the time of one block in each stage.
     steady = loads.sum(axis=0).max() * (1 - 1 / blocks)
     filling = loads.max(axis=1).sum() / blocks
     return float(steady + filling + _stage_latencies(floods, capacities).sum())
 
 
 def _stage_loads(floods: Sequence[Flood], capacities: Capacities) -> FloatArray:
-    """Return the seconds per byte of a message for which each stage keeps each limit busy, shape (stages, limits)."""
+    """Return the load of each stage (hop) on each rate limit, in seconds per message byte, shape (stages, limits)."""
     limits = len(capacities.limits)
     loads = np.zeros(max(int(flood.hops.max()) for flood in floods) * limits)
     for flood in floods:
@@ -236,6 +236,6 @@ def _stage_latencies(floods: Sequence[Flood], capacities: Capacities) -> FloatAr
 
 
 def _transfers(flood: Flood) -> tuple[IntArray, IntArray, IntArray]:
-    """Return the stage, the sender and the receiver of each copy."""
+    """Return the stage (hop number), the sender and the receiver of each transfer of a message."""
     origin, receiver = np.nonzero(flood.hops)
     return flood.hops[origin, receiver] - 1, flood.senders[origin, receiver], receiver

@@ -1,4 +1,4 @@
-"""Ways to grow spanning trees: by shortest paths, at fixed prices, and around the load of other trees."""
+"""Build spanning trees: from shortest paths, from fixed edge costs, or by avoiding resources that other trees load."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from topokit.matrix import FloatArray, IntArray
 from topokit.network.capacities import Capacities
 from topokit.network.tree_cost import root_distances
 
-TOO_LATE = 1e6  # added to costs of about 1 where an edge would exceed the largest delay
-STEEPNESS = 12.0  # of the penalty on a limit's load: it grows e times in 1/12 of the target
+TOO_LATE = 1e6  # the penalty for an edge that would exceed the delay limit; ordinary edge costs are about 1
+STEEPNESS = 12.0  # a rate limit's penalty grows by a factor of e when its load grows by 1/12 of the target time
 
 
 def nearest_trees(delays: FloatArray) -> IntArray:
@@ -25,11 +25,12 @@ def nearest_trees(delays: FloatArray) -> IntArray:
 def centred(parents: IntArray, delays: FloatArray) -> IntArray:
     """Re-root each tree at the centre of its longest path.
 
-    The edges stay the same, and the delay to the root shrinks.
+    The edges stay the same, and the largest delay from a node to the root is minimised.
     """
     trees = np.arange(len(parents))
     nodes = np.arange(len(delays))
-    # The node farthest from any root is one end of the slowest path, and the node farthest from that is the other.
+    # The node farthest from any root is one end of the slowest path, and the node farthest from that end is the other
+    # end.
     from_end = _rooted_at(parents, root_distances(parents, delays[nodes, parents]).argmax(axis=1))
     distance = root_distances(from_end, delays[nodes, from_end])
     reach = np.maximum(distance, distance.max(axis=1, keepdims=True) - distance)
@@ -42,7 +43,7 @@ def centred(parents: IntArray, delays: FloatArray) -> IntArray:
 
 
 def _rooted_at(parents: IntArray, roots: IntArray) -> IntArray:
-    """Reverse the path from each new root to the old one."""
+    """Re-root each tree at its node in `roots`, by reversing the path from the new root to the old root."""
     result = parents.copy()
     trees = np.arange(len(parents))
     node = roots
@@ -59,7 +60,7 @@ def _rooted_at(parents: IntArray, roots: IntArray) -> IntArray:
 def cheapest_trees(costs: FloatArray, roots: IntArray, delays: FloatArray, most_delay: float = np.inf) -> IntArray:
     """Grow one tree per root by Prim's algorithm, and return their parents, shape (trees, n).
 
-    Without `most_delay` these are minimum spanning trees; among equal edges the one nearer to the root wins.
+    Without `most_delay` these are minimum spanning trees; ties go to the edge that is nearer to the root.
 
     Parameters
     ----------
@@ -100,10 +101,10 @@ def cheapest_cost(costs: FloatArray) -> float:
 
 
 def trees_around_each_other(capacities: Capacities, number: int, weight: float, delays: FloatArray) -> IntArray:
-    """Grow `number` spanning trees with equal shares, each avoiding the limits that the other trees load.
+    """Grow `number` spanning trees with equal shares, each avoiding the resources that the other trees load.
 
-    The trees are grown one at a time, and then each is grown once more against the load of all others. Return their
-    parents, shape (number, n).
+    The trees are grown one at a time, and then each is rebuilt once, given the load of all other trees. Return the
+    parent of each node in each tree, shape (number, n).
 
     Parameters
     ----------
@@ -134,14 +135,14 @@ def _best_root(capacities: Capacities, load: FloatArray, weight: float, reach: F
 def _tree_around(
     capacities: Capacities, load: FloatArray, weight: float, root: int, delays: FloatArray
 ) -> tuple[IntArray, FloatArray]:
-    """Grow a tree that keeps the load of every limit below 1 where it can, and its paths short.
+    """Grow a tree that has short paths and, where possible, keeps every rate limit busy for less than the target time.
 
-    Unlike fixed prices, this notices when the tree itself fills a card, so that few trees can do the work of many.
+    Edge costs are updated as the tree grows, so the tree avoids saturating a network card, and fewer trees are needed.
 
     Parameters
     ----------
     load : ndarray of shape (limits,)
-        That of the other trees, as a fraction of the target time.
+        The busy time of each rate limit due to the other trees, as a fraction of the target time.
     weight : float
         The bytes of this tree's share, divided by the target time.
     delays : ndarray of shape (n, n)
@@ -156,7 +157,8 @@ def _tree_around(
     total = load.copy()
     parents = np.full(capacities.nodes, -1)
     arrival = np.full(capacities.nodes, np.inf)
-    estimate = np.full(capacities.nodes, np.inf)  # for joining the tree; it decides only the order of the nodes
+    # Each node's estimated cost of joining the tree, which only decides the order in which nodes are added.
+    estimate = np.full(capacities.nodes, np.inf)
     node = root
     for _ in range(capacities.nodes):
         used = np.concatenate((capacities.used[:, node], capacities.used[:, :, node]))
@@ -173,7 +175,7 @@ def _tree_around(
 
 
 def _penalty(load: FloatArray) -> FloatArray:
-    """Grow exponentially with slope 1 at the load 1, and linearly beyond the load 3, so that nothing overflows."""
+    """Return the penalty for a load: exponential with slope 1 at load 1, and linear above load 3 to avoid overflow."""
     capped = np.minimum(load, 3.0)
     penalty: FloatArray = np.exp(STEEPNESS * (capped - 1)) * (1 / STEEPNESS + load - capped)
     return penalty

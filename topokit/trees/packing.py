@@ -1,10 +1,10 @@
 """Choose trees and their shares for a network.
 
 Column generation finds the trees that are best for bandwidth alone, and the dual prices that prove their optimality.
-Latency and the cost of pieces are not linear in the shares, so further candidates compete with that solution in
-predicted seconds: stars, a few trees grown to avoid each other's load, and the solutions of the same program with a
-limit on the delay of a tree. Among the candidates within 1% of the fastest, the one with the fewest trees wins, and
-then the shallowest.
+Latency and the CPU time per pipeline piece are not linear in the shares, so that solution is compared with further
+candidates by predicted time: stars, a few trees grown to avoid each other's load, and the solutions of the same linear
+program with a limit on the delay of a tree. Among the candidates within 1% of the fastest, the candidate with the
+fewest trees is chosen, and ties go to the smallest depth.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ from topokit.trees.growth import nearest_trees, trees_around_each_other
 from topokit.trees.program import SOLVED, Pool, Solution, best_shares
 
 MOST_NODES = 512
-FULL_SEARCH_NODES = 64  # beyond, the search gets less work per node, and the gap to the bound may be wider
+FULL_SEARCH_NODES = 64  # larger networks get less search per node, so the result may be further from the bound
 WORTH_MORE_TREES = 1.01
-# For growing a few trees: how much of the least delay a limit may be busy beyond the bound, and the weight of delays.
-# Where delays outweigh the transfer, a busier card is a small price for a shallower tree.
+# Pairs (slack, weight of delays) for growing a few trees. The target time is the bandwidth bound plus slack times the
+# smallest delay of any tree. If delays dominate the transfer time, a shallower tree is worth a busier network card.
 BALANCES = ((0.0, 0.3), (0.25, 1.0), (1.0, 3.0))
-HOP_PENALTY = 1e-3  # of the target, so that trees are shallow also where delays hardly count
-UNITS = 1_000_000  # shares are multiples of one over this
+HOP_PENALTY = 1e-3  # cost per edge, relative to the target time; keeps trees shallow even if delays are negligible
+UNITS = 1_000_000  # shares are rounded to multiples of 1 / UNITS
 
 
 @dataclass(frozen=True)
@@ -57,7 +57,7 @@ class Packing:
     bound : float
         Lower bound on the seconds of any set of trees. docs/trees.md states which schedules the bound covers.
     prices : mapping from Limit to float
-        Dual prices of the network's limits. They add up to 1, and prove the bandwidth part of the bound.
+        Dual prices of the network's rate limits. They add up to 1, and prove the bandwidth part of the bound.
     """
 
     trees: tuple[Tree, ...]
@@ -140,7 +140,7 @@ def balanced_stars(network: Network) -> tuple[Tree, ...]:
 
 
 class _Search:
-    """The candidates for one network and one size of the vector."""
+    """The search for trees for one network and one vector size. It collects candidate sets of trees."""
 
     def __init__(self, capacities: Capacities, size: float) -> None:
         self.capacities = capacities
@@ -148,7 +148,7 @@ class _Search:
         self.pool = Pool(capacities, _edge_delays(capacities, size))
         self.candidates: list[_Candidate] = []
         self.effort = min(1.0, FULL_SEARCH_NODES / capacities.nodes)
-        # The program has a row for each link, so large networks get fewer rounds of column generation.
+        # The linear program has a constraint per link, so large networks get fewer rounds of column generation.
         self.rounds = round(np.clip(3000 / (1 + len(capacities.tightest)), 5, 60) * self.effort)
 
     def best_trees(self) -> tuple[Tree, ...]:
@@ -165,11 +165,12 @@ class _Search:
         optimum = self._solve(self.rounds)
         self._try_few_trees(least_delay)
         if optimum.byte_seconds > self.pool.bound * WORTH_MORE_TREES:
-            optimum = self._solve(0)  # again, with the trees that have just been grown
+            optimum = self._solve(0)  # solve again, now that the pool includes the trees just grown
         self._try_short_delays(least_delay, float(self.pool.delay_of(optimum.parents).max()))
         self._drop_small_trees()
         chosen = self._simplest()
-        # Where nothing beats the even trees, only fewer stars are simpler: deeper trees compress more often.
+        # If no candidate is faster than n stars with equal shares, use those stars, unless the chosen candidate has
+        # fewer stars. Deeper trees do not count as simpler, because they compress each value more often.
         if len(stars) == self.capacities.nodes and (chosen.depth > 1 or len(chosen.shares) == len(stars)):
             even = self._timed(stars, np.full(len(stars), 1 / len(stars)))
             if even.seconds <= self._fastest().seconds * (1 + 1e-6):
@@ -177,7 +178,7 @@ class _Search:
         return _exact_trees(chosen.parents, chosen.shares)
 
     def _solve(self, rounds: int) -> Solution:
-        """Solve for bandwidth alone, which also gives the prices."""
+        """Solve the linear program, which considers only bandwidth. This also updates the pool's dual prices."""
         optimum = self.pool.solve(rounds)
         if optimum.byte_seconds > self.pool.bound * (1 + SOLVED):
             self.pool.guess_prices(optimum.load)
@@ -226,7 +227,7 @@ class _Search:
             before = min(seconds)
 
     def _grow(self, number: int, target: float, delay_weight: float) -> float:
-        """Grow trees that aim to keep every limit busy for less than `target` seconds, and return their seconds."""
+        """Grow trees that aim to keep every rate limit busy for under `target` seconds. Return their predicted time."""
         target = max(target, PIECE_SECONDS)
         penalties = delay_weight * (self.pool.delays / target + HOP_PENALTY)
         parents = trees_around_each_other(self.capacities, number, self.size / target, penalties)
@@ -234,7 +235,7 @@ class _Search:
         return self._balance(parents).seconds
 
     def _try_short_delays(self, least_delay: float, delay_of_optimum: float) -> None:
-        """Solve the program again for several limits on the delay of a tree."""
+        """Solve the linear program again with several upper bounds on the delay of a tree."""
         fastest = self._fastest().seconds
         longest = min(fastest - self.pool.bound * self.size, delay_of_optimum)
         if longest - least_delay < fastest * (WORTH_MORE_TREES - 1) / 2:
@@ -244,7 +245,7 @@ class _Search:
             self._consider(solution.parents, solution.shares)
 
     def _drop_small_trees(self) -> None:
-        """Drop the trees with the smallest shares from the best candidate, while that costs under 1%."""
+        """Drop the trees with the smallest shares from the best candidate, while the time grows by under 1%."""
         current = self._simplest()
         step = max(1, len(current.shares) // 4)
         while step and len(current.shares) > 1:
@@ -265,13 +266,13 @@ def _edge_delays(capacities: Capacities, size: float) -> FloatArray:
 
 
 def _stars(capacities: Capacities) -> IntArray:
-    """Return the stars that the network has the links for, shape (stars, n)."""
+    """Return the parent array of a star for each node that is linked to all other nodes, shape (stars, n)."""
     hubs = np.flatnonzero(capacities.linked.sum(axis=1) == capacities.nodes - 1)[:, None]
     return np.where(hubs == np.arange(capacities.nodes), -1, hubs)
 
 
 def _exact_trees(parents: IntArray, shares: FloatArray) -> tuple[Tree, ...]:
-    """Round shares to fractions that add up to exactly 1, and order the trees by them."""
+    """Round shares to fractions that add up to exactly 1, and sort the trees by decreasing share."""
     units = np.diff(np.rint(np.cumsum(shares) * UNITS), prepend=0).astype(np.int64)
     trees = [Tree(Fraction(int(k), UNITS), tuple(tree.tolist())) for k, tree in zip(units, parents, strict=True)]
     return tuple(sorted(trees, key=lambda tree: (-tree.share, tree.root, tree.parents)))

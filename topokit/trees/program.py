@@ -1,8 +1,9 @@
 """The linear program that gives trees their shares, and the column generation that finds the trees for it.
 
-Minimise the time T such that the shares add up to 1 and no limit is busy for longer than T. The dual solution puts a
-price on each limit. A tree that costs less than T at these prices improves the solution; and since the prices add up to
-1, no set of trees is faster than the cost of the cheapest tree.
+The program minimises the time T such that the shares add up to 1, and no rate limit (such as a link or a network card)
+is busy for longer than T. The dual solution puts a price on each rate limit. A tree that costs less than T at these
+prices improves the solution. Since the prices add up to 1, the cost of the cheapest tree is a lower bound on the time
+of any set of trees.
 """
 
 from __future__ import annotations
@@ -21,8 +22,8 @@ from topokit.trees.growth import centred, cheapest_trees
 
 SMALLEST_SHARE = 1e-5
 SOLVED = 1e-4  # the relative gap at which column generation stops
-SPARE = 48  # trees without a share that stay in the program
-BATCH = 24  # trees that are grown for each solution of the program
+SPARE = 48  # the number of trees with a share of 0 that stay in the linear program
+BATCH = 24  # the number of new trees in each round of column generation
 
 
 class Solution(NamedTuple):
@@ -35,9 +36,9 @@ class Solution(NamedTuple):
     shares : ndarray of shape (trees,)
         The fraction of the vector that each tree carries.
     load : ndarray of shape (limits,)
-        The busy time of each limit, in seconds per byte of the vector.
+        The busy time of each rate limit, in seconds per byte of the vector.
     prices : ndarray of shape (limits,)
-        The dual price of each limit.
+        The dual price of each rate limit.
     """
 
     parents: IntArray
@@ -47,13 +48,13 @@ class Solution(NamedTuple):
 
     @property
     def byte_seconds(self) -> float:
-        """The busy time of the busiest limit, in seconds per byte of the vector."""
+        """The busy time of the busiest rate limit, in seconds per byte of the vector."""
         return float(self.load.max())
 
 
 def best_shares(parents: IntArray, capacities: Capacities) -> Solution:
-    """Choose the shares of the given trees that minimise the busy time of the busiest limit."""
-    from scipy.optimize import linprog  # which is slow to import
+    """Choose the shares of the given trees that minimise the busy time of the busiest rate limit."""
+    from scipy.optimize import linprog  # imported here because it is slow to import
 
     loads = capacities.loads(parents).tocsr()
     prices = np.zeros(len(capacities.limits))
@@ -62,7 +63,8 @@ def best_shares(parents: IntArray, capacities: Capacities) -> Solution:
     if scale == 0:
         return Solution(parents[[alone.argmin()]], np.ones(1), prices, prices)
     peaks = loads.max(axis=1).toarray().ravel()
-    # No solution is faster than its best tree's time over the number of trees, so lighter limits cannot bind.
+    # The optimum is at least the best single tree's time divided by the number of trees. A rate limit whose load is
+    # always below that value cannot be an active constraint, so leave it out.
     rows = capacities.tightest[peaks[capacities.tightest] >= scale / len(parents) / 2]
     busy_minus_time: Any = sparse.hstack((loads[rows] / scale, sparse.csr_array(-np.ones((rows.size, 1)))))
     result = linprog(
@@ -72,7 +74,7 @@ def best_shares(parents: IntArray, capacities: Capacities) -> Solution:
         A_eq=np.append(np.ones(len(parents)), 0.0)[None],
         b_eq=[1.0],
         method="highs-ds",
-        options={"presolve": False},  # it takes longer than it saves
+        options={"presolve": False},  # presolving takes more time than it saves
     )
     if not result.success or result.x is None:
         raise ConvergenceError(f"the linear program for the shares of the trees failed: {result.message}")
@@ -96,7 +98,7 @@ class Pool:
         self.delays = delays
         self.prices = np.zeros(len(capacities.limits))
         self.bound = 0.0  # seconds per byte
-        self._trees: dict[bytes, tuple[float, IntArray]] = {}  # by their edges: the delay and the parents
+        self._trees: dict[bytes, tuple[float, IntArray]] = {}  # maps a set of edges to (delay, parents)
         self._random = np.random.default_rng(0)
 
     def delay_of(self, parents: IntArray) -> FloatArray:
@@ -131,7 +133,7 @@ class Pool:
     def guess_prices(self, load: FloatArray) -> None:
         """Try heuristic dual prices: an equal price per byte for all nearly saturated limits of one type.
 
-        Optimal prices often have this form. With thousands of links, column generation needs many rounds to find them.
+        Optimal prices often have this form, but with thousands of links, column generation is slow to find them.
         """
         tightest = self.capacities.tightest
         parts = np.array([self.capacities.limits[k].part for k in tightest])
@@ -158,7 +160,7 @@ class Pool:
             if not (self._costs(grown, solution) < 1 - SOLVED / 2).any():
                 break
             self.add(grown)
-            # Trees that are too expensive at these prices would only slow the program down.
+            # Trees that are too expensive at these prices would only slow down the linear program.
             cheapest = np.argsort(self._costs(trees, solution), kind="stable")[: len(solution.shares) + SPARE]
             trees = np.unique(np.concatenate((solution.parents, trees[cheapest], grown)), axis=0)
             solution = best_shares(trees, self.capacities)

@@ -16,8 +16,8 @@ from topokit.trees.bottleneck import Bottleneck, find_bottleneck
 from topokit.trees.bounds import latency_bound, narrowest_cut, price_bound
 from topokit.trees.certificate import KEY, stored_design
 
-TOLERANCE = 1e-6  # relative, on the stored bound
-SHOWN = 3  # nodes of a cut
+TOLERANCE = 1e-6  # the stored bound may exceed the recomputed bound by this fraction
+SHOWN = 3  # the most nodes of a cut that the report names
 
 
 @dataclass(frozen=True)
@@ -35,7 +35,7 @@ class TreeBounds:
     cut_bound : float
         Lower bound for every algorithm that sends the vector at this size.
     cut : tuple of str
-        The nodes on one side of that cut.
+        The nodes on one side of the cut that gives `cut_bound`.
     bottleneck : Bottleneck
     """
 
@@ -101,7 +101,8 @@ def prove_trees(schedule: Schedule) -> TreeProof | None:
     trees = schedule.trees
     if trees is None:
         return None
-    # Trees exist only if each node has one path to the root, and schedules of them only if the shares add up to 1.
+    # Exactness needs no further check: `Tree` validates that each node has one path to the root, and `Trees` validates
+    # that the shares add up to 1.
     return TreeProof(len(trees), max(tree.depth for tree in trees), _bounds(schedule, trees))
 
 

@@ -134,7 +134,7 @@ def test_measured_matrices(separator):
     assert [host.name for host in alone.hosts] == ["oslo", "bonn", "lima"]
     assert (bandwidth[[0, 1, 0, 2, 1, 2], [1, 0, 2, 0, 2, 1]] * 8 / 1e6).tolist() == [940, 800, 45, 40, 50, 500]
     assert latency[0, 1] == 0
-    assert alone.notes == ("latencies are assumed to be 0; a second matrix, with ms in its first cell, sets them",)
+    assert alone.notes == ("latencies are assumed to be 0; to set them, add a second matrix with ms in its first cell",)
     times = "latency [ms],oslo,bonn,lima\noslo,0,3,9\nbonn,4,0,8\nlima,9,8,0\n"
     both = Network.loads(f"Our sites\n{MATRIX}\n{times}".replace(",", separator))
     assert both.link_matrices[0].tolist()[0][1:] == bandwidth.tolist()[0][1:]

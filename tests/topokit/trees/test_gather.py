@@ -64,5 +64,5 @@ def test_bad_input_is_refused():
         gather_seconds(even_trees(3), Network.uniform(4, "1Gbit/s"), MESSAGE)
     with pytest.raises(LinkError, match="no path leads from node 0 to node 1"):
         gather_routes(2, None, np.zeros((2, 2), dtype=bool))
-    with pytest.raises(InputError, match="a density above 0"):
+    with pytest.raises(InputError, match=r"density must be in \(0, 1\]"):
         sparse_message_bytes(100, density=0)

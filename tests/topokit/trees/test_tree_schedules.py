@@ -158,7 +158,7 @@ def test_trees_among_some_nodes_are_designed_for_their_part_of_the_network(sched
     assert prove_trees(left).bounds.seconds == pytest.approx(1e10 / 1.6e6, rel=0.01)
     assert trees_among(schedule, [4]).trees == even_trees(1)
     assert trees_among(topokit.design("tree-packing", 6), [1, 2, 4]).trees == even_trees(3)
-    with pytest.raises(InputError, match="expected different nodes from 0 to 5"):
+    with pytest.raises(InputError, match="one or more distinct numbers from 0 to 5"):
         trees_among(schedule, [1, 1])
 
 
