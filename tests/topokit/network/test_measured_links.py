@@ -109,7 +109,7 @@ def test_the_measurements_of_a_cloud(text):
     }
     assert table(network) == {pair: pytest.approx((rate, 30)) for pair, rate in rates.items()}
     assert f"1 pair without a measurement skipped, the first from {west} to {south} in line 6" in network.notes
-    assert "latencies are assumed to be 0; --latency" in said(Network.loads(text))
+    assert "latencies are assumed to be 0; to set them, pass --latency" in said(Network.loads(text))
 
 
 def test_repeated_measurements_give_their_median():
