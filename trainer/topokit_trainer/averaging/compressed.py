@@ -184,7 +184,7 @@ class _Trial:
         self.scale = scale * min(1.0, ROUNDS[1] / wanted)
 
     def residual(self, gamma: float) -> float:
-        """Return the fraction of the consensus distance that step size `gamma` leaves; inf unless the trial converges."""
+        """Return the fraction of the consensus distance left with step size `gamma`; inf if it does not converge."""
         replicas = Replicas(self.plans, self.codec, self.engine, [torch.zeros(self.start.shape[1])], False)
         x, before, last = self.start.clone(), _distance(self.start), inf
         for t in range(1, self.rounds + 1):
