@@ -193,7 +193,7 @@ def test_a_run_resumes_exactly_without_a_shared_disk(found):
     ("case", "reason"),
     [
         ("old", "has no state of rank 0"),
-        ("edited", "model is not the one"),
+        ("edited", "differs from the model that was saved"),
         ("other settings", "settings have changed"),
     ],
 )

@@ -61,7 +61,7 @@ def test_who_has_ended_mixes_without_steps_of_its_own(loops, name):
 def test_the_averaged_model_is_for_all_ranks():
     told = run_ranks(average_apart, 2, [3, 3 + 2 * CATCH_UP], timeout=30)
     assert "stopped gossiping: after 3 rounds it has left its training loop, or asked for the averaged model" in told[0]
-    assert told[0].endswith("are for all ranks together, not for rank 0 alone")
+    assert told[0].endswith("must be called on all ranks, not only on rank 0")
     assert "rank 1 waited for rank 0" in told[1]
 
 

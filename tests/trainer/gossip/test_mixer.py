@@ -209,7 +209,7 @@ MISTAKES = {
     "every": "every is 2 on rank 1, and 1 on rank 0",
     "schedule": "rank 1 has the schedule ring-3",
     "version": "rank 1 has topokit 9.9, rank 0 has 1.0",
-    "sharded over all": "the model is sharded over the ranks that are to gossip",
+    "sharded over all": "the model is sharded over the ranks that gossip",
     "another GPU": "the model is on cuda:1, and this process works on cuda:0",
     "a new layer": "the model's parameters were replaced after the mixer was created",
     "mix the average": "inside averaged() the model is the mean of all ranks",

@@ -84,7 +84,5 @@ def test_a_rank_that_is_not_finite_for_long_is_named_again(recwarn):
         finite.note(torch.tensor([[False]]), number)
     first, second = (str(one.message) for one in recwarn)
     assert "rank 3 are not finite in round 1 of gossip; peers ignore them" in first
-    assert (
-        "in round 10 of gossip, for the 10th time in a row; peers ignore them, and they are replaced; its steps"
-        in second
-    )
+    assert "in round 10 of gossip, for the 10th time in a row; peers ignore them, and the mixer replaces" in second
+    assert "this rank's steps are being lost" in second

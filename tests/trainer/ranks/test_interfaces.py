@@ -14,7 +14,7 @@ from topokit_trainer.ranks import interfaces
 
 def test_an_interface_that_is_not_there_is_named_with_those_that_are(monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "eth7,lo")
-    with pytest.raises(InputError, match=f"is eth7, but host {socket.gethostname()} has no .* it has .*lo"):
+    with pytest.raises(InputError, match=f"is eth7, but host {socket.gethostname()} has no .* interfaces are: .*lo"):
         interfaces.check_interface()
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     interfaces.check_interface()

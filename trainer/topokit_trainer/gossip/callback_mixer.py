@@ -233,8 +233,8 @@ class CallbackMixer(GossipMixer):
         """Return the reason why this rank cannot resume from `state`, or None if it can."""
         if state is None:
             return (
-                f"the checkpoint has no state of rank {dist.get_rank()} (it is from an older topokit, a single "
-                "process, a run without gossip or a failed run, or the state is on another machine)"
+                f"the checkpoint has no state of rank {dist.get_rank()} (it was saved by an older topokit, by a "
+                "single process, without gossip or by a failed run, or the rank's state file is on another machine)"
             )
         ranks = 1 if _is_alone() else dist.get_world_size()
         if state["ranks"] != ranks:
@@ -242,7 +242,7 @@ class CallbackMixer(GossipMixer):
         if dist.get_rank() == 0:  # rank 0 is the rank that saved the checkpoint's model
             saved = {name: value for name, value in self.model.named_parameters() if name in state["average"]}
             if _fingerprints(saved) != state["average"]:
-                return "the checkpoint's model is not the one that the ranks' states were saved with"
+                return "the model in the checkpoint differs from the model that was saved with the ranks' states"
         return None
 
     def _restore(self, state: RankState, stateful: Mapping[str, Any]) -> str | None:

@@ -39,7 +39,7 @@ ON_ALL_RANKS = {  # actions that all ranks must take together, with the two part
     LOAD: ("has loaded weights", "has not; with this outer step or compressor, call load_state_dict"),
 }
 CATCH_UP = 10  # the maximum number of rounds that a rank shadows outside of `GossipMixer.join`
-COLLECTIVE = "averaged(), average_state_dict() and save_average() are for all ranks together, not for rank 0 alone"
+COLLECTIVE = "averaged(), average_state_dict() and save_average() must be called on all ranks, not only on rank 0"
 BACKOFF = 1e-3, 0.1  # the initial and the maximum seconds between two polls of the store
 
 
@@ -110,7 +110,7 @@ class Coordinator:
             who = "another rank" if error.peer is None else f"rank {error.peer}"
             raise TopokitError(
                 f"in round {round_number} of gossip, rank {self.world.rank} waited for {who}, which has ended or does "
-                f"not answer ({error.reason}); it has failed, or has run fewer steps than the others"
+                f"not answer ({error.reason}); that rank has failed, or has run fewer steps than the others"
             ) from None
 
     def waited(self) -> float:
@@ -135,7 +135,7 @@ class Coordinator:
         """Abort the process group if some rank has exited before round `round_number`, in which the GPU is waiting."""
         for rank in range(self.world.size):
             if self._store.check([f"ended {rank}"]) and int(self._store.get(f"ended {rank}")) < round_number:
-                self._lost = PeerLostError("a round of gossip", RuntimeError("its mixer is gone"), rank)
+                self._lost = PeerLostError("a round of gossip", RuntimeError("its mixer no longer exists"), rank)
                 torch_private.abort_process_group(self.world.group)
 
     def close(self) -> None:
@@ -255,8 +255,8 @@ class Coordinator:
         steps = self.world.gather(self._own.steps)
         if len(set(steps)) > 1:
             raise InputError(
-                f"ranks resume from the states of different steps ({_by_steps(steps)}); on all of them, load model, "
-                "optimizer and mixer as they were after the same step"
+                f"ranks resume from the states of different steps ({_by_steps(steps)}); on every rank, load the model, "
+                "the optimizer and the mixer from checkpoints of the same step"
             )
 
     def publish(self, name: str, text: str) -> None:
@@ -300,8 +300,9 @@ def _check_arrivals(arrivals: Sequence[Arrival]) -> None:
     steps = [each.came for each in arrivals]
     if len(set(steps)) > 1 and JOIN not in reasons:
         warnings.warn(
-            f"ranks have run different numbers of steps ({_by_steps(steps)}); those with fewer have taken part "
-            "in the last rounds without a batch; if loops are uneven, wrap them in `with mixer.join():`",
+            f"ranks have run different numbers of steps ({_by_steps(steps)}); the ranks with fewer steps have taken "
+            "part in the last rounds without training; if ranks can have different numbers of batches, wrap the "
+            "training loop in `with mixer.join():`",
             RuntimeWarning,
             stacklevel=6,
         )

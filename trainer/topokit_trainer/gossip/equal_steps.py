@@ -13,10 +13,10 @@ from topokit_trainer.parameters.rows import sample_of
 # Check several steps, because a warm-up may leave the parameters unchanged at first.
 CHECKED_STEPS = (2, 4, 8, 16, 32, 64)
 EQUAL = (
-    "all ranks hold exactly the same parameters after a local step. Either they communicate in every step, so that "
-    "gossip saves nothing (DistributedDataParallel over the ranks that gossip, ZeroRedundancyOptimizer, or another "
-    "optimizer that reduces gradients), or they all train on the same data. Use the bare model, a local optimizer, "
-    "and different data on each rank"
+    "all ranks hold exactly the same parameters after a local step. Either the ranks communicate in every step, so "
+    "that gossip saves nothing (DistributedDataParallel over the ranks that gossip, ZeroRedundancyOptimizer, or "
+    "another optimizer that reduces gradients), or they all train on the same data. Do not wrap the gossiping ranks in "
+    "DDP, use an optimizer that does not communicate, and give each rank different data"
 )
 
 

@@ -61,8 +61,8 @@ def verify_across_ranks(
     for rank, (own_hash, name, version, own_settings, own_forms) in enumerate(everyone):
         if own_hash != first_hash and version != first_version:
             raise InputError(
-                f"rank {rank} has topokit {version}, rank 0 has {first_version}, and their schedules {first_name} "
-                "differ; install the same version everywhere, or use one schedule file on all ranks"
+                f"rank {rank} has topokit {version}, rank 0 has {first_version}, and they disagree on the schedule "
+                f"{first_name}; install the same version everywhere, or use one schedule file on all ranks"
             )
         if own_hash != first_hash:
             raise InputError(
@@ -90,7 +90,7 @@ def _difference(here: Forms, there: Forms, rank: int) -> str:
             return f"the parameter {name} is {form} on rank {rank}, and {first_form} on rank 0"
         if strides != first_strides:
             return f"the parameter {name} has strides {strides} on rank {rank}, and {first_strides} on rank 0"
-    return f"rank {rank} has its parameters in another order than rank 0"
+    return f"rank {rank} has its parameters in a different order than rank 0"
 
 
 @torch.no_grad()

@@ -257,7 +257,7 @@ class GossipCallback(Callback):
         if not self._all_ranks_save(trainer):
             warnings.warn(
                 "the ranks have not stopped together, so the checkpoint has the model of rank 0 instead of the "
-                "average; it lacks what the other ranks have learned and not yet sent",
+                "average; that model lacks the updates that the other ranks had not yet sent",
                 RuntimeWarning,
                 stacklevel=2,
             )

@@ -145,12 +145,12 @@ class Member:
         along_trees = self._schedule.trees is not None and self._options.outer == OuterStep("average")
         if self._options.outer is not None and not along_trees:
             raise InputError(
-                "outer steps work with mix() alone, not with start() and finish(); to overlap them with computation, "
-                "use OuterStep(overlap=...)"
+                "outer steps work only with mix(), not with start() and finish(); to overlap outer steps with "
+                "computation, use OuterStep(overlap=...)"
             )
         if self._options.compressor is not None and not along_trees:
             raise InputError(
-                "compression works with mix() alone; either remove compressor=, or replace start() and finish() with "
+                "compression works only with mix(); either remove compressor=, or replace start() and finish() with "
                 "mix()"
             )
         if self._world.crowded:

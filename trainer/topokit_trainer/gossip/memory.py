@@ -104,8 +104,9 @@ class Memory:
                 stacks = self._rows.gather()
             if missing and not in_sync and self._world.rank == 0:
                 warnings.warn(
-                    f"weights were loaded after the mixer was created, but not on {name_ranks(missing)}; they will be "
-                    "averaged with the old ones. Load them on all ranks, or on rank 0 before the mixer is created",
+                    f"weights were loaded after the mixer was created, but not on {name_ranks(missing)}; the loaded "
+                    "weights will be averaged with the old weights there. Load the weights on all ranks, or on rank 0 "
+                    "before the mixer is created",
                     RuntimeWarning,
                     stacklevel=5,
                 )

@@ -275,7 +275,7 @@ class GossipMixer:
         self._require_own()
         with ExitStack() as stack:
             if self._member is not None:
-                self._require_rest("the averaged model is asked for")
+                self._require_rest("you request the averaged model")
                 if not self.rounds and 0 < self._progress.steps < self.every:
                     warnings.warn(
                         f"the ranks have not gossiped yet: a round needs {self.every} calls of mix(), one after each "
@@ -297,7 +297,10 @@ class GossipMixer:
         the result with ``strict=False``.
         """
         if self.model is None:
-            raise InputError("the mixer was given parameters, not a model; use averaged() and your own state dict")
+            raise InputError(
+                "the mixer was given parameters, not a model, so it cannot build a state dict; call "
+                "model.state_dict() inside `with mixer.averaged():`, and copy or save the result there"
+            )
         with self.averaged():
             return full_state_dict(self.model, without=() if frozen else self._tensors.frozen_names())
 

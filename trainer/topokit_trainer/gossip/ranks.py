@@ -92,7 +92,7 @@ def ranks_of(mesh: DeviceMesh | None, parameters: Sequence[nn.Parameter]) -> Wor
     if device != place and dist.get_world_size(group) > 1 and "cpu" not in backends_of(group):
         raise InputError(
             f"a model on {place.type} is mixed on the CPU, and the process group has no backend for the CPU; add one, "
-            'as in init_process_group("cpu:gloo,xpu:xccl"), or leave that call to the mixer'
+            'as in init_process_group("cpu:gloo,xpu:xccl"), or let the mixer create the process group'
         )
     return world_of(group, device)
 
@@ -119,7 +119,7 @@ def require_whole(world: World, parameters: Sequence[nn.Parameter]) -> None:
             group = parameter.device_mesh.get_group(axis)  # type: ignore[attr-defined]  # it is a DTensor
             if not placement.is_replicate() and len(ranks & set(dist.get_process_group_ranks(group))) > 1:
                 raise InputError(
-                    "the model is sharded over the ranks that are to gossip; shard it along one axis of a DeviceMesh, "
+                    "the model is sharded over the ranks that gossip; shard the model along one axis of a DeviceMesh, "
                     "and pass another axis to the mixer: mesh=mesh[NAME]"
                 )
 
@@ -148,7 +148,7 @@ def require_links(world: World, schedule: Schedule) -> None:
             raise InputError(
                 f"{schedule.name} needs a connection between ranks {min(one, other)} and {max(one, other)}, which a "
                 f"firewall or NAT blocks; use \"{TREE_PACKING}\", the outer step 'diloco' or 'isoloco', or a schedule "
-                "from `topokit design --links` with the file of `topokit measure`"
+                "from `topokit design --links` with the links file that `topokit measure` writes"
             )
 
 

@@ -27,8 +27,8 @@ from topokit_trainer.transport.exchange import Exchange, Messages, Parts
 from topokit_trainer.transport.interface import Arrivals, Receive, Send
 
 OUT_OF_SYNC = (
-    "ranks of one DistributedDataParallel hold different models, so each sends its whole model to the other sites; "
-    "call the wrapper in the forward pass, not the bare model"
+    "ranks of one DistributedDataParallel hold different models, so each rank sends its whole model to the other sites "
+    "instead of a shard; call the wrapper in the forward pass, not the unwrapped model"
 )
 
 

@@ -106,14 +106,14 @@ class FiniteOnly:
             if self._in_a_row in (1, REPEATED):
                 again = f", for the {REPEATED}th time in a row" if self._in_a_row == REPEATED else ""
                 state = (
-                    "its steps are being lost, because its optimizer's state is"
+                    "this rank's steps are being lost, because its optimizer's state is"
                     if again
-                    else "its optimizer's state may be"
+                    else "the state of this rank's optimizer may be"
                 )
                 warnings.warn(
                     f"the parameters of rank {self.rank} are not finite in round {number} of gossip{again}; peers "
-                    f"ignore them, and they are replaced; {state} corrupted too: call optimizer.state.clear() whenever "
-                    "the Round from mix() or finish() has replaced=True",
+                    f"ignore them, and the mixer replaces them with finite values; {state} corrupted too: call "
+                    "optimizer.state.clear() whenever mix() or finish() returns a Round with replaced=True",
                     RuntimeWarning,
                     stacklevel=5,
                 )

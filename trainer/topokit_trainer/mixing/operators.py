@@ -208,7 +208,7 @@ def _gpu_kernel(device: torch.device) -> Callable[..., None] | None:
         trial._in_blocks(values[:3], values[3:], expected, add=False)
         mix_columns(values[:3], values[3:], found, (pointers, index, weight))
         difference = float((found - expected).abs().max())
-        obstacle = None if difference < 1e-12 else f"its results differ by {difference:.1e}"
+        obstacle = None if difference < 1e-12 else f"its results differ from PyTorch's by {difference:.1e}"
     except Exception as error:  # compilation can raise any exception; fall back to PyTorch's operations
         obstacle = (str(error) or type(error).__name__).splitlines()[0]
     if obstacle is not None:

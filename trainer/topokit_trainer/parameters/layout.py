@@ -154,7 +154,7 @@ class Layout:
         tensors = len(self.entries)
         if count > tensors:
             raise InputError(
-                "fragments of isotropic or low-rank outer steps consist of whole tensors, and the model has "
+                "fragments of isotropic or low-rank outer steps consist of whole tensors, and the model has only "
                 f"{tensors}; use at most {tensors} fragments, not {count}"
             )
         before = np.cumsum([0, *(entry.parameter.numel() for entry in self.entries)])

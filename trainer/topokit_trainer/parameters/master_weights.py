@@ -128,9 +128,9 @@ class UndoneRounds:
         self._parameters = []
         self._before = None
         warnings.warn(
-            "an optimizer step has undone a round of gossip: the parameters are back where they were before it. "
-            "If the optimizer keeps its own copies of the parameters, such as float32 master weights, pass them "
-            "to the mixer as master_weights=...",
+            "an optimizer step has undone a round of gossip: the parameters are back at their values from before "
+            "the round. If the optimizer keeps its own copies of the parameters, such as float32 master weights, pass "
+            "the copies to the mixer as master_weights=...",
             RuntimeWarning,
             stacklevel=8,
         )

@@ -135,7 +135,10 @@ def _require_values(trained: list[nn.Parameter]) -> None:
         raise InputError("there are no parameters to average: none has requires_grad set")
     for number, parameter in enumerate(trained):
         if is_lazy(parameter) or parameter.is_meta:
-            raise InputError(f"parameter {number} has no values yet; first run the model once, or load it")
+            raise InputError(
+                f"parameter {number} has no values yet, because it is lazy or on the meta device; run a forward pass "
+                "or load the model's weights before you create the mixer"
+            )
 
 
 def mixing_device(device: torch.device) -> torch.device:

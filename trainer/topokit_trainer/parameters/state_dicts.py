@@ -44,7 +44,11 @@ def write_state_dict(path: str | Path, state: dict[str, Any]) -> None:
     safe = Path(path).suffix == ".safetensors"
     obstacle = _obstacle_to_safetensors(state) if safe else None
     if obstacle is not None:
-        warnings.warn(f"{path} {obstacle}; the model is in {path}.pt, for torch.load", RuntimeWarning, stacklevel=3)
+        warnings.warn(
+            f"{path} {obstacle}; the model is saved to {path}.pt instead, which torch.load can read",
+            RuntimeWarning,
+            stacklevel=3,
+        )
         path = f"{path}.pt"
         safe = False
     with replacing(path) as file:

@@ -100,8 +100,8 @@ class Agreement:
         if 2 * len(left) > len(counted) or (2 * len(left) == len(counted) and counted[0] in left):
             return
         raise TopokitError(
-            f"{'only ' if len(left) > 1 else ''}{name_ranks(left)} of {len(members)} ranks can reach one another, too "
-            f"few to continue: the others may continue without them; if they do not, {AGAIN}"
+            f"of {len(members)} ranks, only {name_ranks(left)} can be reached from here, too few to continue; the "
+            f"unreachable ranks may still be training; if they have stopped too, {AGAIN}"
         )
 
     def _others(self, members: Sequence[int]) -> list[int]:

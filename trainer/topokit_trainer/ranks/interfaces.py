@@ -44,7 +44,7 @@ def check_interface() -> None:
         there = ", ".join(name for _, name in socket.if_nameindex() if _is_usable(name))
         raise InputError(
             f"{NAME} is {given}, but host {socket.gethostname()} has no network interface of that name with an "
-            f"address; it has {there}"
+            f"address; its usable interfaces are: {there}"
         )
 
 

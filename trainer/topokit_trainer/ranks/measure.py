@@ -56,7 +56,7 @@ class MeasureSettings:
         if self.repeats < 1:
             raise InputError(f"--repeats is {self.repeats}; expected at least 1")
         if not self.time_limit > 0:
-            raise InputError(f"--time-limit is {self.time_limit}; expected seconds, above 0")
+            raise InputError(f"--time-limit is {self.time_limit}; expected a positive number of seconds")
 
 
 class StepCost(NamedTuple):
@@ -190,7 +190,8 @@ def _notes(world: World, fabric: float) -> tuple[str, ...]:
         notes.append(f"{count(len(blocked), 'pair')} of ranks cannot connect, and got no link: {shown}")
     if fabric < math.inf:
         notes.append(
-            "all hosts at once are slower than their network cards: a shared switch or the CPUs limit their total rate"
+            "when all hosts send at once, they are slower than their network cards allow: a shared switch or the CPUs "
+            "limit their total rate"
         )
     return tuple(notes)
 
@@ -265,7 +266,7 @@ def _affordable(steps: int, hosts: int, settings: MeasureSettings) -> float:
         needed = _duration(steps, hosts, settings.repeats, LEAST_SECONDS)
         raise InputError(
             f"--time-limit is {settings.time_limit:g} s, but measuring {steps} steps takes at least {needed:.0f} s; "
-            "allow more time or fewer --repeats"
+            "increase --time-limit or reduce --repeats"
         )
     return seconds
 
@@ -285,8 +286,8 @@ def _measure_alone(
                 probes.answer(sender)
         if world.first(time.monotonic() - start > limit):
             raise InputError(
-                f"the links are so slow that {limit:g} s have passed after step {k + 1} of {len(steps)}; allow more "
-                "time with --time-limit or start fewer ranks"
+                f"the links are too slow to measure in time: the first {k + 1} of {len(steps)} steps took more than "
+                f"{limit:g} s; increase --time-limit or start fewer ranks"
             )
     return {pair: times for part in world.gather(mine) for pair, times in part.items()}
 

@@ -213,8 +213,8 @@ def _group_of_program(config: TrainConfig, device: torch.device) -> Iterator[Wor
         )
     if config.on_failure == "reweight":
         raise InputError(
-            "--on-failure reweight creates new process groups when ranks are lost, but this program has its own; "
-            "omit either init_process_group or --on-failure"
+            "--on-failure reweight creates new process groups when ranks are lost, but this program has created its "
+            "own process group; omit either init_process_group or --on-failure"
         )
     store = _store_of_program(config.timeout)
     yield World(dist.get_rank(), dist.get_world_size(), device, backend, store, firewalled=reachability_of(None))

@@ -130,7 +130,7 @@ class Recovery:
     def _attempt(self) -> None:
         while not self._tried():
             if self._recover():
-                raise TopokitError("the others have ended the run without this rank")
+                raise TopokitError("the other ranks have finished the run without this rank")
 
     def _tried(self) -> bool:
         try:

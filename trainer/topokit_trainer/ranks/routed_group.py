@@ -145,7 +145,8 @@ class RoutedGroup(dist.ProcessGroup):
         if not self.reachability.linked[self._rank, peer]:
             raise InputError(
                 f"a message needs a connection between ranks {self._rank} and {peer}, which a firewall or NAT blocks; "
-                "design the schedule with --links and the file from `topokit measure`"
+                "run `topokit measure`, and pass its links file to `topokit design --links` to get a schedule that "
+                "avoids blocked pairs"
             )
         if self.reachability.opens[self._rank, peer]:
             self._hellos[peer] = self._gloo.send([torch.zeros(1)], peer, HELLO)
