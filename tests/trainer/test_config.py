@@ -171,7 +171,7 @@ def test_values_that_cannot_be_used_are_named(values, message):
     ("text", "message"),
     [
         ("stepz = 3", "unknown key 'stepz'; did you mean 'steps'?"),
-        ("zzz = 3", "unknown key 'zzz'; `topokit train --help-all` lists them, without --"),
+        ("zzz = 3", "unknown key 'zzz'; the keys are the options of `topokit train --help-all`"),
         ("steps = 1.5", "'steps' must be a whole number, got 1.5"),
         ('acid = "no"', "'acid' must be true or false, got 'no'"),
         ("partition = 0", "'partition' must be text in quotes, got 0"),

@@ -3,14 +3,14 @@
 import os
 import sys
 
-# Set before PyTorch is imported. Otherwise it warns each time a wait on the store times out, which is normal for idle
-# ranks.
+# Set the log level before PyTorch is imported. Otherwise PyTorch warns each time a wait on the rendezvous store times
+# out, which is normal for idle ranks.
 os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
 try:
     from topokit_trainer.launch.command import main
 
     status = main()
-except KeyboardInterrupt:  # during the imports
+except KeyboardInterrupt:  # Ctrl-C was pressed during the imports
     status = 130
 sys.stdout.flush()
 sys.stderr.flush()

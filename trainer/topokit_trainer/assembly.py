@@ -42,7 +42,10 @@ from topokit_trainer.record.telemetry import Observer
 
 @dataclass(frozen=True)
 class Overrides:
-    """Objects that a script passes to replace configured ones; see the parameters of `topokit_trainer.Trainer`."""
+    """The objects that a script passes in place of the configured data, model, optimizer and so on.
+
+    The parameters of `topokit_trainer.Trainer` describe them.
+    """
 
     data: Data | tuple[Any, Any] | Callable[[], Any] | None = None
     model: ModelFactory | None = None
@@ -68,7 +71,7 @@ class Assembly:
 
 
 def misplaced(schedule: Schedule, world: World) -> str | None:
-    """Describe the first node that runs on a different rank than its placement says, or return None.
+    """Return a warning if a node runs on a different rank than the schedule assigns to it, and otherwise None.
 
     Examples
     --------
@@ -122,7 +125,8 @@ def assemble(
     template = make_optimizer(model)
     groups, copies = group_names(model, template), algorithm.copies(schedule)
     stacks = NodeStacks(model, rows, groups, traits.changing_buffers, copies)
-    # Skips the trial, which makes several float64 copies of the model.
+    # Built-in optimizers other than Muon are known to be elementwise. Skip `is_elementwise` for them, because it makes
+    # several float64 copies of the model.
     known = given.optimizer is None and config.optimizer != "muon"
     if known or is_elementwise(stacks, make_optimizer):
         optimizer: NodeOptimizer = StackedOptimizer(stacks, template, make_scheduler)
@@ -137,7 +141,7 @@ def assemble(
         return choose_engine(name, stacks, loss, traits, first_batch, random_key, optimizer.needs_closure)
 
     chosen, reason = engine_for(engine or config.gradients)
-    # Recovery from a lost rank relies on broken connections, so it cannot use shared memory.
+    # Lost ranks are detected by their broken connections, so runs that survive a lost rank cannot use shared memory.
     sharing = None if config.on_failure == "reweight" else config.timeout
     nodes = Nodes(stacks, chosen, optimizer, batches, schedule, world, config.clip, sharing)
     evaluator = Evaluator(stacks, loss, data.test, world, dtype)
@@ -153,7 +157,7 @@ def assemble(
 
 
 def _warn_about(schedule: Schedule, world: World) -> None:
-    """Warn if the ranks do not match the schedule's placement, or if its rounds amplify errors."""
+    """Warn if the ranks do not match the schedule's placement, or if its rounds amplify the consensus error."""
     doubt = misplaced(schedule, world)
     if doubt is not None:
         warnings.warn(doubt, RuntimeWarning, stacklevel=3)
@@ -169,7 +173,7 @@ def _warn_about(schedule: Schedule, world: World) -> None:
 
 
 def _traits(model: nn.Module, inputs: Any) -> ModelTraits:
-    """Try the model on a batch; raise `InputError` if the two do not fit."""
+    """Run the model on one batch and return its traits. Raise `InputError` if the forward pass fails."""
     try:
         return model_traits(model, inputs)
     except (RuntimeError, TypeError, ValueError) as error:
@@ -179,13 +183,13 @@ def _traits(model: nn.Module, inputs: Any) -> ModelTraits:
 
 
 def _name(part: Any) -> str:
-    """Return the name of a function or class, or of the class of anything else."""
+    """Return the qualified name of a function or class. For any other object, return the name of its class."""
     named = part if hasattr(part, "__qualname__") else type(part)
     return f"{named.__module__}.{named.__qualname__}"
 
 
 def _named_model(name: str, data: Data, inputs: Any) -> ModelFactory:
-    """Return a function that makes the model of the configuration."""
+    """Return a function that creates the model that ``--model`` names."""
     if ":" in name:
         return import_object(name, "--model")  # type: ignore[no-any-return]
     if isinstance(inputs, NamedTensors) or inputs.is_floating_point() == (name == "gpt"):

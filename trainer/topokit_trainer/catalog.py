@@ -13,26 +13,28 @@ class AlgorithmFacts:
     home: str  # module:Class in `algorithms/`
     summary: str
     needs: str  # the requirements on the schedule
-    options: tuple[str, ...] = ()  # the `TrainConfig` settings that only some algorithms use
+    options: tuple[str, ...] = ()  # the algorithm-specific `TrainConfig` settings that this algorithm uses
     kept: int = 0  # model copies per node, besides parameters, gradient and optimizer state
     kept_for: Literal["node", "neighbour"] = "node"  # whether `kept` counts per node or per neighbour
     memory: str  # the extra memory in words, including the effect of options
-    sent: int | None = None  # models in each message of a round; None without rounds, or where messages are compressed
+    # The number of models in each message; None if the algorithm has no gossip rounds or compresses its messages.
+    sent: int | None = None
     traffic: str  # the traffic per node in words, including the effect of options
     source: str
 
 
-OUTER_OPTIONS = ("local_steps", "outer_step", "outer_every", "outer_momentum", "outer_lr")  # DiLoCo and relatives
-EXCHANGE_OPTIONS = ("fragments", "outer_overlap", "outer_compressor")  # for the synchronous ones among them
+# Used by DiLoCo and related algorithms.
+OUTER_OPTIONS = ("local_steps", "outer_step", "outer_every", "outer_momentum", "outer_lr")
+EXCHANGE_OPTIONS = ("fragments", "outer_overlap", "outer_compressor")  # used by the synchronous variants of DiLoCo
 
 ALGORITHMS: dict[str, AlgorithmFacts] = {
     "ad-psgd": AlgorithmFacts(
         home="ad_psgd:AdPsgd",
         summary="while a node computes a gradient, it averages with a random neighbour; gradients are stale",
-        needs="a pairwise schedule: topology pairwise (its rates choose the neighbour, not the frequency)",
+        needs="a pairwise schedule: topology pairwise (edge rates set which neighbour is drawn, not how often)",
         options=("clock",),
         memory="none; a real clock adds one model, and two during an averaging",
-        traffic="two models per gradient on average: one averaging that the node starts, and one as a partner",
+        traffic="two models per gradient on average: a node starts one averaging, and is the partner in another",
         source="Lian et al. 2018",
     ),
     "async-diloco": AlgorithmFacts(
@@ -56,7 +58,7 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
     ),
     "ceca": AlgorithmFacts(
         home="ceca:Ceca",
-        summary="two copies of the model: exact averages after ceil(log2 n) rounds of one message, for every n",
+        summary="two model copies per node: exact averaging for any n in ceil(log2 n) rounds, one message per round",
         needs="cyclic rounds on two copies: topologies ceca-1p and ceca-2p",
         kept=1,
         memory="one model more: the second copy",
@@ -88,8 +90,8 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
     "exact-diffusion": AlgorithmFacts(
         home="exact_diffusion:ExactDiffusion",
         summary="D2: uses the previous step to correct the bias of non-i.i.d. data, with the traffic of dsgd",
-        needs="one symmetric doubly stochastic matrix, the same in every round; (I + W)/2 is used if its smallest "
-        "eigenvalue is not above -1/3",
+        needs="one symmetric doubly stochastic matrix, the same in every round; (I + W)/2 is used if W has an "
+        "eigenvalue of -1/3 or less",
         kept=1,
         memory="one model more: the correction",
         sent=1,
@@ -98,7 +100,7 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
     ),
     "gasloc": AlgorithmFacts(
         home="outer_steps:OuterGossip",
-        summary="many local steps, then an outer step whose momentum acts on what is sent, round by round",
+        summary="many local steps, then an outer step with momentum on the change between successive messages",
         needs="doubly stochastic rounds: cyclic, sampled or matchings",
         options=(*OUTER_OPTIONS, *EXCHANGE_OPTIONS),
         kept=2,
@@ -126,12 +128,12 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         kept=2,
         memory="two models more, a third for error feedback; two fragments with --outer-overlap",
         sent=1,
-        traffic="one model per message, a whole period every --local-steps; 0.14 with --outer-compressor int:4",
+        traffic="one model per message, a whole period every --local-steps; 0.14 models with int:4 compression",
         source="IsoLoCo, arXiv:2607.03011, with exact gossip in the place of its all-reduce",
     ),
     "gradient-tracking": AlgorithmFacts(
         home="gradient_tracking:GradientTracking",
-        summary="every node steps along an estimate of the mean gradient: non-i.i.d. data does not bias it",
+        summary="every node steps along an estimate of the mean gradient, which removes the bias of non-i.i.d. data",
         needs="doubly stochastic rounds: cyclic, sampled or matchings",
         kept=2,
         memory="two models more: the tracker and its correction",
@@ -163,16 +165,16 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
     ),
     "power-gossip": AlgorithmFacts(
         home="power_gossip:PowerGossip",
-        summary="neighbours find the low-rank part of their difference by power iterations: no step size to tune",
+        summary="neighbours average their models' low-rank difference, found by power iteration; no step size to tune",
         needs="symmetric doubly stochastic rounds with no weight below 0: cyclic, sampled from a list or matchings",
         options=("local_steps", "low_rank", "power_iterations"),
-        memory="none; for every neighbour --low-rank rows and columns of each parameter matrix",
-        traffic="vectors as long as a side of each matrix, --low-rank x --power-iterations of them, biases in full",
+        memory="no extra model; per neighbour, --low-rank rows and columns of each parameter matrix",
+        traffic="--low-rank x --power-iterations vectors the size of a row or column per matrix; biases uncompressed",
         source="Vogels et al. 2020",
     ),
     "push-pull": AlgorithmFacts(
         home="push_pull:PushPull",
-        summary="on a tree: gradients are summed up to the root, models handed down from it",
+        summary="on a tree: gradients are summed towards the root, and models are passed down from the root",
         needs="push-pull rounds on two copies: topology tree-push-pull",
         kept=2,
         memory="two models more: the tracker and the previous gradient",
@@ -246,13 +248,13 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
     ),
     "teleportation": AlgorithmFacts(
         home="teleportation:Teleportation",
-        summary="k models travel among n nodes and mix by a small topology: rate and traffic do not depend on n",
+        summary="k models move among n nodes and gossip with each other: convergence and traffic do not depend on n",
         needs="a teleport schedule: topology teleportation",
         options=("local_steps", "handover", "search_active"),
         memory="none; a rank stores only the models that can be active on it at once",
         sent=1,
-        traffic="one model per message, straight to the next holders; plus the optimizer state, unless "
-        "--handover reset",
+        traffic="one model per message, sent directly to the next active nodes; plus the optimizer state, except "
+        "with --handover reset",
         source="Takezawa, Stich 2025",
     ),
     # Baselines, which average by an all-reduce
@@ -286,7 +288,7 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
     ),
     "outer-auto": AlgorithmFacts(
         home="outer_steps:OuterGossip",
-        summary='needs no tuning: diloco with a momentum that follows nodes and rounds; outer="auto" in Python',
+        summary='needs no tuning: diloco with momentum set by the node count and the round; outer="auto" in Python',
         needs="any schedule: only its number of nodes is used, and its trees if it has any",
         options=(*OUTER_OPTIONS, *EXCHANGE_OPTIONS),
         kept=2,
@@ -321,9 +323,9 @@ class CompressorFacts:
     """The catalog entry of a compressor: its syntax, contraction and message size."""
 
     summary: str
-    written: str  # its syntax in options
-    contraction: str  # omega in E ||x - C(x)||^2 <= (1 - omega) ||x||^2, of d numbers
-    bits: str  # sent for d numbers
+    written: str  # how the compressor is written on the command line
+    contraction: str  # omega in E ||x - C(x)||^2 <= (1 - omega) ||x||^2, for a vector x of d numbers
+    bits: str  # the message size for a vector of d numbers
     source: str = ""
 
 
@@ -344,7 +346,7 @@ COMPRESSORS: dict[str, CompressorFacts] = {
         source="Bernstein et al. 2018; Karimireddy et al. 2019",
     ),
     "qsgd": CompressorFacts(
-        summary="rounded at random to s levels of the norm, in buckets, scaled down so that it contracts",
+        summary="randomly rounded to s levels of each bucket's norm, then scaled down to make it a contraction",
         written="qsgd:S (buckets of 1024) or qsgd:S,BUCKET",
         contraction="1 / (1 + min(b/s^2, sqrt(b)/s)), b numbers in a bucket",
         bits="d (1 + ceil(log2(s + 1))) + 32 d/b",
@@ -357,21 +359,21 @@ COMPRESSORS: dict[str, CompressorFacts] = {
         bits="d B + 32 d/b",
     ),
     "top-k": CompressorFacts(
-        summary="the fraction of largest absolute value; +sign is SignTopK, +qsgd:S is QSGD-TopK",
+        summary="keeps the fraction of entries with the largest absolute values; +sign is SignTopK, +qsgd:S is QSGD-TopK",
         written="top-k:FRACTION, top-k:FRACTION+ENCODING",
         contraction="k/d, times that of the value compressor; min(k/d, 1/k) with +sign",
         bits="at most k (2 + log2(d/k)) for the positions, plus the values",
         source="Alistarh et al. 2018; Basu et al. 2019 (SignTopK, QSGD-TopK)",
     ),
     "rand-k": CompressorFacts(
-        summary="a fraction drawn at random; receivers draw the same positions, which are not sent",
+        summary="keeps a random fraction of the entries; receivers draw the same positions, which are not sent",
         written="rand-k:FRACTION, rand-k:FRACTION+ENCODING",
         contraction="k/d in expectation, times that of the value compressor",
         bits="the k values",
         source="Stich et al. 2018",
     ),
     "low-rank": CompressorFacts(
-        summary="one power iteration from a random start: r columns and rows of each matrix; vectors in full",
+        summary="one power iteration from a random start: each matrix as rank-r factors; vectors uncompressed",
         written="low-rank:R, low-rank:R+bf16, low-rank:R+fp16",
         contraction="r / min(a, b) in expectation, for a x b matrices",
         bits="32 r (a + b)",

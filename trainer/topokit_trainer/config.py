@@ -32,7 +32,7 @@ __all__ = ["ASYNCHRONOUS", "TrainConfig", "add_arguments", "config_from_argument
 ASYNCHRONOUS = tuple(name for name, facts in ALGORITHMS.items() if "clock" in facts.options)
 DILOCO_KIND = tuple(name for name, facts in ALGORITHMS.items() if "outer_step" in facts.options)
 SLOWMO = {"outer_lr": 1.0, "outer_momentum": 0.5}  # the defaults of the outer steps that --outer-every adds
-FEW = 5  # the help names the algorithms that use an option if there are at most this many
+FEW = 5  # an option's help text names the algorithms that use it, if there are at most this many
 
 
 def listed(names: Sequence[str]) -> str:
@@ -348,8 +348,8 @@ class TrainConfig:
         for name in SLOWMO:
             if getattr(self, name) is not None and self.outer_step != "auto":
                 raise InputError(
-                    f"--outer-step {self.outer_step} already sets the learning rate and the momentum: change it, or "
-                    f"pass --outer-step auto together with {flag(name)}"
+                    f"--outer-step {self.outer_step} already sets the learning rate and the momentum: omit either "
+                    f"--outer-step or {flag(name)}"
                 )
         if self.outer_lr == 0:
             raise InputError(f"--outer-lr of {self.algorithm} must be above 0, got 0")
@@ -357,7 +357,7 @@ class TrainConfig:
             self._set(outer_step=f"{self.outer_lr},{self.outer_momentum}", outer_lr=None, outer_momentum=None)
 
     def _settle_slowmo(self) -> None:
-        """Fill in the defaults of the outer steps that --outer-every adds; without them, refuse other values."""
+        """With --outer-every, fill in SlowMo's defaults. Without it, reject a non-default outer lr or momentum."""
         if self.outer_every > self.steps:
             raise InputError(f"--outer-every {self.outer_every} is more than the {self.steps} --steps of the run")
         for name, default in SLOWMO.items():
@@ -401,7 +401,8 @@ class TrainConfig:
 
 HINTS = get_type_hints(TrainConfig)
 CHOICES = {name: get_args(hint) for name, hint in HINTS.items() if get_origin(hint) is Literal}
-TYPES = {name: str if name in CHOICES else (get_args(hint) or (hint,))[0] for name, hint in HINTS.items()}  # not None
+# For a hint `X | None`, the type is X.
+TYPES = {name: str if name in CHOICES else (get_args(hint) or (hint,))[0] for name, hint in HINTS.items()}
 
 
 def _checked(setting: Field[Any], value: Any) -> Any:
@@ -430,7 +431,7 @@ def _within_bounds(name: str, number: float, rules: Mapping[str, Any]) -> float:
 
 
 def _text(name: str, value: Any, rules: Mapping[str, Any]) -> str:
-    """Return a setting that is a known name, or text that its reader accepts."""
+    """Validate a text setting against its known names and its parser, and return it in its stored form."""
     if not isinstance(value, str):
         raise InputError(f"{name} must be text, got {value!r}")
     is_own = rules["own"] and all(value.partition(":"))
@@ -440,7 +441,7 @@ def _text(name: str, value: Any, rules: Mapping[str, Any]) -> str:
         own = f", or {rules['own']}" if rules["own"] else ""
         raise InputError(f"{name} must be one of {', '.join(rules['known'])}{own}; got {value!r}")
     meaning = rules["read"](value) if rules["read"] else None
-    return repr(meaning) if isinstance(meaning, float) else value  # 1, "1" and "1.0" are one setting
+    return repr(meaning) if isinstance(meaning, float) else value  # 1, "1" and "1.0" are stored alike
 
 
 def _number(name: str, whole: bool, value: Any) -> float:

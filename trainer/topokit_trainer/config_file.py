@@ -17,7 +17,8 @@ SCHEDULE = {"schedule": str, "nodes": int, "weights": str}
 # These settings apply to the whole command, and are not passed to individual runs.
 COMMAND = {"processes": int, "survive": bool, "restarts": int}
 COMMAND |= {"plot": str, "metric": str, "against": str, "figure_width": float}
-SINGLE = ("out", "overwrite", *COMMAND)  # what a sweep cannot vary; `metric` is a list of its own
+# The settings that a sweep cannot vary; a list in `metric` names several metrics to plot.
+SINGLE = ("out", "overwrite", *COMMAND)
 KEYS = TYPES | SCHEDULE | COMMAND
 WORDS = {bool: "true or false", int: "a whole number", float: "a number", str: "text in quotes"}
 
@@ -57,11 +58,13 @@ def _table(entries: dict[str, Any], where: str) -> dict[str, Any]:
         if name not in KEYS:
             near = get_close_matches(name, [*KEYS, "methods"], n=1)
             hint = (
-                f"did you mean {flag(near[0])[2:]!r}?" if near else "`topokit train --help-all` lists them, without --"
+                f"did you mean {flag(near[0])[2:]!r}?"
+                if near
+                else "the keys are the options of `topokit train --help-all`, without the leading --"
             )
             raise InputError(f"{where}: unknown key {key!r}; {hint}")
         if name in settings:
-            raise InputError(f"{where}: {key!r} is given twice, with - and with _")
+            raise InputError(f"{where}: {key!r} is given twice, spelled once with hyphens and once with underscores")
         several = isinstance(value, list) and (name not in SINGLE or name == "metric")
         if several and not value:
             raise InputError(f"{where}: {key!r} is an empty list; it needs at least one value")
@@ -75,7 +78,7 @@ def _table(entries: dict[str, Any], where: str) -> dict[str, Any]:
 
 
 def _is_sweep_in_text(name: str, value: Any) -> bool:
-    """Say whether several numbers are written as on the command line: ``"0.03,0.1"``, or ``"8:64"`` nodes."""
+    """Return whether a value is a sweep in command-line syntax, such as ``"0.03,0.1"``, or ``"8:64"`` for nodes."""
     if name in SINGLE or KEYS[name] not in (int, float) or not isinstance(value, str):
         return False
     return "," in value or (name == "nodes" and ":" in value)
@@ -115,7 +118,9 @@ def write_run(path: Path, config: TrainConfig, schedule: Path, processes: int) -
     if processes > 1 and config.on_failure == "reweight":
         lines.append(_line("survive", True))
     values = config.to_dict()
-    values["outer_every"] = config.outer_every or None  # so that `stored_settings` keeps values that a user adds
+    # Omit ``outer-every = 0``: with it, `stored_settings` would drop SlowMo's default values if a user adds them to the
+    # file.
+    values["outer_every"] = config.outer_every or None
     for f in fields(config):
         if f.metadata["group"]:
             lines += ["", f"# {f.metadata['group']}"]

@@ -80,7 +80,7 @@ def train(schedule: Schedule | str | Path, config: TrainConfig | None = None, **
         with open_world(config) as world:
             return Trainer(schedule, config, world, **parts).run()
     except TopokitError as error:
-        raise error.with_traceback(None) from None  # the message is enough; a traceback would bury it
+        raise error.with_traceback(None) from None  # a traceback would bury the message
 
 
 class Trainer:
@@ -156,7 +156,7 @@ class Trainer:
 
     def _set_up(self, given: Overrides) -> None:
         config, world, schedule = self.config, self.world, self.schedule
-        # Nothing here may wait for another rank: an error of this one has to reach `agreed`.
+        # Nothing here may wait for another rank: if this rank fails, `World.agreed` must be able to tell the others.
         self.algorithm = make_algorithm(config)
         self.checkpoints = self._checkpoints()
         saved = self.checkpoints.progress() if self.checkpoints and not config.overwrite else None
@@ -177,14 +177,16 @@ class Trainer:
         if in_rounds and self.algorithm.local_steps > config.steps and not self.algorithm.rounds(config.steps):
             notes.append(f"the nodes never average, because --local-steps {config.local_steps} is more than --steps")
         if schedule.trees is not None and not self.algorithm.uses_trees:
-            notes.append(f"{config.algorithm} does not use the schedule's trees; local-sgd and outer steps do")
+            notes.append(
+                f"{config.algorithm} does not use the schedule's trees; local-sgd and algorithms with outer steps do"
+            )
         notes += self.algorithm.notes()
         if saved and self.checkpoints:
             revived = self.checkpoints.load(self.nodes)
             notes += notes_on_more_steps(self.checkpoints.planned, config, self.given)
             if revived:
                 who = " and ".join(f"node {node}" for node in revived)
-                notes.append(f"{who} had been lost: restarted from the mean of the others")
+                notes.append(f"{who} had been lost before the checkpoint: restarted from the mean of the other nodes")
         for note in notes:
             self.report(f"note: {note}")
 
@@ -202,7 +204,7 @@ class Trainer:
         return Checkpoints(out / "checkpoints", self.world, trajectory, self.config.keep_checkpoints)
 
     def _agree(self) -> None:
-        """Make sure that the ranks are about to do the same thing."""
+        """Check that all ranks have the same schedule and first step, and adopt rank 0's gradient engine."""
         progress = self.progress
         mine = {"schedule": self.schedule.content_hash, "first step": progress.step, "engine": progress.engine}
         everyone = self.world.gather(mine)
@@ -238,7 +240,7 @@ class Trainer:
         signals = [signal.SIGINT] if self.world.size == 1 else []
         with stop_request(*signals) as stop:
             self._since = time.perf_counter()
-            checkpoint_due = False  # stays true until the algorithm is at rest
+            checkpoint_due = False  # stays true until no exchange is in flight, so that saving is possible
             while self.progress.step < self.config.steps:
                 self._step()
                 checkpoint_due = checkpoint_due or self._is_due(self.progress.step, self.config.checkpoint_every)
@@ -254,7 +256,7 @@ class Trainer:
         return RunResult(self.folder.rows, self.evaluator.average, self.progress.seconds, self.engine_reason)
 
     def _begin(self) -> None:
-        """Open the run's folder, say where training begins, and evaluate the starting point of a new run."""
+        """Open the run's folder, and report the starting step. A new run also evaluates its initial model."""
         config = self.config
         if config.overwrite and config.out is not None and self.world.rank == 0:
             shutil.rmtree(config.out / "checkpoints", ignore_errors=True)
@@ -297,7 +299,7 @@ class Trainer:
         return every > 0 and (step % every == 0 or step == self.config.steps)
 
     def _measures(self, step: int) -> bool:
-        """Say whether the round that this step belongs to ends at an evaluation."""
+        """Return whether an evaluation follows this step's round, so that the round must measure its contraction."""
         local = self.algorithm.local_steps
         return self._is_due(min((step // local + 1) * local, self.config.steps), self.config.eval_every)
 
@@ -352,15 +354,15 @@ class Trainer:
                 self.evaluator.load_average(averages[best])
         if self.recovery is not None:
             row["living"] = nodes.living
-            self.folder.truncate(step - 1)  # an evaluation may be repeated after a loss
+            self.folder.truncate(step - 1)  # the evaluation is repeated if a rank is lost during it
         row |= self.evaluator.own_figures(row)
-        # With recovery, any rank may later become the writer.
+        # With recovery, every rank keeps the metrics, because any rank may have to replace rank 0 as their writer.
         if self.world.rank == 0 or self.recovery is not None:
             self.folder.add(row)
         return row
 
     def _meet(self, purpose: str) -> None:
-        """Wait for all ranks before they act together, without a time-out where some have long been idle."""
+        """If the algorithm lets ranks idle, wait for all ranks without a timeout before a collective operation."""
         if self.algorithm.idles:
             self.world.meet(f"{purpose} {self.progress.step}")
 
@@ -380,9 +382,9 @@ class Trainer:
             self.checkpoints.save(self.nodes, self.progress, self._average())
 
     def _average(self) -> nn.Module:
-        """Return the averaged model; of several, the one that was the best at the last evaluation."""
+        """Return the averaged model. If there are several, pick the one with the lowest loss when last evaluated."""
         averages = self.algorithm.averages(self.nodes)
-        last = self.folder.rows[-1].get("best", "") if self.folder.rows else ""  # which rank 0 knows
+        last = self.folder.rows[-1].get("best", "") if self.folder.rows else ""  # only rank 0 has the evaluations
         best = self.world.first(last) if len(averages) > 1 else last
         self.evaluator.load_average(averages.get(best, next(iter(averages.values()))))
         return self.evaluator.average
@@ -396,11 +398,14 @@ class Trainer:
             if self.recovery is not None:
                 summary["lost"] = self.lost
             telemetry.write_json(out / "summary.json", summary)
-        # All ranks end with the same evaluations, and not before the folder of the run is complete.
+        # Send rank 0's evaluations to all ranks. This also makes them wait until rank 0 has written the run's folder.
         self.folder.rows = self.world.first(self.folder.rows)
 
     def _go_on_without(self, world: World, left: Survivors, seconds: float) -> None:
-        """Continue with the surviving ranks and their rounds. If this rank is now the lowest, it replaces rank 0."""
+        """Continue with the surviving ranks and the schedule for their nodes.
+
+        If this rank is now the lowest, it takes over the logging and the output files from rank 0.
+        """
         if world.rank == 0 and self.world.rank > 0:
             self.report = self._say
             self.folder.take_over(self.config.out)

@@ -68,15 +68,17 @@ class Nodes(RoundEngine):
     ) -> None:
         super().__init__(schedule, Exchange(world, timeout))
         self.stacks, self.engine, self.optimizer, self.batches = stacks, engine, optimizer, batches
-        self.schedule, self.clip = schedule, clip  # `schedule` covers all nodes; `rounds` omits the `lost` ones
+        self.schedule, self.clip = schedule, clip  # `schedule` covers all nodes; `self.rounds` omits lost nodes
         self.losses = Losses()
-        self.measure = False  # whether the next round is to measure its contraction
-        self.contraction: float | None = None  # the factor by which that round shrank the consensus distance
-        self.keys: Sequence[int] = batches.local  # each row's key in checkpoints: its node or its token
-        self.draw: Callable[[int], tuple[Any, Tensor]] = batches  # the batches of a step, one for each row
+        self.measure = False  # whether the next round measures its contraction
+        # The consensus distance after the last measured round, divided by the distance before it.
+        self.contraction: float | None = None
+        # The key of each parameter row in checkpoints: its node number, or its token number in TELEPORTATION.
+        self.keys: Sequence[int] = batches.local
+        self.draw: Callable[[int], tuple[Any, Tensor]] = batches  # returns a step's batches, one per parameter row
         self.states: dict[str, State] = {}
         self.pace = Pace()
-        self.recovery: Recovery | None = None  # repeats a round without the ranks that are lost in it
+        self.recovery: Recovery | None = None  # if ranks are lost during a round, repeats it without them
         self.lost: tuple[int, ...] = ()
         self._overlap: Overlap | None = None
 
@@ -92,7 +94,7 @@ class Nodes(RoundEngine):
         return [stack.detach() for stack in self.stacks.stacks]
 
     def keep(self, name: str, tensors: Sequence[Tensor], rows: Sequence[slice] | None = None) -> list[Tensor]:
-        """Register tensors as named state that checkpoints save, and return them.
+        """Register tensors as algorithm state under `name`, so that checkpoints save them. Return the tensors.
 
         Each local node owns one row of each tensor, unless `rows` assigns other slices.
         """
@@ -155,7 +157,7 @@ class Nodes(RoundEngine):
         self.losses += torch.stack(list(first_losses.values()))
 
     def _rolled_back(self) -> bool:
-        """Return whether the last round was repeated because ranks were lost. Call this before changing values."""
+        """Return whether the last round was repeated because ranks were lost. Call this before changing parameters."""
         if self.recovery is None or not self.recovery.settle():
             return False
         if self._overlap is not None:
@@ -184,14 +186,14 @@ class Nodes(RoundEngine):
         self.run_round(act, tensors)
 
     def run_round(self, act: Callable[[], None], tensors: Sequence[Tensor]) -> None:
-        """Run a round that changes `tensors` in place. With recovery, repeat it without any lost ranks."""
+        """Call `act`, a round that changes `tensors` in place. With recovery, repeat the round if ranks are lost."""
         if self.recovery is None:
             act()
         else:
             self.recovery.round(act, [*tensors, *self.stacks.buffers.values()])
 
     def go_on_without(self, world: World, left: Survivors) -> None:
-        """Switch to the surviving ranks and their rounds, after other ranks were lost."""
+        """Switch to the surviving ranks and the schedule for their nodes, after other ranks were lost."""
         exchange = Exchange(world)
         exchange.bytes_sent = self.exchange.bytes_sent
         self.take_over(left, exchange)
@@ -199,7 +201,7 @@ class Nodes(RoundEngine):
 
     @contextmanager
     def measured(self) -> Iterator[None]:
-        """Wrap a round to record its contraction of the consensus distance, if `measure` is set."""
+        """If `measure` is set, record how much the round inside this block shrinks the consensus distance."""
         before = self._distance(self.parameters) if self.measure else None
         yield
         if before is not None:
@@ -256,7 +258,7 @@ class Overlap:
         self.world = nodes.world
 
     def finish(self) -> None:
-        """Wait for the neighbours' values and add the change."""
+        """Wait for the neighbours' parameters, and add the round's change to the local parameters."""
         self.nodes._overlap = None
         self.nodes.run_round(self._finish, self.nodes.parameters)
 

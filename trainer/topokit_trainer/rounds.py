@@ -10,7 +10,7 @@ from topokit.errors import InputError
 from topokit.registry import TOPOLOGIES
 from topokit.schedule import Schedule
 
-LOCAL_STEPS = 30  # between two outer steps, by default
+LOCAL_STEPS = 30  # the default number of local steps between two outer steps
 
 
 @dataclass(frozen=True)
@@ -59,8 +59,8 @@ def schedule_for(schedule: str | Path | Schedule, size: int) -> Schedule | None:
         schedule = design(schedule, size)
     if schedule.nodes != size:
         raise InputError(
-            f"{schedule.name} has {schedule.nodes} nodes, but {size} ranks gossip; start {schedule.nodes} ranks, or "
-            f"use a schedule of {size} nodes"
+            f"{schedule.name} has {schedule.nodes} nodes, but {size} ranks gossip, and each rank is one node; start "
+            f"{schedule.nodes} ranks, or use a schedule of {size} nodes"
         )
     if schedule.kind in ("teleport", "pairwise") or schedule.copies != 1 or schedule.mixing != "doubly-stochastic":
         raise InputError(

@@ -1,8 +1,9 @@
 """Search for TELEPORTATION's best number of active nodes, at the cost of two runs.
 
 In the first run, the candidates 1, 2, 4, ... train side by side on disjoint nodes. In the second, all nodes are active.
-The candidates add up to at most n nodes, so the first run costs no more than plain decentralized SGD. Every number up
-to n/2 is within a factor of two of a candidate, which changes the error bound only by a constant.
+The candidates add up to at most n nodes, so the first run costs no more than plain decentralized SGD. Every number of
+active nodes up to n/2 is within a factor of two of a candidate, and that factor changes the error bound only by a
+constant.
 
 References
 ----------
@@ -32,7 +33,10 @@ __all__ = ["Candidate", "SearchPlan", "SearchResult", "plan_search", "search_act
 
 @dataclass(frozen=True)
 class Candidate:
-    """A number of active nodes, and the final metrics of its averaged model. Non-finite metrics are None."""
+    """One candidate of the search: its number of active nodes, and the final metrics of its averaged model.
+
+    Metrics that are NaN or Inf are None.
+    """
 
     active: int
     loss: float | None
@@ -42,7 +46,7 @@ class Candidate:
 
 @dataclass(frozen=True)
 class SearchPlan:
-    """The runs of a search."""
+    """The schedules of the two runs that search for the best number of active nodes."""
 
     nodes: int
     inner: str  # the topology among the active nodes

@@ -18,7 +18,7 @@ from topokit_trainer.catalog import COMPRESSORS
 
 @dataclass(frozen=True)
 class Stage:
-    """One stage of a compressor or trigger: its name and its numeric arguments."""
+    """One ``name:number,number`` part of a compressor or trigger, parsed into its name and its numbers."""
 
     name: str
     numbers: tuple[float, ...] = ()
@@ -26,7 +26,7 @@ class Stage:
 
 @dataclass(frozen=True)
 class Number:
-    """The requirement on a numeric argument of a stage. `words` states it for error messages, and `fits` tests it."""
+    """The valid values of a compressor's or trigger's argument. `words` describes them, and `fits` tests a value."""
 
     words: str
     fits: Callable[[float], bool] = lambda value: value >= 0
@@ -108,7 +108,7 @@ class Sparsity:
 
 
 def parse_sparsity(text: str | None, option: str = "compressor") -> Sparsity:
-    """Read the compressor of sparse outer steps, and fill in the defaults.
+    """Parse the compressor of sparse outer steps, and fill in the defaults.
 
     Examples
     --------
@@ -120,8 +120,8 @@ def parse_sparsity(text: str | None, option: str = "compressor") -> Sparsity:
     stage = parse_compressor(text, option)[0]
     if stage.name != "sparse":
         raise InputError(
-            f"sparseloco and sparse-isoloco have their own compressor, and cannot use {text!r}; omit it, or pass "
-            f"'sparse:DENSITY', 'sparse:DENSITY,BITS' or 'sparse:DENSITY,BITS,DECAY' (default: {Sparsity()})"
+            f"sparseloco and sparse-isoloco have their own compressor, and cannot use {text!r}; omit the compressor, "
+            f"or pass 'sparse:DENSITY', 'sparse:DENSITY,BITS' or 'sparse:DENSITY,BITS,DECAY' (default: {Sparsity()})"
         )
     omitted = astuple(Sparsity())[len(stage.numbers) :]
     density, bits, decay = stage.numbers + omitted
@@ -154,7 +154,7 @@ TRIGGERS: Mapping[str, tuple[Number, ...]] = {
         Number("a first threshold of at least 0"),
         Number("an increment of at least 0"),
         Number("a number of steps (at least 1) between increments", lambda value: value >= 1),
-        Number("a step after which it stays constant", optional=True),
+        Number("a step after which the threshold stays constant", optional=True),
     ),
     "power": (
         Number("a first threshold of at least 0"),
@@ -231,7 +231,7 @@ def parse_speeds(text: str) -> tuple[float, dict[int, float]]:
 
 
 def parse_algorithm(text: str) -> tuple[str, dict[str, bool | int | float | str]]:
-    """Parse an algorithm's name and its own settings. Each setting is a number, true or false, or text."""
+    """Parse ``NAME,key=value,...`` into an algorithm's name and settings. Values are numbers, booleans or text."""
     path, *words = text.split(",")
     settings: dict[str, bool | int | float | str] = {}
     for word in words:

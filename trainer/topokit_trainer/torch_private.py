@@ -1,6 +1,6 @@
 """The private names of PyTorch that topokit uses.
 
-Each is looked up when it is needed, so that a PyTorch that has renamed one breaks only the feature that uses it.
+Each name is looked up only when it is needed. If a PyTorch version renames one, only the feature that uses it breaks.
 """
 
 from __future__ import annotations
@@ -13,7 +13,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-ALL_GATHER_INTO_TENSOR = "_allgather_base"  # the method of a process group that older versions call for it
+# The ProcessGroup method that older PyTorch versions call for `all_gather_into_tensor`.
+ALL_GATHER_INTO_TENSOR = "_allgather_base"
 
 
 def default_store() -> Any:
@@ -24,7 +25,7 @@ def default_store() -> Any:
 
 
 def abort_process_group(group: Any) -> None:
-    """Abort the NCCL operations of a process group that are under way."""
+    """Abort the NCCL operations of a process group that are in flight."""
     from torch.distributed.distributed_c10d import _abort_process_group
 
     _abort_process_group(group)
@@ -80,7 +81,7 @@ def version_of(tensor: Tensor) -> int:
 
 
 def copy_each_(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
-    """Copy many tensors, on a GPU in few kernels."""
+    """Copy each source into its target. On a GPU, this launches few kernels instead of one per tensor."""
     if targets:
         torch._foreach_copy_(list(targets), list(sources))
 
@@ -91,19 +92,19 @@ def calls_step_hooks(optimizer: Optimizer) -> bool:
 
 
 def names_ignored_by_ddp(module: nn.Module) -> list[str]:
-    """Return the names of the parameters and buffers that a module tells DistributedDataParallel to leave alone."""
-    # Not getattr: wrappers forward it to the module inside, to which the names are relative.
+    """Return the names of the module's parameters and buffers that DistributedDataParallel is told to ignore."""
+    # Avoid getattr: a wrapper would forward it to the inner module, and return names relative to that module.
     name = "_ddp_params_and_buffers_to_ignore"
     return list(vars(module).get(name) or getattr(type(module), name, None) or ())
 
 
 def set_names_ignored_by_ddp(module: Any, names: list[str]) -> None:
-    """Tell DistributedDataParallel to leave some parameters and buffers of a module alone."""
+    """Tell DistributedDataParallel to ignore the named parameters and buffers of a module."""
     module._ddp_params_and_buffers_to_ignore = names
 
 
 def is_ignored_by_ddp(tensor: Tensor) -> bool:
-    """Return whether DistributedDataParallel has marked a tensor as one that it leaves alone."""
+    """Return whether DistributedDataParallel has marked a tensor as ignored."""
     return bool(getattr(tensor, "_ddp_ignored", False))
 
 

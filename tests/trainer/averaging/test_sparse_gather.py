@@ -238,7 +238,7 @@ def test_messages_are_forwarded_around_blocked_pairs():
 @pytest.mark.parametrize(
     ("outer", "compressor", "message"),
     [
-        ("sparseloco", "int:4", "have their own compressor, and cannot use 'int:4'; omit it"),
+        ("sparseloco", "int:4", "have their own compressor, and cannot use 'int:4'; omit the compressor"),
         ("diloco", "sparse:0.1", "works only with the outer steps 'sparseloco' and 'sparse-isoloco'"),
         ("sparseloco", "sparse:0", "a density above 0, at most 1; got 0"),
         ("sparseloco", "sparse:0.1,1", "bits from 2 to 8; got 1"),

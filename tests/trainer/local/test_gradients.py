@@ -169,7 +169,7 @@ def test_auto_takes_the_faster_and_says_so(monkeypatch):
         monkeypatch.setattr("topokit_trainer.local.gradients._measure", lambda *_, given=seconds: given)
         engine, why = choose("auto", stacks, batch)
         assert engine.name == faster
-        assert why == f"measured: vmap {1e3 * seconds['vmap']} ms, loop {1e3 * seconds['loop']} ms a step"
+        assert why == f"measured: vmap {1e3 * seconds['vmap']} ms, loop {1e3 * seconds['loop']} ms per step"
     assert torch.equal(before, stacks.stacks[0])
     assert not stacks.gradients[0].any()
 
@@ -188,11 +188,11 @@ def loss_of_a_number(outputs, targets):
 @pytest.mark.parametrize(
     ("make", "loss", "reason"),
     [
-        (dropout, cross_entropy, "its forward pass draws random numbers"),
-        (batch_norm, cross_entropy, r"its forward pass changes the buffer 1\.running_mean"),
-        (Branching, cross_entropy, "vmap does not support it"),
-        (Recurrent, cross_entropy, "vmap does not support it"),
-        (linear, loss_of_a_number, "vmap does not support it"),
+        (dropout, cross_entropy, "the model's forward pass draws random numbers"),
+        (batch_norm, cross_entropy, r"the model's forward pass changes the buffer 1\.running_mean"),
+        (Branching, cross_entropy, "vmap does not support the model"),
+        (Recurrent, cross_entropy, "vmap does not support the model"),
+        (linear, loss_of_a_number, "vmap does not support the model"),
         (InList, cross_entropy, "vmap computes different gradients than the plain model"),
     ],
 )
@@ -209,8 +209,8 @@ def test_what_vmap_cannot_carry_is_looped_or_refused_with_a_reason(make, loss, r
 def test_an_optimizer_with_closures_is_looped():
     stacks, batch = problem(*MODELS["mlp"])
     engine, why = choose("auto", stacks, batch, closures=True)
-    assert (engine.name, why) == ("loop", "its optimizer evaluates the loss itself, node by node")
-    with pytest.raises(InputError, match="its optimizer evaluates the loss itself"):
+    assert (engine.name, why) == ("loop", "the optimizer evaluates the loss itself, node by node")
+    with pytest.raises(InputError, match="the optimizer evaluates the loss itself"):
         choose("vmap", stacks, batch, closures=True)
 
 

@@ -23,7 +23,7 @@ def test_seeds_are_one_line_at_the_rate_that_validation_and_not_the_test_prefers
         records.append(Record(f"{name}-{algorithm}-lr{lr}-seed{seed}", config, design(name, 4), rows))
     runs = Runs(records)
     assert runs.table(["lr", "loss"])[1][0] == ["ring-dsgd", 2, "3 ± 1.4"]
-    assert runs.notes[0] == "ring-dsgd: lr 2 chosen by validation loss (1: 1, 2: 0.5); try a higher one, too"
+    assert runs.notes[0] == "ring-dsgd: lr 2 chosen by validation loss (1: 1, 2: 0.5); also try a higher lr"
     lines = plot_runs(runs, "loss").axes[0].lines
     assert [line.get_ydata()[0] for line in lines] == [3] * 4
     assert lines[0].get_color() == lines[1].get_color() != lines[2].get_color() == lines[3].get_color()

@@ -1,4 +1,4 @@
-"""The training algorithms, one per file. `make_algorithm` builds one, and `algorithm_for` picks one for a schedule."""
+"""The training algorithms. `make_algorithm` builds an algorithm, and `algorithm_for` picks a schedule's default."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ __all__ = [
 
 
 def algorithm_for(schedule: Schedule) -> str:
-    """Return the name of the default algorithm for a schedule, based on its kind and its row and column sums.
+    """Return the name of the default algorithm for a schedule, based on its kind and its matrices' row and column sums.
 
     Examples
     --------

@@ -1,4 +1,4 @@
-"""AD-PSGD with a simulated clock: a node keeps averaging while it computes a gradient, and applies it late.
+"""AD-PSGD with a simulated clock: a node keeps averaging while it computes a gradient, so its gradients are stale.
 
 Node i computes one gradient at a time, which finishes at a tick of a Poisson clock with the node's speed. At a tick:
 
@@ -11,8 +11,8 @@ Between ticks, other nodes may average with i. That changes x_i, but not the pen
 therefore averages twice per gradient: once as the initiator and once as a partner. The schedule's rates decide with
 whom it averages, not how often.
 
-The pending gradient is computed and clipped as soon as its parameters are read, and waits in the node's row until it is
-applied. So no copy of the old parameters is needed. Losses are counted when they are computed.
+The pending gradient is computed and clipped as soon as its parameters are read, and stays in the node's gradient buffer
+until it is applied. So no copy of the old parameters is needed. Losses are counted when they are computed.
 
 X. Lian, W. Zhang, C. Zhang, J. Liu, Asynchronous decentralized parallel stochastic gradient descent, ICML 2018.
 """
@@ -35,7 +35,7 @@ class AdPsgd(AsyncGossip):
         nodes.keep("gradient under way", nodes.stacks.gradients)
 
     def step(self, nodes: Nodes, step: int) -> None:
-        """Simulate one unit of time. At step 0, first start the initial gradients."""
+        """Simulate one unit of time. At step 0, first compute each node's initial gradient."""
         if step == 0:
             self._compute(nodes, list(range(nodes.stacks.rows)))
         super().step(nodes, step)

@@ -31,7 +31,7 @@ class Algorithm(ABC):
     local_steps : int
         Gradient steps per node between two communication rounds.
     idles : bool
-        Whether ranks may be idle for a long time. Other ranks then wait for them without a time-out.
+        Whether ranks may have no work for a long time. Idle ranks then wait for the busy ones without a timeout.
     packs : bool
         Whether messages are compressed. Their bytes are then counted as they are sent (`Nodes.counts`), because the
         schedule does not determine their size.
@@ -62,14 +62,14 @@ class Algorithm(ABC):
     def step(self, nodes: Nodes, step: int) -> None:
         """Run step number ``step``, counted from 0, on all nodes of this rank."""
 
-    def prepare(self, nodes: Nodes, step: int) -> None:  # noqa: B027  # most keep nothing
+    def prepare(self, nodes: Nodes, step: int) -> None:  # noqa: B027  # most algorithms have no state
         """Create the algorithm's state with `Nodes.keep`, for a run that starts or resumes at ``step``.
 
-        It is called once, while the nodes hold their initial parameters. A checkpoint is loaded afterwards.
+        This method is called once, while the nodes hold their initial parameters. A checkpoint is loaded afterwards.
         """
 
     def notes(self) -> list[str]:
-        """Return notes for the user on how the algorithm treats this schedule. It is called after `prepare`."""
+        """Return notes for the user on how the algorithm treats this schedule. Called after `prepare`."""
         return list(self._notes)
 
     def figures(self) -> dict[str, float]:
@@ -95,23 +95,29 @@ class Algorithm(ABC):
         """Complete any exchange in flight, at the end of the run."""
 
     def copies(self, schedule: Schedule) -> int:
-        """Return the number of model copies per node. Rounds then mix copies * n rows (`NodeStacks.wide`)."""
+        """Return the number of model copies per node. With n nodes, a round mixes copies * n parameter rows.
+
+        `NodeStacks.wide` holds the rows of all copies.
+        """
         return 1
 
     def capacity(self, schedule: Schedule, local: range) -> int:
-        """Return the maximum number of rows that this rank needs at once. Default: one per node."""
+        """Return the maximum number of models (parameter rows) that this rank holds at once. Default: one per node."""
         return len(local)
 
     def activity(self, schedule: Schedule) -> float:
         """Return the fraction of nodes that compute gradients in a step. Default: all."""
         return 1.0
 
-    def place(self, nodes: Nodes, step: int) -> None:  # noqa: B027  # most leave every node in its row
-        """Assign nodes or models to this rank's rows by setting `Nodes.keys`. Called before the rows are filled."""
+    def place(self, nodes: Nodes, step: int) -> None:  # noqa: B027  # by default, row k is local node k
+        """Set `Nodes.keys`, which says which node or model each of this rank's parameter rows holds.
+
+        This method is called before `prepare`, and before a checkpoint is loaded.
+        """
 
 
 class Configured(Algorithm):
-    """A built-in algorithm that reads the run's configuration; `catalog.ALGORITHMS` lists its own settings."""
+    """A built-in algorithm that reads the run's configuration; `catalog.ALGORITHMS` lists the options it uses."""
 
     def __init__(self, config: TrainConfig) -> None:
         self.config, self.local_steps = config, config.local_steps

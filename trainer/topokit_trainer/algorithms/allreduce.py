@@ -38,22 +38,23 @@ class ReducedGradients(LoopGradients):
         # A parameter may be unused on some ranks only, and all ranks must still wait for the same messages.
         everywhere = all(nodes.world.gather(here))
         module = self.stacks.modules[0]
-        # Each node keeps its own BatchNorm statistics, as in the other modes.
+        # Each node keeps its own BatchNorm statistics, as in the other algorithms.
         left_alone = [name for name, _ in module.named_buffers(remove_duplicate=False)]
         parameters = dict(module.named_parameters())
         trained = {id(parameters[slot.name]) for slot in self.stacks.slots}
         for name, parameter in module.named_parameters(remove_duplicate=False):
             if id(parameter) not in trained:
-                left_alone += [name, f".{name}"]  # DDP spells names in the outermost module in both ways
+                left_alone += [name, f".{name}"]  # DDP looks up top-level parameters as both "name" and ".name"
         set_names_ignored_by_ddp(module, left_alone)
         self.wrapper = DistributedDataParallel(
             module,
             init_sync=False,  # each node keeps its own initial weights
             find_unused_parameters=not everywhere,
-            gradient_as_bucket_view=False,  # the gradients must stay in the stacks
+            gradient_as_bucket_view=False,  # the gradients must remain views of the gradient stacks
         )
-        # Whoever releases a process group last joins its threads. The reducer would do that while holding the GIL, and
-        # deadlock with a thread that needs it. The group's own Python object releases the GIL, so it must go last.
+        # Dropping the last reference to a process group joins its threads. DDP's reducer would do that while holding
+        # the GIL, and deadlock with a thread that needs the GIL. The group's Python object releases the GIL first, so
+        # keep that object alive for longer than the reducer.
         weakref.finalize(self.wrapper.reducer, lambda group: None, self.wrapper.process_group)
         if everywhere:
             # DDP rebuilds its buckets after the first backward pass, which changes the order of summation. Run that
@@ -77,7 +78,7 @@ class ReducedGradients(LoopGradients):
 
 
 def _has_static_graph(model: nn.Module) -> bool:
-    """Whether the control flow depends neither on the data nor on random draws."""
+    """Return whether the model's control flow depends neither on the data nor on random numbers."""
     drawn = torch.get_rng_state(), random.getstate()
     try:
         with warnings.catch_warnings(action="ignore"):

@@ -34,7 +34,7 @@ class AsyncDiloco(AsyncGossip):
         return usual + super().notes()
 
     def _descend(self, nodes: Nodes, rows: list[int]) -> None:
-        """Take the local steps of some nodes, and their outer step."""
+        """Take the local steps of the nodes in `rows`, followed by their outer step."""
         before = [stack[rows] for stack in nodes.parameters]
         for _ in range(self.local_steps):
             super()._descend(nodes, rows)

@@ -14,9 +14,9 @@ One trainer step is one unit of time. The learning rate is the same for all node
 uses the next batch of its own data for each gradient. At the end of each unit, both copies are brought up to date, and
 that state is evaluated and saved. The averaged model is the mean of the first copies.
 
-Events on disjoint nodes commute, so they are processed in waves (`topokit_trainer.algorithms.pairwise.events`), with
-many gradients at once. The random draws depend on neither waves nor ranks. Pairs that span two ranks exchange their
-parameters.
+Events on disjoint nodes commute, so they are grouped into waves (`topokit_trainer.algorithms.pairwise.events`), and the
+gradients of a wave are computed together. The random draws depend neither on this grouping nor on the number of ranks.
+Pairs that span two ranks exchange their parameters.
 
 S. Boyd, A. Ghosh, B. Prabhakar, D. Shah, Randomized gossip algorithms, IEEE Transactions on Information Theory 52(6),
 2006.
@@ -48,14 +48,15 @@ from topokit_trainer.mixing.rounds import Route
 from topokit_trainer.nodes import Nodes
 from topokit_trainer.outer import OuterStep
 
-GRADIENTS, AVERAGINGS = 0, 1  # columns of the tally, which counts both for each local node
+GRADIENTS, AVERAGINGS = 0, 1  # the columns of `tally`, which counts these events for each local node
 
 
 class AsyncGossip(Configured):
     """Asynchronous gossip on a pairwise schedule. Real-clock runs also use its rates and equations."""
 
     name = "asynchronous gossip"
-    partners = False  # whether each gradient triggers an averaging, instead of the edges' clocks
+    # Whether a node averages after each gradient (AD-PSGD), instead of at the ticks of its edges' clocks.
+    partners = False
     outer_step: OuterStep | None = None
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
@@ -75,7 +76,7 @@ class AsyncGossip(Configured):
         return float(self.clocks.speeds.mean())
 
     def prepare(self, nodes: Nodes, step: int) -> None:
-        """Set up an optimizer that steps nodes individually, the second copies, and the event counters."""
+        """Create an optimizer that steps nodes individually, A²CiD²'s second parameter copies, and event counters."""
         if self.config.clock == "real":
             raise InputError(
                 f"--clock real needs one process per node (--processes {nodes.schedule.nodes}); in a single process, "
@@ -95,8 +96,9 @@ class AsyncGossip(Configured):
             for row in rows
         ]
         (tally,) = nodes.keep("tally", [torch.zeros((len(rows), 2), dtype=torch.int64)])
-        self.tally = tally.numpy()  # the same memory
-        self.mixed = np.zeros(len(rows))  # the time within the unit up to which each pair is mixed
+        self.tally = tally.numpy()  # a NumPy view of the tensor that checkpoints save
+        # For each node, the time within the current step up to which its two parameter copies have been mixed.
+        self.mixed = np.zeros(len(rows))
 
     def notes(self) -> list[str]:
         """Return notes on the clock and the constants of A²CiD²."""
@@ -142,13 +144,13 @@ class AsyncGossip(Configured):
         return totals
 
     def _mix(self, rows: Sequence[int], times: Sequence[float]) -> None:
-        """Advance the A²CiD² dynamics of the given rows to the given times within the current unit."""
+        """Mix the two A²CiD² copies of each node in `rows`, up to that node's time within the current step."""
         for row, time in zip(rows, times, strict=True):
             self.pairs[row].mix(time - float(self.mixed[row]))
             self.mixed[row] = time
 
     def _gradients(self, nodes: Nodes, wave: Events) -> None:
-        """Take the gradient steps of a wave that belong to this rank's nodes."""
+        """Take this rank's gradient steps in a wave, which is a group of events on disjoint nodes."""
         rows = wave.node - nodes.batches.local.start
         here = (rows >= 0) & (rows < len(self.pairs))
         if here.any():
@@ -162,7 +164,7 @@ class AsyncGossip(Configured):
         self._apply(nodes, rows)
 
     def _compute(self, nodes: Nodes, rows: list[int]) -> None:
-        """Compute the gradients of the given rows into the stacks, each on its node's next batch."""
+        """Compute and store the gradients of the nodes in `rows`, each on its own next batch."""
         numbers = self.tally[rows, GRADIENTS].tolist()
         inputs, targets = nodes.batches.of([nodes.batches.local[row] for row in rows], numbers)
         nodes.losses += nodes.engine.some(rows, inputs, targets, numbers)
@@ -170,16 +172,16 @@ class AsyncGossip(Configured):
             nodes.clip_gradients(slice(row, row + 1))
 
     def _apply(self, nodes: Nodes, rows: list[int]) -> None:
-        """Step the optimizer with the stored gradients. The second copy moves by the same amount."""
+        """Step the optimizer with the stored gradients. A²CiD²'s second copy moves by the same amount."""
         self.optimizer.step_rows(rows)
         self.tally[rows, GRADIENTS] += 1
 
     @torch.no_grad()
     def _average(self, nodes: Nodes, wave: Events) -> None:
-        """Average the pairs of a wave. Each node first advances its dynamics to the time of the event."""
+        """Average each pair of nodes in a wave. Each node first mixes its two copies up to the time of its event."""
         share, first, rank = len(self.pairs), nodes.batches.local.start, nodes.world.rank
         inside: list[tuple[int, int]] = []
-        across: dict[int, list[tuple[int, int]]] = {}  # by the other rank: rows here and there
+        across: dict[int, list[tuple[int, int]]] = {}  # for each other rank: pairs of (local row, row on that rank)
         for time, i, j in zip(wave.times.tolist(), wave.node.tolist(), wave.partner.tolist(), strict=True):
             here = [node - first for node in (i, j) if node // share == rank]
             self._mix(here, [time] * len(here))

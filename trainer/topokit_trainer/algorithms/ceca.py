@@ -39,10 +39,10 @@ class Ceca(Algorithm):
     name = "DSGD-CECA"
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
-        """Reject schedules of another kind, and those that would change the mean of a copy."""
+        """Require cyclic, row-stochastic rounds on two copies, which preserve each copy's mean over the nodes."""
         found = (schedule.kind, schedule.copies, schedule.mixing)
         if found != ("cyclic", 2, "row-stochastic"):
-            copies = "one state" if schedule.copies == 1 else f"{schedule.copies} copies"
+            copies = "one copy" if schedule.copies == 1 else f"{schedule.copies} copies"
             raise InputError(
                 f"{self.name} needs a cyclic, row-stochastic schedule with two copies per node, such as the topology "
                 f"'ceca-2p'; {schedule.name} is {schedule.kind} and {schedule.mixing}, with {copies} per node"
@@ -73,28 +73,29 @@ class Ceca(Algorithm):
             if sent == 0:
                 below.add_(torch.sub(x, before, out=before))
             else:
-                below.add_(x.sub_(below))  # x is the change now
+                below.add_(x.sub_(below))  # x now holds the optimizer's change
                 x.add_(before)
         nodes.combine((nodes.plans(step), nodes.stacks.wide))
 
 
 def sent_copy(matrix: MixingMatrix) -> int:
-    """Return which copy the nodes send in a round of 2 n rows; 0 if they send both or neither."""
+    """Return which copy (0 or 1) the nodes send in a round. Return 0 if they send both copies or neither."""
     n = matrix.nodes // 2
     travels = (matrix.target % n != matrix.source % n) & (matrix.weight != 0)
     return int(set((matrix.source[travels] // n).tolist()) == {1})
 
 
 def _require_even(matrix: MixingMatrix, where: str) -> None:
-    """Refuse a round in which a node counts more, or less, than node 0 in the mean of a copy."""
+    """Raise `InputError` unless all nodes have the same weight in each copy's mean after the round."""
     n = matrix.nodes // 2
     place = matrix.target // n * matrix.nodes + matrix.source
     counts = np.bincount(place, weights=matrix.weight, minlength=4 * n).reshape(2, 2, n) / n
-    off = np.argwhere(np.abs(counts - counts[:, :, :1]) > 1e-9 / n)  # of sums of weights, as for schedules
+    # The tolerance that schedules use for sums of weights.
+    off = np.argwhere(np.abs(counts - counts[:, :, :1]) > 1e-9 / n)
     if off.size:
         into, copy, node = off[0].tolist()
         here, first = counts[into, copy, node], counts[into, copy, 0]
         raise InputError(
             f"{Ceca.name} needs rounds that weight all nodes equally; in {where}, copy {copy} of node {node} has a "
-            f"share of {here:.3g} in the mean of copies {into}, but the same copy of node 0 has {first:.3g}"
+            f"share of {here:.3g} in the new mean of copy {into}, but the same copy of node 0 has {first:.3g}"
         )

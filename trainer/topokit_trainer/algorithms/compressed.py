@@ -12,7 +12,8 @@ SQuARM-SGD is this update with Nesterov momentum, and SPARQ-SGD has no momentum.
 here it updates the public estimates before mixing them, as SPARQ-SGD does. Only the gradients change the mean of the
 x_i, whatever the compressor. The public estimates start at the initial model.
 
-If the rounds differ, a node keeps one public estimate per channel (`topokit_trainer.averaging.channels`).
+If the mixing matrix changes between rounds, a node keeps one public estimate per channel
+(`topokit_trainer.averaging.channels`).
 
 A. Koloskova, S. Stich, M. Jaggi, Decentralized stochastic optimization and gossip algorithms with compressed
 communication, ICML 2019 (CHOCO-SGD).
@@ -86,7 +87,7 @@ class CompressedGossip(Configured):
             self.gamma = given
         elif config.consensus_step == "theory":
             self.gamma = theoretical_step(schedule.round(0), codec.contraction)
-        elif not self.resumed and nodes.world.rank == 0:  # the other ranks receive it before the first round
+        elif not self.resumed and nodes.world.rank == 0:  # `_settle` broadcasts the result
             self.gamma = tuned_step(schedule, codec, make, config.seed)
         (self.kept_gamma,) = nodes.keep("consensus step", [torch.full((share, 1), self.gamma, dtype=torch.float64)])
 
@@ -95,13 +96,13 @@ class CompressedGossip(Configured):
         how = self.config.consensus_step
         if how not in ("tuned", "theory") or not self.gamma:
             return []
-        small = "; it hardly mixes" if self.gamma < 1e-3 else ""
+        small = "; with such a small step, the nodes hardly mix" if self.gamma < 1e-3 else ""
         small += ", --consensus-step tuned may find a larger one" if small and how == "theory" else ""
         return [f"the consensus step size is {self.gamma:.3g} ({how}){small}"]
 
     def step(self, nodes: Nodes, step: int) -> None:
-        """Take a local step. After the last one of a round, update the public estimates and mix."""
-        eta = nodes.optimizer.lr  # read before the step, since a scheduler then changes it
+        """Take a local step. After a round's last local step, update the public estimates and mix."""
+        eta = nodes.optimizer.lr  # read before the step, because the scheduler changes it afterwards
         nodes.descend(step)
         if (step + 1) % self.local_steps == 0:
             self._mix(nodes, step // self.local_steps, self.trigger.threshold(step) * eta**2)
@@ -120,13 +121,14 @@ class CompressedGossip(Configured):
 
     def _settle(self, nodes: Nodes) -> None:
         """Broadcast rank 0's step size and, in a resumed run, exchange the public estimates."""
-        # Rank 0 alone has tuned it, or has it from a checkpoint, which is read after `prepare`.
+        # Only rank 0 tunes the step size. In a resumed run, it comes from the checkpoint, which is read after
+        # `prepare`.
         self.gamma = nodes.world.first(float(self.kept_gamma[0, 0]))
         self.kept_gamma.fill_(self.gamma)
         if self.resumed:
             sent = nodes.exchange.bytes_sent
             self.replicas.fetch()
-            nodes.exchange.bytes_sent = sent  # a resumed run reports the same as an uninterrupted one
+            nodes.exchange.bytes_sent = sent  # a resumed run must report the same traffic as an uninterrupted run
         self.settled = True
 
     def figures(self) -> dict[str, float]:

@@ -87,7 +87,7 @@ class Dsgd(Configured):
         return self.under_way is None
 
     def rounds(self, steps: int) -> int:
-        """Return the completed rounds: one per ``local_steps`` steps finished (ATC) or started (CTA, AWC)."""
+        """Return the number of completed rounds. With CTA and AWC, a partial group of local steps also has a round."""
         if self.order == "atc":
             return steps // self.local_steps
         return -(-steps // self.local_steps) - (self.under_way is not None)

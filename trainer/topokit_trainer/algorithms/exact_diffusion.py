@@ -1,13 +1,13 @@
 """Exact diffusion, also known as D2: D-SGD that corrects each step with the previous one.
 
-x is the model of a node, u(x) the update of its optimizer (any one), V a symmetric mixing matrix. At step t:
+x is the model of a node, u(x) the update of its optimizer (of any kind), V a symmetric mixing matrix. At step t:
 
     psi_t = x_t - eta u(x_t),    phi_t = psi_t + x_t - psi_{t-1},    x_{t+1} = V phi_t
 
 with phi_0 = psi_0. For plain SGD with a constant learning rate, this is x_{t+1} = V (2 x_t - x_{t-1} - eta (g_t -
 g_{t-1})), the form of D2. The means obey mean(x_{t+1}) = mean(psi_t). A consensus point is a fixed point if the nodes'
-updates sum to zero, so non-i.i.d. data does not bias it, unlike in D-SGD. (With Adam, the updates sum to zero there,
-but the gradients need not.)
+updates sum to zero, so non-i.i.d. data does not bias the result, as it does in D-SGD. (With Adam, the updates sum to
+zero at a fixed point, but the gradients need not.)
 
 Disagreement along an eigenvector of V with eigenvalue l follows z^2 = 2 l z - l, whose roots are inside the unit circle
 only for -1/3 < l < 1. So V is W, or (I + W)/2 if W has an eigenvalue of -1/3 or less.
@@ -64,7 +64,7 @@ class ExactDiffusion(Algorithm):
             self.plans = RoundPlans(lambda t: V, 1, nodes.world)
             self._notes = [
                 f"the smallest eigenvalue of {nodes.schedule.name} is {least:.4f}, but {self.name} needs it above "
-                "-1/3, so it mixes with (I + W)/2"
+                "-1/3, so the run mixes with (I + W)/2"
             ]
 
     def step(self, nodes: Nodes, step: int) -> None:

@@ -23,13 +23,13 @@ from topokit_trainer.nodes import Nodes
 
 
 class GradientTracking(Algorithm):
-    """Gradient tracking, as ATC: both the model and the tracker are mixed after the step, in the same messages.
+    """Gradient tracking in ATC order: both the model and the tracker are mixed after the step, in the same messages.
 
     Momentum, weight decay, Adam and clipping treat the tracker as the gradient. Clipping only bounds a node's step: it
     changes neither the tracker nor the trackers' mean.
 
-    The stored state is the correction c = y - g, with y_t = g_t + c_t and c_{t+1} = c_t + (W - I) y_t. It sums to zero
-    over the nodes, up to rounding errors relative to its own size.
+    The stored state is the correction c = y - g, with y_t = g_t + c_t and c_{t+1} = c_t + (W - I) y_t. The correction
+    sums to zero over the nodes, up to rounding errors that are proportional to the size of c.
     """
 
     name = "gradient tracking"

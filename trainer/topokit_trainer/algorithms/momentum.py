@@ -1,4 +1,4 @@
-"""Shared momentum: mixed like the parameters, quasi-global, or on outer steps (SlowMo)."""
+"""Ways to share momentum between nodes: mixed with the parameters, quasi-global, or in outer steps (SlowMo)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from topokit_trainer.local.optimizers import NodeOptimizer, StackedOptimizer
 from topokit_trainer.mixing.consensus import node_mean, sum_type
 from topokit_trainer.nodes import Nodes
 
-BUFFER = "momentum_buffer"  # what torch's optimizers call it
+BUFFER = "momentum_buffer"  # the key of the momentum in the state of torch's optimizers
 
 
 class Wrapper:
@@ -36,9 +36,9 @@ class QuasiGlobalMomentum(Wrapper):
         x+ = W (x - eta (beta m + g))
         m+ = beta m + (1 - beta) (x - x+) / eta,  from m = 0
 
-    The other orders only change x+. Before each step, m is copied into the optimizer's momentum buffer, so variants
-    such as Nesterov's work as usual. With H local steps, each of them starts from the same m; x - x+ is the change over
-    all of them, and eta is the sum of their learning rates. If that sum is zero, m is unchanged.
+    The orders AWC and CTA only change the first equation. Before each step, m is copied into the optimizer's momentum
+    buffer, so variants such as Nesterov's work as usual. With H local steps, each of them starts from the same m; x -
+    x+ is the change over all of them, and eta is the sum of their learning rates. If that sum is zero, m is unchanged.
 
     T. Lin et al., Quasi-global momentum: accelerating decentralized deep learning on heterogeneous data, ICML 2021.
     """
@@ -59,10 +59,10 @@ class QuasiGlobalMomentum(Wrapper):
         """Step with the quasi-global momentum, and update the momentum at the end of a round."""
         if self.start is None:
             self.start, self.rates = [x.clone() for x in nodes.parameters], [0.0] * len(self.momentum)
-        # The optimizer makes its buffers in the first step, as if they had been zero.
+        # Before the first step there are no buffers yet; the optimizer then creates them as if they had been zero.
         for buffer, m in zip(momentum_buffers(nodes), self.momentum, strict=False):
             buffer.copy_(m)
-        rates = _setting(nodes, "lr")  # a schedule changes them within the step
+        rates = _setting(nodes, "lr")  # read first, because the scheduler changes the rates during the step
         self.base.step(nodes, step)
         self.rates = [total + rate for total, rate in zip(self.rates, rates, strict=True)]
         if (step + 1) % self.local_steps == 0:
@@ -83,7 +83,7 @@ class QuasiGlobalMomentum(Wrapper):
 
 
 class OuterMomentum(Wrapper):
-    """Outer steps around another algorithm (SlowMo).
+    """SlowMo: adds periodic outer steps with momentum to another algorithm.
 
     An outer step follows every ``every`` steps of the inner algorithm. With xbar the exact mean of all nodes, gamma the
     learning rate of the last inner step, and x_0 the common model after the previous outer step:
@@ -102,7 +102,7 @@ class OuterMomentum(Wrapper):
         self.every, self.beta, self.alpha = every, beta, alpha
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
-        """Reject outer steps in the middle of a round, whose messages may still be in flight."""
+        """Reject outer steps in the middle of a gossip round, because the round's messages may still be in flight."""
         self.base.check(schedule, optimizer)
         if self.every % self.local_steps:
             raise InputError(
@@ -123,7 +123,7 @@ class OuterMomentum(Wrapper):
             for x0, mean in zip(self.anchor, means, strict=True):
                 x0.copy_(mean)
             nodes.count_all_reduce(sum(mean.nbytes for mean in means))
-        rates = _setting(nodes, "lr")  # a schedule changes them within the step
+        rates = _setting(nodes, "lr")  # read first, because the scheduler changes the rates during the step
         self.base.step(nodes, step)
         if (step + 1) % self.every == 0:
             self._outer_step(nodes, rates)
@@ -134,7 +134,8 @@ class OuterMomentum(Wrapper):
             # Sum the differences from the common model: they are small, so rounding loses little.
             apart = (x0 - x).to(sum_type(x.dtype))
             way = nodes.world.sum(apart.mul_(weights).sum(0).to(x.dtype))
-            # Compute one row and copy it, because kernels may round the same operation differently in different rows.
+            # Compute the result for one node and copy it to all, because kernels may round differently in different
+            # rows.
             if gamma > 0:
                 momentum = u[0].mul(self.beta).add_(way, alpha=1 / gamma)
                 model = x0[0].sub(momentum, alpha=self.alpha * gamma)
@@ -173,7 +174,7 @@ def require_momentum(optimizer: NodeOptimizer, mixing: str) -> None:
 def _keeps_momentum(optimizer: StackedOptimizer) -> bool:
     """Return whether the optimizer has momentum buffers, by stepping a copy of it on one-element parameters."""
     small = {id(stack): nn.Parameter(torch.zeros(1, 1).to(stack.detach())) for stack in optimizer.stacks}
-    # A copy of the optimizer that takes these for its parameters.
+    # Copy the optimizer, with its parameters replaced by the one-element tensors.
     trial = copy.deepcopy(optimizer.optimizer, dict(small))
     for parameter in small.values():
         parameter.grad = torch.zeros_like(parameter)

@@ -113,7 +113,7 @@ class OuterGossip(Configured):
             )
 
     def at_rest(self, steps: int) -> bool:
-        """Return False while an exchange is in flight, because the run cannot be saved then."""
+        """Return False while an exchange is in flight, because a checkpoint cannot be saved during an exchange."""
         return not self.outer.under_way
 
     def finish(self) -> None:

@@ -1,7 +1,7 @@
 """PowerGossip: neighbours exchange low-rank projections of their models, and refine them by power iteration.
 
-A parameter of node i is a matrix X_i with a rows and b columns. The two ends i < j of a link store the same orthonormal
-block V of r directions. In a half step, i and j send X_i V and X_j V, and both compute
+A parameter of node i is a matrix X_i of shape (a, b). The two ends i < j of a link store the same projection block V,
+which has r orthonormal columns. In a half step (one power iteration), i and j send X_i V and X_j V, and both compute
 
     D   = (X_j - X_i) V
     X_i <- X_i + w_ij D V^T,    X_j <- X_j - w_ij D V^T
@@ -10,22 +10,22 @@ An orthonormal basis of D becomes the block of the next half step, which works o
 iteration on X_j - X_i, which changes little between half steps, so the blocks turn towards the directions in which the
 two models differ most. A round has s half steps, after the optimizer steps.
 
-As in the authors' code, every half step moves the models. If only the last half step of a round moved them, the same
-messages would leave the nodes further apart.
+As in the authors' code, every half step moves the models. If only the last half step of a round moved them, the
+consensus error would be larger for the same traffic.
 
 No step size is needed. On all models together, a half step is the symmetric map I - sum over links of w_ij (a_ij
 a_ij^T) x (V V^T), with a_ij = e_i - e_j. Projections lie between 0 and I and weights are nonnegative, so the map's
 eigenvalues lie between the smallest eigenvalue of W and 1. Node i gains exactly what node j loses, so the mean is
 preserved.
 
-A parameter with fewer than two dimensions, or with a side of at most r, is sent uncompressed: X <- W X. That happens
-once per round, in the messages of the first half step.
+A parameter with fewer than two dimensions, or with at most r rows or columns, is sent uncompressed: X <- W X. That
+happens once per round, in the messages of the first half step.
 
 Both ends compute a block from the same numbers with elementwise operations only, which give the same bits on all
 machines. Matrix products and sums would not, and the two ends would then disagree on directions in which their models
 barely differ. (A message's last bits may depend on the number of threads, but both ends use the values that were sent.
-Such bits matter: gossip keeps the largest singular values of the differences nearly equal, so they can decide which
-direction comes first.)
+The last bits matter: gossip keeps the largest singular values of the differences nearly equal, so rounding can decide
+which direction comes first.)
 
 T. Vogels, S. P. Karimireddy, M. Jaggi, Practical low-rank communication compression in decentralized deep learning,
 NeurIPS 2020.
@@ -71,7 +71,7 @@ class Blocks:
         ends = [0, *accumulate(rank * n for n in lengths)]
         self.width = ends[-1]
         self.columns = [slice(start, end) for start, end in pairwise(ends)]
-        # Matrices of similar length are worked on together, padded with zeros to a power of two.
+        # Blocks of similar length are processed together, padded with zeros to a power of two.
         self._groups: list[tuple[Tensor, Tensor]] = []
         padded = [1 << (n - 1).bit_length() for n in lengths]
         for length in sorted(set(padded)):
@@ -107,8 +107,9 @@ class Blocks:
 def _basis(vectors: Tensor, old: Tensor, noise: Tensor) -> Tensor:
     """Orthonormalize vectors of shape (..., r, length). A vector with a residual below `noise` is replaced from `old`.
 
-    The replacement is the old vector at the same index, unless another one has more than twice its residual. Among r
-    orthonormal vectors, at least one has a distance of sqrt(1 / r) or more from the span of any r - 1 vectors.
+    The replacement is the old vector at the same index, unless another old vector has a residual that is more than
+    twice as large. Among r orthonormal vectors, at least one has a distance of sqrt(1 / r) or more from the span of any
+    r - 1 vectors.
     """
     found: list[Tensor] = []
     for k in range(vectors.shape[-2]):
@@ -137,14 +138,17 @@ def _orthogonalized(v: Tensor, found: Sequence[Tensor]) -> Tensor:
 
 
 def _sum(values: Tensor) -> Tensor:
-    """Sum over the last dimension, a power of two, by halves: in the same order everywhere."""
+    """Sum over the last dimension, whose size is a power of two. Adding halves fixes the order on all machines."""
     while (half := values.shape[-1] // 2) > 0:
         values = values[..., :half] + values[..., half:]
     return values
 
 
 def _norm(values: Tensor) -> Tensor:
-    """Return correctly rounded norms: on a CPU PyTorch's roots are MKL's, whose last bits depend on the processor."""
+    """Return the norms over the last dimension, with correctly rounded square roots.
+
+    On a CPU, this uses NumPy, because the last bits of PyTorch's square root (from MKL) depend on the processor.
+    """
     squares = _sum(values * values)
     return torch.from_numpy(np.sqrt(squares.numpy())) if squares.is_cpu else squares.sqrt()
 
@@ -158,9 +162,9 @@ class HalfStep:
         self.ends, self.partner = torch.from_numpy(ends).to(device), torch.from_numpy(partner).to(device)
         owner, start = np.unique(links.owner[ends] - links.local.start, return_index=True)
         bounds = pairwise([*start.tolist(), ends.size])
-        # For each local node with such ends: its row in the stacks, and which of the ends are its own.
+        # For each local node with active links: its parameter row, and its slice of `ends`.
         self.spans = [(row, slice(*own)) for row, own in zip(owner.tolist(), bounds, strict=True)]
-        lower = links.owner < links.neighbour  # whether an end is that with the lower number
+        lower = links.owner < links.neighbour  # whether each link end belongs to the link's lower-numbered node
         self.weight, self.lower = (torch.from_numpy(x[ends]).unsqueeze(1).to(device) for x in (weights, lower))
 
     def look(self, models: Tensor, directions: Tensor, seen: Tensor) -> None:
@@ -173,7 +177,7 @@ class HalfStep:
         for nodes, ends in self._batches(models):
             vectors = directions[ends].reshape(models[nodes].shape[0], -1, n).to(kind)
             product = vectors.new_empty((*vectors.shape[:2], m))
-            # With out= because autocast would otherwise do the product in half precision.
+            # Pass out=, because autocast would otherwise compute the product in half precision.
             torch.bmm(vectors, models[nodes].to(kind), out=product)
             seen[ends] = product.view(ends.stop - ends.start, -1)
 
@@ -205,7 +209,7 @@ def _product_type(dtype: torch.dtype) -> torch.dtype:
     """Return float64 if float32 products use TensorFloat-32, which would lose small differences; else `dtype`."""
     try:
         return dtype if torch.get_float32_matmul_precision() == "highest" else torch.float64
-    except RuntimeError:  # the setting was made in a newer way that this function cannot express
+    except RuntimeError:  # the precision was set through PyTorch's newer API, which this getter cannot report
         return torch.float64
 
 
@@ -279,7 +283,7 @@ class PowerGossip(LocalUpdates):
         require_channels(schedule, self.name)
         for W in schedule.rule.connections() or ():
             least = float(W.weight[W.target != W.source].min(initial=0.0))
-            if least < -1e-9:  # of weights, as for schedules
+            if least < -1e-9:  # the tolerance that schedules use for weights
                 raise InputError(
                     f"{self.name} needs nonnegative weights between nodes, because with low-rank updates negative "
                     f"ones can drive the nodes apart; {schedule.name} has a weight of {least:.3g}"
@@ -294,7 +298,7 @@ class PowerGossip(LocalUpdates):
         self._made: dict[tuple[int, bytes], list[HalfStep]] = {}
         x, rank, seed = nodes.parameters, self.config.low_rank, self.config.seed
         compressed: dict[torch.dtype, list[StackSlot]] = {}
-        whole: list[list[Tensor]] = [[] for _ in x]  # the columns of each stack that travel whole
+        whole: list[list[Tensor]] = [[] for _ in x]  # the columns of each stack that are sent uncompressed
         for slot in nodes.stacks.slots:
             if min(as_matrix(slot.shape)) <= rank:
                 whole[slot.stack].append(torch.arange(slot.columns.start, slot.columns.stop))
@@ -319,7 +323,10 @@ class PowerGossip(LocalUpdates):
 
     @torch.no_grad()
     def _half_step(self, nodes: Nodes, number: int, first: bool) -> None:
-        """Exchange projections on the active links, and update models and blocks. If `first`, mix the rest too."""
+        """Exchange projections on the active links, and update the models and the projection blocks.
+
+        In the `first` half step of a round, also mix the uncompressed parameters.
+        """
         x, parts = nodes.parameters, self._open(nodes, number)
         sent = [(half, matrices, matrices.seen(x, half)) for half in parts for matrices in self._matrices]
         plan = nodes.plans(number)
@@ -342,11 +349,14 @@ class PowerGossip(LocalUpdates):
             self._turns[half.ends.cpu()] += 1
 
     def _open(self, nodes: Nodes, number: int) -> list[HalfStep]:
-        """Group a round's active links by their current side, which depends on how often each link has been active."""
+        """Group a round's active links by the side (left or right) from which they project next.
+
+        A link changes sides after each of its half steps.
+        """
         period, sides, links = nodes.schedule.period, self._turns.numpy()[:, 0] % 2, self._ends
         key = (number if period is None else number % period, sides.tobytes())
         if key not in self._made:
-            if period is None or len(self._made) >= 1024:  # half steps that may come back
+            if period is None or len(self._made) >= 1024:  # without a period, cached plans are never reused
                 self._made.clear()
             W = nodes.schedule.round(key[0]).to_csr()
             weights = W[links.owner, links.neighbour] if sides.size else np.zeros(0)

@@ -49,7 +49,7 @@ class PushPull(Algorithm):
     name = "push-pull"
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
-        """Reject schedules without pull and push rounds, and those that would not follow the sum of the gradients."""
+        """Require a cyclic push-pull schedule on which the pulled models follow the sum of the gradients."""
         refuse_closures(optimizer, self.name)
         if (schedule.kind, schedule.mixing) != ("cyclic", "push-pull"):
             raise InputError(
@@ -65,15 +65,15 @@ class PushPull(Algorithm):
         pulled = perron_vectors([pull.to_csr() for pull in pulls])
         if pulled is None:
             raise InputError(
-                f"{self.name} needs pull rounds that bring all nodes to one model from any start; those of "
-                f"{schedule.name} never do"
+                f"{self.name} needs pull rounds that bring all nodes to one model from any start; the pull rounds of "
+                f"{schedule.name} do not reach consensus"
             )
         # Pushing is the transpose of pulling, reversed in time.
         pushed = perron_vectors([push.to_csr().T.tocsr() for push in reversed(pushes)])
         if pushed is None:
             raise InputError(
                 f"{self.name} needs push rounds that spread every node's gradient over the nodes in the same "
-                f"proportions; those of {schedule.name} never do"
+                f"proportions; the push rounds of {schedule.name} do not converge to such proportions"
             )
         gain = float(np.mean([u @ pushed[-t % len(pushed)] for t, u in enumerate(pulled)]))
         if gain < TOLERANCE:
@@ -81,7 +81,7 @@ class PushPull(Algorithm):
                 f"{self.name} needs at least one node that both receives the pushed gradients and supplies the pulled "
                 f"models; {schedule.name} has no such node"
             )
-        if abs(gain - 1) >= 1e-9:  # of sums of weights, as for schedules
+        if abs(gain - 1) >= 1e-9:  # the tolerance that schedules use for sums of weights
             self._notes = [
                 f"on this schedule, push-pull steps like SGD with {gain:.3g} times the learning rate, because only "
                 "that share of the gradients reaches the nodes that models are pulled from"
@@ -93,7 +93,7 @@ class PushPull(Algorithm):
         schedule = nodes.schedule
         self._pull = RoundPlans(lambda t: _parts(schedule.round(t))[0], schedule.period, nodes.world)
         self._push = RoundPlans(lambda t: _parts(schedule.round(t))[1], schedule.period, nodes.world)
-        # In half precision y + g - g_before would be rounded anew in every step, and the sum would drift away.
+        # Use at least float32: in half precision, rounding would make the trackers' sum drift from the gradients' sum.
         self._tracker = nodes.keep_zeros("tracker", wide=True)
         self._before = nodes.keep_zeros("gradient before", wide=True)
         self._next = step
@@ -116,7 +116,7 @@ class PushPull(Algorithm):
 
 
 def _parts(matrix: MixingMatrix) -> tuple[MixingMatrix, MixingMatrix]:
-    """Cut a round on 2 n rows into R and C, of n rows each."""
+    """Split a round's matrix of 2 n rows into the pull matrix R and the push matrix C, of n rows each."""
     n = matrix.nodes // 2
     pull = matrix.target < n
     R, C = (
@@ -136,7 +136,8 @@ def perron_vectors(rounds: Sequence[sparse.csr_array]) -> list[FloatArray] | Non
         period = matrix @ period
     for _ in range(40):  # each pass squares the product; give up after about a trillion periods
         largest = np.abs(period).max()
-        if np.ptp(period, axis=0).max() < TOLERANCE or largest > 1 / TOLERANCE:  # negative weights may let it grow
+        # With negative weights, the product can diverge.
+        if np.ptp(period, axis=0).max() < TOLERANCE or largest > 1 / TOLERANCE:
             break
         period = period @ period
         period /= period.sum(axis=1, keepdims=True)
@@ -145,7 +146,8 @@ def perron_vectors(rounds: Sequence[sparse.csr_array]) -> list[FloatArray] | Non
     last = np.where(np.abs(period[0]) < TOLERANCE, 0.0, period[0])
     start = shares = last / last.sum()
     later = []
-    for matrix in rounds[:0:-1]:  # back from the end of the period, where the shares are those of its start
+    # Go backwards from the end of the period, where the Perron vector is the same as at the start.
+    for matrix in rounds[:0:-1]:
         shares = matrix.T @ shares
         later.append(shares)
     return [start, *reversed(later)]

@@ -6,11 +6,12 @@ an optimizer step from z, and A the round's column-stochastic matrix:
     x_half = x + (z' - z),    x+ = A x_half,    w+ = A w,    z+ = x+ / w+
 
 For SGD, x_half = x - eta g(z). A local step is the same update with A = I. A preserves the sums of x and of w, so the
-averaged model is sum_i w_i z_i / n. Without gradients, all z converge to it.
+averaged model is sum_i w_i z_i / n. Without gradients, every z_i converges to this average.
 
-The stacks hold z. The schedule alone determines all weights, so every rank knows them and only models are sent: w+ z+ =
-A (w z_half) becomes z+ = P z_half, where P_ij = a_ij w_j / w+_i has rows that sum to one, and z_half = z + (z' - z) /
-w. A node with a small weight takes long steps. The weights stay positive if the self weights are positive.
+The parameter stacks store z, not x. The schedule alone determines all weights, so every rank knows them and only models
+are sent: w+ z+ = A (w z_half) becomes z+ = P z_half, where P_ij = a_ij w_j / w+_i has rows that sum to one, and z_half
+= z + (z' - z) / w. A node with a small weight takes long steps. The weights stay positive if the self weights are
+positive.
 
 M. Assran, N. Loizou, N. Ballas, M. Rabbat, Stochastic gradient push for distributed deep learning, ICML 2019.
 D. Kempe, A. Dobra, J. Gehrke, Gossip-based computation of aggregate information, FOCS 2003.
@@ -34,7 +35,9 @@ from topokit_trainer.nodes import Nodes
 from topokit_trainer.ranks.world import World
 from topokit_trainer.record.evaluation import Averages
 
-AHEAD = 300  # rounds of weights to check before training; on graphs that mix, they settle sooner
+# The number of rounds whose push-sum weights are checked before training; on graphs that mix, the weights converge
+# sooner.
+AHEAD = 300
 
 
 class PushSum(LocalUpdates):
@@ -44,7 +47,7 @@ class PushSum(LocalUpdates):
     """
 
     name = "push-sum"
-    weights: FloatArray | None = None  # w of all nodes, from the first round on; `own` has those of this rank
+    weights: FloatArray | None = None  # all nodes' w, set in the first round; `self.own` has the local nodes' w
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Reject schedules that do not preserve sums, or that leave a node with zero weight."""
@@ -62,7 +65,8 @@ class PushSum(LocalUpdates):
         if lowest[node] < 0.1:
             self._notes = [
                 f"the weight of node {node} falls to {lowest[node]:.2g}, which makes its steps up to "
-                f"{1 / lowest[node]:.0f} times as long; if it diverges, lower --lr or use doubly stochastic weights"
+                f"{1 / lowest[node]:.0f} times as long; if training diverges, lower --lr or use doubly stochastic "
+                "weights"
             ]
 
     def prepare(self, nodes: Nodes, step: int) -> None:
@@ -76,7 +80,7 @@ class PushSum(LocalUpdates):
             self.plan = lru_cache(4 * (nodes.schedule.period or 1))(partial(_plan, nodes.schedule, nodes.world))
 
     def _descend(self, nodes: Nodes, step: int) -> None:
-        """Take the step of the biased x: z_half = z + (z' - z) / w."""
+        """Apply the optimizer's step to x = w z, which gives z_half = z + (z' - z) / w."""
         if not self.uneven:
             nodes.descend(step)
             return
@@ -106,7 +110,7 @@ class PushSum(LocalUpdates):
 
 
 def _plan(schedule: Schedule, world: World, round_number: int, weights: bytes) -> tuple[RoundPlan, FloatArray]:
-    """Return the plan of P from the weights before a round, and the weights after it."""
+    """Return a round's plan for mixing z with the matrix P, and the push-sum weights after the round."""
     A, before = schedule.round(round_number), np.frombuffer(weights)
     after = _pushed(A, before, round_number)
     P = MixingMatrix.from_entries(A.nodes, A.target, A.source, A.weight * before[A.source] / after[A.target])
@@ -119,7 +123,7 @@ def _pushed(matrix: MixingMatrix, weights: FloatArray, round_number: int) -> Flo
     after = np.bincount(matrix.target, weights=sent, minlength=matrix.nodes).astype(np.float64)
     if bad := np.flatnonzero(~(after > 0)).tolist():
         raise InputError(
-            f"push-sum: the weight of node {bad[0]} is {after[bad[0]]:.3g} after round {round_number}, and models are "
-            "divided by it; give every node a positive self weight"
+            f"push-sum: the weight of node {bad[0]} is {after[bad[0]]:.3g} after round {round_number}, but models are "
+            "divided by this weight; give every node a positive self weight"
         )
     return after

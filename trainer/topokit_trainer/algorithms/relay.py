@@ -2,7 +2,8 @@
 
 x_i is the model of node i, u the update direction of its optimizer, and N(i) its neighbours in a tree of n nodes. One
 local step gives x_i(t + 1/2) = x_i(t) - eta u(x_i(t)). After its local steps, node i sends each neighbour j the sum of
-the latest models that it knows from its own side of their edge. Then it averages everything it knows:
+the latest models that it knows from its own side of their edge. Then node i averages all the models that it has heard
+of:
 
     m_ij(t)    = x_i(t + 1/2) + sum_{k in N(i), k != j} m_ki(t - 1)
     x_i(t + 1) = (x_i(t + 1/2) + sum_{j in N(i)} m_ji(t)) / n
@@ -14,7 +15,8 @@ the furthest node on the path to it that has been heard from.
 
 The mean of the nodes alone is not preserved, because some past updates are still in the messages. The invariant is n
 sum_i x_i plus the sum, over all received messages m_ji, of (the number of nodes on i's side of the edge, minus one)
-m_ji; those nodes have yet to receive the message. In each round, it moves by n times the sum of all nodes' updates.
+m_ji; those nodes have yet to receive the message. In each round, the invariant changes by n times the sum of all nodes'
+updates.
 
 In this implementation, a message is a mean: m_ij divided by the number of nodes on i's side. The equations use
 differences from x_i, so nodes that agree stay bit-identical, and rounding errors scale with the disagreement.
@@ -47,7 +49,7 @@ def rooted_tree(matrix: MixingMatrix, name: str) -> tuple[IntArray, IntArray]:
     """Return each node's parent and subtree size, for the matrix's graph as a tree rooted at node 0."""
     n, adjacency = matrix.nodes, abs(matrix.to_csr()).sign()
     if not is_symmetric(adjacency) or not is_symmetric(matrix, tolerance=1e-9):
-        raise InputError(f"RelaySGD needs symmetric weights, because messages go both ways; those of {name} are not")
+        raise InputError(f"RelaySGD needs symmetric weights, because messages go both ways; {name} is not symmetric")
     edges = sparse.triu(adjacency, 1).count_nonzero()
     if edges != n - 1:
         raise InputError(f"RelaySGD needs a tree: {name} has {edges} edges, a tree on {n} nodes has {n - 1}")
@@ -102,7 +104,10 @@ class Relay(LocalUpdates):
         nodes.count_messages(2 * (nodes.schedule.nodes - 1), nodes.parameters)
 
     def _outgoing(self, x: Tensor, received: Tensor) -> Tensor:
-        """For each edge, the mean over the owner's side: over all that it knows of, less what came along the edge."""
+        """Return the message for each edge: the mean of the models on the sender's side of that edge.
+
+        This is the mean of all models that the sender has heard of, except those that it received along the same edge.
+        """
         total = self._operator.correction(x, received)
         own = x.index_select(0, self._owner).to(total.dtype)
         rows = (received.to(total.dtype) - own).mul_(self._share.to(total.dtype))

@@ -8,7 +8,7 @@ topology among the tokens, and u(x) the update of the optimizer on the holder's 
 - node a_{t+1}(j) takes over token j
 
 The last two steps share one exchange. A mixed token is only needed at its next holder, so node a_t(l) sends its model
-directly to the next holders of all tokens that mix it in.
+directly to the next holders of all tokens whose mixing uses that model.
 
 The optimizer state (momentum, Adam's moments) either moves with the token, unmixed, or is reset at every holder. A node
 uses its next batch each time it is visited. Nodes without a token do nothing: a rank without tokens waits on the run's
@@ -52,14 +52,14 @@ class Relocation:
     def __init__(self, matrix: MixingMatrix, before: IntArray, after: IntArray, rank: int) -> None:
         target, source, weight = off_diagonal(matrix)
         every = np.arange(before.size)
-        row = np.empty_like(before)  # the row of each token on the rank where it is now
+        row = np.empty_like(before)  # each token's parameter row on its current rank
         for holder in np.unique(before).tolist():
             here = before == holder
             row[here] = np.arange(np.count_nonzero(here))
         self.tokens, rows = np.flatnonzero(after == rank), int(np.count_nonzero(before == rank))
         taken, into = np.concatenate((source, every)), np.concatenate((target, every))
-        # The routes of values that are mixed, and of those that only move with their token. `own` and `carried` say
-        # where a token's own values are by each: among the local rows, then the received ones.
+        # `mixed` routes the parameters, and `moved` routes the optimizer state and buffers, which are not mixed. For
+        # these two routes, `own` and `carried` index each token's own values: local rows first, then received rows.
         self.mixed, place = route_rows(rank, before[taken], row[taken], after[into], rows)
         self.moved, self.carried = route_rows(rank, before, row, after, rows)
         mine = after[target] == rank
@@ -69,7 +69,10 @@ class Relocation:
 
 
 class Teleportation(LocalUpdates):
-    """TELEPORTATION on a teleport schedule. Several teams of tokens can train side by side on disjoint nodes."""
+    """TELEPORTATION on a teleport schedule.
+
+    The moving models are called tokens. Several independent groups of tokens (teams) can train on disjoint nodes.
+    """
 
     name = "TELEPORTATION"
     idles = True
@@ -88,7 +91,7 @@ class Teleportation(LocalUpdates):
             ]
 
     def capacity(self, schedule: Schedule, local: range) -> int:
-        """Return how many of this rank's nodes can be active at once. Reject other kinds of schedule."""
+        """Return how many of this rank's nodes can be active at once. Require a teleport schedule."""
         if not isinstance(schedule.rule, Teleport):
             raise InputError(
                 f"{self.name} runs teleport schedules; {schedule.name} is a {schedule.kind} schedule (design one with "
@@ -102,12 +105,13 @@ class Teleportation(LocalUpdates):
         return self.kind.active / schedule.nodes
 
     def place(self, nodes: Nodes, step: int) -> None:
-        """Determine which node holds each token, by redrawing all earlier rounds."""
+        """Determine which node holds each token at `step`, by replaying the random draws of all earlier rounds."""
         rounds = step // self.local_steps
-        self.visits = np.zeros(self.kind.nodes, dtype=np.int64)  # gradients of each node before this round
+        # The number of gradients that each node has computed before this round.
+        self.visits = np.zeros(self.kind.nodes, dtype=np.int64)
         for t in range(rounds):
             self.visits[self._drawn(t)] += self.local_steps
-        self.holders = self._drawn(rounds)  # of each token, all teams one after the other
+        self.holders = self._drawn(rounds)  # the node that holds each token, with the teams concatenated
         nodes.draw = lambda now: nodes.batches.of(*self._work(nodes, now))
         self._settle(nodes, np.flatnonzero(self._ranks(nodes, self.holders) == nodes.world.rank))
 
@@ -125,10 +129,10 @@ class Teleportation(LocalUpdates):
         if nodes.stacks.rows:
             nodes.descend(step)
         else:
-            nodes.optimizer.step()  # no rows, but the scheduler and counters must advance
+            nodes.optimizer.step()  # this rank holds no token, but its scheduler and step counters must advance
 
     def averages(self, nodes: Nodes) -> Averages:
-        """Return the mean over the tokens of each team."""
+        """Return one averaged model per team: the weights of the uniform mean over that team's tokens."""
         result: Averages = {}
         first = 0
         for team in self.kind.teams:
@@ -147,7 +151,7 @@ class Teleportation(LocalUpdates):
         return holders // (self.kind.nodes // nodes.world.size)
 
     def _work(self, nodes: Nodes, step: int) -> tuple[list[int], list[int]]:
-        """Return the holders of this rank's tokens, and how many gradients each has computed before."""
+        """Return the nodes that hold this rank's tokens, and the number of gradients that each has computed so far."""
         mine = self.holders[list(nodes.keys)]
         return mine.tolist(), (self.visits[mine] + step % self.local_steps).tolist()
 
@@ -168,7 +172,7 @@ class Teleportation(LocalUpdates):
         target, source, _ = off_diagonal(matrix)
         nodes.count_messages(int(np.count_nonzero(before[source] != after[target])), nodes.parameters)
         nodes.count_messages(int(np.count_nonzero(before != after)), [*nodes.parameters, *carried])
-        if nodes.world.size == 1:  # every token stays in its row
+        if nodes.world.size == 1:  # in a single process, no token has to move in memory
             for stack in nodes.parameters:
                 self._plans(t).mix_(stack)
             return
@@ -178,7 +182,7 @@ class Teleportation(LocalUpdates):
     @torch.no_grad()
     def _relocate(self, nodes: Nodes, plan: Relocation, holding: IntArray, carried: list[Tensor], t: int) -> None:
         world, optimizer = nodes.world, cast(StackedOptimizer, nodes.optimizer)
-        # The senders notify a rank without tokens, which waits without a time-out until then.
+        # A rank without tokens waits without a timeout, until the ranks that send to it notify it.
         for peer in plan.mixed.sends:
             if peer not in holding:
                 world.notify(f"round {t}, {world.rank} to {peer}")

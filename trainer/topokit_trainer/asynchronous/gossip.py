@@ -1,13 +1,14 @@
-"""The pairwise averaging of one node, with one free neighbour at a time.
+"""Average one node's parameters with its neighbours, one free neighbour at a time.
 
 Neighbours pair up without a coordinator. A node asks one neighbour, drawn in proportion to the rates of its edges. The
-neighbour answers at once, and declines if it is itself asking or averaging, or has used up its share. So no node waits
-for a node that is waiting, and no graph can deadlock. If all neighbours decline, the node pauses for a random time that
-doubles with each pass. It can still be asked during the pause.
+neighbour answers at once, and declines if it is itself asking or averaging, or has run out of credits. So no node waits
+for a node that is waiting, and no graph can deadlock. If all neighbours decline, the node pauses for a random time,
+which doubles whenever all decline again. The node can still be asked during the pause.
 
-Credits control the ratio of averagings to gradients: each gradient earns some, and each averaging costs both partners
-one. A node with credit asks its neighbours. A node without credit may still accept one request in advance. In AD-PSGD,
-only the asking node pays, and any free node accepts. Credits that a slow network cannot use expire.
+Credits control the ratio of averagings to gradients: each gradient earns credits, and each averaging costs both
+partners one credit. A node with credit asks its neighbours. A node without credit may still accept one request, and go
+into debt for it. In AD-PSGD, only the asking node pays, and any free node accepts. Unused credits are capped, so they
+do not pile up on a slow network.
 """
 
 from __future__ import annotations
@@ -26,9 +27,9 @@ from topokit_trainer.asynchronous.state import NodeState
 from topokit_trainer.ranks.liveness import Peers
 
 ANSWER = 1.0  # seconds that a neighbour has to answer
-SILENCE = 4.0  # seconds without a byte after which an exchange is given up
+SILENCE = 4.0  # an exchange is abandoned after this many seconds without traffic
 FIRST_BACKOFF, LONGEST_BACKOFF = 0.001, 0.05  # seconds to pause after all neighbours have declined
-AVOIDED = 1.0  # seconds in which a neighbour whose connection has broken is not asked
+AVOIDED = 1.0  # after a connection breaks, that neighbour is not asked for this many seconds
 
 
 class Gossip:
@@ -38,10 +39,10 @@ class Gossip:
         self, peers: Peers, state: NodeState, rates: dict[int, float], draw: np.random.Generator, late: bool = False
     ) -> None:
         self.peers, self.state, self.draw = peers, state, draw
-        self.rates = rates  # of the edge to each neighbour: averagings in the time of one gradient
-        self.late = late  # whether only the asking node pays, as in AD-PSGD
+        self.rates = rates  # for each neighbour, the expected averagings with it in the time of one gradient
+        self.late = late  # whether an averaging costs only the asking node a credit, as in AD-PSGD
         self.averagings = 0
-        self.error: Exception | None = None  # what has ended a thread
+        self.error: Exception | None = None  # the exception that ended a background thread
         self._stream = torch.cuda.Stream(state.device) if state.device.type == "cuda" else None
         self._turn = Condition()
         self._credit = 0.0
@@ -84,7 +85,7 @@ class Gossip:
             try:
                 with torch.cuda.stream(self._stream) if self._stream else nullcontext():
                     act(*arguments)
-            except Exception as error:  # the gradient loop re-raises it in the main thread
+            except Exception as error:  # the main thread re-raises the error
                 self.error = error
 
         Thread(target=run, name="topokit gossip", daemon=True).start()
@@ -152,7 +153,7 @@ class Gossip:
         return None
 
     def _choose(self) -> int | None:
-        """Draw a neighbour that lives and has not refused in this pass."""
+        """Draw a live neighbour that has not yet declined in this series of requests. Return None if there is none."""
         now, living = time.monotonic(), self.peers.living() - self._refused
         candidates = [rank for rank in self.rates if rank in living and self._avoided.get(rank, 0.0) <= now]
         if not candidates:
@@ -190,7 +191,7 @@ class Gossip:
                     self._average(link, pays=not self.late)
 
     def _engage_with(self, rank: int) -> bool:
-        """Mark this node as busy with `rank` and return True, unless it is busy already or is out of credit."""
+        """Mark this node as busy with `rank` and return True. Return False if the node is busy or out of credit."""
         with self._turn:
             busy, spent = self._engaged or self._stopping, not self.late and self._credit <= -1
             if busy or spent or rank not in self.rates:

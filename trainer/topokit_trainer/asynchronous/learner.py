@@ -1,7 +1,7 @@
-"""One asynchronous node: its local steps, how they update the shared state, and what is saved.
+"""Train one node of an asynchronous run: take local steps, update the state that its threads share, and save it.
 
-The node's stacks are working copies. Local steps start from a snapshot of the state. Their total change is then added
-to the state, which averagings may have changed in the meantime.
+The node's parameter stacks are working copies. Local steps start from a copy of the shared state (`NodeState`). Their
+total change is then added to the shared state, which averagings may have changed in the meantime.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ class Learner:
         self.outer_step, self.local_steps = algorithm.outer_step, algorithm.local_steps
         self.state = NodeState(self._fast, algorithm.dynamics)
         self.momentum = [torch.zeros_like(values) for values in self._fast] if self.outer_step else []
-        self.count = 0  # gradients of this node, over all restarts
-        self._began: list[Tensor] = []  # the state at the first local step
-        self._taken = 0  # local steps since
+        self.count = 0  # the number of gradients that this node has computed, including before restarts
+        self._began: list[Tensor] = []  # the shared parameters before the first of the current local steps
+        self._taken = 0  # the number of local steps since `_began`
         # Learning-rate schedules follow the whole run, not the steps of one node.
         self._schedulers, self.nodes.optimizer.schedulers = self.nodes.optimizer.schedulers, []
         self._scheduled = 0
@@ -63,7 +63,7 @@ class Learner:
             fast.copy_(values)
 
     def _move(self, x: list[Tensor]) -> None:
-        """Move x, which averagings may have changed since the first local step."""
+        """Add the change of the local steps to the shared parameters x, which averagings may have changed meanwhile."""
         after = self._fast
         if self.outer_step is not None:
             for place, (began, momentum) in enumerate(zip(self._began, self.momentum, strict=True)):
@@ -80,7 +80,10 @@ class Learner:
             self._scheduled += 1
 
     def forget(self) -> None:
-        """Reset the optimizer and the local steps after the state was replaced. Keep the learning rate."""
+        """Reset the optimizer and discard unfinished local steps, after the parameters were replaced.
+
+        The learning rate is kept.
+        """
         self.nodes.optimizer.forget()
         self._began, self._taken = [], 0
         for momentum in self.momentum:
@@ -104,7 +107,7 @@ class Learner:
             "train_total": float(losses.total),
             "train_count": losses.count,
         }
-        del saved["parameters"]  # which are x
+        del saved["parameters"]  # the entry "x" already holds the parameters
         if self.outer_step is not None:
             tensors = {"momentum": self.momentum, "began": self._began, "fast": fast}
             outer = {name: [values.cpu() for values in given] for name, given in tensors.items()}

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from topokit_trainer.ranks.raw_bytes import as_bytes
 
-LONGEST = 4096  # bytes of a line of JSON
+LONGEST = 4096  # the maximum length of a JSON message, in bytes
 
 
 class Link:
@@ -26,7 +26,7 @@ class Link:
 
     def close(self) -> None:
         """Close the connection, which the other end notices immediately."""
-        with suppress(OSError):  # the other end was faster
+        with suppress(OSError):  # the other end has already closed the connection
             self.connection.shutdown(socket.SHUT_RDWR)
         self._reader.close()
         self.connection.close()
@@ -70,5 +70,5 @@ class Link:
 
     def _write(self, data: Any) -> None:
         left = memoryview(data)
-        while left:  # `sendall` would time out on the whole transfer, not on silence
+        while left:  # with `sendall`, the timeout would limit the whole transfer instead of each pause
             left = left[self.connection.send(left) :]

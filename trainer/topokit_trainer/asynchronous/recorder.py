@@ -1,7 +1,7 @@
 """The outputs of an asynchronous run other than snapshots: evaluations, a log of lost ranks, and a summary.
 
-One rank evaluates at a time. Another can take over at any moment, because all state is in the run's folder. Each rank
-logs what it observes of the others, in a file such as ``ranks/rank-00003.jsonl``.
+One rank evaluates at a time. Another rank can take over at any moment, because all state is in the run's folder. Each
+rank logs when it sees other ranks leave or return, in a file such as ``ranks/rank-00003.jsonl``.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class Recorder:
     def __init__(self, schedule: Schedule, config: TrainConfig, out: Path, evaluator: Evaluator, epoch: int) -> None:
         self.schedule, self.config, self.out, self.evaluator, self.epoch = schedule, config, out, evaluator, epoch
         self.snapshots, self.folder = Snapshots(out), RunFolder(out)
-        self._averaged = -1  # the step whose mean the averaged model currently holds
+        self._averaged = -1  # the step of the snapshots that `evaluator.average` was last computed from
 
     def open(self, store: Store, rank: int, engine: str, given: Mapping[str, str]) -> bool:
         """Let rank 0 prepare the folder, only once even if ranks restart. Return whether the run is resumed."""
@@ -60,7 +60,9 @@ class Recorder:
                 "same files to all ranks, and use a shared folder"
             )
         if not (self.out / "config.json").exists():
-            raise InputError(f"rank {rank} does not see what rank 0 wrote in --out {self.out}: share the folder")
+            raise InputError(
+                f"rank {rank} does not see what rank 0 wrote in --out {self.out}: all ranks must share this folder"
+            )
         return bool(found["resumed"])
 
     def _prepare(self, engine: str, given: Mapping[str, str]) -> dict[str, Any]:
@@ -82,7 +84,7 @@ class Recorder:
         return read_metrics(self.out) if (self.out / "metrics.jsonl").exists() else []
 
     def last(self) -> int:
-        """Return the step that was evaluated last, -1 before the first."""
+        """Return the last evaluated step, or -1 if there has been no evaluation."""
         rows = self.rows()
         return rows[-1]["step"] if rows else -1
 
@@ -92,7 +94,7 @@ class Recorder:
         Return None if another rank has already evaluated this step, or if there is no snapshot.
         """
         row = self._row(step, ranks)
-        if row is None or self.last() >= step:  # this process may have been stopped for any time meanwhile
+        if row is None or self.last() >= step:  # another rank may have taken over while this one was suspended
             return None
         self.folder.take_over(self.out)
         self.folder.add(row | {"ranks": self.schedule.nodes})
@@ -106,7 +108,7 @@ class Recorder:
         nodes = torch.tensor([[s.get(name, math.nan) for name in MEASURED] for s in snapshots], dtype=torch.float64)
         quality = figures(self.evaluator.measure([self.evaluator.average])[0], nodes)
         here = [s for s in snapshots if s["mark"] == step] or snapshots
-        # The clock of a restarted rank has stood still meanwhile.
+        # Use the largest time, because a restarted rank has not counted the time while it was down.
         seconds, gradients = max(s["seconds"] for s in here), sum(s["count"] for s in snapshots)
         samples = sum(s["train_count"] for s in here)
         before = (self.rows() or [{"seconds": seconds, "step": step}])[-1]
@@ -136,7 +138,7 @@ class Recorder:
     def _average(self, step: int, ranks: Sequence[int]) -> tuple[float, list[Snapshot]]:
         """Load the nodes' mean into the averaged model. Return the consensus distance and the snapshots' metrics.
 
-        Welford's recurrence computes the mean and the squares with only one snapshot in memory at a time.
+        Welford's recurrence computes the mean and the squared deviations with only one snapshot in memory at a time.
         """
         means: list[Tensor] = []
         squares = 0.0

@@ -1,8 +1,8 @@
 """Snapshots of each rank's node at regular steps, for evaluation and for resuming.
 
-Steps count the gradients of the average node. ``marks/00000050/rank-00003.pt`` is rank 3's snapshot at step 50, and
-``marks/stopped/rank-00003.pt`` is the one it wrote when it was asked to stop. Ranks do not wait for each other, so a
-slow rank may skip a snapshot.
+The step number is the mean number of gradients per node. ``marks/00000050/rank-00003.pt`` is rank 3's snapshot at step
+50, and ``marks/stopped/rank-00003.pt`` is the snapshot that rank 3 wrote when it was asked to stop. Ranks do not wait
+for each other, so a slow rank may skip a snapshot.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class Snapshots:
         self.out, self.folder, self.planned = out, out / "marks", 0
 
     def begin(self, trajectory: dict[str, Any], overwrite: bool) -> bool:
-        """Prepare the folder for a run with these settings, on one rank. Return whether the run is resumed."""
+        """Prepare the folder for these settings, and return whether the run resumes. Call this on one rank only."""
         make_folder(self.out)
         refuse_search(self.out)
         header, resumed = self.folder / "run.json", False
@@ -53,8 +53,8 @@ class Snapshots:
                 (self.out / "summary.json").unlink(missing_ok=True)
         elif (self.out / "checkpoints").exists() or (self.out / "metrics.jsonl").exists():
             raise InputError(
-                f"{self.out} holds a run that was not asynchronous, which this one cannot resume; use another "
-                "--out or --overwrite"
+                f"{self.out} holds a run that was not asynchronous, so an asynchronous run cannot resume it; use "
+                "another --out or --overwrite"
             )
         self.folder.mkdir(parents=True, exist_ok=True)
         write_json(header, {"version": VERSION, "trajectory": trajectory})
@@ -73,7 +73,7 @@ class Snapshots:
                 with replacing(path) as file:
                     torch.save(snapshot, file)
                 break
-            except InputError:  # somebody may just have removed the empty folder
+            except InputError:  # another rank may have just removed the empty folder
                 if last or path.parent.exists():
                     raise
         if step is not None:
@@ -87,7 +87,7 @@ class Snapshots:
     def at(self, rank: int, step: int) -> Snapshot | None:
         """Return a rank's snapshot at a step, falling back to its newest. Return None if neither can be read."""
         for path in (self._file(rank, step), self._newest_file(rank)):
-            with suppress(InputError):  # another rank may just be removing it
+            with suppress(InputError):  # another rank may be deleting the file right now
                 if path is not None:
                     return read_state(path, "")
         return None
@@ -103,7 +103,7 @@ class Snapshots:
             for path in folder.glob("rank-*.pt"):
                 if self._newest_file(int(path.stem.removeprefix("rank-"))) != path:
                     path.unlink(missing_ok=True)
-            with suppress(OSError):  # the newest snapshot of a rank is still in it
+            with suppress(OSError):  # the folder still holds some rank's newest snapshot
                 folder.rmdir()
 
     def _newest_file(self, rank: int) -> Path | None:

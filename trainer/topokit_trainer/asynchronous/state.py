@@ -13,7 +13,7 @@ from torch import Tensor
 
 from topokit_trainer.algorithms.pairwise.dynamics import Dynamics, Pair
 
-SMOOTHING = 0.5  # of the duration of a gradient, the unit of time
+SMOOTHING = 0.5  # the decay of the moving average of the seconds per gradient
 
 
 class NodeState:
@@ -29,13 +29,17 @@ class NodeState:
         self._last = torch.cuda.Event() if x[0].is_cuda else None
         if self._last is not None:
             self._last.record()
-        self.unit = 0.0  # seconds of one gradient, the unit of time of the equations; nothing mixes before the first
+        # The seconds per gradient, which is the time unit of A²CiD²; x and x~ do not mix until it has been measured.
+        self.unit = 0.0
         self._mixed_at = clock()
         self._paused = False
 
     @contextmanager
     def _now(self) -> Iterator[Pair]:
-        """Lock the pair and mix it up to the current time. An event keeps the threads' GPU work in that order."""
+        """Lock x and x~, mix them up to the current time, and yield them.
+
+        On a GPU, a CUDA event makes the threads' kernels run in the order in which the threads took the lock.
+        """
         with self._lock:
             if self._last is not None:
                 torch.cuda.current_stream(self.device).wait_event(self._last)

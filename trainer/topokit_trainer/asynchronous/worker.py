@@ -2,10 +2,10 @@
 
 The main thread runs the gradient loop, and never waits for another rank. Other threads average (`Gossip`) and exchange
 heartbeats (`Peers`). The run ends when all ranks together have computed the requested number of gradients. Fast ranks
-compute more of them, and the survivors make up for a lost rank.
+compute more gradients, and the surviving ranks make up for a lost rank.
 
 Every rank writes snapshots at regular steps (`Snapshots`). The lowest living rank evaluates them and writes the run's
-outputs (`Recorder`). If that rank is lost, the next one takes over.
+outputs (`Recorder`). If that rank is lost, the next lowest rank takes over.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from topokit_trainer.record.checkpoint import notes_on_more_steps
 from topokit_trainer.record.telemetry import Reporter, RunResult, describe, interruption, observers
 
 POLL = 0.2  # seconds between checks on the other ranks while idle
-SNAPSHOT_TIMEOUT = 10.0  # seconds to wait for a slow rank's snapshot, before an older one is used
+SNAPSHOT_TIMEOUT = 10.0  # seconds to wait for a slow rank's snapshot, before its older snapshot is used
 
 
 def on_real_clock(schedule: Schedule, config: TrainConfig, ranks: int) -> bool:
@@ -95,11 +95,11 @@ class Worker:
         epoch = assembly.nodes.batches.batches_per_epoch
         self.recorder = Recorder(schedule, config, self.out, assembly.evaluator, epoch)
         self.snapshots = self.recorder.snapshots
-        self.counts = [0] * world.size  # gradients per rank; those of a lost rank still count
-        self.step = -1  # of the last snapshot
-        self.seconds, self.averagings = 0.0, 0  # of former starts
-        self._known = 0  # gradients of all ranks
-        self._looked = 0.0  # when it last looked for a summary
+        self.counts = [0] * world.size  # the number of gradients of each rank, including lost ranks
+        self.step = -1  # the step of this rank's last snapshot
+        self.seconds, self.averagings = 0.0, 0  # a restarted rank restores these totals from its snapshot
+        self._known = 0  # the total number of gradients of all ranks, as far as this rank knows
+        self._looked = 0.0  # the time at which this rank last checked for summary.json
 
     def run(self, finish: Callable[[Path], None] | None = None) -> RunResult:
         """Join the other ranks and train. The rank that writes the summary then calls ``finish`` with the folder."""
@@ -134,11 +134,12 @@ class Worker:
         key = self.rank, count, self.peers.incarnation
         partners, credits = (keyed_generator(config.seed, what, *key) for what in ("partners", "averagings"))
         self.gossip = Gossip(self.peers, self.learner.state, self.near, partners, self.late)
-        # Poisson in the sum of the rates, or exactly one: AD-PSGD's averaging belongs to its gradient.
+        # Each gradient earns a Poisson number of credits, whose mean is the sum of the edge rates. In AD-PSGD it earns
+        # exactly one, because each gradient comes with one averaging.
         rate = sum(self.near.values()) / config.local_steps
         self.credit = (lambda: 1.0) if self.late else (lambda: float(credits.poisson(rate)))
         if self.peers.incarnation:
-            self._catch_up()  # before it averages: what it has may be long out of date
+            self._catch_up()  # a restarted rank's parameters may be stale, so replace them before averaging
         elif self.rank == 0:
             more = notes_on_more_steps(self.snapshots.planned, config, self.given) if resumed else []
             for note in (*self.notes, *more):
@@ -148,7 +149,7 @@ class Worker:
                 self.report(f"resuming after step {max(self.step, 0)}")
         self._started = time.perf_counter()
         if not self.peers.incarnation:
-            self._save_if_due()  # step 0, before a faster neighbour can average with this node
+            self._save_if_due()  # save step 0 before a faster neighbour can average with this node
         self.gossip.start()
 
     def _train(self) -> None:
@@ -176,7 +177,8 @@ class Worker:
     def _over(self) -> bool:
         self.counts = [max(n, self.peers.status_of(rank).get("count", 0)) for rank, n in enumerate(self.counts)]
         self._known = sum(self.counts)
-        if self._reached("trained"):  # that rank knows of gradients that this rank has not heard of
+        # Another rank has reached the goal, counting gradients that this rank has not heard of.
+        if self._reached("trained"):
             self._known = max(self._known, self.goal)
         return self._known >= self.goal or self._finished_elsewhere()
 
@@ -191,7 +193,7 @@ class Worker:
         return self.recorder.finished
 
     def _end(self) -> bool:
-        """Write the last snapshot, and wait until a rank has evaluated it. Return whether this rank did."""
+        """Write the last snapshot, and wait for the final evaluation. Return whether this rank wrote the summary."""
         self._save_if_due()
         self.peers.publish(phase="trained")
         while not (self._reached("done") or self.recorder.finished):
@@ -214,7 +216,7 @@ class Worker:
         return self._living()[0] == self.rank
 
     def _reached(self, phase: str) -> bool:
-        """Say whether any rank has come to a phase."""
+        """Return whether any rank has reported this phase, such as "trained" or "done"."""
         return any(self.peers.status_of(rank).get("phase") == phase for rank in range(self.world.size))
 
     def _log(self, kind: str, rank: int, **details: int) -> None:
@@ -243,7 +245,7 @@ class Worker:
         return RunResult(rows, self.recorder.evaluator.average, rows[-1]["seconds"], self.engine)
 
     def _save_if_due(self) -> None:
-        """Write a snapshot if one is due. This includes an evaluation on the test set."""
+        """Write a snapshot if one is due. A snapshot includes this node's metrics on the test set."""
         done = self._known // self.schedule.nodes
         due = self.config.steps if self._known >= self.goal else done - done % self.config.eval_every
         if due > self.step:
@@ -263,7 +265,7 @@ class Worker:
         }
 
     def _evaluate(self) -> None:
-        """Evaluate the next step, if its snapshots exist and this is the lowest living rank."""
+        """Run the next evaluation, if its snapshots exist and this rank is the lowest living rank."""
         every, steps = self.config.eval_every, self.config.steps
         heard = max(self.peers.status_of(rank).get("evaluated", -1) for rank in range(self.world.size))
         if heard > self.evaluated:
@@ -283,21 +285,21 @@ class Worker:
     def _is_ready(self, step: int) -> bool:
         """Return whether all living ranks have written their snapshots of a step, or the wait has timed out."""
         living, size, waited = self._living(), self.world.size, time.monotonic() - self._since
-        # A rank that hears fewer than half of the ranks may be cut off from a majority that is still evaluating.
+        # If this rank reaches fewer than half of the ranks, it may be cut off from a majority that is still evaluating.
         if 2 * len(living) < size or (2 * len(living) == size and living[0] > 0):
             return waited > 2 * self.config.lost_after
         return waited > SNAPSHOT_TIMEOUT or all(self.peers.status_of(rank).get("step", -1) >= step for rank in living)
 
     def _catch_up(self) -> None:
-        """Take over a neighbour's parameters after an absence; the optimizer starts anew with them."""
+        """After this rank was restarted or considered lost, copy a neighbour's parameters and reset the optimizer."""
         order = [*self.near, *(rank for rank in range(self.world.size) if rank not in self.near)]
-        # A restarted rank hears of the others one by one.
+        # A restarted rank discovers the live ranks one at a time, so wait until it has found a neighbour.
         self.peers.wait(lambda: not self.peers.living().isdisjoint(self.near), self.config.lost_after)
         for rank in order:
             if rank in self.peers.living():
                 try:
                     self.gossip.fetch_from(rank)
-                except OSError:  # it has ended, or was itself restarted
+                except OSError:  # that rank has exited, or was restarted too
                     continue
                 self.learner.forget()
                 self._log("fetched", self.rank, of=rank)
@@ -305,7 +307,7 @@ class Worker:
         self._log("kept", self.rank)
 
     def _leave(self) -> None:
-        """Save the node and end, because this process was asked to."""
+        """Save a snapshot and raise `KeyboardInterrupt`, after this process has received SIGINT or SIGTERM."""
         self.gossip.stop()
         self.snapshots.write(self.rank, None, self._snapshot())
         self.peers.publish(phase="stopped")

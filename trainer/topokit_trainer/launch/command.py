@@ -18,7 +18,7 @@ from topokit_trainer.launch.forked import end_with
 from topokit_trainer.record.telemetry import Metrics, Reporter, how_to_resume
 
 FAILED, REFUSED, INTERRUPTED = 1, 2, 130  # exit statuses; REFUSED tells the launcher that a restart is useless
-LAUNCHED = "TOPOKIT_LAUNCHED"  # in the environment of a rank whose launcher reports its errors
+LAUNCHED = "TOPOKIT_LAUNCHED"  # this environment variable tells a rank that the launcher will report its errors
 SILENCE = 2.0  # seconds that a launcher needs to notice that a rank has exited, and to stop the others
 
 
@@ -36,7 +36,7 @@ def run_schedule(source: str | Schedule, config: TrainConfig, report: Reporter |
         return source if isinstance(source, Schedule) else Schedule.load(source)
 
     early: Schedule | None = None
-    with suppress(TopokitError):  # all ranks raise this error together below
+    with suppress(TopokitError):  # the schedule is loaded again below, where all ranks raise the error together
         early = load()
     with closing(ProgressLine(report, config.steps)) as line:
         if early is not None and on_real_clock(early, config, count_ranks()):
@@ -96,7 +96,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _named(source: str, nodes: int | None, weights: str | None) -> str | Schedule:
-    """Return the schedule of a name, which every rank designs alike, or else the path of the file."""
+    """Design the schedule for a topology name, identically on every rank. Return a file's path unchanged."""
     if nodes is None and weights is None:
         return source
     if nodes is None or os.path.isfile(source):
@@ -121,7 +121,8 @@ def _explain(error: Exception) -> int:
         error = TopokitError(f"a rank was lost, or did not respond within --timeout ({reason_of(error)})")
     rank, refused = int(os.environ.get("RANK", "0")), isinstance(error, InputError)
     if not refused and "RANK" in os.environ:
-        time.sleep(SILENCE / 2 + 0.25 * min(rank, 20))  # if another rank has died, the launcher names it meanwhile
+        # If another rank has died, this pause lets the launcher report that rank as the cause.
+        time.sleep(SILENCE / 2 + 0.25 * min(rank, 20))
     if LAUNCHED in os.environ:
         record_reason(str(error))
         return REFUSED if refused else FAILED

@@ -16,7 +16,7 @@ from topokit_trainer.record.telemetry import observers
 
 
 def check_run(schedule: Schedule, config: TrainConfig, processes: int, survive: bool, restarts: int | None) -> None:
-    """Raise the `InputError` that the run would raise at its start. This builds its nodes once, on the CPU."""
+    """Raise the `InputError` that the run would raise at its start. The check builds the nodes on the CPU."""
     if config.algorithm == "auto":
         config = replace(config, algorithm=algorithm_for(schedule))
     check_launch(schedule, config, processes, survive, restarts)

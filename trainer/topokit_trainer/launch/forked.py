@@ -19,8 +19,8 @@ from types import ModuleType
 from threadpoolctl import threadpool_limits
 
 PRELOADED = ["topokit_trainer.launch.lifeline", "topokit_trainer.launch.preloaded"]
-PR_SET_PDEATHSIG = 1  # Linux: the signal that a process gets when the one that started it dies
-LINUX = sys.platform == "linux"  # elsewhere there is no fork server, and each program loads PyTorch for itself
+PR_SET_PDEATHSIG = 1  # Linux's prctl option for the signal that a process receives when its parent dies
+LINUX = sys.platform == "linux"  # on other systems, no fork server is used, and each program loads PyTorch itself
 
 
 def start_program(words: Sequence[str], environment: Mapping[str, str]) -> BaseProcess:
@@ -28,7 +28,7 @@ def start_program(words: Sequence[str], environment: Mapping[str, str]) -> BaseP
     start_server()
     context = multiprocessing.get_context("forkserver") if LINUX else multiprocessing.get_context("spawn")
     process = context.Process(target=_run, args=(words, dict(environment), os.getpid()))
-    # multiprocessing would run the main script again in the child, which has its own program instead.
+    # Hide the main script: multiprocessing would run it again in the child, which must only run its own program.
     main, sys.modules["__main__"] = sys.modules["__main__"], ModuleType("__main__")
     try:
         process.start()
@@ -38,14 +38,17 @@ def start_program(words: Sequence[str], environment: Mapping[str, str]) -> BaseP
 
 
 def start_server(*modules: str) -> None:
-    """Start the fork server, which loads PyTorch and `modules` in the background. It exits with this thread."""
+    """Start the fork server, which loads PyTorch and `modules` in the background.
+
+    The server exits when the calling thread does.
+    """
     if LINUX:
         multiprocessing.get_context("forkserver").set_forkserver_preload([*PRELOADED, *modules])
         forkserver.ensure_running()
 
 
 def die_with_parent() -> None:
-    """Ask Linux to kill this process, even if it is stopped, when the thread that started it exits."""
+    """Ask Linux to kill this process, even while it is suspended, when the thread that started it exits."""
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
@@ -67,14 +70,15 @@ def _run(words: Sequence[str], environment: dict[str, str], launcher: int) -> No
     os.setsid()  # so that Ctrl-C reaches only the launcher, which notifies the ranks
     os.environ.clear()
     os.environ.update(environment)
-    end_with(os.getppid() if LINUX else launcher)  # a spawned process starts slowly: it may be an orphan already
+    end_with(os.getppid() if LINUX else launcher)  # a spawned process starts slowly, so its parent may already be gone
     if LINUX:
         die_with_parent()
         if "RANK" in environment:
-            Path("/proc/self/comm").write_text(f"topokit rank {environment['RANK']}")  # as `top` and `ps` name it
-    if threads := environment.get("OMP_NUM_THREADS"):  # which libraries read when they are loaded
+            Path("/proc/self/comm").write_text(f"topokit rank {environment['RANK']}")  # the name in `top` and `ps`
+    # The preloaded libraries have already read this variable, so apply it explicitly.
+    if threads := environment.get("OMP_NUM_THREADS"):
         threadpool_limits(int(threads))
         if "torch" in sys.modules:
             sys.modules["torch"].set_num_threads(int(threads))
     run, (name, *sys.argv[1:]) = (runpy.run_module, words[1:]) if words[0] == "-m" else (runpy.run_path, words)
-    run(name, run_name="__main__")  # which ends the process
+    run(name, run_name="__main__")  # the process exits when the program ends

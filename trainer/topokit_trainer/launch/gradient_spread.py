@@ -29,11 +29,12 @@ def gradient_spread(folder: Path, batches: int = 16) -> dict[str, float]:
     for model in nodes.stacks.modules:
         model.load_state_dict(state)
     mean, squares = torch.zeros(()), 0.0
-    for epoch in range(batches):  # batches of one epoch would not be independent
+    for epoch in range(batches):  # use one batch per epoch, because the batches of an epoch are not independent
         nodes.compute_gradients(epoch * nodes.batches.batches_per_epoch)
         gradients = torch.cat(nodes.stacks.gradients, dim=1).double()
         mean, squares = mean + gradients / batches, squares + float(gradients.square().sum()) / batches
     n = len(mean)
     within = (squares - float(mean.square().sum())) / n * batches / (batches - 1)
-    between = float(mean.var(dim=0, correction=0).sum()) - within / batches * (1 - 1 / n)  # less the noise of the means
+    # Subtract the part of the variance between nodes that is due to sampling noise.
+    between = float(mean.var(dim=0, correction=0).sum()) - within / batches * (1 - 1 / n)
     return dict(zip(("sigma", "zeta"), np.sqrt(np.maximum([within, between], 0)).tolist(), strict=True))

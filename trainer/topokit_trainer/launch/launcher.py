@@ -1,7 +1,7 @@
 """`topokit train --processes`: supervise local ranks. One failure ends the run, unless `--survive` is set.
 
 The launcher only sees how processes exit; the ranks find out for themselves which peers are alive. In synchronous runs,
-a stopped rank is killed, because its open connections would keep the others waiting.
+a suspended rank (SIGSTOP) is killed, because its open connections would keep the others waiting.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ from topokit_trainer.ranks.signals import stop_request
 from topokit_trainer.ranks.world import World
 from topokit_trainer.record.telemetry import Reporter, how_to_resume, make_folder, write_json
 
-RESTARTS = 3  # of each rank of an asynchronous run
+RESTARTS = 3  # the default maximum number of restarts per rank in an asynchronous run
 FIRST_BACKOFF = 1.0  # seconds before a rank's first restart; doubles with each restart
-DOUBLINGS = 5  # at most
-MARGIN = 1.0  # seconds beyond --lost-after that a stopped rank has to come back
+DOUBLINGS = 5  # the delay before a restart doubles at most this many times
+MARGIN = 1.0  # a suspended rank is killed after --lost-after plus this many seconds
 
 
 class Survival(NamedTuple):
@@ -40,7 +40,7 @@ class Survival(NamedTuple):
     restarts : int
         The maximum number of restarts per rank.
     kill_stopped_after : float or None
-        The seconds after which a rank that is suspended, as by SIGSTOP, is killed. None waits until the run ends.
+        The seconds after which a rank that is suspended, as by SIGSTOP, is killed. If None, at the end of the run.
     """
 
     restarts: int = 0
@@ -61,7 +61,8 @@ def start_ranks(
     survival = check_launch(schedule, config, processes, survive, restarts)
     words = ["-m", "topokit_trainer", schedule_path, *arguments_from_config(config), *([] if report else ["--quiet"])]
     status = Launcher(words, processes, config, survival, say).run()
-    if status == INTERRUPTED and not on_real_clock(schedule, config, processes):  # there, the ranks report it
+    # On a real clock, rank 0 prints this advice itself.
+    if status == INTERRUPTED and not on_real_clock(schedule, config, processes):
         say(how_to_resume(config))
     return status
 
@@ -111,7 +112,7 @@ def survival_of(algorithm: str, config: TrainConfig, processes: int, restarts: i
 class Launcher:
     """Starts and supervises the rank processes of a run.
 
-    With a `survival` policy, it continues after failures, and logs its `events` to ``launcher.jsonl``.
+    With a `survival` policy, the launcher continues after failures, and logs its `events` to ``launcher.jsonl``.
     """
 
     def __init__(
@@ -120,9 +121,9 @@ class Launcher:
         self.config, self.survival, self.report = config, survival, report
         self.events: list[dict[str, Any]] = []
         self._starts: Counter[int] = Counter()
-        self._due = dict.fromkeys(range(processes), 0.0)  # when ranks are to be started
-        self._stopped: dict[int, float] = {}  # since when ranks have been found stopped
-        self._finished: float | None = None  # when the first rank came to the end of the run
+        self._due = dict.fromkeys(range(processes), 0.0)  # the time at which each pending rank will be started
+        self._stopped: dict[int, float] = {}  # the time at which each suspended rank was first noticed
+        self._finished: float | None = None  # the time at which the first rank exited successfully
         self._log = config.out / "launcher.jsonl" if survival and config.out else None
         if self._log:
             make_folder(self._log.parent)
@@ -148,7 +149,8 @@ class Launcher:
                     if self.survival is not None:
                         self._kill_hung(now, self.survival.kill_stopped_after)
                     elif any(now > since + self.config.timeout for since in self._stopped.values()):
-                        return self._fail(Exit(min(self._stopped), FAILED, ""))  # no asynchronous rank times out
+                        # Asynchronous ranks never time out, so the launcher enforces --timeout.
+                        return self._fail(Exit(min(self._stopped), FAILED, ""))
                     if not self.ranks.running and not self._due:
                         return self._finish()
                     time.sleep(POLL)
@@ -165,7 +167,10 @@ class Launcher:
             self._note("started" if self._starts[rank] == 1 else "restarted", rank=rank, pid=self.ranks.start(rank))
 
     def _fail(self, first: Exit) -> int:
-        """Stop all ranks and raise the cause. If the rank has printed the cause itself, return its exit status."""
+        """Stop all ranks and raise an error that explains the failure.
+
+        If the failed rank has already printed its error, return its exit status instead.
+        """
         stopped = self.ranks.stopped()
         self.ranks.end(signal.SIGTERM)
         if first.status == REFUSED:
@@ -194,7 +199,8 @@ class Launcher:
 
     def _kill_hung(self, now: float, after: float | None) -> None:
         if self._finished is not None:
-            # Stopped ranks would never see the end of the run; the others get time to finish.
+            # Suspended ranks would never notice that the run has ended, so kill them. The other ranks get time to
+            # finish.
             self.ranks.kill(self._stopped)
             if now > self._finished + self.config.timeout:
                 self.ranks.end(signal.SIGTERM)

@@ -1,4 +1,4 @@
-"""The fork server's first import. It makes the server exit with the launcher, and ignore the launcher's signals."""
+"""Makes the fork server exit with the launcher, and shields it from the launcher's signals. Imported first."""
 
 import os
 

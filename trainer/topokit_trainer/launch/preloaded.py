@@ -8,9 +8,10 @@ first call. Do not start threads or query a GPU here: neither survives a fork.
 import gc
 import os
 
-os.environ["OMP_NUM_THREADS"] = "1"  # here; each rank sets its own
-os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # else PyTorch warns of every wait in the store without an answer
-gc.disable()  # imports leave little garbage, and to look for it takes a fifth of their time
+os.environ["OMP_NUM_THREADS"] = "1"  # for the fork server only; each rank sets its own value
+# Otherwise PyTorch warns each time a wait on the rendezvous store times out.
+os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
+gc.disable()  # imports create little garbage, and searching for it would take a fifth of the import time
 
 import torch._dynamo
 
@@ -22,5 +23,5 @@ from topokit_trainer.mixing.operators import load_kernel
 for kind in (torch.float32, torch.float64):
     load_kernel(kind)
 
-gc.collect()  # once here, or each rank would go through all that is loaded
+gc.collect()  # collect once here; otherwise each rank would scan all preloaded objects
 gc.enable()

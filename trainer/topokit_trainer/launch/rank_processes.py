@@ -1,7 +1,8 @@
 """Start, watch and stop the ranks of a run as local processes.
 
-torchrun would stop all ranks when one fails, and load PyTorch in each. Here a rank can fail alone, and the launcher
-hosts the store. Ranks get the same environment and error file as under torchrun.
+torchrun would stop all ranks when one fails, and load PyTorch separately in each rank. With this module, the other
+ranks survive a failure, and the launcher hosts the rendezvous store. Ranks get the same environment and error file as
+under torchrun.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from topokit_trainer.ranks.error_file import FILE, read_reason
 from topokit_trainer.ranks.run_store import require_ranks
 
 POLL = 0.05  # seconds
-# Seconds that a process gets to exit after a signal, before a stronger one is sent. This lets it save its work.
+# The seconds that a process gets to save its work and exit after each signal, before a stronger signal is sent.
 GRACE = {signal.SIGINT: 10.0, signal.SIGTERM: 3.0}
 
 
@@ -33,8 +34,8 @@ class Exit(NamedTuple):
     """How a rank ended."""
 
     rank: int
-    status: int  # negative: the number of the signal that killed the rank
-    reason: str  # from its error file
+    status: int  # if negative, minus the number of the signal that killed the rank
+    reason: str  # the message in the rank's error file
 
     @property
     def signal_name(self) -> str | None:
@@ -75,7 +76,7 @@ class RankProcesses:
             "MASTER_ADDR": "127.0.0.1",
             "MASTER_PORT": str(self._store.port),
             "TORCHELASTIC_USE_AGENT_STORE": "True",
-            "TORCHELASTIC_RESTART_COUNT": "0",  # a restarted rank meets the others where they were
+            "TORCHELASTIC_RESTART_COUNT": "0",  # a restarted rank must use the same store keys as the others
             FILE: str(self._error_file(rank)),
             # Ranks share the cores of this machine; without this each would start a thread for every core.
             "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", str(max(1, usable_cores() // self.size))),
@@ -115,7 +116,7 @@ class RankProcesses:
                 with suppress(ProcessLookupError):
                     if process.pid and process.is_alive():
                         os.kill(process.pid, number)
-            self.kill(self.stopped())  # these would handle no other signal
+            self.kill(self.stopped())  # suspended processes only respond to SIGKILL
             limit = time.monotonic() + GRACE[number]
             while any(process.is_alive() for process in self.running.values()) and time.monotonic() < limit:
                 time.sleep(POLL)

@@ -21,7 +21,7 @@ from topokit_trainer.nodes import Nodes
 from topokit_trainer.ranks.measure import StepCost
 from topokit_trainer.ranks.world import World
 
-WARM_UP = 3  # steps
+WARM_UP = 3  # the number of untimed steps before the measurement
 STEPS = 5  # the minimum number of timed steps
 SECONDS = 2.0  # the minimum total time of the timed steps
 RECENT = 4  # the running average of the weights spans about the last 1/RECENT of the steps
@@ -47,10 +47,11 @@ def measure_step(config: TrainConfig, world: World, noise_seconds: float = 0.0) 
     with world.agreed():
         try:
             ratio = noise_ratio(one_node(config), config.steps, noise_seconds) if noise_seconds else None
-            nodes = one_node(replace(config, lr=0.0))  # the parameters stay finite, and the step is as much work
+            # With lr 0, the parameters stay finite, and a step costs the same.
+            nodes = one_node(replace(config, lr=0.0))
             for step in range(WARM_UP):
                 nodes.descend(step)
-        except RuntimeError as error:  # such as too little memory
+        except RuntimeError as error:  # for example, out of memory
             raise InputError(f"--model {config.model} cannot be trained: {str(error).splitlines()[0]}") from error
     while len(times) < STEPS or sum(times) < SECONDS:
         begin = seconds_when_done()
@@ -77,7 +78,10 @@ def _frozen_bytes(nodes: Nodes) -> int:
 
 
 def _pass_seconds(nodes: Nodes) -> float:
-    """Time one pass over the trained parameters, the unit in which the planner counts compression and isotropy."""
+    """Time one elementwise pass over the trained parameters.
+
+    The planner estimates the cost of compression and of isotropic outer steps as multiples of this time.
+    """
     times = []
     for _ in range(STEPS):
         begin = seconds_when_done()

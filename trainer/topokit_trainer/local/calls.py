@@ -79,8 +79,8 @@ def answer(outputs: Any) -> Outputs:
 def collate(samples: Sequence[Any]) -> tuple[Any, Tensor]:
     """Stack samples into a batch: the inputs of a model (Tensor or `NamedTensors`) and its targets.
 
-    Samples are (input, target) pairs or dictionaries. A dictionary is passed to the model whole. Its ``labels`` or
-    ``targets`` entry supplies the targets, which are NaN if it has neither.
+    Samples are (input, target) pairs or dictionaries. All entries of a dictionary are passed to the model. Its
+    ``labels`` or ``targets`` entry supplies the targets. If the dictionary has neither entry, the targets are NaN.
     """
     try:
         if not isinstance(samples[0], Mapping):

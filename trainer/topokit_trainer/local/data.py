@@ -90,7 +90,7 @@ def digits() -> Data:
     if path and path.is_file():
         rows = np.loadtxt(path, delimiter=",")
     else:
-        from sklearn.datasets import load_digits  # which knows where its file is, or is not installed
+        from sklearn.datasets import load_digits  # the file was not found, so let scikit-learn locate it
 
         rows = np.column_stack(load_digits(return_X_y=True))
     images = torch.from_numpy(rows[:, :-1]).to(torch.float32).reshape(-1, 1, 8, 8)
@@ -101,7 +101,8 @@ def mnist(folder: Path) -> Data:
     """Read MNIST-format files. If only one of train and t10k exists, every fifth image is held out for testing."""
     if not folder.is_dir():
         raise InputError(f"--data-path {folder} is not a folder")
-    folder = next((raw for raw in (folder / "MNIST" / "raw", folder / "raw") if raw.is_dir()), folder)  # torchvision's
+    # Torchvision stores the files in one of these subfolders.
+    folder = next((raw for raw in (folder / "MNIST" / "raw", folder / "raw") if raw.is_dir()), folder)
     parts = [read_mnist(folder, prefix) for prefix in ("train", "t10k") if any(folder.glob(f"{prefix}-images*"))]
     if not parts:
         raise InputError(f"{folder} holds no train-images-idx3-ubyte or t10k-images-idx3-ubyte file (plain or .gz)")
@@ -230,10 +231,10 @@ def _shares(order: IntArray, nodes: int) -> IntArray:
 
 
 class NodeBatches:
-    """Batches of the nodes on this rank, a pure function of (seed, node, step).
+    """The batches of the nodes on this rank. Each batch depends only on the seed, the node and the step.
 
     Each node owns an equal share of the training data, and reshuffles it every epoch. An incomplete last batch is
-    dropped. A `TensorDataset` is moved to the device whole.
+    dropped. A `TensorDataset` is moved to the device once, in full.
     """
 
     def __init__(
@@ -294,7 +295,8 @@ class NodeBatches:
             return _rows(self.tensors[0], index), _rows(self.tensors[1], index)
         inputs, targets = [], []
         for node, number, row in zip(nodes, numbers, chosen, strict=True):
-            # Random augmentation uses PyTorch's generator. Seeding it by node makes it independent of the rank.
+            # Random augmentation uses PyTorch's global generator. Seed it per node and batch, so that the result does
+            # not depend on the rank.
             with seeded(keyed_seed(self.config.seed, "augmentation", node, number), self.device):
                 x, y = collate([self.dataset[int(i)] for i in row])
             inputs.append(x)
@@ -303,5 +305,5 @@ class NodeBatches:
 
 
 def _rows(tensor: Tensor, index: Tensor) -> Tensor:
-    """Return ``tensor[index]`` in a third of the time: each row is copied as a whole."""
+    """Return ``tensor[index]``. `index_select` copies whole rows, and takes a third of the time of indexing."""
     return tensor.index_select(0, index.flatten()).view(*index.shape, *tensor.shape[1:])

@@ -32,13 +32,13 @@ class LoopGradients:
     """Compute gradients node by node. Each node is a module whose parameters are views of the stacks."""
 
     name = "loop"
-    wrapper: nn.Module | None = None  # if set, called instead of the module of a rank's only node
+    wrapper: nn.Module | None = None  # a DDP wrapper to call instead of the module; needs one node per rank
 
     def __init__(
         self, stacks: NodeStacks, loss: LossFunction, random_key: Callable[[int, int], int] | None = None
     ) -> None:
         self.stacks, self.loss = stacks, loss
-        self.random_key = random_key  # seeds the forward pass of a row at a step, where the model draws random numbers
+        self.random_key = random_key  # maps (row, step) to the forward pass's seed, for models that draw random numbers
 
     def __call__(self, inputs: Any, targets: Tensor, step: int) -> Tensor:
         """Return the losses, and store the gradients in the stacks."""
@@ -121,18 +121,19 @@ class VmapGradients:
 
 
 class CompiledGradients(VmapGradients):
-    """The vmapped passes, traced and compiled for the shapes of the first batch; other shapes run uncompiled."""
+    """Compute gradients with vmap and torch.compile. Batches that differ in shape from the first run uncompiled."""
 
     name = "compiled"
     _shapes: list[torch.Size] | None = None
 
     def _forward(self, leaves: dict[str, Tensor], inputs: Any, targets: Tensor) -> Tensor:
-        from torch.fx.experimental.proxy_tensor import make_fx  # it takes a second to load
+        from torch.fx.experimental.proxy_tensor import make_fx  # imported late, because it takes a second
 
         eager = super()._forward
         shapes = [x.shape for x in (targets, *(inputs.values() if isinstance(inputs, dict) else [inputs]))]
         if self._shapes is None:
-            traced = make_fx(lambda p, x, y: eager(p, x, y))(leaves, inputs, targets.clone())  # it may be an input
+            # Clone the targets, because the same tensor may also be one of the model's inputs.
+            traced = make_fx(lambda p, x, y: eager(p, x, y))(leaves, inputs, targets.clone())
             self._shapes, self._compiled = shapes, torch.compile(traced, dynamic=False)
         try:
             return (self._compiled if shapes == self._shapes else eager)(leaves, inputs, targets)
@@ -161,7 +162,7 @@ def choose_engine(
         return loop, "asked for"
     if wanted == "auto" and stacks.rows == 1:
         return loop, "one node on this rank"
-    obstacle = "its optimizer evaluates the loss itself, node by node" if closures else None
+    obstacle = "the optimizer evaluates the loss itself, node by node" if closures else None
     obstacle = obstacle or _vmap_obstacle(stacks, loss, traits, batch)
     if obstacle is not None:
         if wanted != "auto":
@@ -174,17 +175,17 @@ def choose_engine(
     for gradient in stacks.gradients:
         gradient.zero_()
     fastest: GradientEngine = vmapped if seconds["vmap"] < seconds["loop"] else loop
-    return fastest, f"measured: vmap {1e3 * seconds['vmap']:.1f} ms, loop {1e3 * seconds['loop']:.1f} ms a step"
+    return fastest, f"measured: vmap {1e3 * seconds['vmap']:.1f} ms, loop {1e3 * seconds['loop']:.1f} ms per step"
 
 
 def _vmap_obstacle(
     stacks: NodeStacks, loss: LossFunction, traits: ModelTraits, batch: tuple[Any, Tensor]
 ) -> str | None:
     if traits.changing_buffers:
-        return f"its forward pass changes the buffer {traits.changing_buffers[0]}"
+        return f"the model's forward pass changes the buffer {traits.changing_buffers[0]}"
     if traits.random:
-        return "its forward pass draws random numbers, which need a separate seed per node"
-    # Two rows are enough for the trial. Their parameters differ, so that swapped rows are detected.
+        return "the model's forward pass draws random numbers, which need a separate seed per node"
+    # Two nodes are enough to test vmap. They get different parameters, so that a mix-up between nodes is detected.
     trial = NodeStacks(copy.deepcopy(stacks.template), 2, stacks.groups)
     with torch.no_grad():
         for stack in trial.stacks:
@@ -193,7 +194,7 @@ def _vmap_obstacle(
     try:
         VmapGradients(trial, loss)(x, y, 0)
     except (RuntimeError, ValueError, NotImplementedError) as error:
-        return f"vmap does not support it ({str(error).splitlines()[0][:120]})"
+        return f"vmap does not support the model or its loss ({str(error).splitlines()[0][:120]})"
     vmapped = [gradient.clone() for gradient in trial.gradients]
     LoopGradients(trial, loss)(x, y, 0)
     for a, b in zip(vmapped, trial.gradients, strict=True):

@@ -1,4 +1,4 @@
-"""The default loss, and the detection of which model outputs a loss compares with which targets."""
+"""The default loss, and the detection of how a loss function pairs logits with targets."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def _on_any_axis(logits: Tensor, targets: Tensor, prefer_last: bool = False) -> 
 
 
 def _fits(logits: Tensor, targets: Tensor) -> tuple[bool, bool]:
-    """Whether classes can be on the last axis, and on the second one."""
+    """Return whether the shapes allow the classes on the last axis of the logits, and on the second axis."""
     return logits.shape[:-1] == targets.shape, logits.shape[:1] + logits.shape[2:] == targets.shape
 
 
@@ -54,19 +54,19 @@ def loss_of_logits(loss: LossFunction) -> LossFunction:
 
 
 def _last(values: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
-    """Classes on the last axis."""
+    """Flatten logits with classes on the last axis, and drop the positions whose target is not a class."""
     values, targets = values.flatten(0, -2), targets.flatten()
     counted = (targets >= 0) & (targets < values.shape[1])  # other targets, such as -100, mark positions to ignore
     return (values, targets) if counted.all() else (values[counted], targets[counted])
 
 
 def _second(values: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
-    """Classes on the second axis."""
+    """Flatten logits with classes on the second axis, and drop the positions whose target is not a class."""
     return _last(values.movedim(1, -1), targets)
 
 
 def _next(values: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
-    """Classes on the last axis, and each position predicts the target of the next one."""
+    """Flatten logits with classes on the last axis, where each position predicts the next position's target."""
     return _last(values[:, :-1], targets[:, 1:])
 
 

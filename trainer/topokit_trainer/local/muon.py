@@ -35,6 +35,7 @@ class MuonWithAdamW(Optimizer):
         """Step both optimizers."""
         loss = None if closure is None else closure()
         for part, group in zip(self._parts, self.param_groups, strict=True):
-            part.param_groups, part.state = [group], self.state  # load_state_dict replaces both
+            # `load_state_dict` replaces the groups and the state, so share them again at every step.
+            part.param_groups, part.state = [group], self.state
             part.step()
         return loss

@@ -1,8 +1,8 @@
-"""Run torch optimizers on node stacks. The optimizers must update parameters in place.
+"""Run torch optimizers on the stacked parameters of several nodes. The optimizers must update parameters in place.
 
 An elementwise optimizer, such as SGD or Adam, treats the stack of all nodes as one large parameter, which gives each
-node the same result as on its own. Optimizers that look at whole tensors (LBFGS, Muon, Adafactor) run once per node. A
-user's optimizer is classified by a trial, not by its name.
+node the same result as a separate optimizer would. Optimizers that look at whole tensors (LBFGS, Muon, Adafactor) run
+once per node. A user's optimizer is classified by a few test steps, not by its name.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class NodeOptimizer:
 
     def __init__(self, optimizers: Sequence[Optimizer], scheduler: SchedulerFactory | None) -> None:
         self.optimizers = optimizers
-        self.made_with = [  # the numbers of each group (learning rate, momentum ...), before a schedule changes them
+        self.made_with = [  # each group's hyperparameters, before a scheduler changes them
             {k: v for k, v in group.items() if type(v) in (int, float, tuple)} for group in self.optimizer.param_groups
         ]
         self.schedulers = [_made(scheduler, optimizer) for optimizer in optimizers] if scheduler else []
@@ -142,9 +142,9 @@ def _required(function: Callable[..., Any]) -> list[str]:
 
 def is_elementwise(stacks: NodeStacks, factory: OptimizerFactory) -> bool:
     """Test whether one optimizer on a stack of two nodes gives the same result as two separate optimizers."""
-    model = copy.deepcopy(stacks.template).double()  # half precision would differ by its rounding alone
+    model = copy.deepcopy(stacks.template).double()  # in half precision, rounding alone would make the results differ
     template = factory(model)
-    # State made at construction has the shapes of single models and cannot be stacked afterwards.
+    # State that the constructor creates has the shapes of a single model, and cannot be stacked afterwards.
     if "closure" in _required(template.step) or template.state:
         return False
     groups = group_names(model, template)
@@ -187,7 +187,7 @@ def _require_in_place(stacks: NodeStacks, name: str) -> None:
 class StackedOptimizer(NodeOptimizer):
     """One elementwise optimizer for all nodes on this rank.
 
-    It reuses the optimizer `template`, and replaces the parameters of its groups by the stacks.
+    The class reuses the optimizer `template`, and replaces the parameters in its groups by the parameter stacks.
     """
 
     def __init__(self, stacks: NodeStacks, template: Optimizer, scheduler: SchedulerFactory | None) -> None:
@@ -223,7 +223,7 @@ class StackedOptimizer(NodeOptimizer):
             if entries:
                 self.optimizer.state[stack] = entries
 
-    # State that moves with a model to another node
+    # State that TELEPORTATION moves with a model to another node
 
     @property
     def rows(self) -> list[Tensor]:
@@ -268,5 +268,8 @@ class PerNodeOptimizer(NodeOptimizer):
 
 
 def _has_rows(value: Any, stack: Tensor) -> bool:
-    """Whether a state tensor has a row for each node, also where the number of nodes has just changed."""
+    """Return whether a state tensor has one row per node.
+
+    Only the width is compared, because the number of nodes on this rank may have just changed.
+    """
     return isinstance(value, Tensor) and value.ndim == 2 and value.shape[1] == stack.shape[1]

@@ -16,7 +16,7 @@ from topokit_trainer.local.timing import seconds_when_done
 from topokit_trainer.ranks.world import World
 from topokit_trainer.specs import parse_speeds
 
-HELD_UP = 10  # a gradient counts as at most this many times as long as the previous one
+HELD_UP = 10  # a gradient's measured time is capped at this multiple of the previous gradient's time
 SIDE = 96  # size of the matrices that "burn" multiplies; a product takes tens of microseconds
 
 
@@ -46,7 +46,7 @@ class Pace:
         if self.speed >= 1 or error is not None:
             return
         done = seconds_when_done()
-        # If the process was stopped meanwhile, that time must not count as computation.
+        # Cap the time, so that a period in which the process was suspended does not count as computation.
         self._took = min(done - self._started, HELD_UP * self._took)
         until = done + self._took * (1 / self.speed - 1)
         if self.by == "sleep":
@@ -54,7 +54,7 @@ class Pace:
             return
         matrix = torch.zeros(SIDE, SIDE)
         while time.perf_counter() < until:
-            torch.mm(matrix, matrix)  # during which other threads of the process can run
+            torch.mm(matrix, matrix)  # releases the GIL, so that other threads can run
 
 
 def pace_of(config: TrainConfig, nodes: int, world: World) -> Pace:

@@ -1,8 +1,8 @@
 """Node-stacked parameters: the models of the nodes on this rank, as rows of a few contiguous tensors.
 
-Every algorithm works on these stacks, so the same code runs one node per rank or a thousand. A stack holds the
-parameters of one optimizer group and one dtype, and the parameters are views into it. Tied parameters appear once, and
-frozen ones not at all. Buffers that change in training, such as BatchNorm's statistics, also have one row per node.
+Every algorithm works on these stacks, so the same code runs with one node per rank or with a thousand. A stack holds
+the parameters of one optimizer group and one dtype, and the parameters are views into it. Tied parameters appear once,
+and frozen ones not at all. Buffers that change in training, such as BatchNorm's statistics, also have one row per node.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class NodeStacks:
         self,
         model: nn.Module,
         rows: int,
-        groups: Sequence[Sequence[str]],  # parameter names by optimizer group; others are frozen and shared
+        groups: Sequence[Sequence[str]],  # parameter names per optimizer group; all other parameters are frozen
         changing_buffers: Sequence[str] = (),
         copies: int = 1,
     ) -> None:
@@ -69,7 +69,8 @@ class NodeStacks:
         self.slots: list[StackSlot] = []
         self.stacks: list[nn.Parameter] = []  # each of shape (rows, columns), with its `grad`
         self.group_of: list[int] = []  # the optimizer group of each stack
-        self.wide: list[Tensor] = []  # shape (copies * rows, columns): each stack, then the other copies of its nodes
+        # Each of shape (copies * rows, columns): a stack's rows, followed by the rows of the nodes' other model copies.
+        self.wide: list[Tensor] = []
         self._all_gradients: list[Tensor] = []
         for group, names in enumerate(groups):
             if lazy := [name for name in names if is_lazy(parameters[name])]:
@@ -77,7 +78,7 @@ class NodeStacks:
                     f"parameter {lazy[0]} has no shape yet; run the lazy model once in the function that creates it"
                 )
             if empty := [name for name in names if not parameters[name].numel()]:
-                raise InputError(f"parameter {empty[0]} has no values; remove it, or freeze it")
+                raise InputError(f"parameter {empty[0]} has no elements; remove it, or freeze it")
             kinds: dict[tuple[torch.dtype, torch.device], dict[str, Tensor]] = {}
             for name in names:
                 kinds.setdefault((parameters[name].dtype, parameters[name].device), {})[name] = parameters[name]
@@ -128,7 +129,7 @@ class NodeStacks:
         return [torch.cat(parts) for parts in rows]
 
     def views(self, tensors: Sequence[Tensor]) -> dict[str, Tensor]:
-        """Return a view of each parameter by name, of shape (rows, *parameter shape), into stack-shaped tensors."""
+        """Split stack-shaped tensors into one view per parameter name, of shape (rows, *parameter shape)."""
         return {s.name: tensors[s.stack].detach()[:, s.columns].view(-1, *s.shape) for s in self.slots}
 
     @property
@@ -140,7 +141,8 @@ class NodeStacks:
 
     def _module_of(self, row: int) -> nn.Module:
         parameters, buffers = dict(self.template.named_parameters()), dict(self.template.named_buffers())
-        # Frozen tensors stay shared; the others are replaced wherever the model refers to them, also in plain lists.
+        # Frozen tensors stay shared. Trained tensors are replaced wherever the model refers to them, even in plain
+        # lists.
         copies: dict[int, Any] = {id(t): t for t in (*parameters.values(), *buffers.values())}
         for slot in self.slots:
             parameter = nn.Parameter(self.stacks[slot.stack].detach()[row, slot.columns].view(slot.shape))
@@ -152,7 +154,7 @@ class NodeStacks:
 
     @torch.no_grad()
     def load_average(self, module: nn.Module, means: Sequence[Tensor], buffers: dict[str, Tensor]) -> None:
-        """Write averaged parameters (each of shape (columns,)) and buffers into a module like the template."""
+        """Write averaged parameters (one flat tensor per stack) and buffers into a copy of the template model."""
         parameters, own = dict(module.named_parameters()), dict(module.named_buffers())
         for slot in self.slots:
             parameters[slot.name].copy_(means[slot.stack][slot.columns].view(slot.shape))

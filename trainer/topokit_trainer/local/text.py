@@ -17,9 +17,9 @@ from topokit.files import read_bytes
 from topokit.matrix import IntArray
 
 SUFFIXES = (".txt", ".md")
-UNKNOWN = "\ufffd"  # token 0, for characters that only the test part has
-TESTED = 1024  # the most test samples; every evaluation runs all of them on every node
-CODES = 0x110000  # of Unicode
+UNKNOWN = "\ufffd"  # token 0, for characters that occur only in the test set
+TESTED = 1024  # the maximum number of test samples; every evaluation runs all of them on every node
+CODES = 0x110000  # the number of Unicode code points
 
 
 class Texts(TensorDataset):
@@ -34,7 +34,7 @@ def read_texts(folder: Path, length: int) -> tuple[Texts, Texts]:
     """Read all text files under a folder. The last tenth of each file supplies up to 1,024 test samples.
 
     Each sample is labelled with its document, or with its top-level subfolder if the documents are in subfolders. Token
-    0 stands for all characters that occur only in the test set.
+    0 represents all characters that occur only in the test set.
     """
     if not folder.is_dir():
         raise InputError(f"--data-path {folder} is not a folder")

@@ -39,13 +39,13 @@ class HostEvent:
 
 
 class Span:
-    """Time a device's work between two points of a program, without blocking."""
+    """Measure how long a device takes for the work between this object's creation and `end`, without blocking."""
 
     def __init__(self, device: torch.device) -> None:
         make: Any = partial(torch.cuda.Event, enable_timing=True) if device.type == "cuda" else HostEvent
         self._first, self._last = make(), make()
         self._first.record()
-        self.left = False  # whether the program has passed the end; the device may lag behind
+        self.left = False  # whether `end` has been called; the device may still be working
         self._seen: float | None = None
         self.lasted()
 

@@ -1,8 +1,8 @@
 """Atomic checkpoints that store each node's state, so that a run resumes on the same trajectory.
 
 A checkpoint is a folder such as ``step-00000100``, with the averaged model and one file per rank. A rank's file stores
-its nodes (or their tokens) by number, so that a run can resume with a different number of ranks. The folder is renamed
-to its final name only when all files are on disk, so every checkpoint is complete.
+its nodes (in TELEPORTATION, its tokens) by number, so that a run can resume with a different number of ranks. The
+folder is renamed to its final name only when all files are on disk, so every checkpoint is complete.
 """
 
 from __future__ import annotations
@@ -41,8 +41,8 @@ class Progress:
     """The progress of a run, saved together with the state of its nodes."""
 
     step: int = 0
-    seconds: float = 0.0  # spent training, over all starts, without evaluations and checkpoints
-    engine: str = ""  # of the gradients
+    seconds: float = 0.0  # the training time, summed over restarts, without evaluations and checkpoints
+    engine: str = ""  # the name of the gradient engine
 
 
 class Checkpoints:
@@ -58,7 +58,7 @@ class Checkpoints:
 
     def __init__(self, folder: Path, world: World, trajectory: dict[str, Any], keep: int) -> None:
         self.folder, self.world, self.trajectory, self.keep = folder, world, trajectory, keep
-        self.planned = trajectory["steps"]  # the steps configured for the saved run, once `progress` has read them
+        self.planned = trajectory["steps"]  # `progress` replaces this with the saved run's configured steps
 
     def open(self) -> None:
         """Create the folder and check that all ranks share it. Its existence marks the run as resumable."""
@@ -141,7 +141,8 @@ class Checkpoints:
         read = cache(lambda name: read_state(path / name, advice))
         files, mine = sorted(places), set(nodes.keys)
         needed = [name for name in files if not mine.isdisjoint([*places[name], *revived])]
-        needed = needed or [max(files, key=lambda name: len(places[name]))]  # a rank without tokens needs an example
+        # A TELEPORTATION rank without tokens still needs the shared optimizer state from some file.
+        needed = needed or [max(files, key=lambda name: len(places[name]))]
         found = {key: state for name in needed for key, state in read(name)["nodes"].items()}
         if mine.intersection(revived):
             found |= dict.fromkeys(revived, _mean(list(found.values())))
@@ -190,7 +191,7 @@ def require_same_settings(out: Path, then: dict[str, Any], now: dict[str, Any]) 
     then = TrainConfig().trajectory() | stored_settings(then)
     if then.get("schedule") != now.get("schedule") and (out / "schedule.json").exists():
         schedule = Schedule.load(out / "schedule.json")
-        if schedule.has_hash(then["schedule"]):  # the hash of topokit 0.1.0
+        if schedule.has_hash(then["schedule"]):  # the run may have stored a hash in the format of topokit 0.1.0
             then["schedule"] = schedule.content_hash
     for name, value in now.items():
         if then.get(name) != value and not (name == "steps" and then["steps"] < value):
@@ -205,7 +206,7 @@ def notes_on_more_steps(planned: int, config: TrainConfig, given: Collection[str
     """Return a note if a run is extended beyond the steps that its learning-rate schedule was made for."""
     if planned == config.steps or (config.lr_schedule == "constant" and "scheduler" not in given):
         return []
-    return [f"the run was started with {planned} steps, and keeps the learning-rate schedule made for them"]
+    return [f"the run was started with {planned} steps, and keeps the learning-rate schedule made for that length"]
 
 
 def _load_counts(nodes: Nodes, contents: list[dict[str, Any]]) -> None:
@@ -240,7 +241,7 @@ def state_of_node(nodes: Nodes, row: int) -> dict[str, Any]:
 @torch.no_grad()
 def load_node_states(nodes: Nodes, states: list[dict[str, Any]], example: dict[str, Any] | None = None) -> None:
     """Load the states of all local nodes. State that all nodes share is read from `example`."""
-    # The configuration knows nothing of a model and an optimizer given from Python.
+    # A model or optimizer that is passed from Python is not in the stored settings, so compare the saved state itself.
     here = [stack.shape[1] for stack in nodes.stacks.stacks], list(nodes.stacks.buffers), nodes.optimizer.kind
     for row, state in enumerate(states):
         if here != ([len(values) for values in state["parameters"]], list(state["buffers"]), state["kind"]):

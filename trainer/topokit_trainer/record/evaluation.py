@@ -27,7 +27,7 @@ EvaluationFunction = Callable[[nn.Module], Mapping[str, float]]
 # The metrics of each model. Accuracy is NaN without classes. Perplexity, exp(mean cross entropy), needs tokens.
 MEASURED = ("loss", "accuracy", "perplexity")
 SAMPLES_AT_ONCE = 1024
-TARGETS_AT_ONCE = 4096  # their logits are in memory together
+TARGETS_AT_ONCE = 4096  # limits the size of an evaluation batch, whose logits must all fit in memory
 
 
 def figures(average: Tensor, nodes: Tensor) -> dict[str, float]:
@@ -51,7 +51,7 @@ class Evaluator:
     ) -> None:
         self.stacks, self.loss = stacks, loss
         self.dataset, self.world, self.dtype = dataset, world, dtype
-        self._example = collate([dataset[0]])[1]  # targets of a batch of one
+        self._example = collate([dataset[0]])[1]  # the targets of a batch with one sample
         self.chunk = min(SAMPLES_AT_ONCE, max(1, TARGETS_AT_ONCE // max(1, self._example.numel())))
         self.average = copy.deepcopy(stacks.template)
         self.average_only = False
@@ -121,7 +121,8 @@ class Evaluator:
     def measure(self, models: Sequence[nn.Module], shared: int = 0, dataset: Dataset[Any] | None = None) -> Tensor:
         """Return one row of `MEASURED` metrics per model.
 
-        The last ``shared`` models are the same on all ranks, so the ranks split the batches for them.
+        The last ``shared`` models are the same on all ranks, so each rank evaluates them on only a share of the
+        batches.
         """
         totals, own = torch.zeros((len(models), 4), dtype=torch.float64), len(models) - shared
         for model in models:
@@ -141,7 +142,7 @@ class Evaluator:
 
     @cached_property
     def _reading(self) -> Reading | None:
-        """Which outputs belong to which targets, where samples have several."""
+        """The function that pairs logits with targets, if each sample has several targets; otherwise None."""
         if self._example.ndim < 2 or self._example.is_floating_point():
             return None
         inputs, targets = next(self._batches(self.dataset))
@@ -150,7 +151,7 @@ class Evaluator:
             return find_reading(self.average(inputs[:8]), targets[:8], self.loss)
 
     def _sums(self, outputs: Outputs, targets: Tensor) -> Tensor:
-        """Return loss, hits and cross entropy of a batch, each times the number of its targets, and that number."""
+        """Return (loss, accuracy, cross entropy, 1) for a batch, multiplied by the batch's number of targets."""
         loss, logits, entropy = float(self.loss(outputs, targets)), logits_of(outputs), math.nan
         if self._reading is not None:
             logits, targets = self._reading(logits, targets)

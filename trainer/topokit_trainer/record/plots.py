@@ -153,7 +153,7 @@ def _metric_keys(metrics: str | Sequence[str], last: Sequence[Metrics], wide: bo
 
 
 def _labels(runs: Runs) -> list[str]:
-    """Return the name of each method in the legend, without a parent folder that all share."""
+    """Return each method's name for the legend. A parent folder that all names share is removed."""
     siblings = len({Path(name).parent for name in runs.methods}) == 1
     return [
         (Path(name).name or name) if siblings and seeds[0].name.startswith(name) else name
@@ -179,7 +179,10 @@ def _styles(runs: Runs) -> list[dict[str, Any]]:
 
 
 def _at_common_steps(seeds: Sequence[Record]) -> list[list[Metrics]]:
-    """Return equally many evaluations of each seed. Where their steps differ, as on a real clock, use the nearest."""
+    """Return the same number of evaluations for each seed.
+
+    If the seeds were evaluated at different steps, as on a real clock, use the evaluation at the nearest step.
+    """
     steps = min((column(run.rows, "step") for run in seeds), key=len)
     found = []
     for run in seeds:
@@ -198,7 +201,7 @@ def _describe_axes(axes: Any, key: str, against: str, last: Sequence[Metrics]) -
 
 
 def _places(run: Record, rows: Sequence[Metrics], against: str, network: Network | None, step_time: str | float) -> Any:
-    """Return where evaluations lie on the horizontal axis."""
+    """Return the x coordinate of each evaluation."""
     config, sent = run.config, np.array(column(rows, "bytes_sent_per_node"))
     rounds = np.array(column(rows, "step" if config.algorithm == "allreduce" else "round"))
     if against == "rounds" and np.isnan(rounds).all():
@@ -214,7 +217,7 @@ def _places(run: Record, rows: Sequence[Metrics], against: str, network: Network
             f"seconds of {run.name} cannot be predicted: the rounds of asynchronous runs and of --outer-every differ "
             "in cost"
         )
-    parts = config.fragments * config.power_iterations  # exchanges in a round, each with its latency
+    parts = config.fragments * config.power_iterations  # the number of exchanges per round; each adds latency
     if config.algorithm == "gossip-isoloco":
         parts *= run.schedule.period or 1
     size, n = sent[-1] / max(rounds[-1], 1) / parts, network.nodes

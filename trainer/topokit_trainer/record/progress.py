@@ -30,7 +30,7 @@ class ProgressLine:
         rate, self._next = (step - self._first) / (now - self._since), now + EVERY
         left = timedelta(seconds=round((self.steps - step) / rate))
         text = f"step {step} of {self.steps}  {rate:.3g} steps/s  {left} left"
-        # Return the cursor, so that output from other processes starts at the left margin.
+        # Move the cursor back, so that output from other processes starts at the left margin.
         sys.stderr.write(f"\r{text.ljust(self._width)}\r")
         sys.stderr.flush()
         self._width = len(text)

@@ -88,7 +88,8 @@ class Runs:
         seen: list[str] = []
         for run in self.records:
             key = run.apart_from("seed", "lr") if run.config.validate else run.apart_from("seed")
-            seen.append(run.apart_from())  # a repeated seed is no new sample, and gets a row of its own
+            # A run that repeats a seed is not an independent sample, so it gets its own table row.
+            seen.append(run.apart_from())
             tried.setdefault((key, seen.count(seen[-1])), {}).setdefault(run.config.lr, []).append(run)
         chosen = [self._best(rates) for rates in tried.values()]
         folders = [runs[0].name for _, runs in chosen]
@@ -100,7 +101,7 @@ class Runs:
         self.methods = {name: runs for name, (_, runs) in zip(names, chosen, strict=True)}
 
     def _best(self, rates: dict[float, list[Record]]) -> tuple[str, list[Record]]:
-        """Return the name of a method, and its runs at the rate with the lowest mean validation loss."""
+        """Return the name of a method, and its runs at the learning rate with the lowest mean validation loss."""
         if len(rates) == 1:
             [runs] = rates.values()
             return runs[0].method or re.sub(r"-seed\d+$", "", runs[0].name), runs
@@ -109,7 +110,7 @@ class Runs:
         best = min(losses, key=losses.__getitem__)
         name = rates[best][0].method or re.sub(r"-lr[\d.e+-]+-seed\d+$", "", rates[best][0].name)
         found = ", ".join(f"{lr:g}: {loss:.4g}" for lr, loss in losses.items())
-        edge = {min(rates): "; try a lower one, too", max(rates): "; try a higher one, too"}.get(best, "")
+        edge = {min(rates): "; also try a lower lr", max(rates): "; also try a higher lr"}.get(best, "")
         self.notes.append(f"{name}: lr {best:g} chosen by validation loss ({found}){edge}")
         return name, rates[best]
 

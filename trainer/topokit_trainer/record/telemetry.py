@@ -125,7 +125,7 @@ class RunFolder:
         self.truncate(step)
 
     def _write_table(self, path: Path) -> None:
-        """Write the metrics as CSV, except those of teams, which are dictionaries."""
+        """Write the metrics as CSV. Nested dictionaries, such as the metrics of TELEPORTATION's teams, are left out."""
         cells = [{name: value for name, value in row.items() if not isinstance(value, dict)} for row in self.rows]
         columns = dict.fromkeys(name for row in cells for name in row)
         write_text(path, to_csv(list(columns), [columns | row for row in cells]))
@@ -180,7 +180,7 @@ def describe(row: Metrics) -> str:
 def interruption(config: TrainConfig) -> str:
     """Return the advice for resuming a run that was saved on interruption."""
     # Without --out, the command line uses a temporary folder and turns periodic checkpoints off.
-    return f"saved; {_again(config)}{'' if config.checkpoint_every else ', if it has --out'}"
+    return f"saved; {_again(config)}{'' if config.checkpoint_every else ', provided that the command has --out'}"
 
 
 def how_to_resume(config: TrainConfig) -> str:
@@ -202,7 +202,10 @@ def observers(config: TrainConfig, given: Observer | None) -> list[Observer]:
 
 
 def _tensorboard(out: Path | None) -> Observer:
-    """Return a callback that logs evaluations to TensorBoard, replacing old events from its first step on."""
+    """Return a callback that logs evaluations to TensorBoard.
+
+    Existing events from the first logged step onwards are discarded.
+    """
     if out is None:
         raise InputError("--tensorboard needs --out, the folder that events are written into")
     try:
