@@ -27,6 +27,11 @@ class AlgorithmFacts:
 OUTER_OPTIONS = ("local_steps", "outer_step", "outer_every", "outer_momentum", "outer_lr")
 EXCHANGE_OPTIONS = ("fragments", "outer_overlap", "outer_compressor")  # used by the synchronous variants of DiLoCo
 
+# Texts that the algorithms with an exact mean share
+ANY_SCHEDULE = "any schedule: only its number of nodes is used, and its trees if it has any"
+EXACT_MEAN_MEMORY = "two models more, a third for error feedback; two fragments with --outer-overlap"
+EXACT_MEAN_TRAFFIC = "2 (n - 1)/n models every --local-steps (as a ring all-reduce); less with --outer-compressor"
+
 ALGORITHMS: dict[str, AlgorithmFacts] = {
     "ad-psgd": AlgorithmFacts(
         home="ad_psgd:AdPsgd",
@@ -126,7 +131,7 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         needs="hyper-cuboid, or one-peer graphs of 2^k nodes",
         options=(*OUTER_OPTIONS, *EXCHANGE_OPTIONS),
         kept=2,
-        memory="two models more, a third for error feedback; two fragments with --outer-overlap",
+        memory=EXACT_MEAN_MEMORY,
         sent=1,
         traffic="one model per message, a whole period every --local-steps; 0.14 models with int:4 compression",
         source="IsoLoCo, arXiv:2607.03011, with exact gossip in the place of its all-reduce",
@@ -209,7 +214,7 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
     "sparse-isoloco": AlgorithmFacts(
         home="outer_steps:OuterGossip",
         summary="sparseloco, where each node first makes the singular values of its outer gradient equal",
-        needs="any schedule: only its number of nodes is used, and its trees if it has any",
+        needs=ANY_SCHEDULE,
         options=(*OUTER_OPTIONS, *EXCHANGE_OPTIONS),
         kept=2,
         memory="two models more: slow weights and error buffer; two fragments with --outer-overlap",
@@ -219,7 +224,7 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
     "sparseloco": AlgorithmFacts(
         home="outer_steps:OuterGossip",
         summary="many local steps, then each node sends 3 % of its outer gradient to all others, in 2 bits",
-        needs="any schedule: only its number of nodes is used, and its trees if it has any",
+        needs=ANY_SCHEDULE,
         options=(*OUTER_OPTIONS, *EXCHANGE_OPTIONS),
         kept=2,
         memory="two models more: slow weights and error buffer; two fragments with --outer-overlap",
@@ -269,47 +274,47 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
     "diloco": AlgorithmFacts(
         home="outer_steps:OuterGossip",
         summary="a baseline: many local steps, then an outer step with momentum on the exact mean of all nodes",
-        needs="any schedule: only its number of nodes is used, and its trees if it has any",
+        needs=ANY_SCHEDULE,
         options=(*OUTER_OPTIONS, *EXCHANGE_OPTIONS),
         kept=2,
-        memory="two models more, a third for error feedback; two fragments with --outer-overlap",
-        traffic="2 (n - 1)/n models every --local-steps (as a ring all-reduce); less with --outer-compressor",
+        memory=EXACT_MEAN_MEMORY,
+        traffic=EXACT_MEAN_TRAFFIC,
         source="Douillard et al. 2023; Douillard et al. 2025 (fragments: Streaming DiLoCo)",
     ),
     "isoloco": AlgorithmFacts(
         home="outer_steps:OuterGossip",
         summary="a baseline: diloco, with the singular values of the mean outer gradient made equal",
-        needs="any schedule: only its number of nodes is used, and its trees if it has any",
+        needs=ANY_SCHEDULE,
         options=(*OUTER_OPTIONS, *EXCHANGE_OPTIONS),
         kept=2,
-        memory="two models more, a third for error feedback; two fragments with --outer-overlap",
-        traffic="2 (n - 1)/n models every --local-steps (as a ring all-reduce); less with --outer-compressor",
+        memory=EXACT_MEAN_MEMORY,
+        traffic=EXACT_MEAN_TRAFFIC,
         source="IsoLoCo, arXiv:2607.03011",
     ),
     "outer-auto": AlgorithmFacts(
         home="outer_steps:OuterGossip",
         summary='needs no tuning: diloco with momentum set by the node count and the round; outer="auto" in Python',
-        needs="any schedule: only its number of nodes is used, and its trees if it has any",
+        needs=ANY_SCHEDULE,
         options=(*OUTER_OPTIONS, *EXCHANGE_OPTIONS),
         kept=2,
-        memory="two models more, a third for error feedback; two fragments with --outer-overlap",
-        traffic="2 (n - 1)/n models every --local-steps (as a ring all-reduce); less with --outer-compressor",
+        memory=EXACT_MEAN_MEMORY,
+        traffic=EXACT_MEAN_TRAFFIC,
         source="topokit, after Douillard et al. 2023 (DiLoCo)",
     ),
     "average": AlgorithmFacts(
         home="outer_steps:OuterGossip",
         summary="plain averaging: diloco with rate 1 and no momentum; unlike local-sgd, it can compress and overlap",
-        needs="any schedule: only its number of nodes is used, and its trees if it has any",
+        needs=ANY_SCHEDULE,
         options=(*OUTER_OPTIONS, *EXCHANGE_OPTIONS),
         kept=2,
-        memory="two models more, a third for error feedback; two fragments with --outer-overlap",
-        traffic="2 (n - 1)/n models every --local-steps (as a ring all-reduce); less with --outer-compressor",
+        memory=EXACT_MEAN_MEMORY,
+        traffic=EXACT_MEAN_TRAFFIC,
         source="McMahan et al. 2017 (FedAvg)",
     ),
     "local-sgd": AlgorithmFacts(
         home="local_sgd:LocalSgd",
         summary="a baseline: nodes train independently for --local-steps, then average exactly",
-        needs="any schedule: only its number of nodes is used, and its trees if it has any",
+        needs=ANY_SCHEDULE,
         options=("local_steps",),
         memory="none",
         traffic="2 (n - 1)/n models every --local-steps (as a ring all-reduce)",
