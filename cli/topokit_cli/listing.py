@@ -103,7 +103,7 @@ def _entries(what: What) -> list[dict[str, Any]]:
 
         return _summaries({name: objective.summary for name, objective in SPECTRAL.items()} | OTHER_OBJECTIVES)
     from topokit_trainer import catalog
-    from topokit_trainer.config import flag
+    from topokit_trainer.settings import flag
 
     if what == "algorithms":
         return [

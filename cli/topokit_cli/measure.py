@@ -15,7 +15,8 @@ from topokit_cli.failures import BAD_INPUT
 from topokit_cli.options import JSON, option, refuse
 from topokit_cli.output import out
 from topokit_cli.train import settings_options
-from topokit_trainer.config import TrainConfig, flag
+from topokit_trainer.config import TrainConfig
+from topokit_trainer.settings import flag
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

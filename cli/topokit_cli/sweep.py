@@ -16,7 +16,8 @@ from topokit_cli.output import out
 from topokit_cli.sources import is_name, resolve, takes_weights
 from topokit_cli.sweep_values import values_of
 from topokit_trainer.catalog import ALGORITHMS
-from topokit_trainer.config import ASYNCHRONOUS, TrainConfig, config_from_arguments, flag, listed, readers
+from topokit_trainer.config import ASYNCHRONOUS, TrainConfig, config_from_arguments, listed, readers
+from topokit_trainer.settings import flag
 
 if TYPE_CHECKING:
     from topokit.matrix import Graph

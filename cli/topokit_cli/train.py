@@ -20,8 +20,9 @@ from topokit_cli.output import out
 from topokit_cli.several_runs import Evaluations, check_all, train_missing
 from topokit_cli.sources import check_figure, write_figure
 from topokit_cli.sweep import Run, methods_of, plan
-from topokit_trainer.config import CHOICES, TYPES, TrainConfig, flag, help_of
+from topokit_trainer.config import CHOICES, TYPES, TrainConfig, help_of
 from topokit_trainer.config_file import COMMAND, SINGLE, read_settings, require_schedule
+from topokit_trainer.settings import flag
 
 if TYPE_CHECKING:
     from topokit_trainer.record.runs import Runs

@@ -26,13 +26,13 @@ from topokit_trainer.config import (
     add_arguments,
     arguments_from_config,
     config_from_arguments,
-    flag,
     help_of,
 )
 from topokit_trainer.config_file import read_run, write_run
 from topokit_trainer.launch.command import main as run_rank
 from topokit_trainer.record import plots
 from topokit_trainer.record.telemetry import read_metrics
+from topokit_trainer.settings import flag
 
 
 def parser():

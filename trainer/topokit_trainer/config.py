@@ -6,17 +6,15 @@ Importing this module loads no PyTorch, so that `--help` and validation stay qui
 from __future__ import annotations
 
 import argparse
-import operator
-from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import Field, asdict, dataclass, field, fields
-from difflib import get_close_matches
-from math import isfinite
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import Field, asdict, dataclass, fields
 from numbers import Real
 from pathlib import Path
 from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 from topokit.errors import InputError
 from topokit_trainer.catalog import ALGORITHMS, DATASETS, MODELS, OPTIMIZERS
+from topokit_trainer.settings import checked, flag, option
 from topokit_trainer.specs import (
     parse_algorithm,
     parse_compressor,
@@ -38,34 +36,6 @@ FEW = 5  # an option's help text names the algorithms that use it, if there are 
 def listed(names: Sequence[str]) -> str:
     """Join names as in a sentence: "a, b and c"."""
     return " and ".join(filter(None, (", ".join(names[:-1]), names[-1])))
-
-
-def option(
-    default: Any,
-    text: str,
-    *,
-    at_least: float | None = None,
-    above: float | None = None,
-    below: float | None = None,
-    known: Collection[str] = (),
-    own: str = "",
-    read: Callable[[str], object] | None = None,
-    changeable: bool = False,
-    group: str = "",
-    everyday: bool = False,
-) -> Any:
-    """Declare a setting with its default, help text and validation rules.
-
-    `text` is the help text. If only a few algorithms use the setting, their names are prepended. `group` starts a new
-    heading in the help. ``topokit train --help`` shows only `everyday` settings, and ``--help-all`` shows all.
-
-    A number is checked against the bounds `at_least`, `above` and `below`. A name must be in `known`, or have the
-    user-defined form `own`, such as ``package.module:function``. `read` parses a text value, and raises if it is
-    invalid. A `changeable` setting does not affect the training results, so a run can resume with a different value.
-    """
-    rules = {"at_least": at_least, "above": above, "below": below, "known": known, "own": own, "read": read}
-    shown = {"help": text, "group": group, "everyday": everyday}
-    return field(default=default, metadata={"changeable": changeable, **shown, **rules})
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -304,7 +274,8 @@ class TrainConfig:
         """Validate the values, and normalize those that have several spellings."""
         if isinstance(self.consensus_step, Real) and not isinstance(self.consensus_step, bool):
             self._set(consensus_step=repr(float(self.consensus_step)))
-        self._set(**{f.name: _checked(f, getattr(self, f.name)) for f in fields(self)})
+        for f in fields(self):
+            self._set(**{f.name: checked(f, getattr(self, f.name), TYPES[f.name], CHOICES.get(f.name, ()))})
         self._check_data()
         self._check_optimizer()
         if self.algorithm in DILOCO_KIND:
@@ -405,56 +376,6 @@ CHOICES = {name: get_args(hint) for name, hint in HINTS.items() if get_origin(hi
 TYPES = {name: str if name in CHOICES else (get_args(hint) or (hint,))[0] for name, hint in HINTS.items()}
 
 
-def _checked(setting: Field[Any], value: Any) -> Any:
-    """Validate the value of a setting, and return it in its stored form."""
-    name = flag(setting.name)
-    rules = setting.metadata
-    kind = TYPES[setting.name]
-    if value is None and setting.default is None:
-        return None
-    if kind in (int, float):
-        return _within_bounds(name, _number(name, kind is int, value), rules)
-    if kind is Path and isinstance(value, str):
-        return Path(value)
-    if setting.name in CHOICES and value not in CHOICES[setting.name]:
-        raise InputError(f"{name} must be one of {', '.join(CHOICES[setting.name])}; got {value!r}")
-    if rules["known"] or rules["read"]:
-        return _text(name, value, rules)
-    return value
-
-
-def _within_bounds(name: str, number: float, rules: Mapping[str, Any]) -> float:
-    for rule, holds in (("at_least", operator.ge), ("above", operator.gt), ("below", operator.lt)):
-        if rules[rule] is not None and not holds(number, rules[rule]):
-            raise InputError(f"{name} must be {rule.replace('_', ' ')} {rules[rule]}, got {number}")
-    return number
-
-
-def _text(name: str, value: Any, rules: Mapping[str, Any]) -> str:
-    """Validate a text setting against its known names and its parser, and return it in its stored form."""
-    if not isinstance(value, str):
-        raise InputError(f"{name} must be text, got {value!r}")
-    is_own = rules["own"] and all(value.partition(":"))
-    if rules["known"] and value not in rules["known"] and not is_own:
-        if near := get_close_matches(value, rules["known"], n=1, cutoff=0.75):
-            raise InputError(f"unknown {name} {value!r}; did you mean {near[0]!r}?")
-        own = f", or {rules['own']}" if rules["own"] else ""
-        raise InputError(f"{name} must be one of {', '.join(rules['known'])}{own}; got {value!r}")
-    meaning = rules["read"](value) if rules["read"] else None
-    return repr(meaning) if isinstance(meaning, float) else value  # 1, "1" and "1.0" are stored alike
-
-
-def _number(name: str, whole: bool, value: Any) -> float:
-    """Convert a number, possibly from NumPy, to a Python number that can be written as JSON."""
-    try:
-        number = operator.index(value) if whole else float(value)
-    except (TypeError, ValueError):
-        raise InputError(f"{name} must be a {'whole ' if whole else ''}number, got {value!r}") from None
-    if not isfinite(number):
-        raise InputError(f"{name} must be a finite number, got {number}")
-    return number
-
-
 def stored_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
     """Return a run's stored settings, with unused SlowMo defaults replaced by None.
 
@@ -467,20 +388,15 @@ def stored_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
     return dict(stored)
 
 
-def readers(option: str) -> list[str]:
+def readers(setting: str) -> list[str]:
     """Return the algorithms that use a setting, or an empty list if the setting is common to all."""
-    return [name for name, facts in ALGORITHMS.items() if option in facts.options]
+    return [name for name, facts in ALGORITHMS.items() if setting in facts.options]
 
 
 def help_of(setting: Field[Any]) -> str:
     """Return the help text of a setting."""
     owners = readers(setting.name)
     return f"for {listed(owners)}: {setting.metadata['help']}" if 0 < len(owners) <= FEW else setting.metadata["help"]
-
-
-def flag(name: str) -> str:
-    """Return the command-line spelling of a field."""
-    return "--" + name.replace("_", "-")
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

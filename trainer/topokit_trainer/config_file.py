@@ -11,7 +11,8 @@ from typing import Any
 
 from topokit.errors import InputError
 from topokit.files import read_bytes, write_bytes
-from topokit_trainer.config import TYPES, TrainConfig, flag, stored_settings
+from topokit_trainer.config import TYPES, TrainConfig, stored_settings
+from topokit_trainer.settings import flag
 
 SCHEDULE = {"schedule": str, "nodes": int, "weights": str}
 # These settings apply to the whole command, and are not passed to individual runs.

@@ -1,0 +1,95 @@
+"""Declare one setting of `TrainConfig` with its help text and rules, and validate its value against those rules."""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import Field, field
+from difflib import get_close_matches
+from math import isfinite
+from pathlib import Path
+from typing import Any
+
+from topokit.errors import InputError
+
+
+def option(
+    default: Any,
+    text: str,
+    *,
+    at_least: float | None = None,
+    above: float | None = None,
+    below: float | None = None,
+    known: Collection[str] = (),
+    own: str = "",
+    read: Callable[[str], object] | None = None,
+    changeable: bool = False,
+    group: str = "",
+    everyday: bool = False,
+) -> Any:
+    """Declare a setting with its default, help text and validation rules.
+
+    `text` is the help text. If only a few algorithms use the setting, their names are prepended. `group` starts a new
+    heading in the help. ``topokit train --help`` shows only `everyday` settings, and ``--help-all`` shows all.
+
+    A number is checked against the bounds `at_least`, `above` and `below`. A name must be in `known`, or have the
+    user-defined form `own`, such as ``package.module:function``. `read` parses a text value, and raises if it is
+    invalid. A `changeable` setting does not affect the training results, so a run can resume with a different value.
+    """
+    rules = {"at_least": at_least, "above": above, "below": below, "known": known, "own": own, "read": read}
+    shown = {"help": text, "group": group, "everyday": everyday}
+    return field(default=default, metadata={"changeable": changeable, **shown, **rules})
+
+
+def flag(name: str) -> str:
+    """Return the command-line spelling of a field."""
+    return "--" + name.replace("_", "-")
+
+
+def checked(setting: Field[Any], value: Any, kind: type, choices: Sequence[str]) -> Any:
+    """Validate the value of a setting of type `kind`, and return it in its stored form. `choices` may be empty."""
+    name = flag(setting.name)
+    rules = setting.metadata
+    if value is None and setting.default is None:
+        return None
+    if kind in (int, float):
+        return _within_bounds(name, _number(name, kind is int, value), rules)
+    if kind is Path and isinstance(value, str):
+        return Path(value)
+    if choices and value not in choices:
+        raise InputError(f"{name} must be one of {', '.join(choices)}; got {value!r}")
+    if rules["known"] or rules["read"]:
+        return _text(name, value, rules)
+    return value
+
+
+def _within_bounds(name: str, number: float, rules: Mapping[str, Any]) -> float:
+    for rule, holds in (("at_least", operator.ge), ("above", operator.gt), ("below", operator.lt)):
+        if rules[rule] is not None and not holds(number, rules[rule]):
+            raise InputError(f"{name} must be {rule.replace('_', ' ')} {rules[rule]}, got {number}")
+    return number
+
+
+def _text(name: str, value: Any, rules: Mapping[str, Any]) -> str:
+    """Validate a text setting against its known names and its parser, and return it in its stored form."""
+    if not isinstance(value, str):
+        raise InputError(f"{name} must be text, got {value!r}")
+    is_own = rules["own"] and all(value.partition(":"))
+    if rules["known"] and value not in rules["known"] and not is_own:
+        if near := get_close_matches(value, rules["known"], n=1, cutoff=0.75):
+            raise InputError(f"unknown {name} {value!r}; did you mean {near[0]!r}?")
+        own = f", or {rules['own']}" if rules["own"] else ""
+        raise InputError(f"{name} must be one of {', '.join(rules['known'])}{own}; got {value!r}")
+    meaning = rules["read"](value) if rules["read"] else None
+    return repr(meaning) if isinstance(meaning, float) else value  # 1, "1" and "1.0" are stored alike
+
+
+def _number(name: str, whole: bool, value: Any) -> float:
+    """Convert a number, possibly from NumPy, to a Python number that can be written as JSON."""
+    try:
+        number = operator.index(value) if whole else float(value)
+    except (TypeError, ValueError):
+        raise InputError(f"{name} must be a {'whole ' if whole else ''}number, got {value!r}") from None
+    if not isfinite(number):
+        raise InputError(f"{name} must be a finite number, got {number}")
+    return number
