@@ -2,8 +2,9 @@
 
 import numpy as np
 import pytest
-from mixer_workers import COLUMNS, average_apart, loop, resumed, run_all
+from mixer_workers import COLUMNS, run_all
 from ranks import run_ranks
+from uneven_loops import average_apart, loop, resumed
 
 from topokit import design
 from topokit_trainer.gossip.coordinator import CATCH_UP

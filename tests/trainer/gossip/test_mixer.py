@@ -11,7 +11,6 @@ from mixer_workers import (
     Model,
     beside_other_groups,
     by_hooks,
-    ends_early,
     gossip_again,
     held_up,
     interrupted,
@@ -26,6 +25,7 @@ from mixer_workers import (
 from queued_backend import fewer_steps, late_peer
 from ranks import KILL, mortal_ranks, run_ranks
 from torch import nn
+from uneven_loops import ends_early
 
 from topokit import design
 from topokit.errors import InputError

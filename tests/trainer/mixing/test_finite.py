@@ -6,7 +6,8 @@ from math import inf, nan
 import numpy as np
 import pytest
 import torch
-from mixer_workers import COLUMNS, bad_batch, loop, run_all
+from mixer_workers import COLUMNS, bad_batch, run_all
+from uneven_loops import loop
 
 from topokit import design
 from topokit_trainer.gossip import OuterStep
