@@ -175,7 +175,7 @@ def test_values_that_cannot_be_used_are_named(values, message):
         ("steps = 1.5", "'steps' must be a whole number, got 1.5"),
         ('acid = "no"', "'acid' must be true or false, got 'no'"),
         ("partition = 0", "'partition' must be text in quotes, got 0"),
-        ("batch-size = 3\nbatch_size = 4", "'batch_size' is given twice, with - and with _"),
+        ("batch-size = 3\nbatch_size = 4", "'batch_size' is given twice, spelled once with hyphens"),
         ("lr = []", "'lr' is an empty list"),
         ('lr = [0.1, "x"]', "'lr' must be a number, got 'x'"),
         ('out = ["a", "b"]', "'out' must be text in quotes, got ['a', 'b']"),

@@ -133,7 +133,7 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         kept=2,
         memory=EXACT_MEAN_MEMORY,
         sent=1,
-        traffic="one model per message, a whole period every --local-steps; 0.14 models with int:4 compression",
+        traffic="one model per message, a whole period every --local-steps; 0.14 models with --outer-compressor int:4",
         source="IsoLoCo, arXiv:2607.03011, with exact gossip in the place of its all-reduce",
     ),
     "gradient-tracking": AlgorithmFacts(
@@ -173,7 +173,7 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         summary="neighbours average their models' low-rank difference, found by power iteration; no step size to tune",
         needs="symmetric doubly stochastic rounds with no weight below 0: cyclic, sampled from a list or matchings",
         options=("local_steps", "low_rank", "power_iterations"),
-        memory="no extra model; per neighbour, --low-rank rows and columns of each parameter matrix",
+        memory="none, except --low-rank rows and columns of each parameter matrix per neighbour",
         traffic="--low-rank x --power-iterations vectors the size of a row or column per matrix; biases uncompressed",
         source="Vogels et al. 2020",
     ),
@@ -364,7 +364,7 @@ COMPRESSORS: dict[str, CompressorFacts] = {
         bits="d B + 32 d/b",
     ),
     "top-k": CompressorFacts(
-        summary="keeps the fraction of entries with the largest absolute values; +sign is SignTopK, +qsgd:S is QSGD-TopK",
+        summary="keeps a fraction of the entries, largest in magnitude; +sign is SignTopK, +qsgd:S is QSGD-TopK",
         written="top-k:FRACTION, top-k:FRACTION+ENCODING",
         contraction="k/d, times that of the value compressor; min(k/d, 1/k) with +sign",
         bits="at most k (2 + log2(d/k)) for the positions, plus the values",

@@ -284,7 +284,7 @@ PAIRWISE = Schedule.of(Pairwise(3, [(0, 1), (1, 2)], [1, 1], seed=0))
         ("choco-sgd", design("exponential", 8), "^CHOCO-SGD needs symmetric mixing matrices, and .* has asymmetric"),
         ("power-gossip", Schedule.of(Drawn(6, "matching", {}, seed=4)), "PowerGossip keeps state for every"),
         ("power-gossip", NEGATIVE, "PowerGossip needs nonnegative weights between nodes.* has a weight of -0.2"),
-        ("push-sum", COLUMNS, "push-sum: the weight of node 0 is -0.1 after round 0, and models are"),
+        ("push-sum", COLUMNS, "push-sum: the weight of node 0 is -0.1 after round 0, but models are"),
         ("relay-sgd", design("exponential", 5), "RelaySGD needs symmetric weights, because messages go both ways"),
         ("relay-sgd", TRIANGLE, "RelaySGD needs a tree: in the graph of schedule-4, node 0 does not reach 1 nodes"),
         ("ceca", UNEVEN, "in round 0 of schedule-2, copy 0 of node 1 has a share of 0.25 in the new mean of copy 0"),

@@ -64,7 +64,7 @@ class ExactDiffusion(Algorithm):
             self.plans = RoundPlans(lambda t: V, 1, nodes.world)
             self._notes = [
                 f"the smallest eigenvalue of {nodes.schedule.name} is {least:.4f}, but {self.name} needs it above "
-                "-1/3, so the run mixes with (I + W)/2"
+                "-1/3, so it mixes with (I + W)/2"
             ]
 
     def step(self, nodes: Nodes, step: int) -> None:
