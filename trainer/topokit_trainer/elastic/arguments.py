@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import re
 import socket
-from collections.abc import Sequence
+import warnings
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from hashlib import sha256
 from numbers import Integral
@@ -96,6 +97,29 @@ def common_settings(
         "state": str([type(one).__name__ for one in state]),
         "links file": _digest_of_links(network) if network else "none",
     }
+
+
+def require_same_settings(saved: Mapping[str, str], own: Mapping[str, str]) -> None:
+    """Raise `InputError` if the settings in a checkpoint differ from this mixer's settings."""
+    is_from_0_1 = "compressor" not in saved  # topokit 0.1 had no compressors
+    saved = {"compressor": "none", **saved}
+    for name, value in own.items():
+        if saved.get(name) == value:
+            continue
+        if is_from_0_1 and name == "links file" and "none" not in (saved.get(name), value):
+            # The digest covers the parsed network, and 0.1 did not copy missing values from the reverse direction.
+            warnings.warn(
+                "topokit 0.1 saved this checkpoint with different links. Either the links file has changed, or it "
+                "lists a pair in one direction only, and its values now apply to both directions. The run resumes "
+                "with the current links",
+                RuntimeWarning,
+                stacklevel=3,
+            )
+            continue
+        raise InputError(
+            f"the checkpoint's {name} is {saved.get(name)}, and this mixer's is {value}; use the same model and "
+            "settings"
+        )
 
 
 def _digest_of_links(network: Network) -> str:

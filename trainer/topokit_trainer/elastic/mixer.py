@@ -24,6 +24,7 @@ from topokit_trainer.elastic.arguments import (
     common_settings,
     only_joins,
     require_none_awaited,
+    require_same_settings,
     site_name,
 )
 from topokit_trainer.elastic.averagings import QuorumAveragings
@@ -167,6 +168,8 @@ class ElasticMixer:
             require_none_awaited(min_sites, identity.join_only)
         numbers = sum(parameter.numel() for parameter in tensors.parameters if parameter.requires_grad)
         outer.check(int(every))
+        if self._replay and not self._replay.has_used(network):
+            network = None
         averagings = QuorumAveragings(topology, outer, compressor, network, numbers // outer.fragments)
         device = mixing_device(tensors.parameters[0].device if tensors.parameters else torch.device("cpu"))
         alone = QuorumMembers(Quorum([identity]), self.site, self._ranks, device, None)
@@ -440,16 +443,10 @@ class ElasticMixer:
         return copy
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Download a site's model and buffers, skipping those whose fingerprints match this site's."""
+        """Load a checkpoint that `state_dict` returned on any site of the run. Call this before the ``with`` block."""
         if self._training or "settings" not in state:
             raise InputError("load the state_dict() of an ElasticMixer with the same model and settings, before 'with'")
-        saved = {"compressor": "none"} | state["settings"]  # topokit 0.1 had no compressors
-        for name, own in self._participant.identity.settings.items():
-            if saved.get(name) != own:
-                raise InputError(
-                    f"the checkpoint's {name} is {saved.get(name)}, and this mixer's is {own}; use the same model and "
-                    "settings"
-                )
+        require_same_settings(state["settings"], self._participant.identity.settings)
         if self._replay:
             return
         self._state.load_frozen(state["frozen"])
