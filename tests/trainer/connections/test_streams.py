@@ -255,6 +255,20 @@ def test_as_many_connections_as_help(share, connections):
     assert found.wanted == connections
 
 
+def test_transfers_do_not_compete_for_a_full_card_with_more_connections():
+    """Two transfers share 2 Mbit/s, in proportion to their numbers of connections."""
+    transfers = [width.Width(), width.Width()]
+    used = set()
+    for transfer in transfers:
+        transfer.note_round_trip(0.005)
+    for _ in range(100):
+        for transfer in transfers:
+            rate = 250_000 * transfer.wanted / sum(one.wanted for one in transfers)
+            transfer.count(transfer.wanted, 32_000, 32_000 / rate)
+            used.add(transfer.wanted)
+    assert used == {1}
+
+
 @pytest.mark.parametrize(("share", "connections"), [(1, 1), (0.1, 16), (0.01, 32)])
 def test_the_number_of_connections_does_not_drift_over_a_day(monkeypatch, share, connections):
     """Each measurement of the rate is off by about 10 %."""

@@ -1,8 +1,8 @@
-"""How many connections to a peer help: more are tried while bytes flow, and kept if they raise the rate.
+"""Choose the number of connections to a peer: try more during a transfer, and keep them if they raise the rate.
 
-A connection has at most one window of bytes under way in each round trip, so on a long link several are faster. On a
-link that one connection fills, more would only lengthen its queue. Fewer are tried too, because over hours some trials
-succeed by chance.
+A connection has at most one TCP window of bytes in transit per round trip, so several connections are faster on a long
+link. If one connection fills the link, more connections are harmful: they reorder the frames, which stalls a pipelined
+exchange. Fewer connections are tried too, because over hours some trials succeed by chance.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ REST_SECONDS = 120.0  # between trials of more connections and trials of fewer
 SETTLING_TRIPS = 3  # round trips that are not measured after a change, while TCP speeds up
 MEASURED_TRIPS = 4
 LEAST_MEASURED_SECONDS = 0.25
+SMALLEST_WINDOW = 4096  # bytes, or about three packets; TCP's window is smaller only under extreme packet loss
 
 
 class Width:
@@ -73,11 +74,19 @@ class Width:
                 self._rest_and_turn()
                 return
         neighbor = self._neighbor()
-        if neighbor == self.wanted:
+        if neighbor == self.wanted or (self._tries_more and not self._may_be_limited_by_window(rate)):
             self._rest_and_turn()
         else:
             self._before_trial = (self.wanted, rate)
             self.wanted = neighbor
+
+    def _may_be_limited_by_window(self, rate: float) -> bool:
+        """Return whether each connection has so many bytes in transit that its TCP window could be the limit.
+
+        Otherwise the link or a network card is full. A trial of more connections could still raise the rate, but only
+        by taking bandwidth from the transfers of other peers through the same card.
+        """
+        return rate * self._round_trip / self.wanted >= SMALLEST_WINDOW
 
     def _neighbor(self) -> int:
         """Return the next width in the direction of the trials; the present one if there is none."""
