@@ -24,7 +24,7 @@ from topokit_trainer.averaging.trees import RecordedTreeMean, TreeMean
 from topokit_trainer.connections.connection import in_background
 from topokit_trainer.elastic.members import QuorumMembers
 from topokit_trainer.elastic.messages import print_message
-from topokit_trainer.elastic.quorum import Download, SiteReport
+from topokit_trainer.elastic.quorum import RECENT_LINES, Download, SiteReport
 from topokit_trainer.elastic.state import RunState
 from topokit_trainer.ranks.world import World
 from topokit_trainer.transport import encoding
@@ -45,9 +45,9 @@ def offer_state(members: QuorumMembers, state: RunState) -> None:
     try:
         if any(quorum.download_of(site) is None for site in joiners):
             members.ranks.publish("frozen", state.frozen_fingerprints())
-            members.ranks.publish("state", _snapshot(state))
+            members.ranks.publish("state", _snapshot(state, members.site))
         if any(quorum.download_of(site) is not None for site in joiners):
-            members.ranks.publish("update", _update(state))
+            members.ranks.publish("update", _update(state, members.site))
     except TypeError as error:  # this site can go on all the same
         reason = f"the state of {members.site} cannot be sent: {error}"
         for what in ("state", "update"):
@@ -89,8 +89,17 @@ def trees_of_lists(lists: list[list[Any]]) -> tuple[Tree, ...]:
     return tuple(Tree(Fraction(share), tuple(parents)) for share, parents in lists)
 
 
-def _snapshot(state: RunState) -> dict[str, Any]:
-    saved = state.saved()
+def _books(state: RunState, donor: str) -> dict[str, Any]:
+    """Return the run's bookkeeping for a joiner, without the parts that grow with the length of the run."""
+    books = state.books()
+    books["history"] = state.history[-RECENT_LINES:]
+    # The download delivers the result of these batches. The other sites drop their numbers at the next quorum.
+    books["shares"]["unshared"].pop(donor, None)
+    return books
+
+
+def _snapshot(state: RunState, donor: str) -> dict[str, Any]:
+    saved = state.saved() | _books(state, donor)
     saved["outer"]["errors"] = None  # they stay the donor's, or they would be sent twice
     if not state.position.rounds:  # the outer optimizer has not stepped yet
         saved["outer"]["kept"] = None
@@ -109,9 +118,9 @@ def _shapes_of_snapshot(state: RunState, unfrozen: list[int]) -> dict[str, Any]:
     return shapes
 
 
-def _update(state: RunState) -> dict[str, Any]:
+def _update(state: RunState, donor: str) -> dict[str, Any]:
     state.outer.wait_for_device()
-    return state.books() | {
+    return _books(state, donor) | {
         "state": _without_large([one.state_dict() for one in state.objects]),
         "buffers": state.buffers(),
         "extra": state.extra_states(),
@@ -244,8 +253,6 @@ class Joining:
         self._load_snapshot(snapshot)
         if late:
             self._catch_up(members, update)
-        # The others do the same at the next quorum. Until then, a stream would keep all these batches in memory.
-        self._state.shares.unshared.pop(self.donor, None)
         return True
 
     @torch.no_grad()

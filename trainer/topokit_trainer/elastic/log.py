@@ -6,8 +6,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from topokit.errors import InputError
-from topokit.files import write_text
-from topokit_trainer.elastic.quorum import Entry, log_files, parse_entries
+from topokit.files import read_bytes, write_text
+from topokit_trainer.elastic.quorum import Entry, first_number, log_files, parse_entries, quorum_of
+
+EARLIER = "earlier"  # the subfolder for logs that a returning site cannot continue
 
 
 class LogFile:
@@ -25,28 +27,56 @@ class LogFile:
     def write(self, history: Sequence[str], *, anew: bool = False) -> None:
         """Append the lines of `history` that have not been written yet.
 
-        With `anew`, rewrite the whole file, as is needed when the history was downloaded from another site.
+        With `anew`, write all lines of `history`, as is needed when the history was downloaded from another site.
         """
         if self._path is None:
             return
         if anew or not self._written:
             self._path.parent.mkdir(parents=True, exist_ok=True)
-            write_text(self._path, "".join(history))
+            write_text(self._path, _keep_earlier_lines(self._path, history[0]) + "".join(history))
         else:
             with self._path.open("a", encoding="utf-8") as file:
                 file.writelines(history[self._written :])
         self._written = len(history)
 
 
+def _keep_earlier_lines(path: Path, first_line: str) -> str:
+    """Return the lines of the log at `path` that precede `first_line`.
+
+    If the log does not lead up to that line, move the file to a subfolder, because it may be the only copy of its
+    quorums.
+    """
+    leader = quorum_of(first_line).leader
+    if not leader.quorums or not path.exists():
+        return ""
+    lines = read_bytes(path).decode(errors="replace").split("\n")[:-1]
+    start = first_number(lines)
+    if start >= leader.quorums:
+        return ""
+    earlier = lines[: leader.quorums - start]
+    if earlier and _digest_of(earlier[-1]) == leader.head:
+        return "".join(f"{line}\n" for line in earlier)
+    (path.parent / EARLIER).mkdir(exist_ok=True)
+    path.replace(path.parent / EARLIER / f"{path.stem}-{start}-{start + len(lines)}.jsonl")
+    return ""
+
+
+def _digest_of(line: str) -> str | None:
+    try:
+        return quorum_of(line).digest
+    except ValueError:
+        return None
+
+
 class LogFollower:
     """Reads a growing log incrementally, like ``tail -f``. The log need not exist yet.
 
-    If `path` is a folder, the longest log in it is followed.
+    If `path` is a folder, the log that reaches the latest quorum is followed.
 
     Attributes
     ----------
     lines : int
-        The number of lines that have been read from the start of the log.
+        The number of the run's quorums up to the last line that has been read.
     """
 
     def __init__(self, path: Path) -> None:
@@ -72,8 +102,9 @@ class LogFollower:
         from_start = not self.lines
         self._cursors = {file: self._cursors.get(file) or _Cursor(file) for file in log_files(self._path)}
         new: list[bytes] = []
-        for cursor in self._cursors.values():
-            lines = cursor.read()
+        added = {cursor: cursor.read() for cursor in self._cursors.values()}
+        for cursor in sorted(added, key=lambda cursor: cursor.lines - len(added[cursor])):
+            lines = added[cursor]
             if cursor.lines > self.lines:  # the logs of all sites have the same quorums
                 new += lines[self.lines - cursor.lines :]
                 self.lines = cursor.lines
@@ -102,6 +133,8 @@ class _Cursor:
             self._last_line = b""
         lines = self._bytes(self._offset).split(b"\n")[:-1]
         if lines:
+            if not self._offset:  # the log of a site that joined late lacks the first quorums
+                self.lines = first_number(lines)
             self.lines += len(lines)
             self._offset += sum(len(line) + 1 for line in lines)
             self._last_line = lines[-1] + b"\n"

@@ -185,7 +185,7 @@ class Participant:
             "relayed": self._ranks.relayed(),
             "run": state.run,
             "live": self._live,
-            "quorums": len(state.history),
+            "quorums": state.quorums,
             "head": self.head,
             "steps": state.position.local_steps,
             "used_batches": state.position.used_batches,

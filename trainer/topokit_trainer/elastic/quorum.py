@@ -1,4 +1,4 @@
-"""Quorums, and their log: one line of JSON for each. Every site has all of it.
+"""Quorums, and the run's log, which has one line of JSON for each quorum.
 
 A quorum has one report of each site. All sites get the same reports, and draw the same conclusions without a vote.
 """
@@ -18,6 +18,7 @@ from topokit.files import read_bytes
 
 FINISHED = "finished"
 PROTOCOL = 3  # sites with different ones cannot exchange messages
+RECENT_LINES = 250  # the number of lines of the log that a joining site downloads
 NAME = r"^[A-Za-z0-9][A-Za-z0-9_.-]*$"  # of a site, and of its log
 
 
@@ -235,6 +236,11 @@ class Entry(BaseModel):
     events: list[tuple[str, str]]
     reports: list[SiteReport]
 
+    @property
+    def number(self) -> int:
+        """The number of quorums that the run had before this entry's quorum."""
+        return _leader(self.reports).quorums
+
     def sentences(self) -> list[str]:
         """Return a line for each event, without control characters."""
         return [printable(f"round {self.round}: {site} {what}") for site, what in self.events]
@@ -250,12 +256,34 @@ def log_files(path: Path) -> list[Path]:
     return sorted(path.glob("*.jsonl")) if path.is_dir() else [path]
 
 
+def quorum_of(line: str) -> Quorum:
+    """Return the quorum that a line of the log records."""
+    return Quorum(Entry.model_validate_json(line).reports)
+
+
+def first_number(lines: Sequence[str | bytes]) -> int:
+    """Return the number of the quorum at which a log begins, or 0 if `lines` is not a log."""
+    try:
+        return Entry.model_validate_json(lines[0]).number
+    except (ValueError, IndexError):
+        return 0
+
+
 def read_log(path: Path) -> list[Entry]:
-    """Read a site's log, or the longest log in a folder. An incomplete last line is ignored."""
-    lines = max((read_bytes(file).split(b"\n")[:-1] for file in log_files(path)), key=len, default=[])
-    if not lines:
+    """Read a site's log, or the combined logs in a folder. An incomplete last line is ignored.
+
+    In a folder, the log that reaches the latest quorum is read. If its site joined late, the other logs supply the
+    earlier quorums.
+    """
+    logs = [read_bytes(file).split(b"\n")[:-1] for file in log_files(path)]
+    combined: list[bytes] = []
+    for lines in sorted(logs, key=lambda lines: first_number(lines) + len(lines), reverse=True):
+        earlier = first_number(combined) - first_number(lines) if combined else len(lines)
+        if 0 < earlier <= len(lines):
+            combined = lines[:earlier] + combined
+    if not combined:
         raise _no_log(path)
-    return parse_entries(lines, path)
+    return parse_entries(combined, path)
 
 
 def parse_entries(lines: Iterable[bytes], path: Path) -> list[Entry]:

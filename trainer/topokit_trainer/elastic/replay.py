@@ -19,7 +19,7 @@ from tempfile import TemporaryDirectory
 
 import torch.distributed as dist
 
-from topokit.errors import CheckError, TopokitError
+from topokit.errors import CheckError, InputError, TopokitError
 from topokit.network import Network
 from topokit_trainer.elastic.quorum import FINISHED, Entry, Quorum, SiteReport, read_log
 
@@ -115,6 +115,11 @@ def replay(entries: Sequence[Entry], script: Sequence[str]) -> None:
 
     Raise `CheckError` if any site's parameters differ from the fingerprints in the log.
     """
+    if entries[0].number:
+        raise InputError(
+            f"the log begins at round {entries[0].round}, because its site joined late, and a replay needs all rounds; "
+            "copy the logs of the sites that were there before into the same folder"
+        )
     sites = {site: report for entry in entries for site, report in Quorum(entry.reports).members.items()}
     with TemporaryDirectory() as folder, ExitStack() as stack:
         Path(folder, "log.jsonl").write_text("".join(f"{e.model_dump_json()}\n" for e in entries), encoding="utf-8")

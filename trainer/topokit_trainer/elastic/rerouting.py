@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from topokit.network import Network
 from topokit.trees import Tree, pack_trees
 from topokit_trainer.elastic.links import LinkRates, relayed_pairs, with_links
-from topokit_trainer.elastic.quorum import Entry, Quorum, Routes
+from topokit_trainer.elastic.quorum import RECENT_LINES, Quorum, Routes, quorum_of
 from topokit_trainer.elastic.schedules import QuorumSchedules, routes_as_trees
 
 CONFIRMATIONS = 2  # slow transfers in a row after which a link counts as slow
@@ -27,7 +27,7 @@ RETRY_COST = 0.1  # the share of the time in exchanges that retries may add
 RETRY_AFTER = (10, 200)  # quorums, at least and at most
 REPORT_LAG = 2  # quorums from an exchange to the first report that can react to its measurements
 SEARCH_PAUSE = 10  # quorums without a search after one that found nothing, unless the exchange time changes
-CATCH_UP = RETRY_AFTER[1] + 20  # lines of the history that a new designer reads; they reach back to the last retry
+CATCH_UP = RECENT_LINES  # lines of the log that a new designer reads; they must reach back to the last retry
 
 
 class Rerouter:
@@ -37,7 +37,7 @@ class Rerouter:
         self._site = site
         self._schedules = schedules
         self._rates = LinkRates()
-        self._lines_read = 0
+        self._quorums_read = 0
         self._quorums: deque[Quorum] = deque(maxlen=CONFIRMATIONS + 1)  # the latest
         self._paused_until = 0  # the number of a quorum
         self._paused_seconds = 0.0  # the predicted exchange time when the pause began
@@ -49,17 +49,19 @@ class Rerouter:
         """
         if not history:
             return None
-        last = _quorum_of(history[-1])
+        last = quorum_of(history[-1])
         if len(last.members) < 3 or min(last.members) != self._site:
             return None
-        for line in history[max(self._lines_read, len(history) - CATCH_UP) :]:
-            self._quorums.append(_quorum_of(line))
+        number = last.leader.quorums + 1
+        unread = min(number - self._quorums_read, CATCH_UP, len(history))
+        for line in history[len(history) - unread :]:
+            self._quorums.append(quorum_of(line))
             self._rates.add(self._quorums[-1].reports)
-        self._lines_read = len(history)
+        self._quorums_read = number
         routes = self._routes_in_force(last)
         if not self._rates.measured:
             return routes
-        options = _Options(self._schedules, self._rates, last, len(history), self._exchange_seconds(1))
+        options = _Options(self._schedules, self._rates, last, number, self._exchange_seconds(1))
         if routes is None:
             return self._improve(options, options.default)
         return self._review(options, routes)
@@ -125,10 +127,6 @@ class Rerouter:
         """Search no new trees before a quorum, as long as the predicted exchange time stays near `seconds`."""
         self._paused_until = until
         self._paused_seconds = seconds
-
-
-def _quorum_of(line: str) -> Quorum:
-    return Quorum(Entry.model_validate_json(line).reports)
 
 
 def _is_clearly_faster(seconds: float, *, than: float) -> bool:

@@ -16,7 +16,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from topokit.errors import InputError
 from topokit_trainer import torch_private
 from topokit_trainer.averaging.interface import Averaging
-from topokit_trainer.elastic.quorum import Entry, Quorum
+from topokit_trainer.elastic.quorum import first_number, quorum_of
 from topokit_trainer.elastic.shares import Shares
 from topokit_trainer.outer import OuterStep, OuterSteps
 from topokit_trainer.parameters.fingerprints import digest, plain_tensors
@@ -93,7 +93,7 @@ class RunState:
     objects : sequence
         The objects that the user passed as ``state``, such as the optimizer and the scheduler.
     history : list of str
-        The run's log, with one line per quorum.
+        The run's log, with one line per quorum. On a site that joined a long run, the oldest lines are missing.
     unfrozen : list of int
         The indices of the parameters that were frozen at the start, and are now averaged.
     prefetched : list of int
@@ -133,7 +133,15 @@ class RunState:
     @property
     def run(self) -> str:
         """The identity of the run: the digest of its first quorum. Empty before that."""
-        return Quorum(Entry.model_validate_json(self.history[0]).reports).digest if self.history else ""
+        if not self.history:
+            return ""
+        # The first quorum, and the quorums of topokit 0.1, do not name their run.
+        return quorum_of(self.history[-1]).leader.run or quorum_of(self.history[0]).digest
+
+    @property
+    def quorums(self) -> int:
+        """The number of quorums that this state includes."""
+        return first_number(self.history) + len(self.history)
 
     # The model
 

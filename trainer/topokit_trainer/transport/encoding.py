@@ -16,7 +16,7 @@ from torch import Tensor
 from topokit_trainer.ranks.raw_bytes import as_bytes
 
 PIECE = 1 << 22  # bytes that are copied from a GPU, or written to a socket, at a time
-LONGEST_HEADER = 1 << 30  # bytes, also when decompressed; most of them are the log of the run
+LONGEST_HEADER = 1 << 30  # bytes, both before and after decompression
 MALFORMED = (ValueError, TypeError, LookupError, AttributeError, RuntimeError, OverflowError, MemoryError, zlib.error)
 MAPPINGS: dict[str, Any] = {"Counter": Counter, "OrderedDict": OrderedDict, "dict": dict}  # subclasses first
 COLLECTIONS: dict[str, Any] = {"size": torch.Size, "tuple": tuple, "list": list, "set": set}
