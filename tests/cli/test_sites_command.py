@@ -14,6 +14,7 @@ from topokit_cli.main import main
 from topokit_trainer.elastic import log as log_module
 from topokit_trainer.elastic.log import LogFollower
 from topokit_trainer.elastic.quorum import Entry, SiteReport, Transfer
+from topokit_trainer.elastic.schedules import QuorumSchedules
 
 SITES = ("bonn", "lima", "oslo")
 SIZE = 10**6
@@ -99,6 +100,19 @@ def test_measured_rates_become_a_links_file(tmp_path, capsys):
         ("oslo", "lima"): 5e5,
     }
     assert main(["design", "-t", "tree-packing", "--links", str(path), "--model-size", "10MB"]) == 0
+
+
+def test_sites_that_are_named_like_nodes_or_headers_get_a_links_file_that_they_can_use(tmp_path, capsys):
+    path = tmp_path / "links.csv"
+    sites = ("1", "10", "2", "host")
+    shown(tmp_path, capsys, "--save-links", str(path), sites=sites, slow=[("1", "10"), ("10", "1")])
+    network = Network.load(path)
+    assert [host.name for host in network.hosts] == ["_1", "_10", "_2", "_host"]
+    schedules = QuorumSchedules("ring", network, SIZE)
+    assert set(schedules.weights(0, "1", dict.fromkeys(sites, 1))) == {"2", "host"}
+    three = sites[:3]
+    assert schedules.network(three, frozenset()).link([0, 0], [1, 2])[0].tolist() == [5e5, 1e7]
+    assert schedules.trees(three)[0].parents == (2, 2, -1)
 
 
 def test_small_transfers_make_no_links_file(tmp_path, capsys):

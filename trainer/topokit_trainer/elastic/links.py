@@ -15,6 +15,7 @@ from scipy.sparse.csgraph import connected_components
 from topokit.errors import InputError
 from topokit.matrix import BoolArray
 from topokit.network import Host, Link, Network
+from topokit.network.parts import RESERVED
 from topokit_trainer.elastic.quorum import SiteReport, Transfer
 
 Pair: TypeAlias = tuple[str, str]  # a sender and a receiver
@@ -24,6 +25,25 @@ REMEMBERED = 9  # transfers per link
 LARGE = 1 << 18  # bytes
 SMALLEST = 1 << 14  # bytes; less arrives all at once, and has no rate to speak of
 SLOW = 2.0  # seconds
+
+
+def host_name(site: str) -> str:
+    """Return the name of a site in a links file, which would read a number as a node and ``host`` as a header.
+
+    Such names get a leading underscore, which no site's name has.
+
+    Examples
+    --------
+    >>> host_name("oslo"), host_name("7"), site_of_host("_7")
+    ('oslo', '_7', '7')
+    """
+    return f"_{site}" if site.isdecimal() or site in RESERVED else site
+
+
+def site_of_host(host: str) -> str:
+    """Return the site whose name in a links file is `host`."""
+    site = host.removeprefix("_")
+    return site if host_name(site) == host else host
 
 
 def relayed_pairs(reports: Iterable[SiteReport]) -> frozenset[Pair]:
@@ -147,8 +167,9 @@ def measured_network(sites: Sequence[str], rates: LinkRates, relayed: frozenset[
     for source, target in np.argwhere(usable_links(sites, relayed)).tolist():
         pair = (sites[source], sites[target])
         rate = known.get(pair) or rates.guessed(pair)
-        links.append(Link(*pair, float(f"{8 * rate:.3g}") / 8))  # three digits, in bit/s
+        rounded = float(f"{8 * rate:.3g}") / 8  # three digits, in bit/s
+        links.append(Link(host_name(pair[0]), host_name(pair[1]), rounded))
         if pair not in known:
             unmeasured.append(pair)
-    hosts = tuple(Host(site, (node,)) for node, site in enumerate(sites))
+    hosts = tuple(Host(host_name(site), (node,)) for node, site in enumerate(sites))
     return Network(hosts, tuple(links)), unmeasured

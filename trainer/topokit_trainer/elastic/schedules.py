@@ -22,7 +22,7 @@ from topokit.network.names import node_names, of_nodes
 from topokit.registry import TOPOLOGIES
 from topokit.schedule import Schedule
 from topokit.trees import Tree, even_trees, gather_seconds, pack_trees, tree_seconds
-from topokit_trainer.elastic.links import Pair, relayed_pairs, usable_links, with_links
+from topokit_trainer.elastic.links import Pair, host_name, relayed_pairs, site_of_host, usable_links, with_links
 from topokit_trainer.elastic.quorum import Quorum, Routes
 from topokit_trainer.rounds import schedule_for
 
@@ -70,7 +70,7 @@ class QuorumSchedules:
         for sites in range(2, 1 + (self._network.nodes if self._network else PREPARED)):
             schedule_of(self._topology, sites)
         if self._network is not None:
-            self._order(tuple(sorted(host.name for host in self._network.hosts)))
+            self._order(tuple(sorted(_sites_of(self._network))))
 
     def weights(self, number: int, site: str, steps: Mapping[str, int]) -> dict[str, float]:
         """Return the mixing weights that `site` gives to its peers in round `number`.
@@ -94,12 +94,11 @@ class QuorumSchedules:
 
     def knows_links(self, sites: Collection[str]) -> bool:
         """Return whether the links file can guide the design: it lists all `sites`, and there are at least three."""
-        hosts = {host.name for host in self._network.hosts} if self._network else set()
-        return len(sites) >= 3 and hosts.issuperset(sites)
+        return self._network is not None and len(sites) >= 3 and set(sites) <= set(_sites_of(self._network))
 
     def _network_of(self, sites: Collection[str]) -> Network:
         assert self._network is not None
-        return without_hosts(self._network, {host.name for host in self._network.hosts} - set(sites))
+        return without_hosts(self._network, {host.name for host in self._network.hosts} - set(map(host_name, sites)))
 
     def _placed(self, sites: tuple[str, ...]) -> tuple[str, ...]:
         """Return the site of each node. Sites are in the order of their names, unless the links file has them all."""
@@ -110,7 +109,8 @@ class QuorumSchedules:
             found = place(schedule_of(self._topology, len(sites)), network, self.message_bytes, restarts=2)
         except LinkError:
             return sites
-        return tuple(network.hosts[network.host_of[node]].name for node in found.permutation)
+        names = _sites_of(network)
+        return tuple(names[node] for node in found.permutation)
 
     # Trees. In all of them, node k is the k-th of the sorted sites.
 
@@ -147,7 +147,7 @@ class QuorumSchedules:
         """Return the usable links of these sites, with the rates of the links file, or else with unlimited rates."""
         described = self._described(sites, relayed)
         if described is not None:
-            names = node_names(described)
+            names = _sites_of(described)
             return of_nodes(described, [names.index(site) for site in sites])
         unlimited = _without_window(Network.uniform(len(sites), math.inf, ASSUMED_LATENCY))
         return with_links(unlimited, usable_links(sites, relayed))
@@ -161,14 +161,19 @@ class QuorumSchedules:
             return None
         if not relayed:
             return network
-        return with_links(network, usable_links(node_names(network), relayed, network.linked))
+        return with_links(network, usable_links(_sites_of(network), relayed, network.linked))
 
     def _designed(self, sites: tuple[str, ...], relayed: frozenset[Pair]) -> tuple[Tree, ...]:
         network = self._described(sites, relayed)
         if network is None:
             return _shallowest(usable_links(sites, relayed))
-        place_of = [sites.index(name) for name in node_names(network)]
+        place_of = [sites.index(name) for name in _sites_of(network)]
         return tuple(_renumbered(tree, place_of) for tree in pack_trees(network, self.message_bytes).trees)
+
+
+def _sites_of(network: Network) -> list[str]:
+    """Return the site of each node of a links file."""
+    return [site_of_host(name) for name in node_names(network)]
 
 
 def _without_window(network: Network) -> Network:
