@@ -1,6 +1,7 @@
 """Elastic runs with what real models and scripts have: frozen layers, master copies, loaded weights, NaN."""
 
 from functools import partial
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -11,6 +12,7 @@ from elastic_threads import (
     are_equal,
     assert_replays,
     events,
+    noise,
     run_sites,
     seeded,
     two_layers,
@@ -43,6 +45,17 @@ def checkpoint_of(step, **options):
 
 def loading(checkpoint):
     return lambda site: site.mixer.load_state_dict(checkpoint)
+
+
+def test_a_site_alone_takes_the_outer_steps_of_sites_with_equal_updates():
+    """Its steps stay sparse, so the optimizer does not change when a second site joins or leaves."""
+    options = {"outer": "sparseloco", "model": partial(two_layers, 32)}
+    with mock.patch("elastic_threads.noise", lambda site, *rest: noise("a", *rest)):
+        alone = run_sites("a", **options)["a"]
+        together = run_sites("ab", **options)["a"]
+    assert_allclose(alone.last, together.last, atol=1e-6)
+    changed = alone.weights[EVERY] != vector(two_layers(32).parameters())
+    assert 0 < changed.mean() < 0.1
 
 
 # Saving
