@@ -20,6 +20,7 @@ from topokit_trainer.elastic.members import QuorumGossip, QuorumMembers
 from topokit_trainer.elastic.schedules import QuorumSchedules
 from topokit_trainer.outer import OuterStep
 from topokit_trainer.specs import parse_sparsity
+from topokit_trainer.transport.encoding import AtMost
 
 
 class QuorumAveragings:
@@ -69,7 +70,7 @@ class QuorumAveragings:
         if self.schedules.knows_links(members.sites):
             if members.site == members.sites[0]:
                 members.ranks.publish("trees", trees_as_lists(self.schedules.trees(members.sites, relayed)))
-            elif (trees := members.fetch("trees", members.sites[0])) is not None:
+            elif (trees := members.fetch("trees", members.sites[0], like=AtMost(0))) is not None:
                 return trees_of_lists(trees)
         return self.schedules.trees(members.sites, relayed)
 

@@ -26,9 +26,10 @@ from topokit_trainer.elastic.members import QuorumMembers
 from topokit_trainer.elastic.messages import print_message
 from topokit_trainer.elastic.quorum import RECENT_LINES, Download, SiteReport
 from topokit_trainer.elastic.state import RunState
+from topokit_trainer.elastic.templates import Templates
 from topokit_trainer.ranks.world import World
 from topokit_trainer.transport import encoding
-from topokit_trainer.transport.encoding import Encoded
+from topokit_trainer.transport.encoding import AtMost, Encoded
 from topokit_trainer.transport.fetching import fetch
 
 Recordable: TypeAlias = TreeMean | SparseGather  # the kinds of averaging whose rounds a follower can repeat
@@ -50,8 +51,9 @@ def offer_state(members: QuorumMembers, state: RunState) -> None:
             members.ranks.publish("update", _update(state, members.site))
     except TypeError as error:  # this site can go on all the same
         reason = f"the state of {members.site} cannot be sent: {error}"
-        for what in ("state", "update"):
-            members.ranks.publish(what, {"error": reason, "model": None, "outer": None, "state": None})
+        templates = Templates(state, state.unfrozen)
+        members.ranks.publish("state", dict.fromkeys(templates.snapshot()) | {"error": reason})
+        members.ranks.publish("update", dict.fromkeys(templates.update()) | {"error": reason})
 
 
 def has_followers(members: QuorumMembers) -> bool:
@@ -107,15 +109,6 @@ def _snapshot(state: RunState, donor: str) -> dict[str, Any]:
     if step.fragments == 1 and not step.overlap:  # the parameters are the slow weights
         saved["model"][: len(state.rows.stacks)] = [None] * len(state.rows.stacks)
     return saved
-
-
-def _shapes_of_snapshot(state: RunState, unfrozen: list[int]) -> dict[str, Any]:
-    """Return a template of the shapes that a snapshot must have, given the layers that the run has unfrozen."""
-    shapes: dict[str, Any] = {"model": None, "outer": None, "state": [None] * len(state.objects)}
-    if not unfrozen and not state.unfrozen:  # otherwise the rows get their widths only when the snapshot is loaded
-        shapes["model"] = [*state.stacks(), *state.buffers()]
-        shapes["outer"] = {"slow": list(state.outer.slow)}
-    return shapes
 
 
 def _update(state: RunState, donor: str) -> dict[str, Any]:
@@ -177,7 +170,7 @@ class Joining:
         self._head = members.quorum.digest  # of the last quorum that this site has seen
         self._results: list[dict[str, Any]] = []
         self._own_frozen = state.frozen_fingerprints()
-        self._shapes = _shapes_of_snapshot(state, self._unfrozen)
+        self._templates = Templates(state, self._unfrozen)
         self._frozen: dict[int, Tensor] = {}
         donor = members.quorum.current[self.donor]
         digest = members.quorum.digest
@@ -186,8 +179,8 @@ class Joining:
     def _fetch(self, donor: SiteReport, digest: str) -> Encoded | None:
         """Download the snapshot, and then the frozen tensors that differ."""
         source = self._ranks.source
-        fingerprints = fetch(source(donor, f"/{digest}/frozen"), like=[None] * len(self._own_frozen))
-        snapshot = fingerprints and fetch(source(donor, f"/{digest}/state"), self._meter, self._shapes)
+        fingerprints = fetch(source(donor, f"/{digest}/frozen"), like=[AtMost(0)] * len(self._own_frozen))
+        snapshot = fingerprints and fetch(source(donor, f"/{digest}/state"), self._meter, self._templates.snapshot())
         if fingerprints is None or snapshot is None:
             return None
         pairs = zip(encoding.decode(fingerprints, {}), self._own_frozen, strict=True)
@@ -224,7 +217,7 @@ class Joining:
             return False
         self._head = members.quorum.digest
         if members.quorum.steps and self._state.outer.averaging.exact:
-            result = members.fetch("result", self.donor)
+            result = members.fetch("result", self.donor, self._templates.result(members.living))
             self._results.append(result)
             return result is not None
         return True
@@ -236,7 +229,8 @@ class Joining:
         that it has missed.
         """
         snapshot = self._ranks.received(self._download.result())
-        update = members.fetch("update", self.donor) if late and snapshot is not None else {}
+        needs_update = late and snapshot is not None
+        update = members.fetch("update", self.donor, self._templates.update()) if needs_update else {}
         members.note("state", self.donor, snapshot is not None and update is not None)
         if snapshot is None or update is None:
             address = members.quorum.current[self.donor].addresses[0]

@@ -14,6 +14,7 @@ from topokit_trainer.elastic.site import SiteRanks
 from topokit_trainer.elastic.state import RunState
 from topokit_trainer.mixing.consensus import sum_type
 from topokit_trainer.ranks.raw_bytes import fingerprint
+from topokit_trainer.transport.encoding import AtMost
 
 
 class PublishedModel:
@@ -57,7 +58,7 @@ class PublishedModel:
 
     def _fetch_parts(self, site: str) -> list[Tensor] | None:
         """Fetch only what differs from this site's own."""
-        fingerprints = self._members.fetch("fingerprints", site)
+        fingerprints = self._members.fetch("fingerprints", site, like=dict.fromkeys(self._parts, AtMost(0)))
         if fingerprints is None:
             return None
         tensors: list[Tensor] = []

@@ -124,7 +124,7 @@ class RunState:
         self._build()
 
     def _build(self) -> None:
-        chosen = [p for k, p in enumerate(self.tensors.parameters) if k not in self._frozen or k in self.unfrozen]
+        chosen = self.averaged_parameters(self.unfrozen)
         self.rows = ParameterRows(chosen, set(chosen), self._masters)
         layout = Layout.of_rows(self.rows, self.tensors.model)
         # The averaging decides the size of blocks. That of the last quorum would give a joiner other blocks.
@@ -144,6 +144,10 @@ class RunState:
         return first_number(self.history) + len(self.history)
 
     # The model
+
+    def averaged_parameters(self, unfrozen: Sequence[int]) -> list[nn.Parameter]:
+        """Return the parameters that were trainable at the start, and those whose indices are in `unfrozen`."""
+        return [p for k, p in enumerate(self.tensors.parameters) if k not in self._frozen or k in unfrozen]
 
     def stacks(self) -> list[Tensor]:
         """Return the parameters that sites average, as flat rows. Call `write_back` after changing the rows."""

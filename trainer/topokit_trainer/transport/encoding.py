@@ -26,6 +26,12 @@ class UnexpectedItemError(ValueError):
     """A downloaded item is well-formed, but does not have the expected structure or does not fit into memory."""
 
 
+class AtMost(NamedTuple):
+    """In a template for `read`, matches any value whose tensors have at most `size` bytes in total."""
+
+    size: int
+
+
 class Encoded(NamedTuple):
     """A value that is serialized for sending.
 
@@ -199,7 +205,7 @@ def read(
         Called with the total size of the tensors in bytes, before they are read.
     like : optional
         A template with the keys, lengths and tensor shapes that the item must have. None, in the template or in the
-        item, matches anything.
+        item, matches anything. Keys that the template lacks must not contain tensors. See also `AtMost`.
     """
     prefix = bytearray(8)
     fill(memoryview(prefix))
@@ -228,7 +234,10 @@ def _checked_and_allocated(header: bytes, like: Any) -> Encoded:
     if size > host_memory():
         raise UnexpectedItemError(f"it has {size} bytes, more than the memory of this machine")
     if like is not None:
-        _require_like(_built(structure, outline, None), like, "item")
+        value = _built(structure, outline, None)
+        _require_like(value, like, "item")
+        if size > _bytes_in(value):
+            raise UnexpectedItemError("its header lists tensors that are not part of the item")
     tensors = _empty(forms, "cpu")
     _built(structure, tensors, None)  # so that a malformed structure fails now, and not in `decode`
     return Encoded(header, tensors)
@@ -242,17 +251,36 @@ def host_memory() -> int:
 def _require_like(value: Any, like: Any, place: str) -> None:
     if value is None or like is None:
         return
-    if isinstance(like, Tensor):
+    if isinstance(like, AtMost):
+        if _bytes_in(value) > like.size:
+            raise UnexpectedItemError(f"{place} has more than {like.size} bytes of tensors")
+    elif isinstance(like, Tensor):
         shape = (like.to_local() if hasattr(like, "placements") else like).shape  # type: ignore[attr-defined]
         if not isinstance(value, Tensor) or value.shape != shape:
             raise UnexpectedItemError(f"{place} is not a tensor of shape {tuple(shape)}")
     elif isinstance(like, dict):
-        for name, part in like.items():
-            if not isinstance(value, dict) or name not in value:
-                raise UnexpectedItemError(f"{place} has no {name!r}")
-            _require_like(value[name], part, f"{place}[{name!r}]")
+        _require_keys(value, like, place)
     elif not isinstance(value, list | tuple) or len(value) != len(like):
         raise UnexpectedItemError(f"{place} is not a list of length {len(like)}")
     else:
         for index, (item, part) in enumerate(zip(value, like, strict=True)):
             _require_like(item, part, f"{place}[{index}]")
+
+
+def _require_keys(value: Any, like: dict[Any, Any], place: str) -> None:
+    for name, part in like.items():
+        if not isinstance(value, dict) or name not in value:
+            raise UnexpectedItemError(f"{place} has no {name!r}")
+        _require_like(value[name], part, f"{place}[{name!r}]")
+    for name, part in value.items():
+        if name not in like and _bytes_in(part):
+            raise UnexpectedItemError(f"{place} has unexpected tensors under {name!r:.80}")
+
+
+def _bytes_in(value: Any) -> int:
+    """Return the total size of the tensors in a decoded value."""
+    if isinstance(value, Tensor):
+        return value.nbytes
+    if isinstance(value, dict):
+        return _bytes_in(list(value.items()))
+    return sum(map(_bytes_in, value)) if isinstance(value, list | tuple | set) else 0
