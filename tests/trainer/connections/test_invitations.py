@@ -49,7 +49,7 @@ def test_a_damaged_invitation_is_refused_and_not_repeated(tmp_path, monkeypatch)
     for text in damaged():
         file.write_text(text, "utf-8")
         for given in (text, file):
-            with pytest.raises(InputError, match="copy all of the line") as caught:
+            with pytest.raises(InputError, match="copy the whole line") as caught:
                 Invitation.read(given)
             told = "".join(traceback.format_exception(caught.value))
             assert not any(TEXT[start : start + 8] in told for start in range(8, len(TEXT) - 8))

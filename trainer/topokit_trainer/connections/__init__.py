@@ -4,7 +4,7 @@ An `invitation` holds the secret of a run, from which `tls` derives the keys of 
 connections. The lighthouse's port is a `gateway`. Each rank keeps a `registration` with the gateway, and reaches
 torchft through a `tunnel`.
 
-A rank's `endpoint` finds `routes` to its peers, if necessary through `meetings` at a relay, and keeps a `pool` of
-connections to each peer. `uploads` and `downloads` spread one stream over several connections, and `width` chooses how
-many.
+Each rank has an `endpoint`, which finds `routes` to the rank's peers, if necessary through `meetings` at a relay. The
+endpoint keeps a `pool` of connections to each peer. `uploads` and `downloads` spread one stream over several
+connections, and `width` chooses the number of connections.
 """

@@ -19,7 +19,7 @@ INVITATION = r"(?i)topokit-[a-z2-7]{24}"  # the start of an invitation, which wo
 
 
 def split_address(text: str, what: str, default_port: int | None = None) -> Address:
-    """Split HOST:PORT. The port may be left out if there is a default; `what` names the address in the error.
+    """Split HOST:PORT. The port is optional if `default_port` is set. `what` names the address in error messages.
 
     Examples
     --------
@@ -57,12 +57,12 @@ def is_local(host: str) -> bool:
 def interfaces_for(host: str) -> str:
     """Return the address to bind to, so that peers can reach this machine as `host`.
 
-    Unless `host` is local, that is the wildcard address, because `host` may be a router that forwards the port.
+    Unless `host` is local, the result is the wildcard address, since `host` may be a port-forwarding router.
     """
     if is_local(host):
         return host
     try:
         uses_ipv6 = ip_address(host).version == 6
-    except ValueError:  # a name may stand for addresses of both versions, and "::" accepts both
+    except ValueError:  # a host name may resolve to IPv4 or IPv6, and "::" accepts both
         uses_ipv6 = socket.has_dualstack_ipv6()
     return "::" if uses_ipv6 else "0.0.0.0"

@@ -23,8 +23,8 @@ T = TypeVar("T")
 Message = TypeVar("Message", bound=BaseModel)
 
 PATIENCE = 600.0  # seconds to wait for a peer that is alive, but does not send or read
-MESSAGE_SECONDS = 10.0  # from the first byte of a message to its last
-LONGEST_WAIT = 5.0  # seconds of one system call, which may miss that another thread has closed the socket
+MESSAGE_SECONDS = 10.0  # the time limit from the first byte of a message to its last byte
+LONGEST_WAIT = 5.0  # seconds per poll; a poll may not notice that another thread has closed the socket
 RELAY_BUFFER = 1 << 16
 TCP_OPTIONS = {
     "TCP_NODELAY": 1,
@@ -32,7 +32,7 @@ TCP_OPTIONS = {
     "TCP_KEEPIDLE": 15,
     "TCP_KEEPINTVL": 5,
     "TCP_KEEPCNT": 6,
-    # Bytes that wait unsent in the kernel. With more, one connection would take the work of the others.
+    # Limit the unsent bytes in the kernel. Otherwise one connection would queue frames that others could send sooner.
     "TCP_NOTSENT_LOWAT": 1 << 17,
 }
 Selector = getattr(selectors, "PollSelector", selectors.SelectSelector)
@@ -52,7 +52,7 @@ class Connection:
         with suppress(OSError):
             connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name, value in TCP_OPTIONS.items():
-            with suppress(OSError, AttributeError):  # not every system has all of them
+            with suppress(OSError, AttributeError):  # some systems lack some of these options
                 connected.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
     def secure(self, context: ssl.SSLContext, deadline: float) -> None:
@@ -64,7 +64,7 @@ class Connection:
         self._complete(secured.do_handshake, selectors.EVENT_READ, deadline)
 
     def _complete(self, call: Callable[..., T], event: int, deadline: float, *arguments: Any) -> T:
-        """Repeat a call until the socket is ready for it."""
+        """Retry a non-blocking socket call until it succeeds. Raise TimeoutError at `deadline`."""
         while True:
             try:
                 with self._lock:
@@ -110,7 +110,7 @@ class Connection:
             rest = rest[self._complete(self._socket.send, selectors.EVENT_WRITE, after(PATIENCE), rest) :]
 
     def send(self, message: BaseModel) -> None:
-        """Write a message."""
+        """Send a message as JSON, preceded by its length."""
         text = message.model_dump_json().encode()
         self.write(len(text).to_bytes(4, "little") + text)
 
@@ -136,7 +136,7 @@ class Connection:
             raise
 
     def is_quiet(self) -> bool:
-        """Say whether the connection is open, with nothing to read."""
+        """Return whether the connection is open and has no unread data."""
         try:
             self.read(1, deadline=0)
         except OSError as error:
@@ -144,15 +144,15 @@ class Connection:
         return False
 
     def close(self) -> None:
-        """Close the connection. This also wakes waiting threads, and ends it in forked processes that inherited it."""
+        """Close the connection, also in forked processes that inherited it, and wake the threads that wait for it."""
         with self._lock:
             with suppress(OSError):
-                socket.socket.shutdown(self._socket, socket.SHUT_RDWR)  # that of `ssl` would switch to plain text
+                socket.socket.shutdown(self._socket, socket.SHUT_RDWR)  # SSLSocket.shutdown would turn off TLS
             self._socket.close()
 
 
 def after(seconds: float) -> float:
-    """Return the deadline that is some seconds from now."""
+    """Return the ``time.monotonic`` value that is `seconds` from now."""
     return time.monotonic() + seconds
 
 
@@ -174,7 +174,7 @@ def dial(address: Address, tls: Tls | None, greeting: Greeting | None, timeout: 
 
 
 def speaks_tls(address: Address, timeout: float) -> bool:
-    """Say whether the listener at an address presents a certificate."""
+    """Return whether the listener at `address` presents a TLS certificate."""
     try:
         with closing(dial(address, None, None, timeout)) as connection:
             distrustful = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -186,7 +186,7 @@ def speaks_tls(address: Address, timeout: float) -> bool:
 
 
 def splice(one: Connection, other: Connection) -> None:
-    """Pass bytes in both directions until either connection ends; then close both."""
+    """Forward bytes between two connections until either one ends, and then close both."""
     in_background(lambda: _pass_on(other, one))
     _pass_on(one, other)
 

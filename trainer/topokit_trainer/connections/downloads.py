@@ -1,4 +1,4 @@
-"""Reads a stream whose frames arrive on several connections; `uploads` has the format."""
+"""Reads a stream whose frames arrive on several connections; the module `uploads` describes the format."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from topokit_trainer.connections.messages import Request
 from topokit_trainer.connections.pool import Pool
 from topokit_trainer.connections.uploads import END, FRAME, LARGEST_FRAME, SMALLEST_FRAME
 
-AHEAD = 1 << 25  # bytes that are received before the reader asks for them
+AHEAD = 1 << 25  # the maximum number of bytes to buffer ahead of the reader
 RETRY_SHARE = 1 / 3  # after this fraction of the time-out without an answer, a new connection is tried
 
 
@@ -39,17 +39,17 @@ class Download:
         self._timeout = timeout
         self._changed = Condition()
         self._frames: dict[int, memoryview] = {}  # by offset
-        self._buffered = 0  # bytes of these, and of the frames that are arriving
+        self._buffered = 0  # the bytes in `_frames`, plus those of the frames that are still arriving
         self._position = 0  # the offset of the next frame for the reader
-        self._rest = memoryview(b"")  # of the frame before it
+        self._rest = memoryview(b"")  # the unread part of the reader's current frame
         self._length: int | None = None  # known once the sender has ended the stream
         self._connections: set[Connection] = set()
-        self._started = 0  # threads for connections
+        self._started = 0  # the number of connection threads that were started
         self._running = 0
         self._answered = 0  # connections on which the peer has answered
         self._retried = False
         self._closed = False
-        self._last_frame: float | None = None  # when it arrived; None after a pause that is not the link's
+        self._last_frame: float | None = None  # the last frame's arrival time; None after sender or reader paused
         connections = pool.take() or [pool.connect()]
         self._heard = time.monotonic()
         with self._changed:
@@ -83,7 +83,7 @@ class Download:
         silence = time.monotonic() - max(self._heard, began)
         is_overdue = not self._running or silence >= RETRY_SHARE * self._timeout
         if is_overdue and not self._answered and not self._retried:
-            # Connections may have died unnoticed while they were idle, as when a NAT has forgotten them.
+            # Connections may have died unnoticed while they were idle, for example if a NAT router dropped them.
             self._retried = True
             self._pool.drop_idle()
             self._start(None)
@@ -120,7 +120,7 @@ class Download:
                 self._receive_frames(connection)
             is_reusable = True
         except OSError:
-            pass  # if a frame is lost with it, the reader finds out
+            pass  # if a frame was lost with this connection, the reader gets an error
         finally:
             self._release(connection, is_reusable)
 
@@ -169,11 +169,11 @@ class Download:
     def _note_pause(self, offset: int) -> None:
         with self._changed:
             self._last_frame = None
-            if offset <= self._position:  # otherwise a frame is missing, and signs of life must not hide its loss
+            if offset <= self._position:  # otherwise a frame is missing, and keep-alives must not prevent the time-out
                 self._heard = time.monotonic()
 
     def _reserve(self, offset: int, size: int) -> None:
-        """Check a frame before it takes memory, and wait until the reader is near enough."""
+        """Validate a frame's header before allocating memory, and wait until the frame fits in the buffer."""
         if not 0 < size <= LARGEST_FRAME:
             raise ConnectionError(f"a frame cannot have {size} bytes")
         with self._changed:

@@ -1,4 +1,4 @@
-"""One rank's end of all connections: it answers the requests of peers, relays for them, and downloads from them."""
+"""A rank's network endpoint, which answers peers' requests, relays their traffic, and downloads from them."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Endpoint:
     timeout : float
         The seconds without data after which a download fails.
     invitation : Invitation, optional
-        Enables TLS and relaying. Without it, connections are unencrypted and must be direct.
+        Enables TLS and relaying. Without an invitation, connections are unencrypted and must be direct.
     public : Address, optional
         The address that peers connect to, if it differs from `bind`. Port 0 means the listening port.
     """
@@ -61,7 +61,7 @@ class Endpoint:
         if invitation is not None and self._tls is not None:
             self._gateway = invitation.address
             self.registration = Registration(invitation.address, self._tls, name, self._dial_out)
-            timeout = max(timeout, DIAL_SECONDS)  # a meeting takes several round trips
+            timeout = max(timeout, DIAL_SECONDS)  # connecting through a relay takes several round trips
         self._dialer = Dialer(self.address, self._meetings, self._tls, self.registration, timeout)
 
     @property
@@ -70,7 +70,7 @@ class Endpoint:
         return self._uploads.bytes_sent
 
     def _admit(self, connection: Connection, greeting: Greeting) -> None:
-        if self._tls is None:  # names are not compared: those in the log of a replay belong to other processes
+        if self._tls is None:  # rank names are not compared, because a replay uses the recorded processes' names
             if greeting.purpose != "fetch":
                 raise ConnectionError("sites without an invitation do not relay connections")
             self._uploads.serve(connection)
@@ -88,7 +88,7 @@ class Endpoint:
         self._uploads.serve(dial(address, self._tls, Greeting(purpose="offer", name=call.token), DIAL_SECONDS))
 
     def download(self, peer: Peer, path: str) -> Download:
-        """Ask a peer for a stream; raise OSError if there is no route to it."""
+        """Ask a peer for a stream; raise OSError if there is no route to the peer."""
         with self._lock:
             if peer not in self._pools:
                 self._pools[peer] = Pool(peer, self._dialer)
@@ -103,7 +103,7 @@ class Endpoint:
                 if peer not in peers or (relay is not None and relay not in peers):
                     self._pools.pop(peer).close()
             ways = {peer: pool.route.way for peer, pool in self._pools.items() if pool.route is not None}
-        # A relay must accept incoming connections. Prefer peers that are known to do so, and then untried ones.
+        # A relay must accept incoming connections. Prefer peers that are known to accept them, then untried peers.
         candidates = [peer for peer in peers if ways.get(peer, DIRECT) == DIRECT]
         self._dialer.relays = sorted(candidates, key=lambda peer: peer not in ways)
 

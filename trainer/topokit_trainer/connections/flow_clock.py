@@ -1,8 +1,8 @@
-"""Measures the seconds for which the bytes of a stream are under way.
+"""Measure the time during which the bytes of a stream are in transit.
 
-A sender that has nothing to send says so at once, with its offset in the stream. The clock starts when a frame begins
-to arrive, and stops when all bytes before such a pause have arrived. So it counts neither the time in which the sender
-computes or waits for a third site, nor the time until the reader asks for the bytes.
+A sender that has nothing to send announces a pause at once, with its offset in the stream. The clock starts when a
+frame begins to arrive, and stops when all bytes before a pause have arrived. The clock therefore excludes the time in
+which the sender computes or waits for a third site, and the time until the reader asks for the bytes.
 """
 
 from __future__ import annotations

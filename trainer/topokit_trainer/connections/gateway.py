@@ -1,4 +1,4 @@
-"""The one open port of a lighthouse. It leads to torchft, forwards calls between ranks, and relays their bytes."""
+"""The gateway: the lighthouse's only open port, through which ranks reach torchft and each other."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from topokit_trainer.connections.meetings import Meetings
 from topokit_trainer.connections.messages import ACCEPTED, Call, Greeting
 from topokit_trainer.connections.tls import Tls
 
-SILENCE = 20.0  # seconds after which either end gives up a registration
-RETURN_SECONDS = 3.0  # for which a call waits for its callee, who may be registering again after a restart
+SILENCE = 20.0  # seconds without a message after which the rank or the gateway closes a registration
+RETURN_SECONDS = 3.0  # how long a `Call` waits for its target rank, which may be re-registering after a restart
 
 
 class Gateway:
@@ -32,7 +32,7 @@ class Gateway:
         self._lighthouse = lighthouse
         self._meetings = Meetings()
         self._changed = Condition()
-        self._registered: dict[str, SimpleQueue[Call | None]] = {}  # the calls to write to each rank
+        self._registered: dict[str, SimpleQueue[Call | None]] = {}  # the queued `Call` messages for each rank
         self._connections: set[Connection] = set()
         self._listener = Listener(address, tls, self._admit)
         self.port = self._listener.port

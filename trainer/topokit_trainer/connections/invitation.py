@@ -1,7 +1,7 @@
-"""The invitation to a run: where its lighthouse is, and the secret of its members.
+"""An invitation to a run, which encodes the lighthouse's address and the secret that all members share.
 
-The text is ``topokit-`` and then, in base 32: a version, the secret, the port, the host, and a CRC-32 of these.
-No error repeats any part of what may be an invitation.
+The text is ``topokit-`` and then, in base 32: a version, the secret, the port, the host, and their CRC-32.
+Error messages never quote text that might be an invitation.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ VERSION = 1
 SECRET_BYTES = 20
 FIXED_PART = struct.Struct(f">B{SECRET_BYTES}sH")
 LONGEST_FILE = 4096  # bytes
-REMEDY = "copy all of the line that 'topokit lighthouse --invite HOST' prints"
+REMEDY = "copy the whole line that 'topokit lighthouse --invite HOST' prints"
 
 
 @dataclass(frozen=True)
@@ -66,7 +66,7 @@ class Invitation:
         version, secret, port = FIXED_PART.unpack_from(body)
         host = body[FIXED_PART.size :].decode("ascii", "replace")
         if version != VERSION or not re.fullmatch(HOST, host):
-            raise InputError("the invitation is from another version of topokit; install the same one everywhere")
+            raise InputError("the invitation is from another version of topokit; install the same version everywhere")
         return cls((host, port), secret)
 
     @classmethod
@@ -92,7 +92,7 @@ class Invitation:
         """Write the invitation to a file atomically. Only the owner can read the file, even while it is written."""
         try:
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=".invitation")  # of mode 0600
+            descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=".invitation")  # has mode 0600
             with open(descriptor, "w", encoding="ascii") as file:
                 file.write(self.text() + "\n")
                 file.flush()
@@ -107,13 +107,13 @@ def _checksum(body: bytes) -> bytes:
 
 
 def _bare(text: str) -> str:
-    """Remove white space, invisible characters, quotes, and the name of the variable."""
+    """Remove white space, invisible characters, quotes, and a leading ``TOPOKIT_INVITE=``."""
     word = re.sub("[\\s'\"`\u00ad\u200b\u2018\u2019\u201c\u201d\ufeff]", "", text)
     return word.removeprefix("export").removeprefix(f"{VARIABLE}=").lower()
 
 
 def default_file(port: int) -> Path:
-    """Return where the lighthouse at a port keeps its invitation."""
+    """Return the default path at which the lighthouse on `port` stores its invitation."""
     state = os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state"
     return Path(state, "topokit", f"invitation-{port}")
 
@@ -125,7 +125,7 @@ def kept_invitation(path: Path, address: Address, *, renew: bool) -> Invitation:
     """
     if not path.exists():
         return Invitation(address)
-    kept = Invitation.read(path)  # also with `renew`, which must not overwrite a file of another kind
+    kept = Invitation.read(path)  # validate even with `renew`, so that an unrelated file is never overwritten
     if renew:
         return Invitation(address)
     if path.stat().st_mode & 0o077:

@@ -13,9 +13,9 @@ from topokit_trainer.connections.connection import Connection, after
 from topokit_trainer.connections.messages import Greeting
 from topokit_trainer.connections.tls import Tls
 
-GREETING_SECONDS = 10.0  # for the handshake and the greeting together
-MOST_STRANGERS = 128  # connections that have not completed both
-POLL = 0.5  # seconds after which the thread that accepts looks whether the port is closed
+GREETING_SECONDS = 10.0  # the time limit for the TLS handshake and the greeting together
+MOST_STRANGERS = 128  # the maximum number of connections that have not completed the handshake and the greeting
+POLL = 0.5  # seconds between the accepting thread's checks for a closed port
 
 
 class Port:
@@ -43,7 +43,7 @@ class Port:
                 self._closed.wait(0.05)
 
     def close(self) -> None:
-        """Stop accepting; connections that exist stay open."""
+        """Stop accepting new connections. Existing connections stay open."""
         self._closed.set()
         with suppress(OSError):
             self._socket.shutdown(socket.SHUT_RDWR)
@@ -66,7 +66,7 @@ class Listener:
         self._tls = tls
         self._admit = admit
         self._lock = Lock()
-        self._strangers: dict[Connection, str] = {}  # their hosts, the oldest first
+        self._strangers: dict[Connection, str] = {}  # the remote host of each pending connection, oldest first
         self._port = Port(address, self._accepted)
         self.port = self._port.number
 
@@ -78,7 +78,7 @@ class Listener:
         Thread(target=self._greet, args=(connection,), daemon=True).start()
 
     def _make_room(self) -> None:
-        """Drop the oldest pending connection of the host with the most, so that one host cannot lock out the rest."""
+        """Drop the oldest connection of the host with the most pending connections, so that no host blocks others."""
         busiest, _ = Counter(self._strangers.values()).most_common(1)[0]
         oldest = next(connection for connection, host in self._strangers.items() if host == busiest)
         del self._strangers[oldest]
@@ -99,7 +99,7 @@ class Listener:
             connection.close()
 
     def close(self) -> None:
-        """Stop accepting; connections that were admitted stay open."""
+        """Stop accepting new connections, and close the pending ones. Admitted connections stay open."""
         self._port.close()
         with self._lock:
             for connection in self._strangers:

@@ -6,7 +6,7 @@ from threading import Condition
 
 from topokit_trainer.connections.connection import Connection, splice
 
-MEETING_SECONDS = 10.0  # for which one end waits for the other
+MEETING_SECONDS = 10.0  # how long the first connection of a pair waits for the second
 
 
 class Meetings:
@@ -28,7 +28,7 @@ class Meetings:
         connection.close()
 
     def take(self, token: str, timeout: float) -> Connection:
-        """Wait for the connection that is offered with a token."""
+        """Wait for the connection that is offered under `token`, and return it."""
         with self._changed:
             if not self._changed.wait_for(lambda: token in self._offered, timeout):
                 raise TimeoutError("the peer has not connected")

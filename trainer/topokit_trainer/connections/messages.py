@@ -1,4 +1,4 @@
-"""What the two ends of a connection say before bytes flow. Each message is its length, in 4 bytes, and JSON."""
+"""The control messages that precede the data on a connection. Each is a 4-byte length followed by JSON."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from pydantic import BaseModel, Field
 
 from topokit_trainer.connections.addresses import HOST, LAST_PORT
 
-LONGEST_GREETING = 1 << 12  # bytes, also of a call
+LONGEST_GREETING = 1 << 12  # bytes; also the limit for a `Call`
 LONGEST_REQUEST = 1 << 18  # bytes; a request for frozen tensors lists their indices
-ACCEPTED = b"+"  # from the rank that was asked for, or from the gateway
+ACCEPTED = b"+"  # the reply with which the requested rank, or the gateway, accepts a greeting
 
 
 class Greeting(BaseModel):
@@ -23,7 +23,7 @@ class Greeting(BaseModel):
         from the rank that connects to this listener with the token `name`. ``"offer"``: the sender is the rank with the
         token `name`, and will answer those requests. ``"register"``: the sender is the rank `name`, and will send and
         receive `Call` messages. ``"lighthouse"``: the connection carries torchft's protocol. Only the gateway accepts
-        the last two.
+        ``"register"`` and ``"lighthouse"``.
     name : str
         A rank's name or a token, depending on `purpose`.
     """

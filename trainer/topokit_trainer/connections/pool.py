@@ -8,7 +8,7 @@ from topokit_trainer.connections.connection import Connection
 from topokit_trainer.connections.routes import Dialer, Peer, Route
 from topokit_trainer.connections.width import Width
 
-SPARE = 2  # idle connections beyond those of one transfer, for small requests next to it
+SPARE = 2  # extra idle connections, for small requests that run concurrently with a transfer
 
 
 class Pool:
@@ -71,6 +71,6 @@ class Pool:
                 self._idle.pop().close()
 
     def close(self) -> None:
-        """Close the idle connections, and the others when their transfers end."""
+        """Close the idle connections, and close the busy connections when their transfers end."""
         self._closed = True
         self.drop_idle()

@@ -1,4 +1,4 @@
-"""A rank's standing connection to the gateway, by which peers that cannot reach the rank ask it to dial out."""
+"""A rank's persistent connection to the gateway. Peers that cannot reach the rank use it to request a call back."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from topokit_trainer.connections.tls import Tls
 
 DIAL_SECONDS = 5.0
 RETRY_SECONDS = 0.2
-SIGN_OF_LIFE = 4.0  # seconds between two
-NO_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG")  # as versions of OpenSSL put it
+SIGN_OF_LIFE = 4.0  # seconds between keep-alive messages
+NO_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG")  # varies with OpenSSL's version
 
 
 class Registration:

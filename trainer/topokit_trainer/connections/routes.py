@@ -1,11 +1,13 @@
-"""The ways to connect to a peer, and the search for the best one that works.
+"""Find the best working route to a peer.
 
-1. This rank dials the peer.
-2. The peer is called through the gateway, and dials this rank.
-3. Both dial another site, which relays.
-4. Both dial the gateway, which relays.
+The routes, in order of preference:
 
-Without an invitation there is no gateway, and only the first way.
+1. This rank connects to the peer.
+2. The gateway asks the peer to connect to this rank.
+3. Both ranks connect to a third site, which relays their traffic.
+4. Both ranks connect to the gateway, which relays their traffic.
+
+Without an invitation there is no gateway, so only the first route is available.
 """
 
 from __future__ import annotations
@@ -25,9 +27,9 @@ from topokit_trainer.connections.messages import Call, Greeting
 from topokit_trainer.connections.registration import Registration
 from topokit_trainer.connections.tls import Tls
 
-HEAD_START = 0.25  # seconds for which only the first way is tried
-GRACE = 1.5  # seconds for which a relay that works waits for a better way
-MOST_RELAYS = 3  # sites that are tried as relays
+HEAD_START = 0.25  # seconds during which only the direct route is tried
+GRACE = 1.5  # seconds to wait for a better route once a relayed route works
+MOST_RELAYS = 3  # the maximum number of sites to try as relays
 DIRECT, REVERSED, SITE_RELAY, GATEWAY_RELAY = range(4)
 
 
@@ -80,7 +82,7 @@ class Dialer:
         self.relays: Sequence[Peer] = ()  # the most promising first
 
     def connect(self, peer: Peer, route: Route) -> Connection:
-        """Connect by a route."""
+        """Open a connection to `peer` over `route`."""
         if route.way == DIRECT:
             connection = dial(peer.address, self._tls, Greeting(purpose="fetch", name=peer.name), self._timeout)
         else:
@@ -125,7 +127,7 @@ class Dialer:
 
 
 def _best_of(attempts: dict[Route, Future[Connection]]) -> Route | None:
-    """Wait for attempts, which are in the order of preference."""
+    """Return the best route whose attempt connects in time, or None. `attempts` is in order of preference."""
     deadline = math.inf
     while True:
         pending = [attempt for attempt in attempts.values() if not attempt.done()]

@@ -1,8 +1,8 @@
 """TLS 1.3 between the holders of one invitation.
 
-Each derives the same Ed25519 key from the secret, by HKDF, and makes the same self-signed certificate of it. Both ends
-of a connection present this certificate and trust no other. Sessions have fresh keys, so a secret that leaks later
-does not decrypt recorded traffic.
+Every member derives the same Ed25519 key from the secret with HKDF, and creates the same self-signed certificate for
+that key. Both ends of a connection present this certificate, and trust no other certificate. Each session has fresh
+keys, so a secret that leaks later cannot decrypt recorded traffic.
 """
 
 from __future__ import annotations
@@ -38,21 +38,21 @@ def tls_of(invitation: Invitation) -> Tls:
         raise TopokitError(f"invitations need cryptography ({error}): pip install 'topokit[elastic]'") from None
     tls = Tls(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
     with TemporaryDirectory() as folder:
-        # `ssl` reads keys only from files. The password of this one never leaves the process.
+        # `ssl` reads keys only from files. This file is encrypted, and its password never leaves the process.
         path = Path(folder, "member.pem")
         path.write_bytes(certificate + key)
         for context in tls:
             context.minimum_version = ssl.TLSVersion.TLSv1_3
-            context.check_hostname = False  # the key identifies a member, wherever it is
+            context.check_hostname = False  # the key identifies a member, regardless of its host name
             context.verify_mode = ssl.CERT_REQUIRED
             context.load_verify_locations(cadata=certificate.decode())
             context.load_cert_chain(path, password=password)
-    tls.server.num_tickets = 0  # every connection proves its key
+    tls.server.num_tickets = 0  # disable session resumption, so that every connection authenticates
     return tls
 
 
 def _certificate_and_key(invitation: Invitation, password: bytes) -> tuple[bytes, bytes]:
-    """Return both as PEM, the key encrypted with the password."""
+    """Return the certificate and the private key in PEM format. The key is encrypted with `password`."""
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey

@@ -1,4 +1,4 @@
-"""A port on loopback that leads to the lighthouse behind the gateway, because torchft's client knows no TLS."""
+"""A loopback port that forwards to the lighthouse over TLS, because torchft's client does not support TLS."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from topokit_trainer.connections.listener import Port
 from topokit_trainer.connections.messages import Greeting
 from topokit_trainer.connections.registration import Registration
 
-SOCKETS = Path("/proc/net/tcp")  # Linux: a line for each, with both of its ends, its state and its owner
+SOCKETS = Path("/proc/net/tcp")  # on Linux, lists each TCP socket with its two addresses, its state and its owner
 ESTABLISHED = "01"
 
 
@@ -39,7 +39,7 @@ class Tunnel:
     def _pass_on(self, connection: Connection) -> None:
         self._connections.add(connection)
         try:
-            first = connection.read(1, after(MESSAGE_SECONDS))  # a probe of the port is not worth a handshake
+            first = connection.read(1, after(MESSAGE_SECONDS))  # wait for data, so that port probes cost no handshake
             with closing(self._registration.dial(Greeting(purpose="lighthouse"))) as gateway:
                 gateway.write(first)
                 splice(connection, gateway)

@@ -1,8 +1,8 @@
-"""Answers requests. A stream is cut into frames, and each goes to whichever of its connections is free.
+"""Answer peers' requests. A stream is split into frames, and each frame is sent on whichever connection is free.
 
-A frame is an offset in the stream, a size, and that many bytes. The size 0 says that the sender lives and has nothing
-to send; it is also the first answer to a request. The size `END` is the last frame on each connection, which is then
-free for the next request.
+A frame is an offset in the stream, a size, and that many bytes. A frame of size 0 is a keep-alive from a sender that
+has nothing to send; it is also the first answer to a request. A frame of size `END` is the last frame on each
+connection, which is then free for the next request.
 """
 
 from __future__ import annotations
@@ -18,18 +18,20 @@ from typing import TypeAlias
 from topokit_trainer.connections.connection import Connection
 from topokit_trainer.connections.messages import ACCEPTED, LONGEST_REQUEST, Request
 
-Pieces: TypeAlias = Iterator[bytes | memoryview]  # while it waits, it yields empty ones; OSError ends it
+# The chunks of a stream. The iterator yields empty chunks while it waits for data. An OSError ends the stream.
+Pieces: TypeAlias = Iterator[bytes | memoryview]
 
 FRAME = struct.Struct("<Qi")
 END = -1
 SMALLEST_FRAME = 1 << 15  # bytes, except at the end of a piece
 LARGEST_FRAME = 1 << 20
-FRAME_SECONDS = 0.02  # Small frames spread evenly over slow connections, and large ones spare the processor.
-REMEMBERED = 1024  # transfers that have ended, for which a connection may still arrive
+# The target time to send one frame. Small frames spread evenly over slow connections, and large frames save CPU time.
+FRAME_SECONDS = 0.02
+REMEMBERED = 1024  # the number of finished transfers to remember, because a late connection may still request them
 
 
 class _Stream:
-    """The rest of a stream, from which several threads take frames."""
+    """The unsent part of a stream, from which several threads take frames."""
 
     def __init__(self, pieces: Pieces) -> None:
         self._lock = Lock()
@@ -38,7 +40,7 @@ class _Stream:
         self._offset = 0
 
     def next_frame(self, largest: int) -> tuple[int, memoryview | None]:
-        """Return an offset and the bytes there; None at the end."""
+        """Return the offset and the bytes of the next frame. At the end of the stream, the bytes are None."""
         with self._lock:
             if not self._rest:
                 piece = None
@@ -54,7 +56,7 @@ class _Stream:
             return offset, data
 
     def end(self) -> None:
-        """Drop the rest, and the memory that it refers to."""
+        """Discard the unsent part of the stream, and release its memory."""
         with self._lock:
             self._pieces = iter(())
             self._rest = memoryview(b"")
@@ -78,7 +80,7 @@ class Uploads:
         self._closed = False
 
     def serve(self, connection: Connection) -> None:
-        """Answer the requests on a connection until it ends."""
+        """Answer the requests on a connection until the connection closes."""
         with closing(connection), suppress(OSError):
             connection.write(ACCEPTED)
             while True:
@@ -96,7 +98,7 @@ class Uploads:
         try:
             self._send_frames(stream, connection)
         finally:
-            stream.end()  # also if this connection broke: the stream has a hole then
+            stream.end()  # also if this connection broke, because the stream then lacks a frame
             if is_first:
                 self._forget_later(request.transfer)
 

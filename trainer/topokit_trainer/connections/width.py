@@ -12,8 +12,8 @@ import time
 from threading import Lock
 
 WIDTHS = (1, 4, 16, 32)  # the numbers of connections that are tried
-LEAST_GAIN = 1.15  # of the rate, for the larger of two widths to be kept
-REST_SECONDS = 120.0  # between trials of more connections and trials of fewer
+LEAST_GAIN = 1.15  # more connections are kept only if they raise the rate by this factor
+REST_SECONDS = 120.0  # the pause between a trial of more connections and a trial of fewer
 SETTLING_TRIPS = 3  # round trips that are not measured after a change, while TCP speeds up
 MEASURED_TRIPS = 4
 LEAST_MEASURED_SECONDS = 0.25
@@ -33,7 +33,7 @@ class Width:
         self.wanted = 1
         self._lock = Lock()
         self._round_trip = math.inf
-        self._before_trial: tuple[int, float] | None = None  # connections, and their rate
+        self._before_trial: tuple[int, float] | None = None  # the number of connections, and their total rate
         self._tries_more = True
         self._rests_until = -math.inf
         self._settled_seconds = 0.0
@@ -41,7 +41,7 @@ class Width:
         self._bytes = 0
 
     def note_round_trip(self, seconds: float) -> None:
-        """Note how long the answer to a request took."""
+        """Record the time between a request and its answer."""
         self._round_trip = min(self._round_trip, seconds)
 
     def count(self, connections: int, size: int, seconds: float) -> None:
@@ -64,7 +64,7 @@ class Width:
                 self._bytes = 0
 
     def _decide(self, rate: float) -> None:
-        """Judge the trial that has been measured, if there is one, and begin the next."""
+        """Accept or reject the current trial, if there is one, based on `rate`. Then start the next trial."""
         if self._before_trial is not None:
             connections, earlier_rate = self._before_trial
             self._before_trial = None
@@ -89,7 +89,7 @@ class Width:
         return rate * self._round_trip / self.wanted >= SMALLEST_WINDOW
 
     def _neighbor(self) -> int:
-        """Return the next width in the direction of the trials; the present one if there is none."""
+        """Return the next number of connections to try, or the current number if it is already the last in `WIDTHS`."""
         if self._tries_more:
             return min((width for width in WIDTHS if width > self.wanted), default=self.wanted)
         return max((width for width in WIDTHS if width < self.wanted), default=self.wanted)

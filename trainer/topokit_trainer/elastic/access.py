@@ -1,4 +1,4 @@
-"""How a site reaches its run, and how it is reached: from the arguments of the mixer, or else the environment."""
+"""A site's network settings, which come from the arguments of `ElasticMixer` or else from environment variables."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class Access:
     port : int
         The port at which rank 0 listens. Rank r listens at ``port + r``. With 0, the system chooses.
     public : Address or None
-        The address at which peers reach rank 0. Port 0 means the port at which it listens.
+        The address at which peers reach rank 0. Port 0 means the port at which rank 0 listens.
     replays : bool
         Whether this is a replay, whose sites connect without a lighthouse.
     """
@@ -64,7 +64,7 @@ class Access:
             return cls()
         invitation = Invitation.read(invite) if invite else None
         if invitation is not None:
-            if lighthouse:  # another way to the same lighthouse, as from its own network
+            if lighthouse:  # a second address of the same lighthouse, for example in its local network
                 invitation = replace(invitation, address=host_and_port(lighthouse))
             lighthouse = joined_address(invitation.address)
         public_address = public_address or os.environ.get("TOPOKIT_PUBLIC_ADDRESS")
@@ -77,11 +77,11 @@ class Access:
     def open(self, name: str, rank: int, talks: bool, answer: Callable[[str], Pieces], timeout: float) -> Endpoint:
         """Open the network endpoint of a rank.
 
-        `talks` says whether the rank communicates with other sites. If not, it listens at any free port, and not at a
-        configured one.
+        `talks` says whether the rank communicates with other sites. If not, the rank listens at any free port, and not
+        at the configured port.
         """
         if not self.lighthouse and not self.replays:
-            answer = _refuse  # a site that trains alone has no peers, and its machine may have other users
+            answer = _refuse  # a site that trains alone serves nothing, because its machine may have other users
         host = self._own_host()
         port = _shifted(self.port, rank) if talks else 0
         public = None
@@ -135,7 +135,7 @@ def _port(given: object) -> int:
 
 def _shifted(port: int, rank: int) -> int:
     if port + rank > LAST_PORT:
-        raise InputError(f"rank {rank} would need port {port + rank}, and the last one is {LAST_PORT}")
+        raise InputError(f"rank {rank} needs port {port + rank}, which is above {LAST_PORT}; use a lower port")
     return port + rank if port else 0
 
 

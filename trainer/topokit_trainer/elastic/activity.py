@@ -1,4 +1,4 @@
-"""What a site measures between two reports: its loss, where its time went, and what arrived from each peer."""
+"""Measure a site's loss, its time in each phase of a round, and the bytes that it receives from each peer."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class Activity:
 
     @contextmanager
     def during(self, phase: Phase) -> Iterator[None]:
-        """Attribute the time spent in this block to `phase`. While the site is joining, it counts as joining."""
+        """Attribute the time spent in this block to `phase`. A joining site counts all time as joining."""
         before = self._phase
         self._enter("joining" if before == "joining" else phase)
         try:

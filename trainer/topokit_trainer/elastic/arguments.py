@@ -1,4 +1,4 @@
-"""The checks of the arguments of `ElasticMixer`, and the settings that all sites must have in common."""
+"""Validate the arguments of `ElasticMixer`, and collect the settings that must be equal on all sites."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def only_joins(join_only: bool | None) -> bool:
 def require_none_awaited(min_sites: int, join_only: bool) -> None:
     """Raise `InputError` if a site without a lighthouse is configured to wait for other sites."""
     if min_sites > 1 or join_only:
-        wish = "is told only to join" if join_only else f"is to wait for {min_sites} sites"
+        wish = "is set to only join an existing run" if join_only else f"is set to wait for {min_sites} sites"
         raise InputError(
             f"this site {wish}, but it has no lighthouse; set TOPOKIT_INVITE, or TORCHFT_LIGHTHOUSE=HOST:PORT"
         )
@@ -123,7 +123,7 @@ def require_same_settings(saved: Mapping[str, str], own: Mapping[str, str]) -> N
 
 
 def _digest_of_links(network: Network) -> str:
-    """Return a digest of what an elastic run uses of a network. Checkpoints store it, so its text must not change."""
+    """Hash the fields of `network` that elastic runs use. Checkpoints store the hash, so it must not change."""
     parts = ", ".join(
         f"{name}={getattr(network, name)!r}" for name in ("hosts", "links", "fabric", "overhead", "sites")
     )

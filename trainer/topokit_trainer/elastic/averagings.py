@@ -1,7 +1,7 @@
 """Choose how the sites of each quorum average.
 
 CHOCO-SGD's public estimates and the periods of exact schedules both need a fixed set of sites. Where a run with fixed
-ranks would use either, an elastic run computes the exact mean of the outer gradients along trees instead.
+ranks would use either method, an elastic run computes the exact mean of the outer gradients along trees instead.
 """
 
 from __future__ import annotations
@@ -46,9 +46,9 @@ class QuorumAveragings:
             self.schedules.prepare_gossip()
 
     def of(self, members: QuorumMembers, round_number: int) -> Averaging:
-        """Return the averaging of a round, counted from 1."""
+        """Return the `Averaging` for round `round_number`. The first round is number 1."""
         steps = {site: report.steps for site, report in members.quorum.current.items()}
-        # In topokit 0.1, diloco was gossip on the complete graph, and its logs replay as such.
+        # In topokit 0.1, diloco was gossip on the complete graph, so logs of that version replay with gossip.
         if not self._exact or members.quorum.leader.protocol == 1:
             turn = (round_number - 1) // self._step.fragments
             return QuorumGossip(members, self.schedules.all_weights(turn, steps), half=self.compressor == "bf16")
@@ -63,7 +63,7 @@ class QuorumAveragings:
         return mean
 
     def _trees(self, members: QuorumMembers) -> tuple[Tree, ...]:
-        """Let the first site design trees for all, because a solver may find other optima on other hardware."""
+        """Return this quorum's trees. One site designs them for all, because solvers can differ between machines."""
         if (rerouted := self.schedules.rerouted(members.quorum)) is not None:
             return rerouted
         relayed = relayed_pairs(members.quorum.current.values())

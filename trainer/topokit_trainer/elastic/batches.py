@@ -12,7 +12,7 @@ from topokit_trainer.elastic.shares import Shares, samples_of
 from topokit_trainer.elastic.site import SiteRanks
 from topokit_trainer.elastic.state import RunState
 
-MOST_PREFETCHED = 1024  # steps; a loop that is further ahead does not call mix()
+MOST_PREFETCHED = 1024  # steps; a loop that prefetches more is assumed never to call mix()
 ADVICE = (
     "call mix() once after each batch. With gradient accumulation, pass accumulation= to batches(), or use "
     "mixer.loader(), which works with any number of batches per step"
@@ -20,7 +20,7 @@ ADVICE = (
 
 
 class BatchQueue:
-    """The batches of this site. A batch is first drawn, which reserves it, and then used."""
+    """The queue of this site's batch numbers. `draw` reserves a batch, and `use` marks batches as trained on."""
 
     def __init__(self, state: RunState, site: str, ranks: SiteRanks) -> None:
         self.state = state
@@ -77,7 +77,7 @@ class IndexBatches:
         self._state = queue.state
         self._accumulation = accumulation
         self._steps = steps
-        self._depth: int | None = None  # batches that were drawn at the end of the first step
+        self._depth: int | None = None  # the number of reserved batches at the end of the first step
         self._exhausted = False
         self._final_model: list[Tensor] | None = None
 
@@ -92,7 +92,7 @@ class IndexBatches:
         self._exhausted = True
 
     def end_step(self) -> None:
-        """Count the batches of a step as used."""
+        """Mark the batches of the step that has just ended as trained on."""
         drawn = len(self._state.prefetched)
         if self._depth is None:
             self._depth = drawn
@@ -103,7 +103,7 @@ class IndexBatches:
     def after_round(self) -> None:
         """Handle prefetched batches that are no longer valid after a round.
 
-        If they were reassigned, warn. If the run has reached its last step, save the model for `undo_surplus_step`.
+        Warn if those batches were reassigned. After the run's last step, save the model for `undo_surplus_step`.
         """
         state = self._state
         if self._queue.is_outdated():
@@ -122,9 +122,9 @@ class IndexBatches:
             self._final_model = [x.clone() for x in (*state.stacks(), *state.buffers())]
 
     def undo_surplus_step(self) -> bool:
-        """Restore the final model if the last step came after the end of the run, and return whether it did.
+        """Restore the final model if the latest step came after the end of the run. Return whether it was restored.
 
-        That happens when a faster site ends the run while this site still has prefetched batches.
+        Such a surplus step occurs when a faster site ends the run while this site still has prefetched batches.
         """
         if self._final_model is None or not self._state.prefetched:
             return False
@@ -135,4 +135,4 @@ class IndexBatches:
     def require_mixed(self) -> None:
         """Raise InputError if the loop has run through all batches without calling `ElasticMixer.mix`."""
         if self._exhausted and self._depth is None and self._state.prefetched:
-            raise InputError(f"the loop has ended without a step; {ADVICE}")
+            raise InputError(f"the loop has ended without a step, because mix() was never called; {ADVICE}")

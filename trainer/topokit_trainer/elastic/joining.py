@@ -1,11 +1,12 @@
-"""How a site gets the state of a run, while the others continue to train.
+"""Transfer the training state to a joining site, while the other sites continue to train.
 
-After the round of a quorum, the donor publishes a snapshot. A joiner that has downloaded it before the next quorum
-trains from there. A slower one follows the run: it attends the quorums, so that nobody waits for it, and with an exact
-mean it collects each round's compressed result. When its download is complete, it repeats those rounds (with gossip, it
-fetches the donor's slow weights instead), and updates its counters. Only its optimizer's moments are then older.
+After a round, one current site (the donor) publishes a snapshot of its state. A joiner that downloads the snapshot
+before the next quorum starts training from it. A slower joiner becomes a follower: it attends the quorums, so that no
+site waits for it. If the run uses an exact mean, the follower also collects each round's compressed result, and applies
+those results when its download is complete. With gossip, it fetches the donor's latest slow weights instead. Finally
+the follower updates its counters. Only the large tensors of its optimizer, such as Adam's moments, remain out of date.
 
-Frozen parameters are fetched only where their fingerprints differ.
+A frozen parameter is downloaded only if its fingerprint differs between the joiner and the donor.
 """
 
 from __future__ import annotations
@@ -34,9 +35,9 @@ from topokit_trainer.transport.fetching import fetch
 
 Recordable: TypeAlias = TreeMean | SparseGather  # the kinds of averaging whose rounds a follower can repeat
 
-SMALL = 1024  # numbers up to which a tensor of the user's state counts as a counter, and is sent again
-GRACE = 0.2  # share of the time-out for which the others wait for a download that is about to end
-NEVER = "next-quorum"  # an item that nobody publishes: a request for it ends when the site goes to its next quorum
+SMALL = 1024  # elements; tensors of the user's state up to this size, such as step counters, are sent again in updates
+GRACE = 0.2  # the fraction of the time-out for which the other sites wait for a download to finish
+NEVER = "next-quorum"  # an item that is never published, so a request for it ends when the peer enters its next quorum
 
 
 def offer_state(members: QuorumMembers, state: RunState) -> None:
@@ -49,7 +50,7 @@ def offer_state(members: QuorumMembers, state: RunState) -> None:
             members.ranks.publish("state", _snapshot(state, members.site))
         if any(quorum.download_of(site) is not None for site in joiners):
             members.ranks.publish("update", _update(state, members.site))
-    except TypeError as error:  # this site can go on all the same
+    except TypeError as error:  # only the joiner fails; this site continues to train
         reason = f"the state of {members.site} cannot be sent: {error}"
         templates = Templates(state, state.unfrozen)
         members.ranks.publish("state", dict.fromkeys(templates.snapshot()) | {"error": reason})
@@ -63,13 +64,13 @@ def has_followers(members: QuorumMembers) -> bool:
 
 
 def offer_result(members: QuorumMembers, mean: Recordable) -> None:
-    """Publish the recorded result of an exact mean."""
+    """Publish the recorded messages of an exact mean, so that followers can apply the round later."""
     setup = {"weights": mean.weights} if isinstance(mean, SparseGather) else {"trees": trees_as_lists(mean.trees)}
     members.ranks.publish("result", {**setup, "messages": mean.results})
 
 
 def _recorded(result: dict[str, Any], members: QuorumMembers, compressor: str | None) -> Recordable:
-    """Return the averaging that repeats a round from what `offer_result` has published."""
+    """Return an averaging that replays one round from the messages that `offer_result` published."""
     mean: Recordable
     if "weights" in result:
         mean = RecordedGather(_Bystander(len(result["weights"]), members), None, compressor)
@@ -82,7 +83,7 @@ def _recorded(result: dict[str, Any], members: QuorumMembers, compressor: str | 
 
 
 def trees_as_lists(trees: tuple[Tree, ...]) -> list[list[Any]]:
-    """Return trees in a form that can be sent."""
+    """Convert trees to plain lists, which can be serialized."""
     return [[str(tree.share), list(tree.parents)] for tree in trees]
 
 
@@ -102,7 +103,7 @@ def _books(state: RunState, donor: str) -> dict[str, Any]:
 
 def _snapshot(state: RunState, donor: str) -> dict[str, Any]:
     saved = state.saved() | _books(state, donor)
-    saved["outer"]["errors"] = None  # they stay the donor's, or they would be sent twice
+    saved["outer"]["errors"] = None  # if the joiner copied the donor's compression errors, both would send them
     if not state.position.rounds:  # the outer optimizer has not stepped yet
         saved["outer"]["kept"] = None
     step = state.outer.step
@@ -133,7 +134,7 @@ def _without_large(value: Any) -> Any:
 
 
 def _with_large(update: Any, earlier: Any) -> Any:
-    """Fill the gaps that `_without_large` has left from an earlier state dict; raise KeyError if that lacks one."""
+    """Restore the tensors that `_without_large` removed from `update`. Raise KeyError if `earlier` lacks any."""
     if update is None and isinstance(earlier, Tensor):
         return earlier
     if type(update) is dict:
@@ -152,7 +153,7 @@ def _has_gap(value: Any) -> bool:
 class Joining:
     """A joining site's download of the training state from another site, its donor.
 
-    It also collects the results of the rounds that the run completes during the download, in order to catch up.
+    This object also collects the results of the rounds that the run completes during the download, to catch up later.
 
     Parameters
     ----------
@@ -167,7 +168,7 @@ class Joining:
         self._ranks = members.ranks
         self._meter = members.meter(self.donor)
         self._unfrozen = members.quorum.unfrozen
-        self._head = members.quorum.digest  # of the last quorum that this site has seen
+        self._head = members.quorum.digest  # the digest of the last quorum that this site attended
         self._results: list[dict[str, Any]] = []
         self._own_frozen = state.frozen_fingerprints()
         self._templates = Templates(state, self._unfrozen)
@@ -177,7 +178,7 @@ class Joining:
         self._download = in_background(lambda: self._fetch(donor, digest) if self._ranks.talks else None)
 
     def _fetch(self, donor: SiteReport, digest: str) -> Encoded | None:
-        """Download the snapshot, and then the frozen tensors that differ."""
+        """Download the snapshot, and then the donor's frozen tensors that differ from this site's."""
         source = self._ranks.source
         fingerprints = fetch(source(donor, f"/{digest}/frozen"), like=[AtMost(0)] * len(self._own_frozen))
         snapshot = fingerprints and fetch(source(donor, f"/{digest}/state"), self._meter, self._templates.snapshot())
@@ -204,7 +205,7 @@ class Joining:
         elif self._ranks.talks:
             next_quorum = self._ranks.request(NEVER, members.quorum.current[self.donor])
             wait([self._download, next_quorum], return_when=FIRST_COMPLETED)
-            if members.site not in members.quorum.followers:  # only once, or a long download would slow all rounds
+            if members.site not in members.quorum.followers:  # wait only once, or every round would be delayed
                 wait([self._download], timeout=GRACE * self._ranks.timeout)
 
     def follow(self, members: QuorumMembers) -> bool:
@@ -277,7 +278,7 @@ class Joining:
             outer.finish(stacks)
         for error in outer.errors:
             error.zero_()
-        if update["slow"] is not None:  # the outer optimizer begins anew: its state belongs to the older weights
+        if update["slow"] is not None:  # this resets the outer momentum, which belongs to the older weights
             outer.follow(update["slow"])
         outer.wait_for_device()
         state.put([*outer.slow, *update["buffers"]])
@@ -287,7 +288,7 @@ class Joining:
 
 
 class _Bystander:
-    """The membership of a round that is repeated without messages."""
+    """The `Membership` for replaying a recorded round locally, without sending messages."""
 
     def __init__(self, nodes: int, members: QuorumMembers) -> None:
         self.living = nodes

@@ -1,4 +1,4 @@
-"""The client of torchft's lighthouse, which knows the living sites by heartbeats and hands each the reports of all."""
+"""A client of torchft's lighthouse, a server that tracks sites by heartbeats and sends all reports to each site."""
 
 from __future__ import annotations
 
@@ -22,15 +22,16 @@ from topokit_trainer.connections.tunnel import Tunnel
 from topokit_trainer.elastic.messages import print_message
 from topokit_trainer.elastic.quorum import SiteReport
 
-HEARTBEAT = 0.1  # seconds between two
-GRACE = 1.0  # seconds for all sites to find a new lighthouse, which would give the first one a quorum of its own
-PROBE_SECONDS = 2.0  # for finding out whether a silent lighthouse wants an invitation
-PATIENCE = 600.0  # seconds of waiting for a lighthouse that is gone
+HEARTBEAT = 0.1  # seconds between heartbeats
+# Seconds to wait after reconnecting. Otherwise a restarted lighthouse would form a quorum of only the first site.
+GRACE = 1.0
+PROBE_SECONDS = 2.0  # the time limit for checking whether a silent lighthouse requires an invitation
+PATIENCE = 600.0  # seconds to wait for an unreachable lighthouse
 
 
 def coordination() -> Any:
     """Import and return ``torchft.coordination``. torchft's telemetry is part of its manager, which is not used."""
-    os.environ.setdefault("RUST_LOG", "error")  # it would log every quorum
+    os.environ.setdefault("RUST_LOG", "error")  # otherwise torchft logs every quorum
     try:
         import torchft.coordination
     except ImportError as error:
@@ -39,7 +40,7 @@ def coordination() -> Any:
 
 
 def host_and_port(address: str) -> tuple[str, int]:
-    """Split the address of a lighthouse.
+    """Split the address of a lighthouse into its host and port.
 
     Examples
     --------
@@ -56,7 +57,7 @@ def no_lighthouse_at(address: str, *, invited: bool) -> TopokitError:
 
 
 class Lighthouse:
-    """A site's client of the lighthouse. It sends heartbeats, and reconnects whenever one fails.
+    """A site's client of the lighthouse. It sends heartbeats, and reconnects whenever a heartbeat fails.
 
     Parameters
     ----------
@@ -103,11 +104,11 @@ class Lighthouse:
     def quorum(self, report: SiteReport) -> list[SiteReport]:
         """Send this site's report, and wait for the next quorum. Return the reports of all sites in it.
 
-        If this site is leaving and the lighthouse is unreachable, return only its own report after the time-out.
+        If this site is leaving and the lighthouse is unreachable, return only `report` after the time-out.
         """
         answers: SimpleQueue[Any] = SimpleQueue()
 
-        def ask(client: Any) -> None:  # in a thread: neither Ctrl-C nor a pulled cable ends this call
+        def ask(client: Any) -> None:  # runs in a thread, because neither Ctrl-C nor a lost connection interrupts it
             data = {"topokit": report.model_dump_json()}
             try:
                 answers.put(client.quorum(self._replica, timedelta(days=1), step=report.quorums, data=data))
@@ -148,7 +149,7 @@ class Lighthouse:
             )
 
     def _readable(self, participants: Iterable[Any]) -> list[SiteReport]:
-        """Return the reports of a quorum; all sites leave out the same unreadable ones."""
+        """Parse the reports of a quorum. Invalid reports are skipped, and every site skips the same reports."""
         reports = []
         for member in participants:
             try:
@@ -160,7 +161,7 @@ class Lighthouse:
         return reports
 
     def close(self) -> None:
-        """End the heartbeats."""
+        """Stop sending heartbeats."""
         self._closed.set()
         if self._tunnel is not None:
             self._tunnel.close()

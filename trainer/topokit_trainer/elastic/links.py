@@ -1,4 +1,4 @@
-"""What the reports of sites say about the links between them: which links exist, and how fast they are."""
+"""Infer from the sites' reports which links exist between the sites, and how fast those links are."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from topokit_trainer.elastic.quorum import SiteReport, Transfer
 
 Pair: TypeAlias = tuple[str, str]  # a sender and a receiver
 
-REMEMBERED = 9  # transfers per link
+REMEMBERED = 9  # the number of recent transfers that are stored for each link
 # A transfer measures bandwidth, and not just latency, if it is large, or if it is too slow for any latency to explain.
 LARGE = 1 << 18  # bytes
-SMALLEST = 1 << 14  # bytes; less arrives all at once, and has no rate to speak of
+SMALLEST = 1 << 14  # bytes; a smaller transfer arrives in one burst, so its rate is meaningless
 SLOW = 2.0  # seconds
 
 
@@ -115,7 +115,7 @@ class LinkRates:
     def _counts(self, pair: Pair, transfer: Transfer) -> bool:
         if measures_bandwidth(transfer):
             return True
-        # A transfer that counted only because it was slow is refuted by a quick one of about its size.
+        # If the last measurement was a small, slow transfer, a fast transfer of similar size must be able to revise it.
         last = self._measured[pair][-1] if pair in self._measured else None
         return last is not None and last.size < LARGE and transfer.size >= 0.9 * last.size
 
@@ -135,9 +135,9 @@ class LinkRates:
         return min(max(rates[-2:]), median_low(rates))
 
     def guessed(self, pair: Pair) -> float:
-        """Return a rate for a link that is not measured.
+        """Estimate the rate of a link whose bandwidth has not been measured.
 
-        It is the rate of the link's small transfers, or else of the opposite direction, or else of a typical link.
+        Use the rate of the link's small transfers, or else of the opposite direction, or else the median of all links.
         """
         if pair in self._small:
             return median_low(_rates(self._small[pair]))

@@ -30,7 +30,7 @@ OWN_DATA = "If each site has its own data, pass own_data=True to the callback, o
 
 
 class IndexedSource:
-    """Loads this rank's batches of a map-style dataset, using a new DataLoader with the settings of the user's one.
+    """Loads this rank's batches of a map-style dataset, using a new DataLoader with the user's DataLoader settings.
 
     Attributes
     ----------
@@ -56,7 +56,7 @@ class IndexedSource:
             self.data.append("not shuffled")
 
     def batches(self, queue: BatchQueue) -> Generator[Any]:
-        """Yield this rank's batches without end."""
+        """Yield this rank's batches indefinitely."""
         while True:
             queue.restart(self.data)
             for batch in self._loader_of(queue):
@@ -77,7 +77,7 @@ class IndexedSource:
             worker_init_fn=loader.worker_init_fn,
             multiprocessing_context=loader.multiprocessing_context,
             prefetch_factor=loader.prefetch_factor,
-            # The workers' seeds differ between sites, and drawing them does not change the dropout of a resumed run.
+            # With a separate generator, workers get site-specific seeds, and dropout in a resumed run is unaffected.
             generator=torch.Generator().manual_seed(torch.initial_seed()),
         )
 
@@ -106,13 +106,13 @@ class StreamSource:
         self._rewind()
         first = self._read()
         self._skipped = {0: first}
-        # Each worker reads its own part of a stream, so their number decides the order.
+        # Each worker reads its own part of a stream, so the number of workers determines the order of batches.
         workers = max(loader.num_workers, 1)
         stream = f"a stream with {workers} readers whose first batch has the hash {_hash_of(first)}"
         self.data: list[int | str] = [stream, loader.batch_size or 1]
 
     def batches(self, queue: BatchQueue) -> Generator[Any]:
-        """Yield this rank's batches without end."""
+        """Yield this rank's batches indefinitely."""
         if any(data != self.data for data in queue.ranks.gather(self.data)):
             raise InputError(
                 f"the ranks of {queue.site} read different streams; seed the shuffling, and do not split the stream "
@@ -133,13 +133,13 @@ class StreamSource:
             return other >= queue.shares.fresh or other in may_return
 
         self._skipped = {other: batch for other, batch in self._skipped.items() if is_open(other)}
-        if number < self._position:  # its own batch, after this site has lost its steps and rejoined
+        if number < self._position:  # this site lost its steps and rejoined, and was assigned an old batch again
             self._rewind()
         while self._position < number:
             other = self._position
             batch = self._read()
             if is_open(other):
-                self._skipped[other] = deepcopy(batch)  # a worker's tensors each hold a file descriptor
+                self._skipped[other] = deepcopy(batch)  # copy, since each worker tensor holds a file descriptor
         return self._read()
 
     def _rewind(self) -> None:
@@ -148,7 +148,7 @@ class StreamSource:
         self._random_states = _RandomStates.seeded()
 
     def _read(self) -> Any:
-        """Return the next batch. The stream has its own random numbers, because the script's differ between sites."""
+        """Read the next batch with the stream's own random state, because the global state differs between sites."""
         outside = _RandomStates.current()
         self._random_states.restore()
         try:
@@ -201,7 +201,7 @@ Source: TypeAlias = IndexedSource | StreamSource
 
 
 def source_of(loader: Any) -> Source:
-    """Return the source for a user's DataLoader; raise InputError if sites cannot share it."""
+    """Wrap a user's DataLoader in a `Source`. Raise InputError if sites cannot share the DataLoader."""
     if not isinstance(loader, DataLoader):
         raise InputError(f"sites can share the batches of one DataLoader, not of a {type(loader).__name__}. {OWN_DATA}")
     if isinstance(loader.dataset, IterableDataset):
@@ -210,13 +210,13 @@ def source_of(loader: Any) -> Source:
 
 
 def _draw_for_rank(queue: BatchQueue) -> int:
-    """Draw a batch for each rank of the site, and return the number of this rank's."""
+    """Reserve one batch for each rank of the site, and return the number of this rank's batch."""
     numbers = [queue.draw() for _ in range(queue.ranks.size)]
     return numbers[queue.ranks.rank]
 
 
 def _shuffles(loader: DataLoader[Any]) -> bool:
-    """Return whether a DataLoader shuffles. Refuse samplers whose effect would be lost."""
+    """Return whether a DataLoader shuffles. Raise InputError for a custom sampler, which would be ignored."""
     sampler = loader.sampler
     if loader.batch_size is not None and type(loader.batch_sampler) is BatchSampler:
         if type(sampler) is SequentialSampler:

@@ -1,4 +1,4 @@
-"""The file in which a site keeps the history of its run, and a reader that follows it."""
+"""Write a site's log file, and read a log while it grows."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ class LogFollower:
 
     @property
     def writers(self) -> list[str]:
-        """The sites whose logs are followed."""
+        """The names of the sites whose log files are being read."""
         return [file.stem for file in self._cursors]
 
     def read(self) -> tuple[list[Entry], bool]:
@@ -113,7 +113,7 @@ class LogFollower:
 
 
 class _Cursor:
-    """A position in a file, after its last complete line."""
+    """The read position in a log file, which is always at the end of a complete line."""
 
     def __init__(self, file: Path) -> None:
         self.lines = 0
@@ -122,7 +122,7 @@ class _Cursor:
         self._last_line = b""
 
     def is_replaced(self) -> bool:
-        """Return whether the last line that was read is no longer in its place."""
+        """Return whether the file was rewritten, which shows as a change in the last line that was read."""
         return self._bytes(self._offset - len(self._last_line), len(self._last_line)) != self._last_line
 
     def read(self) -> list[bytes]:

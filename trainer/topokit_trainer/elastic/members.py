@@ -1,4 +1,4 @@
-"""The sites of one quorum as the membership of an outer step, and as its transport."""
+"""Implement the `Membership` and `Transport` of an outer step for the sites of one quorum."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class QuorumMembers:
     channel : str
         Identifies the routing of this quorum's messages; see `Outbox`.
     meters : dict
-        The meter of each peer. The next quorum reuses them.
+        The `Meter` of each peer. The next quorum reuses these meters.
     """
 
     def __init__(
@@ -59,7 +59,7 @@ class QuorumMembers:
         self._transfers = 0
 
     def meter(self, peer: str) -> Meter:
-        """Return the meter for all that arrives from a site. Only rank 0 shows progress."""
+        """Return the `Meter` that counts the bytes from the site `peer`. Only rank 0 shows progress."""
         if peer not in self.meters:
             self.meters[peer] = Meter(None if self.ranks.rank else peer)
         return self.meters[peer]
@@ -83,10 +83,10 @@ class QuorumMembers:
         return self
 
     def count_bytes(self, size: float) -> None:
-        """Do nothing: the endpoint counts what it writes."""
+        """Do nothing, because the `Endpoint` already counts the bytes that it sends."""
 
     def start(self, sends: Sequence[Send], receives: Sequence[Receive]) -> Arrivals:
-        """Append messages to the streams for other sites, and begin to read theirs."""
+        """Queue the messages in `sends` for other sites, and start downloading the messages in `receives`."""
         transfer = self._transfers
         self._transfers += 1
         if self.ranks.talks:
@@ -96,7 +96,7 @@ class QuorumMembers:
         return lambda: self._arrivals(transfer, peers, futures)
 
     def _send(self, sends: Sequence[Send]) -> None:
-        # Copies, because the caller continues before they are written. Several peers share one copy.
+        # Copy each tensor once, because the caller may change it before all peers have downloaded it.
         tensors = {id(x): x for _, x in sends if x is not None}
         copies = {key: as_bytes(x).to("cpu", copy=True) for key, x in tensors.items()}
         for node, x in sends:
@@ -136,7 +136,7 @@ class QuorumMembers:
             meter.end_exchange()
 
     def close(self) -> None:
-        """End the threads that read streams."""
+        """Stop the threads that download the peers' messages."""
         self.end_exchange()
         for inflow in self._inflows.values():
             inflow.close()
@@ -160,7 +160,7 @@ class QuorumGossip(Averaging):
         self._targets = [node for node, site in enumerate(members.sites) if members.site in weights[site]]
 
     def run(self, transport: Transport, block: Block, piece: int) -> Iterator[None]:
-        """Send the block to the sites that use it, and mix it with what arrives."""
+        """Send the block to this site's neighbors, and average it with the blocks that they send."""
         values = [x for x in block.values if x.numel()]
         sent = [x.to(torch.bfloat16) if self._half else x for x in values]
         sends = [(node, x) for x in sent for node in self._targets]

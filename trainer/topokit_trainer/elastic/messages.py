@@ -1,4 +1,4 @@
-"""Print what happens in an elastic run."""
+"""Print the events of an elastic run."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""`ElasticMixer`: outer steps among the sites that are present. `participant` has the protocol."""
+"""`ElasticMixer`: outer steps among the sites that are present. The module `participant` implements the protocol."""
 
 from __future__ import annotations
 
@@ -66,7 +66,8 @@ class ElasticMixer:
     outer : OuterStep or str
         As for `GossipMixer`.
     compressor : str, optional
-        As for `GossipMixer`, such as ``"int:4"``. With any but ``"bf16"``, every method uses the exact mean.
+        As for `GossipMixer`, such as ``"int:4"``. With any compressor except ``"bf16"``, every outer
+        method uses the exact mean.
     master_weights : optional
         As for `GossipMixer`.
     seconds : float, optional
@@ -75,8 +76,8 @@ class ElasticMixer:
         The invitation that ``topokit lighthouse --invite HOST`` prints, or a file that holds it. All connections are
         then encrypted and authenticated. Default: ``TOPOKIT_INVITE``.
     lighthouse : str, optional
-        HOST:PORT, for a run without an invitation, or to replace the address in it. Default: ``TORCHFT_LIGHTHOUSE``.
-        With neither, the site trains alone.
+        HOST:PORT, for a run without an invitation, or to override the invitation's address. Default:
+        ``TORCHFT_LIGHTHOUSE``. Without a lighthouse and without an invitation, the site trains alone.
     port : int, optional
         Rank r listens at ``port + r``. Default: ``TOPOKIT_PORT``, or a free port.
     public_address : str, optional
@@ -85,11 +86,11 @@ class ElasticMixer:
     site : str, optional
         The name of this site. Default: ``TOPOKIT_SITE``, or the host's name.
     min_sites : int
-        Sites to wait for before a new run begins.
+        The number of sites to wait for before a new run begins.
     join_only : bool, optional
-        Never begin a new run: wait for one. Default: whether ``TOPOKIT_JOIN_ONLY`` is 1.
+        Wait for an existing run, and never begin a new run. Default: whether ``TOPOKIT_JOIN_ONLY`` is 1.
     links : str, Path or Network, optional
-        A links file whose hosts are called like the sites.
+        A links file whose host names are the names of the sites.
     log : str or Path, optional
         The folder for ``SITE.jsonl``, which ``topokit sites`` and ``topokit replay`` read.
     timeout : float
@@ -103,7 +104,7 @@ class ElasticMixer:
     Raises
     ------
     InputError
-        If an argument cannot be used, or the model, the settings or the checkpoint are not those of the run.
+        If an argument is invalid, or if the model, the settings or the checkpoint do not match the run.
 
     Examples
     --------
@@ -214,7 +215,7 @@ class ElasticMixer:
         return self._ranks.endpoint.bytes_sent if hasattr(self._ranks, "endpoint") else 0
 
     def __enter__(self) -> Self:
-        """Join the run at its next round, or begin it."""
+        """Join the run at its next round, or begin a new run if there is none."""
         if not self._address and not self._replay and not self._ranks.rank:
             print_message(f"{self.site} trains alone: neither TOPOKIT_INVITE nor TORCHFT_LIGHTHOUSE is set")
         state = self._state
@@ -233,7 +234,7 @@ class ElasticMixer:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        """Leave at the next quorum, so that peers get this site's last steps, or the reason of an error."""
+        """Leave the run at the next quorum. Peers receive this site's last steps, or its error message."""
         self._training = False
         with self._open:
             if error is None:
@@ -241,7 +242,7 @@ class ElasticMixer:
                 self._participant.leave()
                 if self._indices is not None:
                     self._indices.require_mixed()
-            elif isinstance(error, Exception) and self._address:  # this rank alone: the others may be in a collective
+            elif isinstance(error, Exception) and self._address:  # no collectives: other ranks may be blocked in one
                 reason = f"{type(error).__name__}: {error}"[:300]
                 print_message(f"{self.site} leaves at the next quorum: {reason}")
                 self._ranks.outbox.end()
@@ -249,7 +250,7 @@ class ElasticMixer:
                 self._ask(SiteReport(site=self.site, replica=replica, protocol=PROTOCOL, leaves=reason))
 
     def _share_last_steps(self) -> None:
-        """Run a closing round if others may still need this site's steps. A site alone keeps its model as it is."""
+        """Run an early round if this site has steps that its peers lack. Do nothing if there are no peers."""
         steps = self._state.position.local_steps
         needed = self._replay.closes(steps) if self._replay else steps > 0 and len(self.sites) > 1
         if needed:
@@ -280,7 +281,7 @@ class ElasticMixer:
         batch_size : int
             Samples per batch of one site. Its ranks split each batch.
         steps : int
-            The last step of the run. It ends with a round.
+            The total number of steps of the run. A round follows the last step.
         accumulation : int
             Batches per call of `mix`, for gradient accumulation.
         """
@@ -308,7 +309,7 @@ class ElasticMixer:
             With the same dataset and batch size on all sites, and no custom sampler. An iterable dataset must yield
             the same order on all sites: each site reads all of it, and skips the batches of the others.
         steps : int
-            The last step of the run. It ends with a round.
+            The total number of steps of the run. A round follows the last step.
 
         Examples
         --------
@@ -327,7 +328,7 @@ class ElasticMixer:
                 yield next(batches)
 
     def mix(self) -> Round:
-        """Count a step, and average if a round is due; call it after the steps of the optimizer and the scheduler."""
+        """Count a step, and average if a round is due. Call this after the optimizer and the scheduler have stepped."""
         self._require_training()
         began = time.monotonic()
         self._undone.after_step()
@@ -377,7 +378,7 @@ class ElasticMixer:
             self._indices.after_round()
 
     def _follow_loaded_weights(self) -> None:
-        """Reset the slow weights to any weights that the script has loaded, so that they do not count as a gradient."""
+        """If the script has loaded weights, copy them to the slow weights, so that the change is no outer gradient."""
         stacks = self._loaded.take()
         if stacks is not None:
             self._state.outer.follow(stacks)
@@ -391,13 +392,13 @@ class ElasticMixer:
 
     @contextmanager
     def averaged(self) -> Iterator[None]:
-        """Replace the model inside the block by its mean with the other sites' models from the last round.
+        """Within this context, set the model to the mean of its weights and the other sites' last-round weights.
 
-        Other sites need not call it.
+        The other sites need not call this method.
         """
         self._require_training()
         state = self._state
-        state.outer.wait_for_messages()  # a peer may need them before it can publish its model
+        state.outer.wait_for_messages()  # a peer may need this site's messages before it can publish its model
         own = [x.clone() for x in (*state.stacks(), *state.buffers())]
         mean = self._participant.model.mean(own)
         self._training = False
@@ -411,7 +412,7 @@ class ElasticMixer:
             self._training = True
 
     def save_average(self, path: str | Path, *, frozen: bool = True) -> None:
-        """Write the averaged model to a file: as safetensors by that suffix, else with ``torch.save``.
+        """Write the averaged model to a file: as safetensors if `path` has that suffix, else with ``torch.save``.
 
         If this site has run steps since the last round, it first waits for the others and runs a round with them,
         so that the file has the steps of all sites. With ``frozen=False``, parameters that were never trained are
@@ -429,7 +430,8 @@ class ElasticMixer:
     def state_dict(self, *, frozen: bool = True) -> dict[str, Any]:
         """Return a checkpoint that includes the model and ``state``. With FSDP, it has only this rank's shards.
 
-        With ``frozen=False`` it has only fingerprints of the frozen parameters, and needs a model with the same ones.
+        With ``frozen=False``, the checkpoint stores only fingerprints of the frozen parameters. It can then be loaded
+        only into a model that has the same frozen parameters.
         """
         if self._training and self._loaded.peek() is not None:
             self._follow_loaded_weights()

@@ -1,4 +1,4 @@
-"""What ``topokit sites`` shows of a log: the state and speed of each site, and what holds the run up."""
+"""Summarize a log for ``topokit sites``: the state and speed of each site, and the run's bottleneck."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from typing import NamedTuple
 from topokit_trainer.elastic.links import LinkRates, Pair, measures_bandwidth
 from topokit_trainer.elastic.quorum import FINISHED, Entry, Quorum, SiteReport, Transfer, printable
 
-EVENTS = 10  # the last ones are kept
-ROUNDS = 3  # the last ones decide what holds the run up
-NOTICEABLE = 0.1  # the share of a round from which a delay is named
+EVENTS = 10  # the number of recent events to show
+ROUNDS = 3  # the number of recent rounds from which the bottleneck is determined
+NOTICEABLE = 0.1  # a delay is reported if it is at least this fraction of a round
 LEAST_DELAY = 0.05  # seconds per round
 
 
@@ -24,7 +24,7 @@ class SiteRow:
     Attributes
     ----------
     step_seconds, waited_seconds : float or None
-        The time spent on local steps, and on quorums and exchanges, summed over the whole run.
+        The time spent on local steps, and on quorums and exchanges, summed over the whole log.
     transfer : Transfer or None
         The slowest of the incoming transfers that the site reported last.
     transfer_from : str or None
@@ -137,7 +137,7 @@ class Overview:
         if len(rounds[-1]) == 1:
             return Holdup(f"{min(rounds[-1])} trains alone, so no site or link holds it up.")
         steps = {site: median(reports[site].step_seconds for reports in rounds) for site in rounds[-1]}
-        # A report describes the exchange of the round before, so the first one may belong to other sites, or to none.
+        # A report describes the previous exchange, so the first report may refer to another set of sites. Skip it.
         exchanges = rounds[1:] or rounds
         exchange = median(max(report.exchange_seconds for report in reports.values()) for reports in exchanges)
         length = max(steps.values()) + exchange
@@ -168,7 +168,7 @@ def _transfers(rounds: Sequence[Mapping[str, SiteReport]]) -> dict[Pair, Transfe
 
 
 def _slow_link(transfers: Mapping[Pair, Transfer], exchange: float) -> Holdup:
-    """Find links that were busy much longer than the rest. An overlap can hide them, so `exchange` caps the delay."""
+    """Find links that were busy much longer than the rest. Their delay is capped at `exchange`, the time waited."""
     if not transfers:
         return Holdup("")
     pair, longest = max(transfers.items(), key=lambda item: item[1].seconds)

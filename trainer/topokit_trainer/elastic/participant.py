@@ -1,7 +1,7 @@
-"""One site's part in the rounds of a run.
+"""The protocol that each site follows in the rounds of an elastic run.
 
-A round begins with a quorum, from whose reports all sites draw the same conclusions. The current sites then average,
-and joiners download their donors' states. Nothing is voted on or rolled back.
+A round begins with a quorum, from whose reports all sites draw the same conclusions. The sites that have the run's
+state then average, and joining sites download that state. There is no voting and no rollback.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from topokit_trainer.elastic.state import RunState
 from topokit_trainer.mixing.finite import finite_rows
 from topokit_trainer.ranks.raw_bytes import fingerprint
 
-MOST_REPAIRS = 10  # rounds in a row with NaN or Inf parameters, after which a site leaves
+MOST_REPAIRS = 10  # a site leaves after this many consecutive rounds with NaN or Inf parameters
 
 
 class Participant:
@@ -104,16 +104,16 @@ class Participant:
         self._announce = announce
         self._live = False
         self._repairs_in_a_row = 0
-        self._random_states: list[Tensor] | None = None  # of a checkpoint whose local steps can be continued
+        self._random_states: list[Tensor] | None = None  # set if a checkpoint's local steps can be resumed
         self._joining: Joining | None = None
-        self._recorded_mean: joining.Recordable | None = None  # whose result followers are waiting for
+        self._recorded_mean: joining.Recordable | None = None  # set while slow joiners need this round's result
 
     # Quorums
 
     def round(self, *, closing: bool = False) -> None:
         """Take part in the next round. Return when this site has the run's state and can take local steps.
 
-        A site that is joining may attend several quorums before that.
+        A site that is joining may attend several quorums before this method returns.
 
         Parameters
         ----------
@@ -129,7 +129,7 @@ class Participant:
         while True:
             quorum = self._meet(closing=closing)
             if why := quorum.refused.get(self.identity.replica):
-                if refused_before or not why.startswith("another site"):  # which may be this one before its restart
+                if refused_before or not why.startswith("another site"):  # it may be this site's old process
                     raise InputError(f"{self._site} cannot join: {why}")
                 refused_before = True
             elif awaited := self._awaited(quorum):
@@ -140,7 +140,7 @@ class Participant:
             elif quorum.resuming == set(quorum.accepted):
                 self._resume(quorum)
                 return
-            elif quorum.resuming:  # others need a round, for which these sites must complete their exchanges first
+            elif quorum.resuming:  # other sites need a round, so the resuming sites must finish their exchanges first
                 self._random_states = None
                 continue
             elif self._take_part(quorum) and not (self._replay and self._replay.is_due(0)):
@@ -205,7 +205,7 @@ class Participant:
         return self.identity.model_copy(update=changing | self.activity.take())
 
     def _routes(self) -> Routes | None:
-        """Return the trees that this site proposes. Only rank 0's report is sent, and a replay reads the log's."""
+        """Return the trees that this site proposes. Only rank 0 proposes trees, and never in a replay."""
         if self._ranks.rank or self._replay or not self._state.outer.averaging.exact:
             return None
         return self._rerouter.propose(self._state.history)
@@ -223,7 +223,7 @@ class Participant:
         state.outer.wait_for_device()
         if not self._live or not self._are_finite(state.outer.slow):
             raise TopokitError(f"{problem}, and there are no earlier finite parameters to restore")
-        state.put([*state.outer.slow, *self.model.buffers])  # running statistics have seen the same NaN
+        state.put([*state.outer.slow, *self.model.buffers])  # buffers such as running statistics may hold NaN too
         state.reset_optimizers()
         message = f"{problem}; the site returns to its last outer step, and its optimizer is reset"
         warnings.warn(message, RuntimeWarning, stacklevel=7)
@@ -261,7 +261,7 @@ class Participant:
         is_own = (saver, checkpoint.get("rank")) == (self._site, self._ranks.rank)
         has_steps_left = state.position.local_steps < state.outer.pace
         self._random_states = checkpoint["random"] if is_own and has_steps_left else None
-        if "rank" not in checkpoint:  # in topokit 0.1, the exchange in progress has weights, whatever the method
+        if "rank" not in checkpoint:  # topokit 0.1 exchanged weights, not outer gradients, with every method
             averaging = state.outer.averaging
             state.outer.averaging = QuorumGossip(self.members, {self._site: {}}, half=False)
             self.finish_exchange()
@@ -293,7 +293,7 @@ class Participant:
         self._ranks.begin(name, quorum.accepted.values())
 
     def _take_part(self, quorum: Quorum) -> bool:
-        """Do the round of a quorum, and return whether this site has the run's state afterwards."""
+        """Run the round of a quorum, and return whether this site has the run's state afterwards."""
         if not quorum.leader.quorums:
             self._log.require_new()
         self._random_states = None
@@ -367,8 +367,8 @@ class Participant:
             self._recorded_mean = None
 
     def _join(self, quorum: Quorum) -> bool:
-        """Begin a download, continue it, or load it; return whether this site has the run's state now."""
-        if quorum.leader.quorums:  # if the run ends before this site has its state, the site must not begin another
+        """Start, continue or load the download of the run's state. Return whether this site now has that state."""
+        if quorum.leader.quorums:  # if the run ends before this site has its state, do not begin a new run
             self.identity.join_only = True
         late = quorum.download_of(self._site) is not None
         if not late:
@@ -385,7 +385,7 @@ class Participant:
         self._joining = None
         if not download.load(self.members, late=late):
             return False
-        self.stale = late  # its donor may have been repaired meanwhile
+        self.stale = late  # the donor's state may have been repaired during the download
         self._log.write(self._state.history, anew=True)
         self._tell(Entry.model_validate_json(self._state.history[-1]))
         return True

@@ -1,6 +1,6 @@
 """Quorums, and the run's log, which has one line of JSON for each quorum.
 
-A quorum has one report of each site. All sites get the same reports, and draw the same conclusions without a vote.
+A quorum has one report from each site. All sites get the same reports, and draw the same conclusions without a vote.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from topokit.errors import InputError
 from topokit.files import read_bytes
 
 FINISHED = "finished"
-PROTOCOL = 3  # sites with different ones cannot exchange messages
+PROTOCOL = 3  # sites with different protocol versions cannot exchange messages
 RECENT_LINES = 250  # the number of lines of the log that a joining site downloads
-NAME = r"^[A-Za-z0-9][A-Za-z0-9_.-]*$"  # of a site, and of its log
+NAME = r"^[A-Za-z0-9][A-Za-z0-9_.-]*$"  # the pattern of a site's name, which is also its log's file name
 
 
 class Download(BaseModel):
@@ -30,7 +30,7 @@ class Download(BaseModel):
 
 
 class Transfer(NamedTuple):
-    """The bytes that arrived from a peer, and the seconds for which they were in progress."""
+    """The bytes that arrived from a peer, and the seconds for which those bytes were in transit."""
 
     size: int
     seconds: FiniteFloat
@@ -46,10 +46,9 @@ class Routes(BaseModel):
 
     sites: list[str]  # sorted; node k of each tree is the k-th site
     trees: list[tuple[str, list[int]]] = []  # the share and the parents of each tree; empty for the default trees
-    since: int = 0  # the number of the first quorum that uses them
-    seconds_before: float | None = (
-        None  # of an exchange before they were designed; if they are slower, they are dropped
-    )
+    since: int = 0  # the number of the first quorum that uses these trees
+    # The duration of an exchange with the previous trees. The new trees are dropped if they turn out slower.
+    seconds_before: float | None = None
     retry: int = 0  # the number of the quorum that uses the default trees once, to measure their links again
     news: str = ""  # the event to log, in the first report after a change
 
@@ -62,32 +61,32 @@ class SiteReport(BaseModel):
     site: str = Field(pattern=NAME)
     replica: str  # an identifier that changes whenever the site restarts
     protocol: int = 1  # 1 in the logs of topokit 0.1
-    addresses: list[tuple[str, int]] = []  # of its ranks
-    # For each peer that it cannot connect to directly: the site that relays the bytes, or "" for the lighthouse's host.
+    addresses: list[tuple[str, int]] = []  # the host and port of each of the site's ranks
+    # For each peer without a direct connection: the site that relays the bytes, or "" for the lighthouse's host.
     relayed: dict[str, str] = {}
-    grouped: bool = False  # whether its ranks have a process group
+    grouped: bool = False  # whether the site's ranks have a process group
     threads: int = 1
     settings: dict[str, str] = {}  # must be equal on all sites
-    run: str = ""  # the identity of the run whose state it has: the digest of the first quorum
-    live: bool = False  # whether it has trained since it started, as opposed to only loading a checkpoint
+    run: str = ""  # the run whose state the site has, identified by the digest of that run's first quorum
+    live: bool = False  # whether the site has trained since it started, as opposed to only loading a checkpoint
     join_only: bool = False
-    quorums: int = 0  # the number of quorums that its state includes
+    quorums: int = 0  # the number of quorums that the site's state includes
     head: str = ""  # the digest of the last of those quorums
     steps: int = 0  # local steps since that quorum
     used_batches: int | None = None  # batches used since that quorum; None in old logs, meaning one per step
-    prefetched_batches: int = 0  # batches that it has prefetched, and keeps for the next round
-    fetched: dict[str, dict[str, bool]] = {}  # for each item and peer, whether it arrived since that quorum
+    prefetched_batches: int = 0  # batches that the site has prefetched, and keeps for the next round
+    fetched: dict[str, dict[str, bool]] = {}  # for each item and peer, whether the download succeeded
     lost_at: dict[str, int] = {}  # for each site whose message broke off, the first transfer that was lost
-    fingerprint: str = ""  # of its parameters
-    segments: str = ""  # with an exact mean, the fingerprints of the segments of its outer state
-    stale: bool = False  # whether that state may differ from the others' by more than rounding
+    fingerprint: str = ""  # a hash of the site's parameters
+    segments: str = ""  # with an exact mean, the hash of each segment of the site's slow weights and outer momentum
+    stale: bool = False  # whether those tensors may differ from other sites' by more than rounding
     unfrozen: list[int] = []  # the parameters that were frozen at the start and are trained now
     download: Download | None = None
-    closing: bool = False  # whether it requests an early round, in order to save the model or to leave
-    resumes: bool = False  # whether it has just loaded its own checkpoint, and can continue its local steps
-    leaves: str = ""  # why it leaves: FINISHED or an error message; empty if it stays
-    routes: Routes | None = None  # proposed for this quorum, by the first member of the previous one
-    # Measured since its previous report. There are only durations, because the clocks of sites differ.
+    closing: bool = False  # whether the site requests an early round, in order to save the model or to leave
+    resumes: bool = False  # whether the site has just loaded its own checkpoint, and can continue its local steps
+    leaves: str = ""  # why the site leaves: FINISHED or an error message; empty if the site stays
+    routes: Routes | None = None  # the trees for this quorum; only the previous quorum's first site proposes any
+    # The rest is measured since the site's previous report. Times are durations, because the sites' clocks differ.
     loss: float | None = None  # the mean of what the script has passed to `ElasticMixer.report`
     step_seconds: FiniteFloat = 0.0  # spent on local steps
     quorum_seconds: FiniteFloat = 0.0  # spent waiting for the other sites at the previous quorum
@@ -101,8 +100,8 @@ class Quorum:
     Attributes
     ----------
     leader : SiteReport
-        The report that defines the run's state: one with the longest history of the run that continues. Ties go to the
-        history that most sites have.
+        The report that defines the run's state: that of a site with the longest history. Ties go to the history
+        that most sites have, and a run that is training takes precedence over a loaded checkpoint.
     current : dict
         The reports of the sites that have the leader's history. These sites average in this round.
     donors : dict
@@ -118,8 +117,8 @@ class Quorum:
     routes : Routes or None
         The trees that a current site has proposed, if they are for exactly the current sites.
     resuming : set of str
-        The current sites that want to resume the local steps of their checkpoints. If there are any, the quorum runs no
-        round and is not logged.
+        The current sites that want to resume the local steps of their checkpoints. If this set is not empty, the quorum
+        runs no round and is not logged.
     """
 
     def __init__(self, reports: Iterable[SiteReport]) -> None:
@@ -171,7 +170,7 @@ class Quorum:
     def _assign_donors(self) -> None:
         current = list(self.current)
         joiners = [site for site in self.accepted if site not in self.current]
-        # A joiner that does not reach its donor gets another one at the next quorum.
+        # A joiner that does not reach its donor gets a different donor at the next quorum.
         for number, site in enumerate(joiners, self.leader.quorums):
             download = self.download_of(site)
             if download is None:
@@ -214,7 +213,7 @@ def _routes(current: Mapping[str, SiteReport]) -> Routes | None:
 
 def _leader(reports: Sequence[SiteReport]) -> SiteReport:
     heads = Counter(r.head for r in reports)
-    training = Counter(r.run for r in reports if r.live and not r.leaves)  # a checkpoint does not replace these
+    training = Counter(r.run for r in reports if r.live and not r.leaves)  # live runs outrank checkpoints
     settings = [r.settings for r in reports]
 
     def precedence(r: SiteReport) -> tuple[int, ...]:
@@ -287,7 +286,7 @@ def read_log(path: Path) -> list[Entry]:
 
 
 def parse_entries(lines: Iterable[bytes], path: Path) -> list[Entry]:
-    """Parse lines of the log at `path`; raise InputError if any is not an entry."""
+    """Parse lines of the log at `path`; raise InputError if any line is not a valid entry."""
     try:
         entries = [Entry.model_validate_json(line) for line in lines]
     except ValidationError:

@@ -1,12 +1,13 @@
 """Keeps the outer state of all sites equal when they use an exact mean.
 
-Such sites exchange outer gradients, not weights, so a difference in their slow weights would stay for good. Each report
-therefore has fingerprints of segments of the slow weights and the momentum. Before the next exchange, a site copies the
-segments in which it differs from the majority:
+Such sites exchange outer gradients, not weights, so a difference in their slow weights would be permanent. The slow
+weights and the momentum are therefore split into segments, and each report has a fingerprint of each segment. Before
+the next exchange, a site downloads segments in which it differs from the majority:
 
-- all of them after a lost message;
-- otherwise one per round, in turn. The cause is then hardware that rounds differently, which affects all segments in
-  every round. No difference is older than `SEGMENTS` rounds, for 2 / `SEGMENTS` float32 models per round.
+- After a lost message, the site downloads all differing segments.
+- Otherwise it downloads one segment per round, in rotation. The cause is then hardware with different rounding, which
+  affects all segments in every round. No difference lasts longer than `SEGMENTS` rounds, and the download per round is
+  2 / `SEGMENTS` times the size of the float32 model.
 """
 
 from __future__ import annotations
@@ -25,11 +26,11 @@ from topokit_trainer.outer import OuterSteps
 from topokit_trainer.ranks.raw_bytes import fingerprint
 
 SEGMENTS = 64
-DIGITS = 6  # of a segment's fingerprint
+DIGITS = 6  # the number of hexadecimal digits in a segment's fingerprint
 
 
 def _segment(tensors: Sequence[Tensor], number: int) -> list[Tensor]:
-    # Even columns, because the fingerprint reads 8 bytes at a time.
+    # Segments start at even columns, because the fingerprint reads 8 bytes at a time.
     return [x[:, x.shape[1] * number // SEGMENTS // 2 * 2 : _end(x.shape[1], number)] for x in tensors]
 
 
@@ -46,7 +47,7 @@ def segment_fingerprints(outer: OuterSteps, ranks: SiteRanks) -> str:
 
 
 def _needed(report: SiteReport, reference: SiteReport) -> list[int]:
-    """Return the segments that a site copies from the reference."""
+    """Return the indices of the segments that the site of `report` must download from the site of `reference`."""
     candidates = range(SEGMENTS) if report.stale or reference.stale else [report.quorums % SEGMENTS]
     spans = {k: slice(k * DIGITS, (k + 1) * DIGITS) for k in candidates}
     return [k for k, span in spans.items() if report.segments[span] != reference.segments[span]]
@@ -73,7 +74,7 @@ def repair(members: QuorumMembers, outer: OuterSteps, stacks: Sequence[Tensor]) 
     segments = members.fetch(_name(numbers), reference.site, like=own)
     for number, (slow, kept) in zip(numbers, segments or (), strict=False):
         for fast, old, new in zip(_segment(stacks, number), _segment(outer.slow, number), slow, strict=True):
-            progress = fast.to(new.dtype) - old.to(fast.device, fast.dtype)  # the local steps of this round stay
+            progress = fast.to(new.dtype) - old.to(fast.device, fast.dtype)  # preserve this round's local steps
             fast.copy_(new.to(fast.device, fast.dtype) + progress)
             old.copy_(new)
         for old, new in zip(_segment(outer.kept, number), kept, strict=True):

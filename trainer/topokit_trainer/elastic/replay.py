@@ -1,6 +1,7 @@
 """Replay: the script runs once for each site on one machine, and the log replaces the lighthouse.
 
-A site's next report says how many steps it took, and which messages it missed. Steps whose result was lost are skipped.
+Each site looks up its next report in the log, to learn how many steps to take and which messages to treat as lost.
+Steps whose result was lost in the recorded run are skipped.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from topokit.errors import CheckError, InputError, TopokitError
 from topokit.network import Network
 from topokit_trainer.elastic.quorum import FINISHED, Entry, Quorum, SiteReport, read_log
 
-REPLAY = "TOPOKIT_REPLAY"  # names a folder with the log, where the sites meet
+REPLAY = "TOPOKIT_REPLAY"  # an environment variable: the folder with the log and the sites' rendezvous store
 
 
 class Replay:
@@ -126,7 +127,7 @@ def replay(entries: Sequence[Entry], script: Sequence[str]) -> None:
         running = {}
         errors = Path(folder, "stderr")
         stderr = stack.enter_context(errors.open("ab"))
-        # Shown only if a site has reached its mixer, which opens the store; before that, one line says why not.
+        # Show stderr only once a site has created its mixer, which opens the store. Earlier errors get one line.
         started = Path(folder, "store").exists
         unread = stack.enter_context(errors.open(errors="replace"))
 
@@ -155,6 +156,6 @@ def replay(entries: Sequence[Entry], script: Sequence[str]) -> None:
 
 
 def _before_start(stderr: str) -> str:
-    """Explain a script that ended before it made its mixer, with the first error that it reported."""
+    """Return the error text for a script that exited before creating its mixer. It quotes the script's first error."""
     error = re.search(r"\b(\w+Error|error): .*", stderr)
     return f" before it trained{f' ({error[0]})' if error else ''}; pass the run's arguments after --"

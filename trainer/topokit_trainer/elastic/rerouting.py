@@ -1,12 +1,12 @@
-"""Trees that follow the measured rates of the links.
+"""Adapt the trees of the exact mean to the measured rates of the links.
 
 One site, the first by name, designs the trees and puts them into its report. All sites, including joiners and a
-replay, read the trees from that report, so none depends on its own solver or its own clock.
+replay, read the trees from that report, so no site depends on its own solver or its own clock.
 
-The current trees are judged by the better of each link's last two transfers, and new trees by cautious rates. So the
-trees change only if a link was slow twice in a row, and the predicted gain is clear. If they turn out slower all the
-same, they are dropped. New trees may no longer use the slow link. To notice when it recovers, the sites return to the
-default trees for one round from time to time.
+The time of the current trees is predicted from the faster of each link's last two transfers, and the time of new trees
+from conservative rates. The trees therefore change only if a link was slow twice in a row, and the predicted gain is
+clear. New trees that still turn out slower are dropped. New trees may avoid the slow link entirely. To detect when that
+link recovers, the sites periodically use the default trees for one round, which is called a retry.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from topokit_trainer.elastic.links import LinkRates, relayed_pairs, with_links
 from topokit_trainer.elastic.quorum import RECENT_LINES, Quorum, Routes, quorum_of
 from topokit_trainer.elastic.schedules import QuorumSchedules, routes_as_trees
 
-CONFIRMATIONS = 2  # slow transfers in a row after which a link counts as slow
+CONFIRMATIONS = 2  # a link counts as slow after this many consecutive slow transfers
 LEAST_SPEEDUP = 1.25
 LEAST_GAIN = 0.25  # seconds per exchange
-RETRY_COST = 0.1  # the share of the time in exchanges that retries may add
-RETRY_AFTER = (10, 200)  # quorums, at least and at most
+RETRY_COST = 0.1  # retries may increase the total time of exchanges by this fraction
+RETRY_AFTER = (10, 200)  # the minimum and maximum number of quorums between retries
 REPORT_LAG = 2  # quorums from an exchange to the first report that can react to its measurements
-SEARCH_PAUSE = 10  # quorums without a search after one that found nothing, unless the exchange time changes
+SEARCH_PAUSE = 10  # quorums to wait after an unsuccessful search for trees, unless the exchange time changes
 CATCH_UP = RECENT_LINES  # lines of the log that a new designer reads; they must reach back to the last retry
 
 
@@ -38,8 +38,8 @@ class Rerouter:
         self._schedules = schedules
         self._rates = LinkRates()
         self._quorums_read = 0
-        self._quorums: deque[Quorum] = deque(maxlen=CONFIRMATIONS + 1)  # the latest
-        self._paused_until = 0  # the number of a quorum
+        self._quorums: deque[Quorum] = deque(maxlen=CONFIRMATIONS + 1)  # the most recent quorums
+        self._paused_until = 0  # the number of the quorum at which searches for new trees resume
         self._paused_seconds = 0.0  # the predicted exchange time when the pause began
 
     def propose(self, history: Sequence[str]) -> Routes | None:
@@ -74,7 +74,7 @@ class Rerouter:
         return last.routes.model_copy(update={"news": ""})
 
     def _exchange_seconds(self, exchanges: int) -> float | None:
-        """Return the shortest of the last few exchanges; None unless they were all between the present members."""
+        """Return the duration of the fastest of the last `exchanges` exchanges, or None if the members have changed."""
         quorums = list(self._quorums)[-exchanges - 1 :]
         if len(quorums) <= exchanges:
             return None
@@ -83,7 +83,7 @@ class Rerouter:
         return min(max(report.exchange_seconds for report in quorum.current.values()) for quorum in quorums[1:])
 
     def _review(self, options: _Options, routes: Routes) -> Routes:
-        """Keep, replace or drop the trees that are in force."""
+        """Decide whether to keep, replace or drop the adapted trees that are currently in use."""
         if options.number == routes.since + CONFIRMATIONS - 1 + REPORT_LAG and self._have_failed(routes):
             self._pause(options.number + RETRY_AFTER[1], options.seconds(options.default, CONFIRMATIONS))
             return Routes(sites=routes.sites, news="restored the default trees, because the adapted ones were slower")
@@ -91,23 +91,23 @@ class Rerouter:
             return self._replace(options, routes)
         if options.number < routes.retry + REPORT_LAG:
             return routes
-        # The retry has measured the default trees once. That suffices, because the link was slow before.
+        # The retry has measured the default trees once. One measurement suffices, since the link was slow before.
         renewed = options.faster_than(options.seconds(options.default, transfers=1))
         if renewed is None:
             return Routes(sites=routes.sites, news="restored the default trees, which are fast enough again")
         return renewed.model_copy(update={"news": ""})
 
     def _replace(self, options: _Options, routes: Routes) -> Routes:
-        """Return better trees than the adapted ones that are in force, or else those."""
+        """Return faster trees than the current adapted trees in `routes`, or `routes` itself if none are found."""
         better = self._improve(options, routes_as_trees(routes))
         if better is None:
             return routes
-        # Trees that fail are replaced by the default trees, so they have failed only if they are slower than those too.
+        # The fallback is the default trees, so drop the new trees only if they are also slower than the default trees.
         known = [seconds for seconds in (routes.seconds_before, better.seconds_before) if seconds is not None]
         return better.model_copy(update={"seconds_before": max(known, default=None)})
 
     def _have_failed(self, routes: Routes) -> bool:
-        """Return whether new trees are slower than the old ones were, as unknown latencies or slow CPUs can cause."""
+        """Return whether the new trees are slower than the previous trees, for example because of unknown latencies."""
         seconds = self._exchange_seconds(CONFIRMATIONS)
         if seconds is None or routes.seconds_before is None:
             return False
@@ -124,7 +124,7 @@ class Rerouter:
         return routes
 
     def _pause(self, until: int, seconds: float) -> None:
-        """Search no new trees before a quorum, as long as the predicted exchange time stays near `seconds`."""
+        """Skip searches for new trees before quorum `until`, while the predicted exchange time stays near `seconds`."""
         self._paused_until = until
         self._paused_seconds = seconds
 
@@ -167,7 +167,7 @@ class _Options:
         return self._schedules.seconds(trees, with_links(self._network, self._network.linked, rate))
 
     def faster_than(self, seconds: float) -> Routes | None:
-        """Design trees, and return them if they are clearly faster than `seconds`."""
+        """Design trees, and return them if their predicted exchange time is clearly below `seconds`."""
         if seconds < LEAST_GAIN:
             return None
         network = self._cautious_network()
@@ -175,7 +175,7 @@ class _Options:
         predicted = self._schedules.seconds(trees, network)
         if not _is_clearly_faster(predicted, than=seconds):
             return None
-        retry_loss = self._schedules.seconds(self.default, network) / predicted - 1  # in exchanges
+        retry_loss = self._schedules.seconds(self.default, network) / predicted - 1  # as a multiple of one exchange
         soonest, latest = RETRY_AFTER
         return Routes(
             sites=list(self._sites),

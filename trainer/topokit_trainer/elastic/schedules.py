@@ -1,4 +1,4 @@
-"""The schedule of each quorum: a topology for its number of sites, placed on their links, or trees."""
+"""Build each quorum's schedule: either a gossip topology for its number of sites, or trees for the exact mean."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ from topokit_trainer.elastic.links import Pair, host_name, relayed_pairs, site_o
 from topokit_trainer.elastic.quorum import Quorum, Routes
 from topokit_trainer.rounds import schedule_for
 
-PREPARED = 16  # sites up to which schedules are designed in advance
-ASSUMED_LATENCY = 0.02  # seconds, without a links file; it keeps designed trees shallow, as long links need
+PREPARED = 16  # schedules for up to this many sites are designed in advance
+ASSUMED_LATENCY = 0.02  # seconds, used without a links file; it keeps trees shallow, which suits high-latency links
 
 
 @cache
@@ -101,7 +101,7 @@ class QuorumSchedules:
         return without_hosts(self._network, {host.name for host in self._network.hosts} - set(map(host_name, sites)))
 
     def _placed(self, sites: tuple[str, ...]) -> tuple[str, ...]:
-        """Return the site of each node. Sites are in the order of their names, unless the links file has them all."""
+        """Return the site of each node. Sites are sorted by name, unless the links file lists all sites."""
         if not self.knows_links(sites):
             return sites
         network = self._network_of(sites)
@@ -112,7 +112,7 @@ class QuorumSchedules:
         names = _sites_of(network)
         return tuple(names[node] for node in found.permutation)
 
-    # Trees. In all of them, node k is the k-th of the sorted sites.
+    # Trees. In every tree, node k is the k-th of the sorted sites.
 
     def trees(self, sites: tuple[str, ...], relayed: frozenset[Pair] = frozenset()) -> tuple[Tree, ...]:
         """Return the default trees for `sites`.
@@ -123,7 +123,7 @@ class QuorumSchedules:
         return self._default_trees(sites, relayed)
 
     def seconds(self, trees: Sequence[Tree], network: Network) -> float:
-        """Predict the time of one exchange along some trees."""
+        """Predict the time of one exchange along `trees`."""
         predict = gather_seconds if self._gathers else tree_seconds
         return predict(trees, network, self.message_bytes)
 
@@ -177,7 +177,7 @@ def _sites_of(network: Network) -> list[str]:
 
 
 def _without_window(network: Network) -> Network:
-    """Remove the window limit of one TCP connection. Sites can open several, so their rates may exceed it."""
+    """Remove the window limit of one TCP connection. Sites open several connections, and so can be faster."""
     return replace(network, window=math.inf)
 
 

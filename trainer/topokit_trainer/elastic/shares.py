@@ -1,8 +1,8 @@
-"""Shares of the data: batches are numbered through all epochs, and each site has its own queue of them.
+"""Split the data between sites. Batches are numbered consecutively across epochs, and each site has a queue of batches.
 
 Between two quorums, the unused batches are dealt like cards: with n sites, each gets every n-th. A site's queue
-therefore has no end, and a DataLoader can prefetch from it without asking anyone. At the next quorum, each site reports
-how many batches it has used and prefetched. It keeps the prefetched ones, and the rest is dealt again.
+therefore has no end, and a DataLoader can prefetch from it without communication. At the next quorum, each site reports
+how many batches it has used and prefetched. A site keeps its prefetched batches, and all others are dealt again.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from topokit_trainer.elastic.quorum import Quorum
 class Shares:
     """The assignment of batch numbers to sites. Every site keeps an identical copy."""
 
-    dealt: dict[str, list[int]] = field(default_factory=dict)  # the start of each queue, in the order of dealing
-    unshared: dict[str, list[int]] = field(default_factory=dict)  # trained on, but no peer has the result yet
-    returned: list[int] = field(default_factory=list)  # unused batches before `fresh`
-    fresh: int = 0  # the first batch after all that were used or prefetched
+    dealt: dict[str, list[int]] = field(default_factory=dict)  # the first batches of each site's queue
+    unshared: dict[str, list[int]] = field(default_factory=dict)  # batches whose update has reached no peer yet
+    returned: list[int] = field(default_factory=list)  # unused batches with numbers below `fresh`
+    fresh: int = 0  # one more than the highest batch number that was used or prefetched
 
     def batch(self, site: str, place: int) -> int:
         """Return the number of the batch at position `place` in a site's queue."""
@@ -74,7 +74,7 @@ class Shares:
         return {*self.returned}.union(*self.dealt.values(), *of_others)
 
     def swap(self, one: str, other: str) -> None:
-        """Exchange the batches of two sites, so that one can replace the other."""
+        """Exchange the batches of two sites, so that one site can resume from the other's checkpoint."""
         names = {one: other, other: one}
         self.dealt = {names.get(site, site): batches for site, batches in self.dealt.items()}
         self.unshared = {names.get(site, site): batches for site, batches in self.unshared.items()}

@@ -1,4 +1,7 @@
-"""The ranks of a site, acting as one: with FSDP each talks to the same rank of a peer, otherwise rank 0 for all."""
+"""Coordinate the ranks of one site.
+
+With FSDP, each rank communicates with the same rank of other sites. Otherwise, only rank 0 communicates with them.
+"""
 
 from __future__ import annotations
 
@@ -114,7 +117,7 @@ class SiteRanks:
             self.outbox.publish(what, encoded if borrowed else encoding.copied(encoded), borrowed)
 
     def copy_of(self, value: Any) -> Any:
-        """Return a copy with only tensors and Python's own types, which ``torch.load`` accepts."""
+        """Return a copy of `value` with only tensors and built-in types, which ``torch.load`` accepts."""
         encoded = encoding.encode(value)
         return encoding.decode(encoded._replace(tensors=[x.clone() for x in encoded.tensors]), self._layouts)
 
@@ -137,7 +140,7 @@ class SiteRanks:
     def shared(self, value: T) -> T:
         """Broadcast a value with CPU tensors from rank 0, if only rank 0 communicates with other sites.
 
-        If all ranks communicate with other sites, each gets its own value back.
+        If all ranks communicate with other sites, each rank gets its own `value` back.
         """
         if self.shards == self.size:
             return value

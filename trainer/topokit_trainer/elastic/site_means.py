@@ -1,4 +1,4 @@
-"""Means of whole tensors over the sites, which one site can fetch alone: the averaged model, and unfrozen layers."""
+"""Average whole tensors by downloading them from all sites. Used for the averaged model and for unfrozen layers."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class PublishedModel:
         outer = state.outer
         outer.wait_for_device()
         stacks = state.stacks()
-        # Without fragments and overlap the model equals the slow weights, which stay as they are until the next round.
+        # Without fragments and overlap the model equals the slow weights, which are constant until the next round.
         is_slow = outer.step.fragments == 1 and not outer.step.overlap
         rows = [
             slow if is_slow and slow.dtype == stack.dtype else stack.to("cpu", copy=True)
@@ -45,7 +45,7 @@ class PublishedModel:
         out.
         """
         members = self._members
-        # A site that has just joined has its donor's model, and its own steps since.
+        # A site that has just joined has its donor's model, plus its own steps since then.
         place = members.quorum.donors.get(members.site, members.site)
         everyone = (own if site == place else self._fetch(site) for site in members.sites)
         return _mean(members.ranks, own, everyone, checked=len(self._parts["model"]))
@@ -53,11 +53,11 @@ class PublishedModel:
     def _fetch(self, site: str) -> list[Tensor] | None:
         tensors = self._fetch_parts(site)
         if tensors is None and not self._members.ranks.rank:
-            print_message(f"{self._members.site} got no model from {site}, and averages the others")
+            print_message(f"{self._members.site} got no model from {site}, and averages the other sites' models")
         return tensors
 
     def _fetch_parts(self, site: str) -> list[Tensor] | None:
-        """Fetch only what differs from this site's own."""
+        """Download a site's model and buffers, skipping either if its fingerprints match this site's."""
         fingerprints = self._members.fetch("fingerprints", site, like=dict.fromkeys(self._parts, AtMost(0)))
         if fingerprints is None:
             return None
@@ -93,7 +93,7 @@ def _mean(
     Parameters
     ----------
     checked : int
-        A site counts only if its first `checked` tensors are finite. The rest are buffers, which may hold -inf masks.
+        A site counts only if its first `checked` tensors are finite. Later tensors are buffers, such as -inf masks.
     """
     totals = [torch.zeros_like(x, dtype=sum_type(x.dtype), device="cpu") for x in own]
     count = 0

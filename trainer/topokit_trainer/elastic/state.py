@@ -1,4 +1,4 @@
-"""Everything that a site needs to resume a run: what a checkpoint holds, and what a joiner downloads."""
+"""The training state of a site, which checkpoints store and joining sites download."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class Position:
 
     @property
     def step(self) -> int:
-        """The step of the run."""
+        """The run's current step count."""
         return self.earlier_steps + self.local_steps
 
 
@@ -80,7 +80,7 @@ class PeriodicScheduler:
 
 def _step_scheduler(scheduler: Any, steps: int) -> None:
     if isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau):
-        torch_private.mark_as_stepped(scheduler.optimizer)  # a joiner's optimizer has stepped at its donor
+        torch_private.mark_as_stepped(scheduler.optimizer)  # avoids a warning: only the donor's optimizer has stepped
         for _ in range(steps):
             scheduler.step()
 
@@ -127,12 +127,12 @@ class RunState:
         chosen = self.averaged_parameters(self.unfrozen)
         self.rows = ParameterRows(chosen, set(chosen), self._masters)
         layout = Layout.of_rows(self.rows, self.tensors.model)
-        # The averaging decides the size of blocks. That of the last quorum would give a joiner other blocks.
+        # The averaging determines the block sizes. Always use the initial averaging, so that all sites' blocks agree.
         self.outer = OuterSteps(self._step, self._every, self.rows.gather(), self._first_averaging, layout)
 
     @property
     def run(self) -> str:
-        """The identity of the run: the digest of its first quorum. Empty before that."""
+        """The identity of the run: the digest of its first quorum. Empty until that quorum has happened."""
         if not self.history:
             return ""
         # The first quorum, and the quorums of topokit 0.1, do not name their run.
@@ -159,25 +159,25 @@ class RunState:
         return [writable(real_values(buffer)) for buffer in self.tensors.buffers()]
 
     def write_back(self) -> None:
-        """Copy the rows to the parameters."""
+        """Copy the flat parameter rows back to the model's parameters."""
         self.rows.scatter()
         self.tensors.reshard()
 
     @torch.no_grad()
     def put(self, values: Sequence[Tensor]) -> None:
-        """Overwrite the rows and the buffers."""
+        """Overwrite the flat parameter rows and the buffers with `values`."""
         for tensor, value in zip([*self.rows.stacks, *self.buffers()], values, strict=True):
             tensor.copy_(value)
         self.write_back()
 
     def values_of(self, index: int) -> Tensor:
-        """Return a view of the master copy of parameter number `index`, or of the parameter itself if it has none."""
+        """Return a view of the master copy of parameter number `index`, or of the parameter if there is no copy."""
         parameter = self.tensors.parameters[index]
         master = None if self._masters is None else self._masters(parameter)
         return real_values(parameter if master is None else master)
 
     def extra_states(self) -> dict[str, Any]:
-        """Return what the modules keep with ``get_extra_state``, except objects that cannot be sent."""
+        """Return the result of each module's ``get_extra_state``, omitting results that cannot be serialized."""
         states = {}
         for name, module in self._with_extra_state().items():
             state = module.get_extra_state()
@@ -187,7 +187,7 @@ class RunState:
         return states
 
     def load_extra_states(self, states: dict[str, Any]) -> None:
-        """Load what `extra_states` has returned."""
+        """Restore the modules' extra state from the result of `extra_states`."""
         for name, module in self._with_extra_state().items():
             if name in states:
                 module.set_extra_state(states[name])
@@ -202,7 +202,7 @@ class RunState:
         return [k for k, parameter in self._frozen.items() if parameter.requires_grad or k in self.unfrozen]
 
     def unfreeze(self, indices: Sequence[int]) -> None:
-        """Average these parameters from now on; their slow weights begin at their present values."""
+        """Include the parameters at `indices` in outer steps. Their slow weights start at their current values."""
         if list(indices) != self.unfrozen:
             earlier = self.outer
             self.unfrozen = list(indices)
@@ -257,7 +257,7 @@ class RunState:
         }
 
     def load_books(self, saved: dict[str, Any]) -> None:
-        """Load what `books` has returned."""
+        """Restore the run's bookkeeping from the result of `books`."""
         data = self.position.data
         self.position = Position(*saved["position"])
         self.position.data = self.position.data or data
@@ -276,7 +276,7 @@ class RunState:
         }
 
     def load(self, saved: dict[str, Any]) -> None:
-        """Load what `saved` has returned."""
+        """Restore the training state from the result of `saved`."""
         self.unfreeze(saved.get("unfrozen", []))
         self.put(saved["model"])
         self.load_extra_states(saved.get("extra", {}))
@@ -299,7 +299,7 @@ class RunState:
         saved: list[Tensor | str] = []
         for k, parameter in self._frozen.items():
             for tensor in plain_tensors([parameter]):
-                if k in self.unfrozen:  # the rows hold it
+                if k in self.unfrozen:  # already saved with the flat parameter rows
                     saved.append("")
                 else:
                     saved.append(tensor if whole or parameter.requires_grad else digest(tensor).hex())
@@ -308,11 +308,11 @@ class RunState:
     @torch.no_grad()
     def load_frozen(self, saved: Sequence[Tensor | str]) -> None:
         """Load the result of `saved_frozen`. Raise `InputError` if a saved fingerprint does not match the model."""
-        saved = [value for value in saved if isinstance(value, str) or value.numel()]  # topokit 0.1 saved empty ones
+        saved = [value for value in saved if isinstance(value, str) or value.numel()]  # 0.1 also saved empty tensors
         pairs = list(zip(self.frozen_tensors(), saved, strict=True))
         if any(isinstance(value, str) and value not in ("", digest(tensor).hex()) for tensor, value in pairs):
             raise InputError(
-                "the checkpoint was saved without its frozen parameters, and those of this model differ from them; "
+                "the checkpoint was saved without its frozen parameters, and this model's frozen parameters differ; "
                 "first load the pretrained weights that the run began with"
             )
         for tensor, value in pairs:

@@ -1,4 +1,4 @@
-"""What both callbacks need in an elastic run: their options, the mixer, and the DataLoader of this site's share."""
+"""Elastic training for the Hugging Face and Lightning callbacks: options, the mixer, and this site's DataLoader."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from topokit_trainer.gossip.mixer import GossipMixer
 
 ELASTIC_OPTIONS = {*signature(ElasticMixer).parameters, "own_data"}
 FIXED_RANK_OPTIONS = set(signature(GossipMixer).parameters)
-LOG_FOLDER = "sites"  # in the library's output folder
+LOG_FOLDER = "sites"  # a subfolder of the trainer's output folder
 
 
 def joins_run(options: Mapping[str, Any]) -> bool:
@@ -55,7 +55,7 @@ def fixed_rank_options(options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 class SharedLoader:
-    """Stands in for a trainer's DataLoader, and yields only the batches that are assigned to this rank.
+    """Replaces a trainer's DataLoader, and yields only the batches that are assigned to this rank.
 
     The trainer ends each epoch after ``len()`` batches. The next epoch's iterator continues where the previous one
     stopped.
@@ -79,11 +79,11 @@ class SharedLoader:
             raise InputError("the training stream has no length, so the run needs max_steps")
 
     def __len__(self) -> int:
-        """Return the batches per epoch: as many as this site would need to read the dataset alone."""
+        """Return the number of batches per epoch, which is the number that this site would need to train alone."""
         return self._length
 
     def __iter__(self) -> Iterator[Any]:
-        """Yield batches; libraries create the iterator before the site has joined."""
+        """Yield this rank's batches. Trainers may create this iterator before the site has joined the run."""
         while self._batches is not None:  # `yield from` would close the batches together with this iterator
             yield next(self._batches)
         raise InputError(
@@ -96,7 +96,7 @@ class SharedLoader:
         self._batches = self.source.batches(queue)
 
     def close(self) -> None:
-        """End the DataLoader's workers."""
+        """Stop the DataLoader's workers."""
         if self._batches is not None:
             self._batches.close()
             self._batches = None
@@ -136,8 +136,8 @@ class ElasticCallbackMixer(ElasticMixer):
         super().__init__(model, schedule, state=state, **defaults | passed)
         self.last_step = last_step
         self._loader: SharedLoader | None = None
-        self._loss: Tensor | None = None  # of the batches of the present step
-        self._stepped_batches = 0  # of the present round, without those of an incomplete step
+        self._loss: Tensor | None = None  # the summed loss of the current step's batches
+        self._stepped_batches = 0  # the number of batches in the current round's completed steps
         self._unlogged_wait = 0.0
         self._logged_bytes = 0
 
@@ -152,7 +152,7 @@ class ElasticCallbackMixer(ElasticMixer):
         return not self.last_step or self.step < self.last_step
 
     def resume(self, step: int, saved: dict[str, Any] | None) -> None:
-        """Restore the mixer from `saved`, its part of the checkpoint that the trainer loaded. Call before `join`."""
+        """Restore the mixer from `saved`, the mixer's entry in the trainer's checkpoint. Call before `join`."""
         if saved is not None:
             self.load_state_dict(saved)
         elif step:
@@ -170,7 +170,7 @@ class ElasticCallbackMixer(ElasticMixer):
         loader : SharedLoader or None
             The shared training data, or None if each site has its own data.
         settings : mapping
-            The trainer's settings that must be equal on all sites. They may change when a run is resumed.
+            The trainer's settings that must be equal on all sites. These settings may change when a run is resumed.
         """
         common = {"number of steps": self.last_step, "own_data": loader is None, **settings}
         identity = self._participant.identity
@@ -179,7 +179,7 @@ class ElasticCallbackMixer(ElasticMixer):
         resumed_at = self.step
         try:
             if loader is not None:
-                self._queue.restart(loader.source.data)  # now, so that other data is refused before the download
+                self._queue.restart(loader.source.data)  # refuse a different dataset before the download
             self.__enter__()
         except InputError as error:
             if "batch size" in str(error):
@@ -199,7 +199,7 @@ class ElasticCallbackMixer(ElasticMixer):
             loader.open(self._queue)
 
     def add_loss(self, loss: Tensor) -> None:
-        """Add a batch's loss to the current step's loss. It must already be divided by the accumulation count."""
+        """Add a batch's loss to the current step's loss. `loss` must already be scaled for accumulation."""
         self._loss = loss.detach() if self._loss is None else self._loss + loss.detach()
 
     def end_step(self) -> None:
@@ -211,11 +211,11 @@ class ElasticCallbackMixer(ElasticMixer):
         self._stepped_batches = self._state.position.used_batches
 
     def advance_schedulers(self) -> None:
-        """Step the learning-rate schedulers, for a step in which the library has not."""
+        """Step the learning-rate schedulers once. Call this if the trainer skipped their step."""
         self._state.advance_schedulers(1)
 
     def checkpoint(self) -> dict[str, Any]:
-        """Return the mixer's part of a checkpoint. Accumulated gradients are not saved, so their batches are unused."""
+        """Return the mixer's part of a checkpoint. Batches whose gradients are only accumulated count as unused."""
         position = self._state.position
         used = position.used_batches
         position.used_batches = min(used, self._stepped_batches)

@@ -1,5 +1,5 @@
-"""Moving bytes. `interface` is what averaging needs of a transport.
+"""Send bytes between ranks and between sites. `interface` defines the `Transport` protocol that averaging uses.
 
-Between the ranks of a process group: `distributed`, and for single rounds `exchange` with `shared_memory`.
-Between sites that come and go: `outbox` and `fetching`, with `encoding` for states.
+The ranks of a process group use `distributed`, or `exchange` and `shared_memory` for single rounds of gossip.
+The sites of an elastic run use `outbox` and `fetching`, and serialize their training state with `encoding`.
 """

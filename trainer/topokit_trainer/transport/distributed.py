@@ -14,8 +14,8 @@ from topokit_trainer.ranks.raw_bytes import as_bytes
 from topokit_trainer.ranks.world import World, collective
 from topokit_trainer.transport.interface import Arrivals, Receive, Send
 
-SMALL = 1 << 16  # bytes up to which the messages for one rank are joined
-AHEAD = 1 << 24  # bytes of announced receives that are posted before their turn
+SMALL = 1 << 16  # bytes; messages up to this size for the same rank are concatenated
+AHEAD = 1 << 24  # the number of bytes of announced receives to post in advance
 
 
 class RankTransport:
@@ -35,7 +35,7 @@ class RankTransport:
         self._posted_bytes = 0
 
     def announce(self, receives: Iterable[Sequence[Receive]]) -> None:
-        """Declare the receives of all upcoming calls of `start`, so that they can be posted early.
+        """Declare the receives of all upcoming calls of `start`, so that the receives can be posted early.
 
         The process group must carry no other messages until those calls are done.
 
@@ -58,7 +58,7 @@ class RankTransport:
         outgoing = self._bundled(sends)
         if self._posted:
             inboxes, receiving = self._posted.popleft()
-            assert inboxes.receives == receives, "other receives were announced"
+            assert inboxes.receives == receives, "these receives differ from the announced receives"
             self._posted_bytes -= inboxes.size
             self._post_ahead()
             sending = Transfers(world, outgoing, [])
@@ -76,7 +76,7 @@ class RankTransport:
         return wait
 
     def _bundled(self, sends: Sequence[Send]) -> list[tuple[int, Tensor]]:
-        """Count the messages, and join the small ones for each rank."""
+        """Count the bytes of the messages, and concatenate the small messages for each rank."""
         messages = [(peer, as_bytes(tensor)) for peer, tensor in sends if tensor is not None]
         size = sum(data.nbytes for _, data in messages)
         self._count(size)
@@ -113,7 +113,7 @@ class Inboxes:
         ]
 
     def messages(self) -> list[Tensor]:
-        """Return what has arrived for each receive."""
+        """Return the received bytes of each receive, in order."""
         arrived: dict[int, Tensor] = {}
         for (_, group), (_, inbox) in zip(self._bundles, self.tensors, strict=True):
             parts = inbox.to(self._device, non_blocking=True).split_with_sizes([self.receives[k][1] for k in group])
@@ -140,12 +140,12 @@ def _bundles(messages: Sequence[Receive]) -> list[tuple[int, list[int]]]:
 
 
 def _aligned(data: Tensor) -> Tensor:
-    """Return bytes that can be viewed as any dtype."""
+    """Return `data`, or a copy of it if that is needed to align it for a view as any dtype."""
     return data.clone() if data.storage_offset() % 8 else data
 
 
 class Transfers:
-    """Point-to-point operations of torch.distributed that are under way."""
+    """Point-to-point operations of torch.distributed that are in progress."""
 
     def __init__(
         self, world: World, sends: Sequence[tuple[int, Tensor]], inboxes: Sequence[tuple[int, Tensor]]
@@ -158,7 +158,7 @@ class Transfers:
         posts: list[tuple[Any, int, Tensor]] = [(dist.irecv, peer, x) for peer, x in inboxes if x.numel()]
         posts += [(dist.isend, peer, tensor) for peer, tensor in sends if tensor.numel()]
         self._peers = [peer for _, peer, _ in posts]
-        for peer in self._peers:  # first, so that a blocked pair is refused while nothing is posted
+        for peer in self._peers:  # connect first, so that a blocked pair fails before any operation is posted
             world.connect(peer)
         # The operations keep their tensors alive until `wait`.
         self._operations = [dist.P2POp(act, x, world.global_rank(peer), world.group) for act, peer, x in posts]
@@ -169,7 +169,7 @@ class Transfers:
 
     def wait(self) -> None:
         """Wait until everything is sent and received."""
-        one_for_all = len(self._works) <= 1  # as NCCL returns it
+        one_for_all = len(self._works) <= 1  # NCCL returns a single work object for the whole batch
         for number, work in enumerate(self._works):
             with collective("a round of gossip", None if one_for_all else self._peers[number]):
                 work.wait()
@@ -183,12 +183,12 @@ def ring_bytes(members: int, size: int) -> float:
 
 
 def empty_inbox(world: World, shape: Sequence[int], dtype: torch.dtype, device: torch.device | None = None) -> Tensor:
-    """Return memory into which the backend can receive."""
+    """Allocate a tensor that the backend can receive into: in pinned CPU memory if messages pass through the CPU."""
     if world.staged:
         return torch.empty(shape, dtype=dtype, pin_memory=True)
     return torch.empty(shape, dtype=dtype, device=device or world.device)
 
 
 def _on_host(tensor: Tensor) -> Tensor:
-    """Begin to copy from a GPU, which `torch.cuda.Stream.synchronize` waits for."""
+    """Start an asynchronous copy of a GPU tensor to pinned CPU memory. Synchronize the stream before reading it."""
     return torch.empty(tensor.shape, dtype=tensor.dtype, pin_memory=True).copy_(tensor, non_blocking=True)

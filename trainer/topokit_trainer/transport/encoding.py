@@ -1,4 +1,4 @@
-"""States as JSON and raw tensors. Nothing is pickled, and no tensor is copied in order to be sent."""
+"""Serialize training state as JSON and raw tensors. Nothing is pickled, and tensors are sent without a full copy."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def encode(value: Any) -> Encoded:
 
 
 def _described(value: Any, tensors: list[Tensor]) -> Any:
-    """Return a JSON value; all but numbers, strings and None become a list of their kind and their content."""
+    """Convert `value` to JSON. Anything except a number, a string or None becomes a list ``[kind, content]``."""
     if isinstance(value, np.generic):
         value = value.item()
     if value is None or isinstance(value, bool | int | float | str):
@@ -103,7 +103,7 @@ def _described_tensor(tensor: Tensor, tensors: list[Tensor]) -> Any:
         return ["shard", [layout_of(tensor), _described_tensor(tensor.to_local(), tensors)]]  # type: ignore[attr-defined]
     if tensor.layout != torch.strided:
         raise TypeError("it holds a sparse tensor")
-    # Dimensions in the order of memory, because fused optimizers need the strides of their parameters.
+    # Preserve the memory layout, because fused optimizers need state with the same strides as the parameters.
     strides = tensor.stride()
     order = sorted(range(tensor.dim()), key=lambda dimension: -strides[dimension])
     tensors.append(tensor.detach().resolve_conj().permute(order))
@@ -164,14 +164,14 @@ def _built(description: Any, tensors: Sequence[Tensor], shards: Mapping[str, Any
 
 
 def _distributed(local: Tensor, like: Any) -> Tensor:
-    from torch.distributed.tensor import DTensor  # takes a second to load
+    from torch.distributed.tensor import DTensor  # imported late, because the import takes a second
 
     return DTensor.from_local(local, like.device_mesh, like.placements, shape=like.shape, stride=like.stride())
 
 
 def _dtype(name: str) -> torch.dtype:
     dtype = vars(torch).get(name)
-    if not isinstance(dtype, torch.dtype) or name.startswith("q"):  # quantized tensors are more than their bytes
+    if not isinstance(dtype, torch.dtype) or name.startswith("q"):  # quantized tensors also need their scales
         raise ValueError(f"{name!r} is not a dtype")
     return dtype
 
@@ -212,7 +212,7 @@ def read(
     length = int.from_bytes(prefix, "little")
     if length > LONGEST_HEADER:
         raise ValueError(f"a header cannot have {length} bytes")
-    header = np.empty(length, np.uint8)  # it takes memory only as bytes arrive
+    header = np.empty(length, np.uint8)  # the pages are committed only as bytes arrive
     fill(header.data)
     try:
         encoded = _checked_and_allocated(header.tobytes(), like)
@@ -244,7 +244,7 @@ def _checked_and_allocated(header: bytes, like: Any) -> Encoded:
 
 
 def host_memory() -> int:
-    """Return the bytes of this machine's memory."""
+    """Return the size of this machine's physical memory in bytes."""
     return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
 
 

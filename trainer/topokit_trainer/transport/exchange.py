@@ -1,4 +1,4 @@
-"""The messages of a round: rows of tensors that travel between ranks."""
+"""Exchange the messages of a round of gossip between ranks. A message consists of tensor rows, one row per node."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from topokit_trainer.transport.shared_memory import SharedMemory
 Parts: TypeAlias = Sequence[tuple[Route, Sequence[Tensor]]]  # tensors whose rows travel, and by which route
 
 CROWDED = (
-    "start() waits for the messages of gossip, because NCCL also carries those of the model's shards, and may do one "
-    "thing at a time: take mix(), which takes as long"
+    "start() waits for the messages of gossip instead of overlapping them with computation, because NCCL also carries "
+    "the model's shards, and only one process group may use NCCL at a time; use mix(), which is just as fast"
 )
 
 
@@ -75,12 +75,12 @@ class Exchange:
             self.bytes_sent += size
             self.world.traffic.bytes += size
         messages = Messages(self, routes, values, shared, fine)
-        if self.world.crowded:  # what the GPU does next comes after them
+        if self.world.crowded:  # another NCCL group must not start before these messages are done
             messages.wait()
         return messages
 
     def transport(self, state: Sequence[Tensor]) -> RankTransport:
-        """Return a transport that allows several messages in flight. `state` is the tensors they are computed from."""
+        """Return a transport that allows several messages in flight. The argument `state` is unused."""
         return RankTransport(self.world, self.count)
 
     def count(self, size: int) -> None:
@@ -134,7 +134,7 @@ class Messages:
         self._transfers = Transfers(exchange.world, sends, inboxes)
 
     def _place(self, number: int, peer: int) -> Tensor:
-        """Return the part of the inbox for the rows of a rank: they lie by rank."""
+        """Return the part of an inbox that receives the rows from `peer`. An inbox's rows are sorted by sender."""
         receives = self._routes[number].receives
         before = sum(len(rows) for other, rows in receives.items() if other < peer)
         return self._inbox(number)[before : before + len(receives[peer])]
@@ -168,14 +168,14 @@ class Messages:
 
 
 def with_received(rows: Tensor, received: Tensor | None) -> Tensor:
-    """Return the local rows, and below them those that have arrived."""
+    """Concatenate the local rows and the received rows."""
     if received is None:
         return rows
     return torch.cat((rows, received)) if len(rows) else received
 
 
 def selected_rows(tensor: Tensor, rows: IntArray) -> Tensor:
-    """Return some rows as a contiguous tensor; a single row is not copied."""
+    """Return ``tensor[rows]`` as a contiguous tensor; a single row is not copied."""
     if len(rows) == 1:
         return tensor[int(rows[0]) :][:1].contiguous()
     return tensor[copied(torch.from_numpy(rows), tensor.device)]

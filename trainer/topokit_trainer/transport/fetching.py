@@ -1,4 +1,4 @@
-"""Reads the items and the messages that the `outbox` of another site offers."""
+"""Download the items and the messages that another site offers in its `Outbox`."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def fetch(source: Source, meter: Meter | None = None, like: Any = None) -> Encod
 
 
 class Inflow:
-    """Reads the stream of one peer in a thread, one expected message after the other."""
+    """Reads one peer's messages in a background thread, in the order of the calls of `expect`."""
 
     def __init__(self, source: Source, meter: Meter | None = None) -> None:
         self._meter = meter or Meter()
@@ -79,7 +79,7 @@ class Inflow:
                     expected = self._expected.get()
         except OSError:
             pass  # the log records lost messages
-        except Exception as error:  # such as a lack of memory or of threads; whoever waits must hear of it too
+        except Exception as error:  # such as a lack of memory or of threads; the pending futures must fail too
             print(f"cannot receive from {source.peer.site}: {error!r}", file=sys.stderr)
         while expected is not None:
             expected[1].set_exception(OSError("the stream broke off"))

@@ -1,4 +1,4 @@
-"""The interface by which averaging moves bytes."""
+"""The interface through which averaging sends and receives bytes."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from typing import Protocol, TypeAlias
 
 from torch import Tensor
 
-Send: TypeAlias = tuple[int, Tensor | None]  # a rank and a contiguous tensor; None forwards the loss of a message
+Send: TypeAlias = tuple[int, Tensor | None]  # a rank and a contiguous tensor; None marks a lost message
 Receive: TypeAlias = tuple[int, int]  # a rank and a number of bytes
 Arrivals: TypeAlias = Callable[[], Sequence[Tensor | None]]  # waits; returns the bytes of each receive, None if lost
 
 
 class Transport(Protocol):
-    """Moves messages between ranks. Those from one rank to another arrive in the order in which they were sent."""
+    """Moves messages between ranks. Messages from one rank to another arrive in the order of sending."""
 
     def start(self, sends: Sequence[Send], receives: Sequence[Receive]) -> Arrivals:
         """Start the sends and receives. Return a function that waits for them, and returns the received bytes.

@@ -1,6 +1,6 @@
-"""Adds up what arrives from a peer, and shows the progress of long transfers on stderr.
+"""Counts the bytes that arrive from a peer, and shows the progress of long transfers on stderr.
 
-All seconds here are those in which bytes were under way, as `connections.flow_clock` measures them.
+All durations count only the time in which bytes were in transit, as measured by `connections.flow_clock`.
 """
 
 from __future__ import annotations
@@ -118,7 +118,7 @@ class Meter:
         self.exchange = self._progress("exchange with")
 
     def take(self) -> tuple[int, float]:
-        """Return the bytes and seconds since the last call, including those of transfers that are under way."""
+        """Return the bytes and seconds since the last call, including those of unfinished transfers."""
         with self._lock:
             taken = (self._bytes, self._seconds)
             self._bytes = 0

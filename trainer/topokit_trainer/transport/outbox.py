@@ -1,8 +1,9 @@
-"""What a rank offers to other sites, as streams of bytes by path; `fetching` reads them.
+"""The data that a rank offers to other sites, as byte streams identified by paths. `fetching` downloads them.
 
 There is no process group to rebuild when sites change. A rank offers items, such as its state, and one stream of
-messages for each peer. A stream that ends early is a refusal. While it waits, a stream yields empty pieces as signs of
-life, so time-outs are for silence, not for a whole transfer, and a slow link is told from a broken one.
+messages for each peer. The rank refuses a request by ending the stream early. While a stream waits for data, it yields
+empty pieces as keep-alives. Time-outs therefore limit silence and not the whole transfer, so that a slow link is not
+mistaken for a broken link.
 """
 
 from __future__ import annotations
@@ -19,10 +20,10 @@ from topokit_trainer.connections.uploads import Pieces
 from topokit_trainer.transport import encoding
 from topokit_trainer.transport.encoding import Encoded
 
-POLL = 0.1  # seconds between two signs of life
+POLL = 0.1  # seconds between keep-alives
 # One byte precedes each item, and each message of a stream. Receivers know the sizes of messages.
 FOLLOWS = b"+"
-GAP = b"-"  # the sender has not received this message itself
+GAP = b"-"  # marks a message that the sender should forward, but did not receive
 
 
 class Item(NamedTuple):
@@ -41,7 +42,7 @@ class Outbox:
     Parameters
     ----------
     frozen : callable
-        Returns the model's frozen tensors with the given indices. These can be downloaded during any quorum.
+        Returns the model's frozen tensors with the given indices. Frozen tensors can be downloaded during any quorum.
     timeout : float
         The seconds that a request for another quorum waits for this rank to reach that quorum.
 
@@ -49,7 +50,7 @@ class Outbox:
     ----------
     channel : str
         Identifies the routing of this quorum's messages. A peer that expects a different routing gets no messages,
-        rather than wrong ones.
+        rather than wrong messages.
     """
 
     def __init__(self, frozen: Callable[[list[int]], list[Tensor]], timeout: float) -> None:
@@ -114,7 +115,7 @@ class Outbox:
             yield from self._item(digest, what)
 
     def _until(self, condition: Callable[[], object]) -> Pieces:
-        """Yield signs of life. The first comes at once, so that the receiver tells a pause from a slow link."""
+        """Yield keep-alives until `condition` holds. The first is immediate, and tells the receiver of the pause."""
         seconds = 0.0
         while True:
             with self._changed:  # without the lock, the condition could see a quorum that has begun only in part

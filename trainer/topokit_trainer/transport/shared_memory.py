@@ -3,10 +3,9 @@
 With a socket, the kernel copies every row twice. On a host whose cores are all busy, those copies are most of a round's
 cost. Here a rank copies its rows into memory that its peers can read, and mixes directly from its peers' memory.
 
-Each rank has three slots, and uses the next one for each exchange. It also has two counters, which only it writes: the
-number of exchanges that it has published, and the number that it has finished reading. A slot is reused once all its
-readers are done. A waiting rank sleeps, and checks that its peer is alive: each rank holds a lock on its memory until
-it exits.
+Each rank has three slots, and uses the next one for each exchange. Each rank also writes two counters: the number of
+exchanges that it has published, and the number that it has finished reading. A slot is reused once all its readers are
+done. A waiting rank sleeps, and checks that its peer is alive: each rank holds a lock on its memory until it exits.
 
 The memory is an anonymous file, which disappears when the last process closes it. Peers find it among the open files of
 its owner, and verify its random name. Ranks in containers that cannot see each other's processes use messages instead.
@@ -39,11 +38,11 @@ except ImportError:  # Windows
 
 FOLDER = Path("/proc")  # where Linux lists the open files of processes; without it, only messages are used
 BOOT = Path("/proc/sys/kernel/random/boot_id")
-SLOTS = 3  # with two, a rank that is late now and then holds up the others for longer
-LINE = 64  # bytes in a cache line, on which rows start
+SLOTS = 3  # with two slots, an occasionally late rank would delay the other ranks for longer
+LINE = 64  # bytes in a cache line; each tensor starts at a multiple of this
 SHARE = 0.5  # the largest fraction of the free memory that may be used
 CLOSE_ON_EXEC = 1
-BACKOFF = 5e-5, 1e-3  # seconds between two polls, at first and at most
+BACKOFF = 5e-5, 1e-3  # the initial and the maximum number of seconds between polls
 PUT, READ = 0, LINE // 8  # the indices of the two counters, each in its own cache line
 
 
