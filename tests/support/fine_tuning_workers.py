@@ -346,3 +346,14 @@ def on_another_device():
     model.mean.held += 2 * rank()
     mixer.mix()
     return model.weight.held.tolist(), mixer.average_state_dict()["mean"].tolist()
+
+
+def averaged_after(steps):
+    """Return this rank's weights after some steps with rounds of 3, the averaged weights, and the bytes for those."""
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(8, 512), nn.Linear(512, 4))
+    mixer = mixer_of(model, every=3, outer="auto", compressor="int:4")
+    own = train(model, mixer, range(steps))
+    before = mixer.bytes_sent
+    with mixer.averaged():
+        return own, vector(model.parameters()), mixer.bytes_sent - before

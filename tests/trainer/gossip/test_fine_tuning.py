@@ -60,6 +60,7 @@ def done(folder):
     calls["undone in every step"] = (workers.with_master_copies, "not at all", {})
     calls |= {("optimizer", kind): (workers.with_optimizer, kind) for kind in ("local", "reduces", "zero")}
     calls |= {("complex", name): (workers.complex_weights, options) for name, options in COMPLEX.items()}
+    calls |= {("averaged", steps): (workers.averaged_after, steps) for steps in (6, 7)}
     calls["frozen"] = (workers.frozen_base, folder)
     for name in ("copies_of_the_model", "evaluated_shards", "repaired_shards", "distances", "own_experts"):
         calls[name] = (getattr(workers, name),)
@@ -160,6 +161,13 @@ def test_only_tensors_that_differ_travel(done, folder):
         assert 0 <= at_start - (layer if rank >= 2 else 0) < 12_000  # fingerprints, and the headers of messages
         assert for_saving < 40_000  # an all-reduce of the adapter in float64 takes 25 kB
     assert set(torch.load(folder / "adapter.pt")) == {"adapter.weight", "adapter.bias"}
+
+
+@pytest.mark.parametrize(("steps", "is_free"), [(6, True), (7, False)])
+def test_the_averaged_model_is_not_sent_right_after_an_exact_mean(done, steps, is_free):
+    own, averaged, sent = zip(*done["averaged", steps], strict=True)
+    np.testing.assert_allclose(averaged, [np.mean(own, axis=0)] * 4, rtol=1e-6, atol=1e-8)
+    assert (max(sent) < len(own[0])) == is_free  # an all-reduce in float64 sends 12 bytes per parameter
 
 
 def test_a_sample_estimates_the_consensus_distance(done):

@@ -12,6 +12,7 @@ from topokit_trainer.gossip.broadcast import copy_from_first, find_differing
 from topokit_trainer.mixing.consensus import blocks, node_mean
 from topokit_trainer.mixing.finite import finite_rows
 from topokit_trainer.parameters.rows import ParameterRows, real_values
+from topokit_trainer.ranks.raw_bytes import fingerprint
 from topokit_trainer.ranks.world import World
 
 
@@ -42,7 +43,7 @@ def averaged(rows: ParameterRows, buffers: Sequence[Tensor], world: World) -> It
     own = [tensor.clone() for tensor in restored]
     try:
         with torch.no_grad():
-            for stack in stacks:
+            for stack in _unequal(world, stacks):
                 for columns in blocks(stack.shape[1]):
                     stack[:, columns] = node_mean([stack[:, columns]], weight, world)[0]
             for buffer in floating:
@@ -56,6 +57,15 @@ def averaged(rows: ParameterRows, buffers: Sequence[Tensor], world: World) -> It
             for tensor, value in zip(restored, own, strict=True):
                 tensor.copy_(value)
             rows.scatter()
+
+
+def _unequal(world: World, stacks: Sequence[Tensor]) -> list[Tensor]:
+    """Return the stacks that differ between ranks.
+
+    After an exact mean, none does. Averaging them again would send 14 times the bytes of a round in 4 bits.
+    """
+    everyone = world.gather([fingerprint(stack) for stack in stacks])
+    return [stack for stack, *found in zip(stacks, *everyone, strict=True) if len(set(found)) > 1]
 
 
 def _has_mean(buffer: Tensor) -> bool:
