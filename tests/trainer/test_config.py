@@ -142,6 +142,7 @@ def test_other_entries_of_a_command_line_are_left_alone():
         ({"outer_every": 5, "outer_momentum": 1.0}, "--outer-momentum must be below 1, got 1"),
         ({"lr": float("nan")}, "--lr must be a finite number, got nan"),
         ({"steps": 1.5}, "--steps must be a whole number, got 1.5"),
+        ({"overwrite": "no"}, "--overwrite must be True or False, got 'no'"),
         ({"lr": "fast"}, "--lr must be a number, got 'fast'"),
         ({"order": "dadam"}, "--order must be one of atc, awc, cta; got 'dadam'"),
         ({"algorithm": "sgp"}, "--algorithm must be one of auto, .*, dsgd, .*, or package.module:Class; got 'sgp'"),

@@ -117,8 +117,10 @@ def _work(restart: Restart, numbers: range, answers: Any, left: float, order: in
     try:
         with few_threads(order):
             for number in numbers:
-                if number == 0 or time.monotonic() < deadline:
-                    restart(number, deadline, answers.put)
-                    answers.put(number)
+                if number and time.monotonic() >= deadline:
+                    answers.put(numbers[-1])  # the last number tells the parent that this worker has finished
+                    break
+                restart(number, deadline, answers.put)
+                answers.put(number)
     except TopokitError as error:
         answers.put(error)

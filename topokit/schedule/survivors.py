@@ -21,7 +21,7 @@ import numpy as np
 from scipy import sparse
 from scipy.sparse.csgraph import connected_components
 
-from topokit.errors import InputError, ScheduleError
+from topokit.errors import InputError, ScheduleError, count
 from topokit.kinds import Cyclic, Matchings, Pairwise, Sampled
 from topokit.kinds.faults import mixing_fault
 from topokit.kinds.kind import pair_averages
@@ -116,7 +116,7 @@ class Survivors:
         if schedule.mixing != "doubly-stochastic" or schedule.copies != 1 or schedule.kind == "teleport":
             raise InputError(
                 f"lost nodes can be removed only from schedules of doubly stochastic rounds; {schedule.name} is a "
-                f"{schedule.kind} schedule, {schedule.mixing}, with {schedule.copies} copies per node"
+                f"{schedule.kind} schedule, {schedule.mixing}, with {count(schedule.copies, 'state')} per node"
             )
         self.schedule = schedule
         gone = _checked(schedule.nodes, lost)

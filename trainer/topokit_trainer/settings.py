@@ -54,6 +54,8 @@ def checked(setting: Field[Any], value: Any, kind: type, choices: Sequence[str])
         return None
     if kind in (int, float):
         return _within_bounds(name, _number(name, kind is int, value), rules)
+    if kind is bool and value not in (True, False):  # a text such as "no" would count as true
+        raise InputError(f"{name} must be True or False, got {value!r}")
     if kind is Path and isinstance(value, str):
         return Path(value)
     if choices and value not in choices:

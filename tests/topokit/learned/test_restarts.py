@@ -2,6 +2,7 @@
 
 import math
 import multiprocessing
+import queue
 import time
 
 import pytest
@@ -10,7 +11,7 @@ from hypothesis import strategies as st
 from numbered_searches import Listed, unmet
 
 from topokit.errors import GraphError
-from topokit.learned.restarts import Restarts
+from topokit.learned.restarts import Restarts, _work
 
 pytestmark = pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")  # Python 3.12: forks beside threads
 
@@ -77,6 +78,14 @@ def test_two_processes_find_what_one_finds(forked, costs, seconds, at_most):
     assert run_searches(search, len(costs), at_most=at_most, workers=2) == alone
     expected = alone_by_hand(costs, at_most)
     assert (alone[0].cost, alone[0].number, alone[0].what[1]) == expected
+
+
+def test_a_worker_past_its_deadline_reports_that_it_has_finished(monkeypatch):
+    monkeypatch.setattr("signal.signal", lambda *_: None)
+    answers = queue.SimpleQueue()
+    _work(Listed((), ()), range(1, 10**9, 2), answers, left=0.0, order=0)
+    assert answers.get_nowait() == 10**9 - 1
+    assert answers.empty()
 
 
 def test_costs_that_differ_by_rounding_are_equal():
