@@ -7,8 +7,8 @@ import shlex
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
-from math import ceil, inf
-from typing import TYPE_CHECKING
+from math import inf
+from typing import TYPE_CHECKING, Any
 
 from topokit_cli.options import refuse
 from topokit_cli.output import out
@@ -37,19 +37,27 @@ def show_plans(options: DesignOptions) -> None:
     for line in plans.too_large():
         out.note(line)
     to_stdout = options.out == "-"
+    file = None if to_stdout else options.out
     say = out.note if to_stdout else out.text
     if options.json:
-        out.json(plans.to_dict(), indent=2)
+        out.json(_as_json(plans, file, settings), indent=2)
     else:
         out.table(plans.columns, plans.rows(), as_note=to_stdout)
         if options.explain:
             say(plans.explanation())
-        for line in (*plans.caveats(), *_instructions(plans, None if to_stdout else options.out, script, settings)):
+        for line in (*plans.caveats(), *_instructions(plans, file, script, settings)):
             say(line)
     if options.out is not None:
         write_schedule(plans.best.schedule, options.out)
     if not options.json:
         say(plans.sentence())
+
+
+def _as_json(plans: Plans, file: str | None, settings: Sequence[str]) -> dict[str, Any]:
+    """Return the plans as JSON values. The best plan has the same command as in the text output."""
+    values = plans.to_dict(file)
+    values["plans"][0]["command"] = _train_command(plans.best, file, settings)
+    return values
 
 
 def _words(text: str | None, flag: str) -> list[str]:
@@ -80,6 +88,7 @@ def _instructions(plans: Plans, file: str | None, script: list[str], settings: l
         yield from _script_lines(best, file or name)
         yield from _launch_lines(best, hosts, shlex.join(script))
         yield _settings_line(best, settings)
+    yield from _rendezvous_warning(plans)
     if command:
         if best.method.has_mixer:
             yield "or train without a script:"
@@ -92,6 +101,17 @@ def _instructions(plans: Plans, file: str | None, script: list[str], settings: l
         yield from _launch_lines(best, hosts, command.replace("topokit train", "-m topokit_trainer", 1))
     if file is None and not (name or (design and command)):
         yield f"add -o {best.schedule.name}.json to write the schedule, and copy it to every host"
+
+
+def _rendezvous_warning(plans: Plans) -> Iterator[str]:
+    """Yield a warning if some host of the best plan has no link to the first host, which runs the rendezvous."""
+    network = plans.network
+    first, *others = plans.best.machines
+    cut_off = [node for node in others if not network.linked[node, first]] if plans.best.firewalled else []
+    if cut_off:
+        endpoint, stranded = (network.hosts[network.host_of[node]].name for node in (first, cut_off[0]))
+        yield f"{stranded} has no link to {endpoint}, but every host must be able to reach the rendezvous endpoint"
+        yield "  in the links file, list a host first that all hosts can reach"
 
 
 def _topology_name(schedule: Schedule) -> str | None:
@@ -130,9 +150,10 @@ def _planned_steps(plan: Plan) -> int | None:
     """Return the number of training steps, rounded up to whole rounds; None if `topokit train`'s default is enough."""
     from topokit.planner.steps import fewest_steps
 
-    if plan.seconds is not None:
+    if plan.total_steps is not None:
+        # The nearest whole round keeps the predicted duration true, and is well within the error of the prediction.
         local_steps = plan.method.local_steps
-        return local_steps * ceil(round(plan.seconds / plan.step_seconds, 6) / local_steps)
+        return local_steps * max(1, round(plan.total_steps / local_steps))
     if plan.method.extrapolated or plan.method.exchange == "sparse":  # the default --steps may give too few rounds
         return fewest_steps(plan.method)
     return None

@@ -388,7 +388,7 @@ def conclude(rows: Sequence[dict[str, Any]], alone: dict[str, Any], plans: dict[
         fastest = min(rows, key=lambda row: row[f"{split} s"])
         print(f"{split}: fastest is {fastest['subject']}, {fastest[f'{split} s']:.1f} s")
         for use, one in (("topokit train", ranking.best), ("your own script", ranking.for_own_script().best)):
-            steps = one.seconds / one.step_seconds
+            steps = one.total_steps
             print(f"  plan for {use}: {one.label}, on {len(one.machines)} hosts")
             print(f"    predicted: {one.step_seconds:.3f} s/step x {steps:.0f} steps = {one.seconds:.1f} s")
             print(f"    measured:  {measured_seconds(one, rows, split)}")

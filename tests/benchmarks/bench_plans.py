@@ -252,7 +252,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         for row in rows:
             one = row["plan"]
             print(
-                f"  {one.seconds:5.2f} / {row['seconds']:5.2f} s = {one.seconds / one.step_seconds:3.0f} / "
+                f"  {one.seconds:5.2f} / {row['seconds']:5.2f} s = {one.total_steps:3.0f} / "
                 f"{row['steps']:3.0f} steps of {1e3 * one.step_seconds:3.0f} / {1e3 * row['step']:3.0f} ms  "
                 f"{len(one.machines)}: {one.label}"
             )

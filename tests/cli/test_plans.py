@@ -46,6 +46,23 @@ def test_plans_with_their_reason_and_commands(run, tmp_path):
     assert found["why"] == f"{outcome.stdout.splitlines()[-1].removesuffix('.')}, with {found['best']}"
 
 
+def test_json_has_the_command_that_the_text_shows(run):
+    asked = *FINE_TUNING, "-o", "p.json", "--train-options", "--batch-size 4"
+    best = json.loads(run(*asked, "--json").stdout)["plans"][0]
+    assert [best["command"]] == lines_under("or train without", run(*asked).stdout)
+    assert '"p.json"' in best["script"][1]
+
+
+@pytest.mark.parametrize(("rows", "warns"), [(("a,b", "b,c"), True), (("b,a", "b,c"), False)])
+def test_missing_links_get_the_routed_process_group(run, tmp_path, rows, warns):
+    (tmp_path / "chain.csv").write_text("from,to,bandwidth\n" + "".join(f"{row},1Gbit/s\n" for row in rows))
+    said = run("design", "--links", "chain.csv", "--model-size", "1MB", "--step-time", "1s").stdout
+    for heading in ("add to your", "or to a script with"):
+        first_call = next(line for line in lines_under(heading, said) if not line.startswith("from "))
+        assert first_call.startswith('init_process_group("gloo")')
+    assert ("c has no link to a" in said) == warns
+
+
 def test_nodes_have_the_names_of_the_hosts_that_are_left(run, tmp_path):
     links = [f"{a},{b},1Gbit/s,1ms" for a in "abcd" for b in "abcd" if a != b]
     (tmp_path / "links.csv").write_text("\n".join(["source,target,bandwidth,latency", *links]))

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from fractions import Fraction
-from functools import cached_property, lru_cache
+from functools import cache, cached_property, lru_cache, partial
 from typing import Any, NamedTuple
 
 import networkx as nx
@@ -21,7 +21,6 @@ from topokit.kinds.kind import pair_averages
 from topokit.kinds.trees import MOST_NODES as MOST_EVEN_TREES
 from topokit.matrix import FloatArray
 from topokit.network import Network
-from topokit.network.cost import pair_seconds
 from topokit.network.names import of_nodes
 from topokit.planner.exchanges import SIGNS, Exchanges
 from topokit.planner.machines import Machines
@@ -172,6 +171,8 @@ class Cluster:
             machines=self.machines,
             team=self.team,
             sharded=self.sharded,
+            final_seconds=0.0 if method.ends_equal else self.exchanges.final_average,
+            firewalled=self.incomplete,
         )
 
     def _exact_plan(self, method: Method, schedule: Schedule, messages: float) -> Plan:
@@ -197,9 +198,9 @@ class Cluster:
             for trees in filter(self.limits.allow, schedules):
                 for method in self._methods("trees"):
                     yield self._exact_plan(method, trees, self.exchanges.along_trees(trees, method))
-                gathering = self.exchanges.gather(trees)
+                gather = cache(partial(self.exchanges.gather, trees))
                 for method in self._methods("sparse"):
-                    yield self._exact_plan(method, trees, gathering)
+                    yield self._exact_plan(method, trees, gather(method.fragments))
         elif self.replicas <= MOST_EVEN_TREES and not self.incomplete and self.limits.max_degree is None:
             # With a compressor and any other schedule, the mixer uses the even trees.
             seconds = self.exchanges.all_to_all()
@@ -237,8 +238,7 @@ class Cluster:
         assert isinstance(pairs.rule, Pairwise)
         # Random matchings with as many averagings leave the same disagreement, and load the uplinks equally.
         matchings = _designed("random-matching", self.replicas, seed=self.limits.seed)
-        transfer, delay = pair_seconds(self.network, pairs.rule.edges, self.work.size)
-        seconds = float((transfer + delay).mean())
+        seconds = self.exchanges.pair(pairs.rule.edges)
         if self.network.sites:
             seconds = max(seconds, self.exchanges.round(matchings))
         apart = disagreement(matchings.rule, self.replicas).at_gradients(late=True)

@@ -6,16 +6,18 @@ from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
 from math import ceil, log2
 
+import networkx as nx
 import numpy as np
 
 from topokit.convergence.messages import rounds_looked_at
 from topokit.designer import design
+from topokit.errors import LinkError
 from topokit.kinds.trees import even_trees
 from topokit.matrix import IntArray
 from topokit.matrix.traffic import messages_of_matrix
 from topokit.network import Network, message_seconds, round_seconds
 from topokit.network.capacities import Capacities
-from topokit.network.cost import RoundCost
+from topokit.network.cost import RoundCost, pair_seconds
 from topokit.network.names import of_nodes
 from topokit.network.tree_cost import cost_of_trees, handling_seconds
 from topokit.planner.methods import Method
@@ -134,11 +136,27 @@ class Exchanges:
             transfer *= 1 + (stages - 1) / pieces
         return method.fragments * (transfer + 2 * cost.latency)
 
-    def gather(self, schedule: Schedule) -> float:
+    def gather(self, schedule: Schedule, fragments: int) -> float:
         """Return the seconds in which every replica receives the sparse messages of all others, along trees."""
-        size = sparse_message_bytes(ceil(self.size / 4 / self.team))
+        size = sparse_message_bytes(ceil(self.size / 4 / self.team / fragments))
         handshake = float(self.capacities.latency[self.capacities.linked].max())
-        return gather_seconds(schedule.trees, self.column, size) + handshake
+        return fragments * (gather_seconds(schedule.trees, self.column, size) + handshake)
+
+    def pair(self, pairs: IntArray) -> float:
+        """Return the mean seconds in which one of the `pairs` of nodes exchanges its models."""
+        transfer, delay = (float(seconds.mean()) for seconds in pair_seconds(self.network, pairs, self.size))
+        cost = RoundCost(transfer + delay, transfer, delay, overhead=0.0, bottleneck="a link", messages=2)
+        return _with_handshake(cost) + _slow_start(cost, self.size)
+
+    @cached_property
+    def final_average(self) -> float:
+        """The seconds to compute the averaged model, which is an all-reduce in float64."""
+        size = 2 * self.size / self.team
+        try:
+            return self._rings(0, size)
+        except LinkError:  # the sums then travel up a spanning tree, and down again
+            edges = np.array(list(nx.bfs_edges(nx.from_numpy_array(self.capacities.linked), 0)))
+            return sum(_with_handshake(message_seconds(self.column, *ends, size)) for ends in (edges.T, edges.T[::-1]))
 
     def all_to_all(self) -> float:
         """Estimate the seconds of 4-bit averaging by an all-to-all exchange, from a sample of the replica pairs."""

@@ -74,6 +74,14 @@ def meshes(groups: list[Machines]) -> Iterator[tuple[Machines, int]]:
             yield nodes, each
 
 
+def in_launch_order(network: Network, machines: Machines) -> Machines:
+    """Put the nodes of each host next to each other, because torchrun gives a host's processes consecutive ranks."""
+    by_host: dict[int, list[int]] = {}
+    for node in machines:
+        by_host.setdefault(int(network.host_of[node]), []).append(node)
+    return tuple(node for nodes in by_host.values() for node in nodes)
+
+
 def sampled_pairs(nodes: int) -> tuple[IntArray, IntArray]:
     """Pair each node with an evenly spaced sample of other nodes.
 

@@ -15,6 +15,7 @@ WITHOUT_GOSSIP = (AUTO, SPARSE, "allreduce", "local-sgd", "average", "diloco")
 
 UNPACKED = 4  # fitted: compressed gossip leaves nodes as far apart as uncompressed gossip with this many local steps
 TRAINED = 32  # the most local steps in the runs that the predictions of steps are based on
+FRAGMENTS = 3  # the number of fragments in plans with overlap
 STATE = {"sgd": 3, "adamw": 4}  # model sizes: parameters, gradients, and the optimizer's state
 
 # Processing is counted in passes: the time to multiply the trained parameters by a number, in place. The source of
@@ -58,6 +59,11 @@ class Method(NamedTuple):
         return self.exchange in ("exact", "trees", "sparse")
 
     @property
+    def ends_equal(self) -> bool:
+        """Whether all nodes have the same model after a whole number of rounds, so that no final average is needed."""
+        return self.is_exact and self.fragments == 1 and not self.overlap
+
+    @property
     def has_outer_momentum(self) -> bool:
         """Whether the method applies momentum in its outer steps, as DiLoCo does."""
         return self.algorithm in WITH_OUTER_MOMENTUM
@@ -96,16 +102,26 @@ class Method(NamedTuple):
         return models + STREAMED if self.kept else models
 
 
+def _streamed(method: Method, overlap: int | None = None) -> Method:
+    """Return a method with overlapped fragments. The default overlap is the longest that the mixer allows."""
+    overlap = overlap or method.local_steps // FRAGMENTS - 1
+    return method._replace(options={**method.options, "fragments": FRAGMENTS, "outer_overlap": overlap})
+
+
 def _auto(local_steps: int) -> list[Method]:
     """Return ``auto`` without compression, with 4 bits, and with 4 bits and overlapped fragments."""
-    plain = {"local_steps": local_steps}
-    compressed = plain | {"outer_compressor": "int:4"}
-    # With 30 local steps, 3 fragments and an overlap of 3 cost little loss, and an overlap of 9 costs more.
-    streamed = compressed | {"fragments": 3, "outer_overlap": local_steps // 10}
-    methods = [Method(AUTO, plain, "exact", kept=2), Method(AUTO, compressed, "trees", kept=3)]
-    if local_steps >= 30:
-        methods.append(Method(AUTO, streamed, "trees", kept=3))
-    return methods
+    plain = Method(AUTO, {"local_steps": local_steps}, "exact", kept=2)
+    compressed = Method(AUTO, {"local_steps": local_steps, "outer_compressor": "int:4"}, "trees", kept=3)
+    if local_steps < 30:
+        return [plain, compressed]
+    # A longer overlap hides more of the exchange, but costs more steps.
+    return [plain, compressed, _streamed(compressed, local_steps // 10), _streamed(compressed)]
+
+
+def _sparse(local_steps: int) -> list[Method]:
+    """Return sparse outer steps without and with overlapped fragments."""
+    blocking = Method(SPARSE, {"local_steps": local_steps}, "sparse", kept=2)
+    return [blocking, _streamed(blocking)]
 
 
 ALL_REDUCE = Method("allreduce", {}, "exact")
@@ -118,7 +134,7 @@ METHODS = (
     *(Method("local-sgd", {"local_steps": steps}, "exact", kept=2) for steps in (4, 16, 32)),
     Method("average", {"local_steps": 4, "outer_compressor": "int:4"}, "trees", kept=3),
     *(method for steps in (15, 30, 60, 120, 240, 480) for method in _auto(steps)),
-    *(Method(SPARSE, {"local_steps": steps}, "sparse", kept=2) for steps in (15, 30)),
+    *(method for steps in (15, 30) for method in _sparse(steps)),
     Method("teleportation", {}, "tokens", extra=1.3),
     Method("choco-sgd", {}, "signs", kept=2),
     Method("async-gossip", {"acid": True}, "pairs", kept=2),

@@ -15,7 +15,9 @@ from topokit.planner.methods import ALL_REDUCE, WITHOUT_GOSSIP, Method
 from topokit.planner.scripts import (
     DDP_IMPORT,
     FSDP_IMPORT,
+    GROUP_IMPORT,
     MESH_IMPORT,
+    ROUTED_GROUP,
     all_reduce_lines,
     callback_lines,
     mixer_arguments,
@@ -61,6 +63,10 @@ class Plan:
         The number of machines per site that hold one replica together.
     sharded : bool
         Whether a site uses FSDP instead of DDP.
+    final_seconds : float
+        The seconds to compute the averaged model at the end of the run; 0 if all replicas end with the same model.
+    firewalled : bool
+        Whether some pairs of the machines cannot connect.
 
     Notes
     -----
@@ -78,6 +84,8 @@ class Plan:
     machines: tuple[int, ...]
     team: int = 1
     sharded: bool = False
+    final_seconds: float = 0.0
+    firewalled: bool = False
 
     def __init__(
         self,
@@ -91,6 +99,8 @@ class Plan:
         machines: tuple[int, ...] | None = None,
         team: int = 1,
         sharded: bool = False,
+        final_seconds: float = 0.0,
+        firewalled: bool = False,
         *,
         algorithm: str | None = None,
         options: Mapping[str, Any] | None = None,
@@ -121,6 +131,8 @@ class Plan:
             machines=machines or tuple(range(schedule.nodes * team)),
             team=team,
             sharded=sharded,
+            final_seconds=final_seconds,
+            firewalled=firewalled,
         )
 
     @property
@@ -150,8 +162,19 @@ class Plan:
 
     def time_for(self, task: Task) -> float:
         """Return the value that `time` would have for a different `task`, such as another noise scale."""
+        final = 0.0 if task.iterations is None else self.final_seconds / task.iterations
+        return self.step_seconds * self.steps_over_one_machine(task) + final
+
+    def steps_over_one_machine(self, task: Task) -> float:
+        """Return the steps to the target loss of a task, divided by the steps that a single machine needs."""
         machines = len(self.machines)
-        return self.step_seconds * task.factor(self.method, machines, *self.disagreement) * task.share(machines)
+        return task.factor(self.method, machines, *self.disagreement) * task.share(machines)
+
+    @property
+    def total_steps(self) -> float | None:
+        """The predicted steps to reach the target loss, or None if the task's number of iterations is unknown."""
+        iterations = self.task.iterations
+        return None if iterations is None else iterations * self.steps_over_one_machine(self.task)
 
     @property
     def seconds(self) -> float | None:
@@ -170,7 +193,7 @@ class Plan:
     @property
     def has_enough_rounds(self) -> bool:
         """Whether the run is long enough to contain the minimum number of communication rounds of its method."""
-        return self.seconds is None or self.seconds / self.step_seconds >= fewest_steps(self.method)
+        return self.total_steps is None or self.total_steps >= fewest_steps(self.method)
 
     @property
     def margin(self) -> float:
@@ -258,11 +281,11 @@ class Plan:
         if self.team > 1:
             lines = [MESH_IMPORT, FSDP_IMPORT if self.sharded else DDP_IMPORT, *self.set_up()]
         elif self.algorithm == "allreduce" and len(self.machines) > 1:
-            lines = all_reduce_lines()
+            lines = all_reduce_lines(has_group=self.firewalled)
         arguments = mixer_arguments(self.method, self._file(file), self.team)
         if arguments is not None:
             lines += mixer_lines(self.method, arguments)
-        return sorted(lines, key=lambda line: not line.startswith("from "))
+        return self._with_process_group(lines)
 
     def trainer_lines(self, file: str | None = None) -> list[str]:
         """Return the Python lines to add to a script with the Hugging Face ``trainer``; `file` as in `script_lines`.
@@ -277,7 +300,13 @@ class Plan:
         arguments = mixer_arguments(self.method, self._file(file), self.team)
         if arguments is None or self.sharded:
             return []
-        return callback_lines(self.method, arguments, self.schedule.nodes, self.team)
+        return self._with_process_group(callback_lines(self.method, arguments, self.schedule.nodes, self.team))
+
+    def _with_process_group(self, lines: list[str]) -> list[str]:
+        """Add the process group that routes around missing links if the plan needs it, and put the imports first."""
+        if lines and self.firewalled:
+            lines = [GROUP_IMPORT, ROUTED_GROUP, *lines]
+        return sorted(lines, key=lambda line: not line.startswith("from "))
 
     def _file(self, file: str | None) -> str:
         if not file:
@@ -292,8 +321,8 @@ class Plan:
                 words.append(str(value))
         return words
 
-    def to_dict(self) -> dict[str, Any]:
-        """Return the plan as JSON values. The schedule is represented by its name."""
+    def to_dict(self, file: str | None = None) -> dict[str, Any]:
+        """Return the plan as JSON values. The schedule is represented by its name; `file` as in `command`."""
         return {
             "algorithm": self.algorithm,
             "options": dict(self.options),
@@ -301,13 +330,15 @@ class Plan:
             "step_seconds": self.step_seconds,
             "exchange_seconds": self.exchange_seconds,
             "steps": self.steps,
+            "total_steps": self.total_steps,
             "seconds": self.seconds,
+            "final_seconds": self.final_seconds,
             "memory_bytes": self.memory,
             "machines": list(self.machines),
             "team": self.team,
             "sharded": self.sharded,
             "extrapolated": self.extrapolated,
-            "command": self.command(),
-            "script": self.script_lines(),
-            "trainer": self.trainer_lines(),
+            "command": self.command(file),
+            "script": self.script_lines(file),
+            "trainer": self.trainer_lines(file),
         }

@@ -19,7 +19,7 @@ from topokit.matrix import FloatArray
 from topokit.network import Network, format_size, parse_seconds, parse_size
 from topokit.network.names import name_of
 from topokit.planner.candidates import MOST_PAIRS, Cluster, Limits, Workload
-from topokit.planner.machines import clique, groupings, meshes, subsets
+from topokit.planner.machines import clique, groupings, in_launch_order, meshes, subsets
 from topokit.planner.methods import PASS_SECONDS, STATE, STEP_PASSES
 from topokit.planner.one_plan import Plan
 from topokit.planner.plans import SHOWN, Plans
@@ -131,7 +131,10 @@ def plan(
     task = _checked_task(optimizer, heterogeneity, noise_scale, iterations)
     room = inf if memory == inf else parse_size(memory, "the memory")
 
-    whole = Cluster(network, work, task, Limits(max_degree, undirected, seed), tuple(range(nodes)))
+    machines = tuple(range(nodes))
+    if schedules is None:  # the caller's schedules refer to the nodes of the network by their numbers
+        machines = in_launch_order(network, machines)
+    whole = Cluster(network, work, task, Limits(max_degree, undirected, seed), machines)
     found = _all_plans(whole, pace, schedules, room)
     fastest = float(work.seconds.min())
     found.sort(key=lambda one: (round(one.rank / fastest, 9), one.exchange_seconds))
@@ -180,7 +183,7 @@ def _all_plans(whole: Cluster, pace: FloatArray, schedules: Sequence[Schedule] |
     """Return the plans for a single machine, all machines, subsets of them, and sites as replicas."""
     found = [whole.alone(), *whole.plans(whole.schedules(FAMILIES) if schedules is None else schedules)]
     if len(found) == 1:
-        raise InputError(_why_nothing(whole.network))
+        raise InputError(_why_nothing(whole.whole))
     unlimited = whole.limits.max_degree is None and not whole.limits.undirected
     families = FAMILIES[:1] if unlimited else FAMILIES
     for part in _parts(whole, pace, shard=any(one.memory > room for one in found)):
@@ -191,12 +194,17 @@ def _all_plans(whole: Cluster, pace: FloatArray, schedules: Sequence[Schedule] |
 
 def _parts(whole: Cluster, pace: FloatArray, *, shard: bool) -> list[Cluster]:
     """Return other ways to use a cluster: fewer machines, and sites as replicas; with `shard`, also by FSDP."""
-    grouped = list(groupings(whole.network, whole.work.size, pace))
-    tried = subsets(whole.network, pace, grouped)
+    network = whole.whole
+    grouped = list(groupings(network, whole.work.size, pace))
+    tried = subsets(network, pace, grouped)
     if whole.incomplete:
-        tried = tried + clique(whole.network, pace)
-    fewer = [replace(whole, machines=some) for some in dict.fromkeys(tried)]
-    sites = [replace(whole, machines=some, team=each) for groups in grouped for some, each in meshes(groups)]
+        tried = tried + clique(network, pace)
+    fewer = [replace(whole, machines=in_launch_order(network, some)) for some in dict.fromkeys(tried)]
+    sites = [
+        replace(whole, machines=in_launch_order(network, some), team=each)
+        for groups in grouped
+        for some, each in meshes(groups)
+    ]
     if shard:
         sites += [replace(part, sharded=True) for part in sites]
         sites += [replace(part, team=len(part.machines), sharded=True) for part in (whole, *fewer)]

@@ -17,6 +17,7 @@ from topokit.planner.timing import FORMULAS
 from topokit.tables import to_html
 
 SHOWN = 5
+NOTICEABLE = 100  # a warning names the time of an averaged model that takes as long as this many steps
 FINER = 1.25  # the factor from one noise scale that `sensitivity` tries to the next
 TRIES = 42  # which reaches 10,000 times more or less
 
@@ -167,8 +168,14 @@ class Plans:
         return [f"does not fit: {label} needs {_size(size)}" for label, size in named.items() if size > self.memory]
 
     def caveats(self) -> list[str]:
-        """Return warning lines about links that the TCP window limits, and about an extrapolated best plan."""
-        return self._window_lines() + self._extrapolation_lines()
+        """Return warning lines about the TCP window, a slow averaged model, and an extrapolated best plan."""
+        return self._window_lines() + self._final_average_lines() + self._extrapolation_lines()
+
+    def _final_average_lines(self) -> list[str]:
+        best = self.best
+        if best.final_seconds < NOTICEABLE * best.step_seconds:
+            return []
+        return [f"each averaged model (for evaluation, saving, and at the end) takes {_duration(best.final_seconds)}"]
 
     def _window_lines(self) -> list[str]:
         network = self.network
@@ -219,8 +226,8 @@ class Plans:
         shown = [f"  x = {_short(p.exchange_seconds)} for {p.label}" for p in self._shown(SHOWN) if p.exchange_seconds]
         return "\n".join([*FORMULAS, given, *shown, *self.best.task.formulas()])
 
-    def to_dict(self) -> dict[str, Any]:
-        """Return the plans and the verdict as JSON values."""
+    def to_dict(self, file: str | None = None) -> dict[str, Any]:
+        """Return the plans and the verdict as JSON values; `file` is the file that holds the best plan's schedule."""
         why = self.sentence()
         if self.best is not self.alone:  # the table, which names the plan for a reader, is not part of the JSON
             why = f"{why.removesuffix('.')}, with {self.best.label}"
@@ -229,8 +236,11 @@ class Plans:
             "why": why,
             "caveats": self.caveats(),
             "compute_seconds": self.compute_seconds,
-            "plans": [{**p.to_dict(), "speedup": self.speedup(p), "gain": self.gain(p)} for p in self.plans],
+            "plans": [self._entry(plan, file if plan is self.best else None) for plan in self.plans],
         }
+
+    def _entry(self, plan: Plan, file: str | None) -> dict[str, Any]:
+        return {**plan.to_dict(file), "speedup": self.speedup(plan), "gain": self.gain(plan)}
 
     columns = ("plan", "nodes", "step time [s]", "steps", "memory", "speed-up")
 
@@ -247,7 +257,7 @@ class Plans:
                 label += " (extrapolated)"
             if plan.memory > self.memory:
                 label += " (does not fit)"
-            steps = _rounded(plan.time / plan.step_seconds)
+            steps = _rounded(plan.steps_over_one_machine(plan.task))
             speedup = _rounded(self.gain(plan))
             rows.append((label, len(plan.machines), plan.step_seconds, steps, _size(plan.memory), speedup))
         return rows

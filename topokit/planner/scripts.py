@@ -10,6 +10,8 @@ OUTER_NAMES = {AUTO: "auto", "local-sgd": "average"}  # where `outer=` differs f
 WITHOUT_MIXER = ("allreduce", "teleportation", "async-gossip")
 MESH_IMPORT = "from torch.distributed.device_mesh import init_device_mesh"
 DDP_IMPORT = "from torch.nn.parallel import DistributedDataParallel"
+GROUP_IMPORT = "from topokit_trainer.gossip import init_process_group"
+ROUTED_GROUP = 'init_process_group("gloo")  # at the start of the script, because some hosts cannot connect'
 FSDP_IMPORT = "from torch.distributed.fsdp import fully_shard"
 
 
@@ -58,21 +60,21 @@ def mesh_line(replicas: int, team: int, device: str) -> str:
 
 def site_lines(replicas: int, team: int, sharded: bool) -> list[str]:
     """Return the lines of code that create the device mesh and wrap the model in FSDP or DDP within each site."""
+    mesh = mesh_line(replicas, team, "device")
     if sharded:
-        wrapping = 'fully_shard(model, mesh=mesh["site"])'
-    else:
-        wrapping = 'forward = DistributedDataParallel(model, process_group=mesh["site"].get_group())'
-    return [mesh_line(replicas, team, "device"), wrapping]
+        return [
+            mesh,
+            '# Call fully_shard(block, mesh=mesh["site"]) on each block here. Otherwise ranks gather the whole model.',
+            'fully_shard(model, mesh=mesh["site"])  # before you create the optimizer',
+        ]
+    wrapper = 'DistributedDataParallel(model, process_group=mesh["site"].get_group())'
+    return [mesh, f"forward = {wrapper}  # call it instead of model"]
 
 
-def all_reduce_lines() -> list[str]:
-    """Return the lines for plain DDP."""
-    return [
-        DDP_IMPORT,
-        "from topokit_trainer.gossip import init_process_group",
-        "init_process_group()",
-        "model = DistributedDataParallel(model)",
-    ]
+def all_reduce_lines(*, has_group: bool) -> list[str]:
+    """Return the lines for plain DDP. They create the process group, unless earlier lines have done so."""
+    group = [] if has_group else [GROUP_IMPORT, "init_process_group()"]
+    return [DDP_IMPORT, *group, "model = DistributedDataParallel(model)"]
 
 
 def mixer_lines(method: Method, arguments: str) -> list[str]:

@@ -19,6 +19,7 @@ FORMULAS = (
     "  x includes the outer step, compression and isotropy",
     "  with the jitter j, c grows by the factor 1 + j m/sqrt(H), where m is the expected maximum of n standard normal",
     "  values for an exact mean of n nodes, at most sqrt(2 ln(p + 1)) for gossip with p peers, and 0 for async-gossip",
+    "with --iterations, gossip and overlapped fragments also pay for one averaged model, an all-reduce in float64",
 )
 
 

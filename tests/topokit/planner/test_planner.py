@@ -181,7 +181,7 @@ def test_overlapped_fragments_hide_their_messages_and_cost_steps():
 
 def test_an_extrapolated_plan_comes_with_its_range():
     found = plan(16, network=Network.uniform(16, "10Mbit/s"), **TASK)
-    first, second, *_ = found.caveats()
+    _, first, second, *_ = found.caveats()
     assert "2.4 % to 9.4 %" in first
     assert float(second.split()[-1]) < found.gain(found.best) / 2
     assert plan(8, network=Network.uniform(8, "100Gbit/s"), **TASK).caveats() == []
@@ -209,7 +209,7 @@ def test_a_frozen_base_needs_memory_and_is_not_sent():
 def test_a_short_run_still_has_some_rounds(iterations):
     found = plan(3, network=Network.uniform(3, "1Mbit/s"), iterations=iterations, **TASK)
     local = [one for one in found.plans if one.method.local_steps > 1]
-    rounds = [one.seconds / one.step_seconds / one.method.local_steps for one in local]
+    rounds = [one.total_steps / one.method.local_steps for one in local]
     assert min(rounds, default=4) >= 4
     assert bool(local) == (iterations > 10)
 
@@ -261,11 +261,30 @@ def test_waiting_for_random_step_times_agrees_with_a_simulation(local_steps):
     assert gossip == pytest.approx(clock.max() / rounds / local_steps, rel=0.05)
 
 
-def test_only_asynchronous_gossip_wins_with_latency_small_messages_and_uneven_steps():
+def test_gossip_does_not_win_with_latency_small_messages_and_uneven_steps():
     given = {"network": Network.uniform(16, "1Gbit/s", "50ms"), "message_bytes": "2MB", "step_seconds": "200ms"}
-    found = plan(16, jitter=0.2, iterations=2000, noise_scale=20, **given)
-    assert found.best.algorithm == "async-gossip"
-    assert found.for_own_script().best.algorithm == "outer-auto"
+    assert plan(16, jitter=0.2, iterations=2000, noise_scale=20, **given).best.algorithm == "outer-auto"
+
+
+def test_asynchronous_gossip_pays_as_much_for_a_message_as_synchronous_gossip():
+    found = plan(2, network=Network.uniform(2, "1Gbit/s", "100ms"), message_bytes="2MB", step_seconds=1)
+    seconds = {one.algorithm: one.exchange_seconds for one in found.considered if one.method.local_steps == 1}
+    assert seconds["async-gossip"] == pytest.approx(seconds["dsgd"])
+
+
+def test_a_short_run_pays_for_its_averaged_model_unless_it_ends_with_an_exact_mean():
+    found = plan(4, network=Network.uniform(4, "100Mbit/s"), iterations=2000, **TASK)
+    options = {"local_steps": 30, "outer_compressor": "int:4"}
+    blocking, streamed = with_options(found, **options), with_options(found, **options, fragments=3, outer_overlap=9)
+    assert blocking.seconds == pytest.approx(blocking.total_steps * blocking.step_seconds)
+    ring_in_float64 = 1.5 * 200 * 8 / 100
+    assert streamed.seconds == pytest.approx(streamed.total_steps * streamed.step_seconds + ring_in_float64)
+
+
+def test_the_nodes_of_a_host_get_consecutive_ranks():
+    cards = Host("slow", (0, 2), 1e6, 1e6), Host("hub", (1,), 1e9, 1e9)
+    found = plan(3, network=Network(cards, (Link(None, None, 1e9),)), heterogeneity=0.01, **TASK)
+    assert {one.machines for one in found.plans} == {(0, 2, 1)}
 
 
 @pytest.mark.parametrize(("size", "round_trips"), [(14_000, 0), (40_000, 1), (74_000, 2), (200_000, 3)])
