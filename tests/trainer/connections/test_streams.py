@@ -255,6 +255,17 @@ def test_as_many_connections_as_help(share, connections):
     assert found.wanted == connections
 
 
+@pytest.mark.parametrize(("round_trip", "connections"), [(0.001, 1), (0.05, 4)])
+def test_connections_are_dropped_if_the_link_is_shorter_than_the_first_request_suggested(round_trip, connections):
+    found = width.Width()
+    found.note_round_trip(0.06)
+    for _ in range(100):
+        found.count(found.wanted, 32_000, 32_000 / (125_000 if found.wanted == 1 else 200_000))
+    assert found.wanted == 4
+    found.note_round_trip(round_trip)
+    assert found.wanted == connections
+
+
 def test_transfers_do_not_compete_for_a_full_card_with_more_connections():
     """Two transfers share 2 Mbit/s, in proportion to their numbers of connections."""
     transfers = [width.Width(), width.Width()]

@@ -33,6 +33,7 @@ class Width:
         self.wanted = 1
         self._lock = Lock()
         self._round_trip = math.inf
+        self._rate = math.inf  # the latest measurement, in bytes per second
         self._before_trial: tuple[int, float] | None = None  # the number of connections, and their total rate
         self._tries_more = True
         self._rests_until = -math.inf
@@ -42,7 +43,14 @@ class Width:
 
     def note_round_trip(self, seconds: float) -> None:
         """Record the time between a request and its answer."""
-        self._round_trip = min(self._round_trip, seconds)
+        with self._lock:
+            if seconds >= self._round_trip:
+                return
+            self._round_trip = seconds
+            # Earlier requests may have queued behind data, which made a short link look long enough for a trial.
+            if not self._may_be_limited_by_window(connections=1):
+                self.wanted = 1
+                self._before_trial = None
 
     def count(self, connections: int, size: int, seconds: float) -> None:
         """Record that `size` bytes arrived over `connections` connections in `seconds`.
@@ -65,6 +73,7 @@ class Width:
 
     def _decide(self, rate: float) -> None:
         """Accept or reject the current trial, if there is one, based on `rate`. Then start the next trial."""
+        self._rate = rate
         if self._before_trial is not None:
             connections, earlier_rate = self._before_trial
             self._before_trial = None
@@ -74,19 +83,19 @@ class Width:
                 self._rest_and_turn()
                 return
         neighbor = self._neighbor()
-        if neighbor == self.wanted or (self._tries_more and not self._may_be_limited_by_window(rate)):
+        if neighbor == self.wanted or (self._tries_more and not self._may_be_limited_by_window(self.wanted)):
             self._rest_and_turn()
         else:
             self._before_trial = (self.wanted, rate)
             self.wanted = neighbor
 
-    def _may_be_limited_by_window(self, rate: float) -> bool:
-        """Return whether each connection has so many bytes in transit that its TCP window could be the limit.
+    def _may_be_limited_by_window(self, connections: int) -> bool:
+        """Return whether the TCP window could be the limit if `connections` connections carry the measured rate.
 
         Otherwise the link or a network card is full. A trial of more connections could still raise the rate, but only
         by taking bandwidth from the transfers of other peers through the same card.
         """
-        return rate * self._round_trip / self.wanted >= SMALLEST_WINDOW
+        return self._rate * self._round_trip / connections >= SMALLEST_WINDOW
 
     def _neighbor(self) -> int:
         """Return the next number of connections to try, or the current number if it is already the last in `WIDTHS`."""
