@@ -90,10 +90,12 @@ def test_the_checkpoint_of_a_late_joiner_belongs_to_the_same_run(three_recent_li
 def lines_of_run(name, count):
     lines = []
     head = name
+    run = ""
     for number in range(count):
-        reports = [SiteReport(site="a", replica="a", quorums=number, head=head)]
+        reports = [SiteReport(site="a", replica="a", quorums=number, head=head, run=run)]
         lines.append(Entry(time=0, round=number, step=number, events=[], reports=reports).model_dump_json() + "\n")
         head = Quorum(reports).digest
+        run = run or head
     return lines
 
 
@@ -113,3 +115,12 @@ def test_a_log_that_cannot_be_continued_is_kept(tmp_path, run, first):
     LogFile(tmp_path / "a.jsonl").write(lines_of_run("run", 9)[first:], anew=True)
     assert numbers(read_log(tmp_path)) == list(range(first, 9))
     assert (tmp_path / "earlier" / "a-0-5.jsonl").read_text() == old
+
+
+@pytest.mark.parametrize("other", ["".join(lines_of_run("another run", 7)), '{"loss": 1}\n' * 7], ids=["log", "data"])
+def test_only_logs_of_the_same_run_supply_the_earlier_quorums(tmp_path, other):
+    lines = lines_of_run("run", 9)
+    (tmp_path / "a.jsonl").write_text("".join(lines[:5]))
+    (tmp_path / "b.jsonl").write_text("".join(lines[3:]))
+    (tmp_path / "other.jsonl").write_text(other)
+    assert read_log(tmp_path) == [Entry.model_validate_json(line) for line in lines]

@@ -255,7 +255,7 @@ def log_files(path: Path) -> list[Path]:
     return sorted(path.glob("*.jsonl")) if path.is_dir() else [path]
 
 
-def quorum_of(line: str) -> Quorum:
+def quorum_of(line: str | bytes) -> Quorum:
     """Return the quorum that a line of the log records."""
     return Quorum(Entry.model_validate_json(line).reports)
 
@@ -268,15 +268,26 @@ def first_number(lines: Sequence[str | bytes]) -> int:
         return 0
 
 
+def run_of(lines: Sequence[str | bytes]) -> str:
+    """Return the identity of a log's run, which is the digest of its first quorum, or "" if `lines` is not a log."""
+    try:
+        # The first quorum, and the quorums of topokit 0.1, do not name their run.
+        return quorum_of(lines[-1]).leader.run or quorum_of(lines[0]).digest
+    except (ValueError, IndexError):
+        return ""
+
+
 def read_log(path: Path) -> list[Entry]:
     """Read a site's log, or the combined logs in a folder. An incomplete last line is ignored.
 
-    In a folder, the log that reaches the latest quorum is read. If its site joined late, the other logs supply the
-    earlier quorums.
+    In a folder, the log that reaches the latest quorum is read. If its site joined late, other logs of the same run
+    supply the earlier quorums.
     """
     logs = [read_bytes(file).split(b"\n")[:-1] for file in log_files(path)]
     combined: list[bytes] = []
     for lines in sorted(logs, key=lambda lines: first_number(lines) + len(lines), reverse=True):
+        if combined and run_of(lines) != run_of(combined):
+            continue
         earlier = first_number(combined) - first_number(lines) if combined else len(lines)
         if 0 < earlier <= len(lines):
             combined = lines[:earlier] + combined

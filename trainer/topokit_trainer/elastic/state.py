@@ -16,7 +16,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from topokit.errors import InputError
 from topokit_trainer import torch_private
 from topokit_trainer.averaging.interface import Averaging
-from topokit_trainer.elastic.quorum import first_number, quorum_of
+from topokit_trainer.elastic.quorum import first_number, run_of
 from topokit_trainer.elastic.shares import Shares
 from topokit_trainer.outer import OuterStep, OuterSteps
 from topokit_trainer.parameters.fingerprints import digest, plain_tensors
@@ -133,10 +133,7 @@ class RunState:
     @property
     def run(self) -> str:
         """The identity of the run: the digest of its first quorum. Empty until that quorum has happened."""
-        if not self.history:
-            return ""
-        # The first quorum, and the quorums of topokit 0.1, do not name their run.
-        return quorum_of(self.history[-1]).leader.run or quorum_of(self.history[0]).digest
+        return run_of(self.history)
 
     @property
     def quorums(self) -> int:
