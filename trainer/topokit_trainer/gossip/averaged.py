@@ -60,12 +60,15 @@ def averaged(rows: ParameterRows, buffers: Sequence[Tensor], world: World) -> It
 
 
 def _unequal(world: World, stacks: Sequence[Tensor]) -> list[Tensor]:
-    """Return the stacks that differ between ranks.
+    """Return the stacks that may differ between ranks.
 
-    After an exact mean, none does. Averaging them again would send 14 times the bytes of a round in 4 bits.
+    After an exact mean, all stacks are equal. Averaging them would send 14 times the bytes of a round in 4 bits.
     """
     everyone = world.gather([fingerprint(stack) for stack in stacks])
-    return [stack for stack, *found in zip(stacks, *everyone, strict=True) if len(set(found)) > 1]
+    if any(found != everyone[0] for found in everyone):
+        return list(stacks)
+    # The fast fingerprints can miss a difference, so a slower hash confirms that the stacks are equal.
+    return [stacks[index] for index in find_differing(world, stacks)]
 
 
 def _has_mean(buffer: Tensor) -> bool:
