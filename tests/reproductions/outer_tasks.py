@@ -1,4 +1,4 @@
-"""The four tasks on which outer steps are compared, and one run of a task on virtual nodes.
+"""The five tasks on which outer steps are compared, and one run of a task on virtual nodes.
 
 The pretrained models load by name from the Hugging Face Hub. Dropout is off, so that runs differ only by their method.
 """
@@ -83,8 +83,8 @@ class Logits(nn.Module):
         super().__init__()
         self.model = model
 
-    def forward(self, tokens: Tensor) -> Tensor:
-        return self.model(input_ids=tokens).logits
+    def forward(self, inputs: Tensor) -> Tensor:
+        return self.model(inputs).logits
 
 
 def distilgpt2_with_lora(data: Data) -> nn.Module:
@@ -146,11 +146,30 @@ def encoder(data: Data) -> nn.Module:
     return Logits(model)
 
 
+@cache
+def large_images(folder: Path) -> Data:
+    """Return MNIST's training images with three channels of 56 x 56 pixels, which are 16 patches for DINOv2."""
+    pixels, labels = images(folder).train.tensors
+    pixels = nn.functional.interpolate(pixels.reshape(-1, 1, 28, 28), scale_factor=2, mode="bilinear")
+    return split(pixels.expand(-1, 3, -1, -1), labels, 4 * HELD_OUT)
+
+
+def vision_transformer(data: Data) -> nn.Module:
+    """Return DINOv2-small with a new classifier; the last 4 of its 12 blocks, 7.1 million parameters, are trained."""
+    from transformers import AutoModelForImageClassification
+
+    model = AutoModelForImageClassification.from_pretrained("facebook/dinov2-small", num_labels=data.classes)
+    model.dinov2.embeddings.requires_grad_(False)
+    model.dinov2.encoder.layer[:8].requires_grad_(False)
+    return Logits(model)
+
+
 TASKS = {
     "gpt": Task(characters, gpt),
     "lora": Task(words, distilgpt2_with_lora),
     "cnn": Task(images, cnn),
     "encoder": Task(passages, encoder),
+    "vision": Task(large_images, vision_transformer),
 }
 
 

@@ -2,7 +2,7 @@
 
 All methods see the same number of samples on virtual nodes, with AdamW at the learning rate that is best for DDP. Only
 DiLoCo is tuned: its learning rate, outer learning rate and outer momentum, for each number of nodes and of local steps,
-on the seed that is reported. It needs TEXT=FOLDER and MNIST=FOLDER, loads two pretrained models by name, and takes
+on the seed that is reported. It needs TEXT=FOLDER and MNIST=FOLDER, loads three pretrained models by name, and takes
 about two CPU hours. Runs that the results file holds are not repeated.
 """
 
@@ -20,7 +20,7 @@ from results_page import Reproduction, command, parser, run, seeds_of
 from training_runs import RESULTS_FOLDER, Result, Results, Run, Spread, Table
 
 AUTO = "outer-auto"
-SPARSE = "sparse:0.029"  # 8 nodes then send about 30 times fewer bytes than with a dense mean
+SPARSE = "sparse:0.028"  # 8 nodes then send at least 30 times fewer bytes than with a dense mean
 OUTER_RATES = (0.4, 0.7, 1.0, 1.4, 2.0)
 MOMENTA = (0.0, 0.3, 0.5, 0.7, 0.9)
 SEARCH_ORDER = ((2, -1), (2, 1), (1, -1), (1, 1), (0, -1), (0, 1))  # axis of a setting, and direction
@@ -158,7 +158,8 @@ CNN = Setup(
     stressed=((8, 15), (8, 100), (2, 15), (2, 100)),
 )
 ENCODER = Setup("encoder", "encoder", 120, 8, (1e-4, 2e-4, 4e-4), ((4, 15),), trials=1)
-SETUPS = (GPT, SHORT_LORA, LONG_LORA, CNN, ENCODER)
+VISION = Setup("vision", "vision", 120, 16, (1e-4, 2e-4, 4e-4), ((4, 15),), trials=1)
+SETUPS = (GPT, SHORT_LORA, LONG_LORA, CNN, ENCODER, VISION)
 
 
 def methods(results: Results, seeds: Sequence[int], setup: Setup) -> dict[str, list[Run]]:
@@ -259,7 +260,7 @@ def tables(results: Results, seeds: Sequence[int], setups: Sequence[Setup] = SET
 
 def perform_on_either(one: Run, text: Path, mnist: Path | None = None) -> Result:
     """Do a run with the folder that its task reads."""
-    return perform(one, mnist if one.data == CNN.task else text)
+    return perform(one, mnist if one.data in (CNN.task, VISION.task) else text)
 
 
 REPRODUCTION = Reproduction(

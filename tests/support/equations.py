@@ -255,11 +255,23 @@ class Outer:
             v[:] = W @ v if self.mixed else v
 
 
-def iso(G: np.ndarray) -> np.ndarray:
-    """mean(S) U V' of each matrix; singular values below a thousandth of the norm count in proportion."""
+def iso(G: np.ndarray, halfway: bool = False) -> np.ndarray:
+    """mean(S) U V' of each matrix; singular values below a thousandth of the norm count in proportion.
+
+    Halfway, the result has the norm of G, and bisects the angle between G and the part of U V' where G is not zero.
+    """
     U, S, Vt = np.linalg.svd(G, full_matrices=False)
-    ones = np.minimum(1, 1000 * S / np.linalg.norm(S, axis=1, keepdims=True))
-    return (ones * S).mean(axis=1)[:, None, None] * (U * ones[:, None]) @ Vt
+    norm = np.linalg.norm(S, axis=1, keepdims=True)
+    ones = np.minimum(1, 1000 * S / norm)
+    polar = (U * ones[:, None]) @ Vt
+    if halfway:
+        between = unit(G) + unit(np.where(G == 0, 0, polar))
+        return norm[:, None] * unit(between)
+    return (ones * S).mean(axis=1)[:, None, None] * polar
+
+
+def unit(G: np.ndarray) -> np.ndarray:
+    return G / np.linalg.norm(G, axis=(1, 2), keepdims=True)
 
 
 def isotropic_gradients(run: ByHand, g: np.ndarray, error: np.ndarray, slots: Sequence) -> np.ndarray:
@@ -274,7 +286,7 @@ def isotropic_gradients(run: ByHand, g: np.ndarray, error: np.ndarray, slots: Se
         elif run.config.algorithm != "isotropic":
             x[:] = x.mean(axis=0)
         if len(slot.shape) == 2:
-            x[:] = iso(x.reshape(-1, *slot.shape)).reshape(x.shape)
+            x[:] = iso(x.reshape(-1, *slot.shape), run.config.algorithm == "outer-auto").reshape(x.shape)
     return g
 
 
@@ -296,7 +308,7 @@ def outer_steps(run: ByHand) -> np.ndarray:
     config, X, width = run.config, run.start.copy(), run.start.shape[1]
     untuned = {"outer-auto": (1.0, 0.0), "average": (1.0, 0.0)}
     constants = untuned.get(config.algorithm) or parse_outer_step(config.outer_step)
-    method = "diloco" if config.algorithm == "outer-auto" else config.algorithm
+    method = "isoloco" if config.algorithm == "outer-auto" else config.algorithm
     outer = Outer(method, *constants, X, config.momentum_mixing == "mixed")
     packed = method in ("diloco", "isoloco", "average") and config.outer_compressor != "none"
     if "isoloco" in method or packed:

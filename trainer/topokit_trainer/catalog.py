@@ -293,13 +293,13 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
     ),
     "outer-auto": AlgorithmFacts(
         home="outer_steps:OuterGossip",
-        summary='needs no tuning: diloco with momentum set by the node count and the round; outer="auto" in Python',
+        summary='needs no tuning: halfway between diloco and isoloco, with its own momentum; outer="auto" in Python',
         needs=ANY_SCHEDULE,
         options=(*OUTER_OPTIONS, *EXCHANGE_OPTIONS),
         kept=2,
         memory=EXACT_MEAN_MEMORY,
         traffic=EXACT_MEAN_TRAFFIC,
-        source="topokit, after Douillard et al. 2023 (DiLoCo)",
+        source="topokit, after IsoLoCo, arXiv:2607.03011",
     ),
     "average": AlgorithmFacts(
         home="outer_steps:OuterGossip",

@@ -69,8 +69,11 @@ def by_equations(method, number, slow_weights, quorums):
                 fast = fast - LR * (DECAY * fast + noise(site, t, number, fast.shape))
             gradients.append(isotropic(slow_weights - fast) if method == "isotropic" else slow_weights - fast)
         mean = np.mean(gradients, axis=0)
-        if step.method.endswith("isoloco"):
+        if method.endswith("isoloco"):
             mean = isotropic(mean)
+        elif method == "auto" and len(sites) > 1:
+            between = sum(x / np.linalg.norm(x) for x in (mean, isotropic(mean)))
+            mean = between * np.linalg.norm(mean) / np.linalg.norm(between)
         if method == "gasloc":
             sent = slow_weights - step.lr * mean
             slow_weights = sent + step.momentum * (sent - kept)
@@ -112,6 +115,10 @@ def test_the_momentum_of_auto_follows_the_size_of_the_quorum():
 
     sites = run_sites("abc", model=tall, outer="auto", hook=hook)
     assert_equations("auto", sites, tall, quorums=["abc", "abc", "ab"])
+
+
+def test_auto_leaves_the_steps_of_a_single_site_unchanged():
+    assert_equations("average", run_sites("a", model=tall, outer="auto"), tall)
 
 
 @cache
@@ -230,8 +237,8 @@ def distances_with_other_rounding(monkeypatch, rounds):
     make_isotropic_ = outer_steps.make_isotropic_
     generator = torch.Generator().manual_seed(0)
 
-    def differently(gradients, layout):
-        make_isotropic_(gradients, layout)
+    def differently(gradients, layout, halfway):
+        make_isotropic_(gradients, layout, halfway=halfway)
         if threading.current_thread().name == "b":
             for x in gradients:
                 x.mul_(1 + 1e-6 * torch.randn(x.shape, generator=generator))

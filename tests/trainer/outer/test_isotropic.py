@@ -47,6 +47,23 @@ def test_a_matrix_without_a_direction_does_not_disturb_the_others():
     np.testing.assert_allclose(sound, S.mean() * U @ Vt, atol=1e-12)
 
 
+@pytest.mark.parametrize("rank", [0, 1, 4])
+def test_halfway_keeps_the_norm_and_the_rank(rank):
+    G = normal(9, 4)[:, :rank] @ normal(4, 4)[:rank]
+    found = isotropic(G[None], halfway=True)[0]
+    assert float(found.norm()) == pytest.approx(float(G.norm()))
+    assert np.linalg.matrix_rank(found, tol=1e-8) == rank
+    if rank:
+        np.testing.assert_allclose(found, iso(G[None].numpy(), halfway=True)[0], atol=1e-8)
+
+
+def test_halfway_does_not_move_masked_weights():
+    G = normal(1, 6, 6).tril()
+    found = isotropic(G, halfway=True)
+    assert torch.equal(found == 0, G == 0)
+    assert torch.linalg.cond(found) < torch.linalg.cond(G)
+
+
 NODES = {"one-peer-exponential": 16, "one-peer-hypercube": 8, "hyper-cuboid": 12, "complete": 5}
 
 
@@ -87,7 +104,7 @@ def test_an_all_reduce_with_rand_k_gives_the_mean_at_the_places_drawn():
             "bit-identical mean, but the rounds of ring-6 on 6 nodes do not",
         ),
         ({"schedule": design("base-2", 7)}, "on 7 nodes do not; use the topology 'hyper-cuboid'"),
-        ({"fragments": 4, "outer_overlap": 0}, "the model has 2; use at most 2 fragments, not 4"),
+        ({"fragments": 4, "outer_overlap": 0}, "the model has only 2; use at most 2 fragments, not 4"),
         ({"scale_beta2": True}, "only apply to adam, adamw and muon"),
     ],
 )

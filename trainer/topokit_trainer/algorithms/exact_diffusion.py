@@ -53,7 +53,7 @@ class ExactDiffusion(Algorithm):
             )
 
     def prepare(self, nodes: Nodes, step: int) -> None:
-        """Initialize d = 0, so that phi_0 = psi_0, and choose V."""
+        """Initialize the correction term to zero, and decide whether the mixing matrix must be damped."""
         self.correction = nodes.keep_zeros("correction", wide=True)
         W = nodes.schedule.round(0)
         least = least_eigenvalue(W)

@@ -21,7 +21,8 @@ With W = J, gossip-diloco is diloco, whose mean step is that of ``torch.optim.SG
 g_i. Doubly stochastic rounds keep the mean of the nodes where it would be then. With eta = 1 and mu = 0 it is D-SGD,
 and diloco is plain averaging, which has the name average.
 
-auto is diloco with eta = 1, and a momentum that depends on the number of nodes and on the round (`momentum_for`).
+auto is isoloco with eta = 1, the halfway form of iso, and a momentum that depends on the number of nodes and on the
+round (`momentum_for`). On a single node, auto leaves the local steps unchanged.
 
 sparseloco sends a few entries of g_i, with error feedback (`averaging.gather`), and steps by eta times their mean,
 without momentum. sparse-isoloco does the same with iso(g_i).
@@ -164,6 +165,8 @@ class Method:
         ``"gather"`` of sparse messages.
     isotropy : str
         Which outer gradient is made isotropic: ``"none"``, each node's ``"own"``, or the ``"mean"`` of all nodes.
+    halfway : bool
+        Whether the mean is made only halfway isotropic, and keeps its norm.
     """
 
     optimizer: type[OuterOptimizer]
@@ -171,6 +174,7 @@ class Method:
     momentum: float | None
     averaging: Literal["round", "period", "all-reduce", "gather"] = "round"
     isotropy: Literal["none", "own", "mean"] = "none"
+    halfway: bool = False
 
 
 def momentum_for(nodes: int, earlier_rounds: int, local_steps: int) -> float:
@@ -204,7 +208,7 @@ METHODS = {  # the defaults of diloco, noloco and gasloc are as published, the o
     "isoloco": Method(Nesterov, 1.7, 0.7, "all-reduce", "mean"),
     "gossip-isoloco": Method(Nesterov, 1.7, 0.7, "period", "mean"),
     "average": Method(Nesterov, 1.0, 0.0, "all-reduce"),
-    "auto": Method(Nesterov, 1.0, None, "all-reduce"),
+    "auto": Method(Nesterov, 1.0, None, "all-reduce", "mean", halfway=True),
     "sparseloco": Method(Descent, 1.0, 0.0, "gather"),
     "sparse-isoloco": Method(Descent, 1.0, 0.0, "gather", "own"),
 }

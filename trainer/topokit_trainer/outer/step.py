@@ -27,9 +27,10 @@ class OuterStep:
     Parameters
     ----------
     method : str
-        ``"auto"`` needs no tuning: keep the learning rate that works with DDP. ``"average"`` is plain averaging. The
-        others are ``"diloco"``, ``"isoloco"``, ``"gossip-diloco"``, ``"gossip-isoloco"``, ``"isotropic"``, ``"noloco"``
-        and ``"gasloc"``. ``"sparseloco"`` and ``"sparse-isoloco"`` send 3.125 % of the entries in 2 bits each; pass
+        ``"auto"`` is a partly isotropic outer step that needs no tuning: keep the learning rate that works with DDP.
+        ``"average"`` is plain averaging. The other dense methods are ``"diloco"``, ``"isoloco"``, ``"gossip-diloco"``,
+        ``"gossip-isoloco"``, ``"isotropic"``, ``"noloco"`` and ``"gasloc"``.
+        ``"sparseloco"`` and ``"sparse-isoloco"`` send 3.125 % of the entries in 2 bits each; pass
         ``compressor="sparse:DENSITY,BITS,DECAY"`` to the mixer to change that.
     lr, momentum : float, optional
         The settings of the outer optimizer. auto has a learning rate of 1, and its momentum grows from 0 towards
@@ -126,6 +127,10 @@ class OuterStep:
     def is_isotropic(self) -> bool:
         """Whether the method equalizes the singular values of each matrix of the outer gradient."""
         return self.kind.isotropy != "none"
+
+    def makes_mean_isotropic(self, nodes: int) -> bool:
+        """Return whether the mean outer gradient of `nodes` nodes is made isotropic. ``auto`` needs two nodes."""
+        return self.kind.isotropy == "mean" and not (self.method == "auto" and nodes == 1)
 
     def check(self, every: int, compressor: str | None = None, schedule: Schedule | None = None) -> None:
         """Raise InputError unless the fragments, the overlap and the compressor work with `every` local steps."""

@@ -294,8 +294,8 @@ class OuterSteps:
         """Update slow weights, state and parameters with the averaged values, and free those."""
         slow, kept = self._state_of(block)
         if self.averaging.exact:
-            if self.step.kind.isotropy == "mean":
-                make_isotropic_(message.values, block.shape.layout)
+            if self.step.makes_mean_isotropic(self._nodes):
+                make_isotropic_(message.values, block.shape.layout, halfway=self.step.kind.halfway)
             steps = map(self._optimizer.descend, slow, message.values, kept)
         else:
             sent = message.sent or message.values
