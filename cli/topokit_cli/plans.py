@@ -88,7 +88,6 @@ def _instructions(plans: Plans, file: str | None, script: list[str], settings: l
         yield from _script_lines(best, file or name)
         yield from _launch_lines(best, hosts, shlex.join(script))
         yield _settings_line(best, settings)
-    yield from _rendezvous_warning(plans)
     if command:
         if best.method.has_mixer:
             yield "or train without a script:"
@@ -101,17 +100,6 @@ def _instructions(plans: Plans, file: str | None, script: list[str], settings: l
         yield from _launch_lines(best, hosts, command.replace("topokit train", "-m topokit_trainer", 1))
     if file is None and not (name or (design and command)):
         yield f"add -o {best.schedule.name}.json to write the schedule, and copy it to every host"
-
-
-def _rendezvous_warning(plans: Plans) -> Iterator[str]:
-    """Yield a warning if some host of the best plan has no link to the first host, which runs the rendezvous."""
-    network = plans.network
-    first, *others = plans.best.machines
-    cut_off = [node for node in others if not network.linked[node, first]] if plans.best.firewalled else []
-    if cut_off:
-        endpoint, stranded = (network.hosts[network.host_of[node]].name for node in (first, cut_off[0]))
-        yield f"{stranded} has no link to {endpoint}, but every host must be able to reach the rendezvous endpoint"
-        yield "  in the links file, list a host first that all hosts can reach"
 
 
 def _topology_name(schedule: Schedule) -> str | None:
@@ -147,7 +135,7 @@ def _settings_line(plan: Plan, settings: Sequence[str]) -> str:
 
 
 def _planned_steps(plan: Plan) -> int | None:
-    """Return the number of training steps, rounded up to whole rounds; None if `topokit train`'s default is enough."""
+    """Return the number of training steps, rounded to whole rounds; None if `topokit train`'s default is enough."""
     from topokit.planner.steps import fewest_steps
 
     if plan.total_steps is not None:

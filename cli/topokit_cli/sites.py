@@ -38,7 +38,7 @@ def sites(
       topokit sites run --watch
       topokit sites run --save-links links.csv
 
-    The columns "in steps" and "waited" are total seconds over the whole run. With --watch, the file of --save-links is
+    The columns "in steps" and "waited" are total seconds over the whole log. With --watch, the file of --save-links is
     written when the run ends.
     """
     from topokit_trainer.elastic.overview import Overview

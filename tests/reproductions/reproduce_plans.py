@@ -31,8 +31,8 @@ from topokit.convergence.disagreement import disagreement
 from topokit.designer import design
 from topokit.network import Host, Link, Network
 from topokit.planner import Plan, plan
-from topokit.planner.methods import UNPACKED, Method
-from topokit.planner.steps import EXACT, GOSSIP, MOST_STEPS, Effect, Scaling, Task
+from topokit.planner.methods import AUTO, UNPACKED, Method
+from topokit.planner.steps import CALIBRATION, EXACT, GOSSIP, MOST_STEPS, Effect, Scaling, Task
 
 RESULTS = RESULTS_FOLDER / "plan-results.jsonl"
 SCHEDULES = ("one-peer-exponential", "exponential", "ring")
@@ -231,6 +231,25 @@ def fit_scaling(counts: tuned_steps.Counts) -> list[float]:
     return np.exp(best.x).tolist()
 
 
+def auto_errors(isotropy_steps: float, counts: tuned_steps.Counts) -> list[float]:
+    """Return log(predicted / measured) for `auto` at its best learning rates; train the runs that are missing."""
+    made = []
+    for (i, name), (j, nodes) in product(enumerate(tuned_steps.FITTED), enumerate((2, 4, 8))):
+        alone = counts.alone(name)
+        task = Task("sgd", 0.0, CALIBRATION * alone["noise_ratio"], alone["steps"], isotropy_steps=isotropy_steps)
+        method = Method(AUTO, {"local_steps": (15, 30)[(i + j) % 2]}, "exact")
+        share = task.share(nodes) * task.factor(method, nodes, *apart(None, nodes, method.local_steps, False))
+        measured = counts.steps(name, _designed("complete", nodes), AUTO, method.options)
+        made.append(log(alone["steps"] * share / measured))
+    return made
+
+
+def fit_auto(counts: tuned_steps.Counts) -> float:
+    """Fit how much of the cost of local steps `auto` recovers."""
+    best = least_squares(lambda x: auto_errors(np.exp(x[0]), counts), [np.log(20.0)], loss="soft_l1", f_scale=0.1)
+    return float(np.exp(best.x[0]))
+
+
 # The choices
 
 
@@ -321,7 +340,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
             place = folder_of(folder, "reproduce NAME=plans", data)
             failed += perform_all(missing, results, place, options.processes, lambda line: print(line, flush=True))
     print(*([round(x, 3) for x in effect] for effect in fit(list(points(results, cells_of("digits"))))))
-    print(fit_scaling(tuned_steps.Counts(folders=vars(options))))
+    counts = tuned_steps.Counts(folders=vars(options))
+    print(fit_scaling(counts), fit_auto(counts))
     made = tables(results)
     for name, table in made.items():
         print(f"\n{name}\n\n{table.markdown}")

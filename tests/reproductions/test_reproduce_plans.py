@@ -8,11 +8,13 @@ from reproduce_plans import (
     CELLS,
     RESULTS,
     Point,
+    auto_errors,
     cells_of,
     choices,
     errors,
     factors,
     fit,
+    fit_auto,
     fit_scaling,
     points,
     scaling_errors,
@@ -23,7 +25,7 @@ from results_page import documented
 from training_runs import Result, Results
 from tuned_steps import Counts, best_rate
 
-from topokit.planner.steps import CALIBRATION, EXACT, GOSSIP, SCALING, Effect
+from topokit.planner.steps import CALIBRATION, EXACT, GOSSIP, ISOTROPY_STEPS, SCALING, Effect
 
 
 @pytest.fixture(scope="module")
@@ -63,6 +65,11 @@ def test_choices_are_near_the_best_and_not_behind_an_all_reduce(results, task, n
     assert len(made) == number
     assert sum(over <= 1.05 for over, _ in made) >= 0.8 * number
     assert max(over for _, over in made) <= 1.25
+
+
+def test_the_planner_has_the_gain_of_auto_from_the_fit():
+    assert fit_auto(Counts()) == pytest.approx(ISOTROPY_STEPS, rel=0.02)
+    assert median(map(abs, auto_errors(ISOTROPY_STEPS, Counts()))) < 0.15
 
 
 def test_the_planner_has_the_scaling_of_the_fit():

@@ -10,7 +10,7 @@ Exchange = Literal["exact", "trees", "sparse", "round", "hidden", "tokens", "sig
 AUTO = "outer-auto"  # the name of outer="auto" in `topokit train`
 SPARSE = "sparse-isoloco"
 WITH_OUTER_MOMENTUM = (AUTO, SPARSE, "diloco", "gossip-diloco")
-ISOTROPIC = (SPARSE,)
+ISOTROPIC = (AUTO, SPARSE)
 WITHOUT_GOSSIP = (AUTO, SPARSE, "allreduce", "local-sgd", "average", "diloco")
 
 UNPACKED = 4  # fitted: compressed gossip leaves nodes as far apart as uncompressed gossip with this many local steps

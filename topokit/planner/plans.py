@@ -168,8 +168,22 @@ class Plans:
         return [f"does not fit: {label} needs {_size(size)}" for label, size in named.items() if size > self.memory]
 
     def caveats(self) -> list[str]:
-        """Return warning lines about the TCP window, a slow averaged model, and an extrapolated best plan."""
-        return self._window_lines() + self._final_average_lines() + self._extrapolation_lines()
+        """Return warning lines about the TCP window, a slow averaged model, extrapolation, and the rendezvous."""
+        costs = self._window_lines() + self._final_average_lines()
+        return costs + self._extrapolation_lines() + self._rendezvous_lines()
+
+    def _rendezvous_lines(self) -> list[str]:
+        """Warn if a host of the best plan has no link to the first host, which runs torchrun's rendezvous."""
+        network = self.network
+        first, *others = self.best.machines
+        cut_off = [node for node in others if not network.linked[node, first]] if self.best.firewalled else []
+        if not cut_off:
+            return []
+        endpoint, stranded = (network.hosts[network.host_of[node]].name for node in (first, cut_off[0]))
+        return [
+            f"{stranded} has no link to {endpoint}, but every host must be able to reach the rendezvous endpoint",
+            "  in the links file, list a host first that all hosts can reach",
+        ]
 
     def _final_average_lines(self) -> list[str]:
         best = self.best

@@ -8,7 +8,7 @@ from __future__ import annotations
 from math import inf, sqrt
 from typing import NamedTuple
 
-from topokit.planner.methods import Method
+from topokit.planner.methods import ISOTROPIC, Method
 
 MOST_STEPS = 4.0  # times the steps of an all-reduce; predictions beyond that are not trusted
 NOISE_SCALE = 100.0  # batches; the default where it has not been measured
@@ -51,8 +51,15 @@ EXACT = Effect(0.03, 0.823, 1.04, 2.47, 0.369)
 SCALING = Scaling(12.3, 0.744)
 CALIBRATION = 0.143  # the noise scale that predicts steps, over the ratio of noise to signal at averaged weights
 
-# `auto` and sparse steps are assumed to need the steps of tuned DiLoCo. Two published runs bound what many local steps
-# cost. The loss is assumed to fall as steps^-0.05, which turns a higher loss into more steps.
+# Isotropy recovers a part of what local steps lose in a short run: with H local steps, only H / (H + this constant) of
+# the disagreement counts. Fitted to runs of `auto` by the same command.
+ISOTROPY_STEPS = 25.9
+# Sparse steps reach a loss about this many rounds later than `auto`, because most of each outer gradient waits in the
+# error buffer. Estimated from the GPT of `make reproduce NAME=outer`.
+SPARSE_LAG = 12
+
+# In long runs, `auto` and sparse steps are assumed to need the steps of tuned DiLoCo. Two published runs bound what
+# many local steps cost. The loss is assumed to fall as steps^-0.05, which turns a higher loss into more steps.
 # OpenDiLoCo (Jaghouar et al. 2024), 4 workers: a loss 1.0 % higher with 125 local steps, and 2.4 % with 500.
 PUBLISHED = Effect(0.0135, 0.728)
 # github.com/Neumann-Labs/ft-diloco, 2 workers, untuned: 6.3 % with 100 local steps, and 9.4 % with 500.
@@ -83,6 +90,7 @@ class Task(NamedTuple):
     scaling: Scaling = SCALING
     known_factor: float | None = None  # replaces the prediction of `factor`
     outer_effect: Effect = PUBLISHED
+    isotropy_steps: float = ISOTROPY_STEPS
 
     def share(self, machines: int) -> float:
         """Return the steps that `machines` machines need with an all-reduce, as a fraction of the steps of one machine.
@@ -103,7 +111,15 @@ class Task(NamedTuple):
         effect = EXACT if method.is_exact else GOSSIP
         from_data = effect(0.0, pull, self.heterogeneity) - 1
         long_run = self.outer_effect(noise) if method.has_outer_momentum else effect(noise)
-        return from_data + max(long_run, self._short_run(machines, noise))
+        if method.algorithm in ISOTROPIC:
+            noise *= method.local_steps / (method.local_steps + self.isotropy_steps)
+        return from_data + max(long_run, self._short_run(machines, noise)) + self._lag(method, machines)
+
+    def _lag(self, method: Method, machines: int) -> float:
+        """Return the steps by which sparse outer steps lag behind, as a fraction of the steps of an all-reduce."""
+        if method.exchange != "sparse" or self.iterations is None:
+            return 0.0
+        return SPARSE_LAG * method.local_steps / (self.iterations * self.share(machines))
 
     def _short_run(self, machines: int, noise: float) -> float:
         """Return the factor by which a short run loses a part of what more machines save; 1 in an endless run."""
@@ -128,4 +144,6 @@ class Task(NamedTuple):
                 f"  in a run of T = {self.iterations:g} steps, a N^p is replaced by this term if it is larger:"
             )
             lines.append(f"  (1/s - 1) u/(1 + u), with u = ({delay:g} N/(T sqrt(B)))^{power}")
+            lines.append(f"  for auto and sparse steps, N in u is multiplied by H/(H + {self.isotropy_steps:g})")
+            lines.append(f"  sparse steps need {SPARSE_LAG} more rounds")
         return lines

@@ -20,6 +20,7 @@ from topokit.planner.timing import waiting_factor
 from topokit.trees import even_trees, tree_seconds
 
 TASK = {"message_bytes": "100MB", "step_seconds": "200ms"}
+H15 = {"local_steps": 15}
 
 
 def with_options(found, team=1, **options):
@@ -166,7 +167,7 @@ def test_4_bits_send_a_seventh_and_cost_the_measured_passes():
     options = {"local_steps": 60, "outer_compressor": "int:4"}
     free, timed = (with_options(plan(2, pass_seconds=seconds, **HOME), **options) for seconds in (0, 0.05))
     assert free.exchange_seconds == pytest.approx(498 * 8 / 90 * 4.5 / 32, rel=0.01)
-    assert timed.exchange_seconds - free.exchange_seconds == pytest.approx(43 * 0.05, rel=0.01)  # docs/outer-steps.md
+    assert timed.exchange_seconds - free.exchange_seconds == pytest.approx(166 * 0.05, rel=0.01)  # docs/outer-steps.md
     assert free.in_a_loop("a.json") == 'GossipMixer(model, "a.json", every=60, outer="auto", compressor="int:4")'
 
 
@@ -220,7 +221,13 @@ def test_sparse_steps_need_many_rounds_and_each_node_receives_all_messages():
     assert best.algorithm == "sparse-isoloco"
     bits = 25e6 / 32 * (2 + 7)  # every 32nd parameter: its value and its position
     assert best.exchange_seconds == pytest.approx(3 * bits / 20e6, rel=0.02)
-    assert "sparse-isoloco" not in {one.algorithm for one in plan(4, iterations=1000, **given).plans}
+    assert "sparse-isoloco" not in {one.algorithm for one in plan(4, iterations=500, **given).plans}
+
+
+def test_in_a_finite_run_sparse_steps_lag_behind_auto():
+    found = plan(4, network=Network.uniform(4, "20Mbit/s"), iterations=10_000, **TASK)
+    steps = {one.algorithm: one.total_steps for one in found.plans if (one.options, len(one.machines)) == (H15, 4)}
+    assert steps["sparse-isoloco"] - steps["outer-auto"] == pytest.approx(12 * 15)
 
 
 def test_trees_are_designed_for_a_slow_host():
