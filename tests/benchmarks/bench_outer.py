@@ -3,9 +3,10 @@
 The task is the GPT of ``make reproduce NAME=outer``. Virtual nodes count the steps to the target loss; the counts are
 stored. Network namespaces (root is needed) time rounds of the same model, whose steps wait instead of computing.
 topokit 0.1 runs tuned DiLoCo or isoloco with its compressed all-reduce, in overlapped fragments. Its steps are counted
-without compression and overlap, which favours it. The timing takes about ten minutes, most of it for the start of 0.1::
+without compression and overlap, which favours it. The averaged model at the end of the run is timed separately::
 
     python tests/benchmarks/bench_outer.py --text FOLDER
+    python tests/benchmarks/bench_outer.py --text FOLDER --slower 16 --turns 0    # slower links; counts steps only
 """
 
 import json
@@ -20,17 +21,22 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+import numpy as np
 from timing import emulated_hosts, options, show
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "reproductions"))
 
 from hosts import INTERFACE, PORT, Hosts, Uplink
-from outer_tasks import perform
+from outer_tasks import characters, gpt, perform
 from reproduce_outer import GPT, REPRODUCTION
 from training_runs import Results, Run
+from tuned_steps import ALONE
 
 from topokit.network import Host, Link, Network
 from topokit.planner import Plan, plan
+from topokit.planner.steps import CALIBRATION
+from topokit_trainer import TrainConfig, Trainer
+from topokit_trainer.launch.step_cost import noise_ratio
 
 ROOT = Path(__file__).parents[2]
 RELEASE = "7966dce"
@@ -38,8 +44,9 @@ STEP = 0.05  # seconds
 LATENCY = 0.0125  # seconds of each uplink, one way
 MODEL_BYTES = 3_790_080
 MBIT = 1e6 / 8 * 1448 / 1514  # bytes of TCP's payload per second
-LENGTHS = (300, 600, 900, 1200, 1800, 2700)  # of runs; the learning rate decays over the length of each
-OLD = {100: ("diloco", "isoloco"), 300: ("diloco",)}  # with 30 local steps, the links are the limit
+LENGTHS = (200, 300, 600, 900, 1200, 1800, 2700)  # of runs; the learning rate decays over the length of each
+OLD = {15: ("isoloco",), 30: ("diloco", "isoloco"), 100: ("diloco", "isoloco")}  # methods of 0.1, by local steps
+NOISE_STEPS = 200  # training steps before the gradient noise scale is measured
 TUNED_AT = 100  # local steps
 
 
@@ -54,6 +61,9 @@ class Scene:
     def nodes(self) -> int:
         return len(self.uploads)
 
+    def slower(self, factor: float) -> "Scene":
+        return Scene(*(tuple(rate / factor for rate in rates) for rates in (self.uploads, self.downloads)))
+
     def network(self) -> Network:
         rates = enumerate(zip(self.uploads, self.downloads, strict=True))
         hosts = tuple(Host(f"host{k}", (k,), up * MBIT, down * MBIT) for k, (up, down) in rates)
@@ -66,8 +76,8 @@ class Scene:
 
 # For a billion parameters and steps of one second, the equivalent rates are 50 times as high.
 SCENES = {
-    "two sites": Scene((0.5, 0.5), (0.5, 0.5)),
-    "four homes": Scene((0.5, 1, 1, 2), (10, 10, 10, 10)),
+    "two sites": Scene((8, 8), (8, 8)),
+    "four homes": Scene((8, 16, 16, 32), (160, 160, 160, 160)),
 }
 
 
@@ -108,6 +118,14 @@ class Counts:
         """Return the steps of one of the nodes, at the learning rate that is better in a run of the usual length."""
         return self.steps(min(GPT.alone(self.results, nodes), key=self.loss))
 
+    def noise_scale(self, nodes: int) -> float:
+        """Return the gradient noise scale in batches of one of the nodes, as `topokit measure` estimates it."""
+        run = min(GPT.alone(self.results, nodes), key=self.loss)
+        config = TrainConfig(optimizer="adamw", lr=run.lr, batch_size=GPT.batch // nodes, device="cpu")
+        data = characters(self.folder)
+        trainer = Trainer(ALONE, config, data=data, model=lambda: gpt(data))
+        return CALIBRATION * noise_ratio(trainer.nodes, NOISE_STEPS, inf)
+
     def old(self, method: str, nodes: int, local_steps: int) -> float:
         """Return the steps of isoloco with its defaults, or of tuned DiLoCo."""
         if method == "isoloco":
@@ -123,8 +141,11 @@ class Counts:
         return self.steps(setup.run(one.algorithm, len(one.machines), GPT.best_rate(self.results), **one.options))
 
 
-def seconds_per_step(hosts: Hosts, source: Path, subjects: Sequence[Mapping[str, Any]], rounds: int) -> list[float]:
-    """Run outer_rank.py on every host with the topokit in `source`; return the seconds of a step of each subject."""
+def timed(hosts: Hosts, source: Path, subjects: Sequence[Mapping[str, Any]], rounds: int) -> list[list[float]]:
+    """Run outer_rank.py on every host with the topokit in `source`.
+
+    Return the seconds of a step and of the final averaged model for each subject, on the slowest host.
+    """
     environment = os.environ | {
         "PYTHONPATH": os.pathsep.join(map(str, (source, source / "trainer"))),
         "WORLD_SIZE": str(len(hosts.names)),
@@ -145,7 +166,7 @@ def seconds_per_step(hosts: Hosts, source: Path, subjects: Sequence[Mapping[str,
         for rank in ranks:
             rank.kill()
     print(f"timed {len(subjects)} subjects of {source}", file=sys.stderr)
-    return [max(seconds) for seconds in zip(*printed, strict=True)]
+    return np.max(printed, axis=0).tolist()
 
 
 def subject_of(one: Plan, folder: Path) -> dict[str, Any]:
@@ -161,18 +182,18 @@ def subject_of(one: Plan, folder: Path) -> dict[str, Any]:
 
 
 def old_subject(method: str, local_steps: int) -> dict[str, Any]:
-    outer = {"method": method, "fragments": 2, "overlap": local_steps // 3}
+    fragments = 2 if local_steps % 3 else 3
+    outer = {"method": method, "fragments": fragments, "overlap": local_steps // fragments - 1}
     return {"schedule": "complete", "every": local_steps, "outer": outer, "compressor": "int:3,128"}
 
 
-def compare(name: str, counts: Counts, folder: Path, rounds: int) -> list[dict[str, Any]]:
+def compare(name: str, scene: Scene, counts: Counts, folder: Path, rounds: int) -> list[dict[str, Any]]:
     """Return a row for the plan and for each rival; with no rounds to time, only the steps are counted."""
-    scene = SCENES[name]
     alone = counts.alone(scene.nodes)
     task = {"message_bytes": MODEL_BYTES, "step_seconds": STEP, "optimizer": "adamw", "iterations": round(alone)}
-    plans = plan(scene.nodes, network=scene.network(), **task)
+    plans = plan(scene.nodes, network=scene.network(), noise_scale=counts.noise_scale(scene.nodes), **task)
     best = next(one for one in plans.plans if one.method.has_mixer and len(one.machines) > 1)
-    steps = {best.label: counts.planned(best, scene.nodes)}
+    steps = {f"{len(best.machines)} hosts: {best.label}": counts.planned(best, scene.nodes)}
     old = [(min(OLD[local], key=partial(counts.old, nodes=scene.nodes, local_steps=local)), local) for local in OLD]
     steps |= {f"0.1: {method}, {local}": counts.old(method, scene.nodes, local) for method, local in old}
     steps["one host alone"] = alone
@@ -182,11 +203,11 @@ def compare(name: str, counts: Counts, folder: Path, rounds: int) -> list[dict[s
         return rows
     with emulated_hosts([100] * scene.nodes, uplinks=scene.uplinks()) as hosts:
         used = Hosts(tuple(hosts.names[k] for k in best.machines))
-        seconds = seconds_per_step(used, ROOT, [subject_of(best, folder)], rounds)
-        seconds += seconds_per_step(hosts, folder, [old_subject(*each) for each in old], rounds)
-    for row, each in zip(rows, [*seconds, STEP], strict=True):
-        row |= {"ms per step": 1e3 * each, "s to the loss": row["steps"] * each}
-        row["/ plan"] = row["s to the loss"] / rows[0]["s to the loss"]
+        seconds = timed(used, ROOT, [subject_of(best, folder)], rounds)
+        seconds += timed(hosts, folder, [old_subject(*each) for each in old], rounds)
+    for row, (step, final) in zip(rows, [*seconds, (STEP, 0.0)], strict=True):
+        training = row["steps"] * step
+        row |= {"ms per step": 1e3 * step, "s to the loss": training, "with the averaged model": training + final}
     return rows
 
 
@@ -195,13 +216,14 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--text", type=Path, required=True, help="folder with text files")
     parser.add_argument("--target", type=float, default=2.0, help="validation loss of the averaged model")
     parser.add_argument("--results", type=Path, default=REPRODUCTION.results, help="file that stores the counted runs")
+    parser.add_argument("--slower", type=float, default=1.0, metavar="FACTOR", help="divide all rates by this factor")
     given = parser.parse_args(arguments)
     counts = Counts(Results(given.results), given.text, given.target)
     with TemporaryDirectory() as folder:
         archive = subprocess.run(["git", "archive", RELEASE], cwd=ROOT, capture_output=True, check=True).stdout
         subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
-        for name in SCENES:
-            show(compare(name, counts, Path(folder), given.turns), given.json)
+        for name, scene in SCENES.items():
+            show(compare(name, scene.slower(given.slower), counts, Path(folder), given.turns), given.json)
 
 
 if __name__ == "__main__":

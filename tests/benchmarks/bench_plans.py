@@ -1,10 +1,13 @@
 """The planner against training, on 30 emulated networks and two models that its constants were not fitted to.
 
-Seconds to a loss are steps times seconds a step. Steps are counted with virtual nodes, each plan at its best learning
-rate, and kept in results/tuned-steps.jsonl. Seconds are measured on network namespaces (root is needed), which train a
-stand-in model that waits instead of computing. The planner is told the measured links and step times, the gradient
-noise scale, and the steps of one machine. Timed are its plan, one machine, and the two best other plans by counted
-steps. Asynchronous gossip has no common steps to time, and is left out::
+Seconds to a loss are the steps times the seconds per step, plus the all-reduce for the final averaged model unless the
+plan ends with equal models.
+
+Steps are counted with virtual nodes, each plan at its best learning rate, and kept in results/tuned-steps.jsonl.
+Seconds are measured on network namespaces (root is needed), which train a stand-in model that waits instead of
+computing. The planner is told the measured links and step times, the gradient noise scale, and the steps of one
+machine. Timed are its plan, one machine, and the two best other plans by counted steps. Asynchronous gossip has no
+common steps to time, and is left out::
 
     python tests/benchmarks/bench_plans.py --mnist FOLDER --text FOLDER    # the folders serve steps not counted yet
     python tests/benchmarks/bench_plans.py --seed 1 --mnist ...            # 30 other networks of the same shapes
@@ -19,12 +22,14 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from math import inf
 from pathlib import Path
 from statistics import median
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
@@ -171,10 +176,24 @@ def measured(speeds: Sequence[float]) -> tuple[Network, list[float]]:
         return measure(world, MeasureSettings(repeats=2, time_limit=3 + 0.7 * world.size)).network, seconds
 
 
-def timed(plans: Sequence[Plan], speeds: Sequence[float]) -> list[float]:
-    """On a rank: return the seconds of a step of plans for the same machines."""
+def final_seconds(one: Plan, world: World) -> float:
+    """Time the all-reduce in float64 between the replicas that the averaged model needs at the end of a plan."""
+    if one.method.ends_equal:
+        return 0.0
+    columns = [list(range(first, world.size, one.team)) for first in range(one.team)]
+    group, _ = dist.new_subgroups_by_enumeration(columns)
+    values = torch.zeros(SIZE // 4 // one.team, dtype=torch.float64)
+    world.barrier()
+    began = time.perf_counter()
+    dist.all_reduce(values, group=group)
+    return max(world.gather(time.perf_counter() - began))
+
+
+def timed(plans: Sequence[Plan], speeds: Sequence[float]) -> list[tuple[float, float]]:
+    """On a rank: return the seconds of a step and of the final averaged model, for plans on the same machines."""
     with open_world(CPU) as world:
-        return [step_seconds(one, world, speeds[one.machines[world.rank]]) for one in plans]
+        speed = speeds[plans[0].machines[world.rank]]
+        return [(step_seconds(one, world, speed), final_seconds(one, world)) for one in plans]
 
 
 def planned(case: Case, counts: Counts, network: Network, seconds: Sequence[float]) -> tuple[Plans, list[Plan]]:
@@ -189,6 +208,11 @@ def planned(case: Case, counts: Counts, network: Network, seconds: Sequence[floa
 def steps_of(case: Case, counts: Counts, one: Plan, train: bool = True) -> float:
     """Return the counted steps of a plan."""
     return counts.steps(case.task, one.schedule, one.algorithm, one.options, one.team, train=train)
+
+
+def estimated_seconds(case: Case, counts: Counts, one: Plan) -> float:
+    """Return the seconds of a plan from its predicted times and its counted steps; infinity if they are not counted."""
+    return steps_of(case, counts, one, train=False) * one.step_seconds + one.final_seconds
 
 
 def count(case: Case, counts: Counts) -> None:
@@ -209,20 +233,20 @@ def compare(case: Case, counts: Counts) -> list[dict[str, Any]]:
         network, each = up.run(measured, case.speeds, timeout=200)[0]
         plans, (chosen, *_) = planned(case, counts, network, each)
         others: dict[float, Plan] = {}  # by counted steps: many schedules are the same under another name
-        for one in sorted(plans.considered, key=lambda p: steps_of(case, counts, p, False) * p.step_seconds):
+        for one in sorted(plans.considered, key=partial(estimated_seconds, case, counts)):
             others.setdefault(steps_of(case, counts, one, False), one)
         taken = inf, steps_of(case, counts, chosen), steps_of(case, counts, plans.alone)
         subjects = [chosen, *[one for steps, one in others.items() if steps not in taken][:RIVALS]]
         subjects += [] if chosen is plans.alone else [plans.alone]
-        seconds = {id(plans.alone): min(each)}
+        seconds = {id(plans.alone): (min(each), 0.0)}
         for machines in {one.machines for one in subjects if one is not plans.alone}:
             same = [one for one in subjects if one.machines == machines]
             found = Hosts(tuple(up.names[k] for k in machines)).run(timed, same, case.speeds, timeout=200)[0]
             seconds |= zip(map(id, same), found, strict=True)
     if plans.best is not chosen:
         print(f"  left out: {plans.best.label}, predicted {plans.best.seconds:.2f} s")
-    rows = [{"plan": one, "steps": steps_of(case, counts, one), "step": seconds[id(one)]} for one in subjects]
-    return [row | {"seconds": row["steps"] * row["step"]} for row in rows]
+    rows = [{"plan": one, "steps": steps_of(case, counts, one), "step": seconds[id(one)][0]} for one in subjects]
+    return [row | {"seconds": row["steps"] * row["step"] + seconds[id(row["plan"])][1]} for row in rows]
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

@@ -24,6 +24,7 @@ from topokit_trainer.gossip import GossipMixer
 
 WIDTH = 768
 CASES = (
+    "auto,int:4",
     "diloco",
     "diloco,int:4",
     "diloco,top-k:0.02+int:2",

@@ -1,4 +1,4 @@
-"""One rank of bench_outer.py, which also runs with topokit 0.1. It prints the seconds of a step of each subject."""
+"""One rank of bench_outer.py, which also runs with topokit 0.1. It prints the times of each subject as JSON."""
 
 import json
 import sys
@@ -11,8 +11,8 @@ from topokit_trainer.gossip import GossipMixer, OuterStep
 from topokit_trainer.local.gpt import GPT
 
 
-def seconds_per_step(step_seconds, rounds, schedule, every, outer, compressor):
-    """Time some rounds, after one that compiles kernels and fills the pipeline."""
+def seconds_of(step_seconds, rounds, schedule, every, outer, compressor):
+    """Return the seconds of a step and of the final averaged model. The first round only compiles kernels."""
     torch.manual_seed(0)
     model = GPT(87, 32, layers=3, heads=5, width=160)
     mixer = GossipMixer(model, schedule, every=every, outer=OuterStep(**outer), compressor=compressor, broadcast=False)
@@ -28,12 +28,14 @@ def seconds_per_step(step_seconds, rounds, schedule, every, outer, compressor):
         mixer.mix()
     seconds = time.perf_counter() - began
     mixer.state_dict()  # waits for the messages under way
-    return seconds / (rounds * every)
+    began = time.perf_counter()
+    with mixer.averaged():
+        return seconds / (rounds * every), time.perf_counter() - began
 
 
 if __name__ == "__main__":
     dist.init_process_group("gloo")
     step_seconds, rounds, subjects = json.loads(sys.argv[1])
-    print(json.dumps([seconds_per_step(step_seconds, rounds, **subject) for subject in subjects]))
+    print(json.dumps([seconds_of(step_seconds, rounds, **subject) for subject in subjects]))
     dist.barrier()
     dist.destroy_process_group()
