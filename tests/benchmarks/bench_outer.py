@@ -2,8 +2,8 @@
 
 The task is the GPT of ``make reproduce NAME=outer``. Virtual nodes count the steps to the target loss; the counts are
 stored. Network namespaces (root is needed) time rounds of the same model, whose steps wait instead of computing.
-topokit 0.1 runs tuned DiLoCo or isoloco with its compressed all-reduce, in overlapped fragments. Its steps are counted
-without compression and overlap, which favours it. The averaged model at the end of the run is timed separately::
+topokit 0.1 runs the better of tuned DiLoCo and isoloco, with its compressed all-reduce in overlapped fragments. The
+averaged model at the end of the run is timed separately::
 
     python tests/benchmarks/bench_outer.py --text FOLDER
     python tests/benchmarks/bench_outer.py --text FOLDER --slower 16 --turns 0    # slower links; counts steps only
@@ -15,7 +15,6 @@ import subprocess
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 from math import inf
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -126,14 +125,21 @@ class Counts:
         trainer = Trainer(ALONE, config, data=data, model=lambda: gpt(data))
         return CALIBRATION * noise_ratio(trainer.nodes, NOISE_STEPS, inf)
 
-    def old(self, method: str, nodes: int, local_steps: int) -> float:
-        """Return the steps of isoloco with its defaults, or of tuned DiLoCo."""
+    def old(self, method: str, nodes: int, local_steps: int) -> Run:
+        """Return a run of isoloco with its defaults, or of tuned DiLoCo, without compression and overlap."""
         if method == "isoloco":
-            return self.steps(*GPT.untuned(self.results, method, (nodes, local_steps), seeds=[0]))
+            return GPT.untuned(self.results, method, (nodes, local_steps), seeds=[0])[0]
         while trial := GPT.search(self.results, (nodes, TUNED_AT))[1]:
             self.loss(trial)
         setting, _ = GPT.search(self.results, (nodes, TUNED_AT))
-        return self.steps(GPT.diloco(setting, (nodes, local_steps)))
+        return GPT.diloco(setting, (nodes, local_steps))
+
+    def best_old(self, nodes: int, local_steps: int) -> Run:
+        """Return the method of 0.1 that needs the fewest steps, now with compression and the longest overlap."""
+        run = min((self.old(method, nodes, local_steps) for method in OLD[local_steps]), key=self.steps)
+        fragments = 2 if local_steps % 3 else 3
+        streamed = {"fragments": fragments, "outer_overlap": local_steps // fragments - 1}
+        return replace(run, options={**run.options, **streamed, "outer_compressor": "int:3,128"})
 
     def planned(self, one: Plan, nodes: int) -> float:
         """Return the steps of a plan that uses some of the nodes, at DDP's best learning rate."""
@@ -181,10 +187,12 @@ def subject_of(one: Plan, folder: Path) -> dict[str, Any]:
     }
 
 
-def old_subject(method: str, local_steps: int) -> dict[str, Any]:
-    fragments = 2 if local_steps % 3 else 3
-    outer = {"method": method, "fragments": fragments, "overlap": local_steps // fragments - 1}
-    return {"schedule": "complete", "every": local_steps, "outer": outer, "compressor": "int:3,128"}
+def old_subject(run: Run) -> dict[str, Any]:
+    """Return a run of 0.1 as the settings of outer_rank.py."""
+    given = run.options
+    outer = {"method": run.algorithm, "fragments": given["fragments"], "overlap": given["outer_overlap"]}
+    compressor = given["outer_compressor"]
+    return {"schedule": "complete", "every": given["local_steps"], "outer": outer, "compressor": compressor}
 
 
 def compare(name: str, scene: Scene, counts: Counts, folder: Path, rounds: int) -> list[dict[str, Any]]:
@@ -194,8 +202,8 @@ def compare(name: str, scene: Scene, counts: Counts, folder: Path, rounds: int) 
     plans = plan(scene.nodes, network=scene.network(), noise_scale=counts.noise_scale(scene.nodes), **task)
     best = next(one for one in plans.plans if one.method.has_mixer and len(one.machines) > 1)
     steps = {f"{len(best.machines)} hosts: {best.label}": counts.planned(best, scene.nodes)}
-    old = [(min(OLD[local], key=partial(counts.old, nodes=scene.nodes, local_steps=local)), local) for local in OLD]
-    steps |= {f"0.1: {method}, {local}": counts.old(method, scene.nodes, local) for method, local in old}
+    old = [counts.best_old(scene.nodes, local_steps) for local_steps in OLD]
+    steps |= {f"0.1: {run.algorithm}, {run.options['local_steps']}": counts.steps(run) for run in old}
     steps["one host alone"] = alone
     rows = [{"network": name, "": label, "steps": count} for label, count in steps.items()]
     print(f"{name}: the planner chooses {plans.best.label}, {plans.best.seconds:.1f} s", file=sys.stderr)
@@ -204,7 +212,7 @@ def compare(name: str, scene: Scene, counts: Counts, folder: Path, rounds: int) 
     with emulated_hosts([100] * scene.nodes, uplinks=scene.uplinks()) as hosts:
         used = Hosts(tuple(hosts.names[k] for k in best.machines))
         seconds = timed(used, ROOT, [subject_of(best, folder)], rounds)
-        seconds += timed(hosts, folder, [old_subject(*each) for each in old], rounds)
+        seconds += timed(hosts, folder, [old_subject(run) for run in old], rounds)
     for row, (step, final) in zip(rows, [*seconds, (STEP, 0.0)], strict=True):
         training = row["steps"] * step
         row |= {"ms per step": 1e3 * step, "s to the loss": training, "with the averaged model": training + final}

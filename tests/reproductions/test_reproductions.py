@@ -106,9 +106,9 @@ def test_what_the_page_claims_of_outer_steps():
     results = Results(reproduce_outer.REPRODUCTION.results)
     rows = reproduce_outer.tables(results, range(3))["outer"].rows
     above_averaging, above_diloco = ([float(row[k].removesuffix(" %")) for row in rows] for k in (-2, -1))
-    assert len(rows) == 16
-    assert [more for more in above_averaging if more > 2] == [2.9]
-    assert [more for more in above_diloco if more > 1] == [2.6]
+    assert len(rows) == 17
+    assert max(above_averaging) < 0
+    assert max(above_diloco) <= 1
     methods = reproduce_outer.methods(results, range(3), reproduce_outer.GPT)
     sparse, dense = ([run.last("loss") for run in results.of(methods[m])] for m in ("`sparse-isoloco`", "tuned DiLoCo"))
     assert len(sparse) == len(dense) == 3
