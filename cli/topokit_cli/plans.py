@@ -138,10 +138,8 @@ def _planned_steps(plan: Plan) -> int | None:
     """Return the number of training steps, rounded to whole rounds; None if `topokit train`'s default is enough."""
     from topokit.planner.steps import fewest_steps
 
-    if plan.total_steps is not None:
-        # The nearest whole round keeps the predicted duration true, and is well within the error of the prediction.
-        local_steps = plan.method.local_steps
-        return local_steps * max(1, round(plan.total_steps / local_steps))
+    if plan.planned_steps is not None:
+        return plan.planned_steps
     if plan.method.extrapolated or plan.method.exchange == "sparse":  # the default --steps may give too few rounds
         return fewest_steps(plan.method)
     return None

@@ -155,8 +155,10 @@ class Exchanges:
         try:
             return self._rings(0, size)
         except LinkError:  # the sums then travel up a spanning tree, and down again
-            edges = np.array(list(nx.bfs_edges(nx.from_numpy_array(self.capacities.linked), 0)))
-            return sum(_with_handshake(message_seconds(self.column, *ends, size)) for ends in (edges.T, edges.T[::-1]))
+            parents, children = np.array(list(nx.bfs_edges(nx.from_numpy_array(self.capacities.linked), 0))).T
+            up = message_seconds(self.column, children, parents, size)
+            down = message_seconds(self.column, parents, children, size)
+            return _with_handshake(up) + _with_handshake(down)
 
     def all_to_all(self) -> float:
         """Estimate the seconds of 4-bit averaging by an all-to-all exchange, from a sample of the replica pairs."""

@@ -177,6 +177,14 @@ class Plan:
         return None if iterations is None else iterations * self.steps_over_one_machine(self.task)
 
     @property
+    def planned_steps(self) -> int | None:
+        """The number of steps to train: `total_steps`, rounded to the nearest whole number of rounds."""
+        if self.total_steps is None:
+            return None
+        local_steps = self.method.local_steps
+        return local_steps * max(1, round(self.total_steps / local_steps))
+
+    @property
     def seconds(self) -> float | None:
         """The predicted seconds to reach the target loss, or None if the task's number of iterations is unknown."""
         return None if self.task.iterations is None else self.time * self.task.iterations
@@ -193,7 +201,7 @@ class Plan:
     @property
     def has_enough_rounds(self) -> bool:
         """Whether the run is long enough to contain the minimum number of communication rounds of its method."""
-        return self.total_steps is None or self.total_steps >= fewest_steps(self.method)
+        return self.planned_steps is None or self.planned_steps >= fewest_steps(self.method)
 
     @property
     def margin(self) -> float:

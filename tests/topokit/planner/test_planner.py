@@ -210,7 +210,7 @@ def test_a_frozen_base_needs_memory_and_is_not_sent():
 def test_a_short_run_still_has_some_rounds(iterations):
     found = plan(3, network=Network.uniform(3, "1Mbit/s"), iterations=iterations, **TASK)
     local = [one for one in found.plans if one.method.local_steps > 1]
-    rounds = [one.total_steps / one.method.local_steps for one in local]
+    rounds = [one.planned_steps / one.method.local_steps for one in local]
     assert min(rounds, default=4) >= 4
     assert bool(local) == (iterations > 10)
 
