@@ -30,11 +30,13 @@ from sparse_oracle import sparse_round
 from torch import nn
 
 from topokit.network import Host, Link, Network
+from topokit_trainer.connections.downloads import AHEAD
 from topokit_trainer.elastic import joining, participant, repair
 from topokit_trainer.elastic.quorum import Quorum, read_log
 from topokit_trainer.gossip import OuterStep
 from topokit_trainer.outer import steps as outer_steps
 from topokit_trainer.outer.methods import METHODS
+from topokit_trainer.transport.encoding import PIECE
 from topokit_trainer.transport.outbox import Outbox
 
 COMPRESSORS = (None, "bf16", "fp16", "int:4", "qsgd:16", "sign", "top-k:0.25", "rand-k:0.25", "low-rank:2")
@@ -347,7 +349,7 @@ def test_no_python_object_holds_a_copy_of_a_large_tensor(monkeypatch, outer):
     """Such copies are made with the GIL, and would stop the heartbeats for longer the larger the model is."""
 
     def large():
-        return nn.ParameterList([torch.zeros(1 << 23)])
+        return nn.ParameterList([torch.zeros(1 << 25)])
 
     options = {"outer": outer, "every": 1, "steps": 2, "learns": ()}
     monkeypatch.setattr("elastic_threads.Site.last", None)  # the test's own copies
@@ -358,8 +360,9 @@ def test_no_python_object_holds_a_copy_of_a_large_tensor(monkeypatch, outer):
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
-    assert sites["a"].mixer.bytes_sent > 3 * (1 << 25)
-    assert peak < 1 << 21
+    assert sites["a"].mixer.bytes_sent > 3 * (1 << 27)
+    # Each of the two sites buffers a bounded number of small frames, and copies the piece that it sends.
+    assert peak < 2 * (AHEAD + 2 * PIECE) < 1 << 27
 
 
 # Links
