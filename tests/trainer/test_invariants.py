@@ -104,7 +104,10 @@ def test_weights_can_be_loaded_before_or_after_the_mixer_is_made(case):
 def test_the_saved_model_contains_every_step(case):
     own, saved = zip(*found(saved_model, case), strict=True)
     assert not np.array_equal(own[0], own[1])
-    np.testing.assert_allclose(saved[0], np.mean(own, axis=0), rtol=precision(case), atol=precision(case) / 1000)
+    # The all-reduce adds the ranks in float64, in another order than NumPy does.
+    summation = len(own) * np.finfo(np.float64).eps * np.abs(own).max()
+    atol = precision(case) / 1000 + summation
+    np.testing.assert_allclose(saved[0], np.mean(own, axis=0), rtol=precision(case), atol=atol)
 
 
 @pytest.mark.parametrize("case", CASES)
