@@ -55,7 +55,7 @@ CALIBRATION = 0.143  # the noise scale that predicts steps, over the ratio of no
 # the disagreement counts. Fitted to runs of `auto` by the same command.
 ISOTROPY_STEPS = 25.9
 # Sparse steps reach a loss about this many rounds later than `auto`, because most of each outer gradient waits in the
-# error buffer. Estimated from the GPT of `make reproduce NAME=outer`.
+# error buffer. This is a rough estimate, not a fit, from the GPT's runs on 2, 4 and 8 nodes in outer-results.jsonl.
 SPARSE_LAG = 12
 
 # In long runs, `auto` and sparse steps are assumed to need the steps of tuned DiLoCo. Two published runs bound what

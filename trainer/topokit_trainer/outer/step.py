@@ -129,7 +129,7 @@ class OuterStep:
         return self.kind.isotropy != "none"
 
     def makes_mean_isotropic(self, nodes: int) -> bool:
-        """Return whether the mean outer gradient of `nodes` nodes is made isotropic. ``auto`` needs two nodes."""
+        """Return whether the mean outer gradient is made isotropic. On a single node, ``auto`` skips isotropy."""
         return self.kind.isotropy == "mean" and not (self.method == "auto" and nodes == 1)
 
     def check(self, every: int, compressor: str | None = None, schedule: Schedule | None = None) -> None:
