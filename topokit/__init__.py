@@ -12,13 +12,11 @@ Names are imported on first use, so importing the package is fast.
 
 from __future__ import annotations
 
-import sys
-from importlib import import_module
-from importlib.abc import Loader, MetaPathFinder
-from importlib.machinery import ModuleSpec
+from pathlib import Path
 from pkgutil import iter_modules
-from types import ModuleType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
+
+import lazy_loader
 
 if TYPE_CHECKING:
     from topokit.analysis.analyzer import analyze, spectral_gap
@@ -104,51 +102,11 @@ _HOMES = {
     "schedule": ("Claims", "Schedule"),
     "spectral": ("beta", "fiedler_value", "slem"),
 }
-_HOME = {name: module for module, names in _HOMES.items() for name in names}
 
-# Maps the released names of moved modules to their current names. Both names import the same module.
-_MOVED = {
-    "topokit.averaging": "topokit.convergence.averaging",
-    "topokit.draws": "topokit.kinds.draws",
-    "topokit.export": "topokit.schedule.export",
-    "topokit.metrics": "topokit.convergence",
-    "topokit.metrics.active_nodes": "topokit.topologies.active_nodes",
-    "topokit.optimal": "topokit.weights.optimal",
-    "topokit.report": "topokit.analysis.report",
-}
-
-
-class _Moved(MetaPathFinder, Loader):
-    """Import a moved module by its released name."""
-
-    def find_spec(self, fullname: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        """Return a spec for a moved module or one of its submodules, or None for any other name."""
-        for old in sorted(_MOVED, key=len, reverse=True):
-            if fullname == old or fullname.startswith(f"{old}."):
-                return ModuleSpec(fullname, self, origin=_MOVED[old] + fullname[len(old) :])
-        return None
-
-    def exec_module(self, module: ModuleType) -> None:
-        """Replace the empty module that the import system created with the real module."""
-        assert module.__spec__ is not None
-        sys.modules[module.__name__] = import_module(str(module.__spec__.origin))
-
-
-sys.meta_path.insert(0, _Moved())
-
-
-def __getattr__(name: str) -> Any:
-    if name in _HOME:
-        value = getattr(import_module(f"topokit.{_HOME[name]}"), name)
-        globals()[name] = value
-        return value
-    try:
-        return import_module(f"topokit.{name}")
-    except ModuleNotFoundError as error:
-        if error.name != f"topokit.{name}":
-            raise
-        raise AttributeError(f"module 'topokit' has no attribute {name!r}") from None
+__path__.append(str(Path(__file__).parent / "compat" / "modules"))  # the released paths of modules that have moved
+__getattr__, _, _ = lazy_loader.attach(__name__, [module.name for module in iter_modules(__path__)], _HOMES)
 
 
 def __dir__() -> list[str]:
-    return sorted({*__all__, *(module.name for module in iter_modules(__path__))})
+    # Without the superseded modules, which would warn when a tool inspects the package.
+    return sorted({*__all__, *(module.name for module in iter_modules(__path__[:1]))})

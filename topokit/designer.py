@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Mapping
-from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +13,7 @@ from scipy import sparse
 
 import topokit.topologies  # noqa: F401  # importing this module registers the topologies
 from topokit import __version__
+from topokit.compat import moved_names
 from topokit.errors import GraphError, InputError, by_name
 from topokit.graphs.adjacency import GraphLike, asymmetric_pair, pattern_of
 from topokit.kinds import Cyclic, Kind, Trees
@@ -29,15 +29,7 @@ __all__ = ["ScheduleLike", "as_schedule", "design", "design_graph", "design_matr
 
 Seed = int | np.random.Generator
 
-
-def __getattr__(name: str) -> Any:
-    """Forward `ScheduleLike` and `as_schedule`, which were released in this module, to `topokit.names`.
-
-    The import is lazy because `topokit.names` imports this module.
-    """
-    if name in ("ScheduleLike", "as_schedule"):
-        return getattr(import_module("topokit.names"), name)
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+__getattr__ = moved_names(__name__, {"ScheduleLike": "topokit.names", "as_schedule": "topokit.names"})
 
 
 def design(

@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import sys
 from dataclasses import replace
 from importlib import import_module
 from itertools import takewhile
@@ -21,6 +22,8 @@ from topokit.network import Network
 from topokit_cli.main import app
 from topokit_trainer import TrainConfig, train
 from topokit_trainer.gossip import OuterStep
+
+pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated; use:DeprecationWarning")
 
 RELEASED = Path(__file__).parents[1] / "data" / "released"
 SURFACES = {release: json.loads((RELEASED / f"surface-{release}.json").read_text()) for release in RELEASES}
@@ -74,6 +77,29 @@ def test_names_and_arguments(release, path):
             assert attribute in now["has"], f"{path}.{name}.{attribute}"
             if takes != "field":
                 assert broken(takes, now["has"][attribute]) == [], f"{path}.{name}.{attribute}"
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("topokit.averaging", "topokit.convergence.averaging"),
+        ("topokit.metrics.acid", "topokit.convergence.acid"),
+        ("topokit.metrics.active_nodes", "topokit.topologies.active_nodes"),
+        ("topokit.optimal.weights", "topokit.weights.optimal.weights"),
+    ],
+)
+def test_a_moved_module_warns_and_is_the_same_module(old, new, monkeypatch):
+    for name in (old, ".".join(old.split(".")[:2])):
+        monkeypatch.delitem(sys.modules, name, raising=False)
+    with pytest.warns(DeprecationWarning, match="is deprecated; use topokit") as caught:
+        assert import_module(old) is import_module(new)
+    assert len(caught) == 1
+
+
+def test_superseded_names_and_keywords_warn_at_the_line_of_the_caller():
+    with pytest.warns(DeprecationWarning, match="is deprecated") as caught:
+        Plans(plans=(Plan(algorithm="dsgd", schedule=designer.as_schedule("ring", 4)),))
+    assert [warning.filename for warning in caught] == [__file__] * 3
 
 
 @pytest.mark.parametrize("release", RELEASES)

@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from topokit.compat import old_keywords, plan_keywords
 from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
 from topokit.planner.methods import ALL_REDUCE, WITHOUT_GOSSIP, Method
@@ -30,6 +31,7 @@ from topokit.schedule import Schedule
 MARGIN = 1.03  # the factor by which a plan must be faster than a simpler one to rank above it
 RISK_MARGIN = 1.15  # the same for sparse steps and untested numbers of local steps, whose cost in steps is uncertain
 FILE_MARGIN = 1.002  # the same for trees that are designed for the network, because every host needs their file
+DERIVED: Any = None  # the default of a field that `__post_init__` fills in
 
 
 def single_node() -> Schedule:
@@ -37,7 +39,8 @@ def single_node() -> Schedule:
     return Schedule.cyclic([MixingMatrix.from_matrix(np.ones((1, 1)))], provenance={"topology": "alone"})
 
 
-@dataclass(frozen=True, init=False)
+@old_keywords(plan_keywords, instead="method= and task=")
+@dataclass(frozen=True)
 class Plan:
     """One way to train, and how long it is predicted to take.
 
@@ -67,73 +70,27 @@ class Plan:
         The seconds to compute the averaged model at the end of the run; 0 if all replicas end with the same model.
     firewalled : bool
         Whether some pairs of the machines cannot connect.
-
-    Notes
-    -----
-    To describe a plan by hand, or to change one with `dataclasses.replace`, pass ``algorithm``, ``options``, ``steps``
-    and ``optimizer`` by keyword. These arguments override ``method`` and ``task``.
     """
 
-    method: Method
-    schedule: Schedule = field(repr=False)
-    step_seconds: float
-    exchange_seconds: float
-    memory: float
-    task: Task = field(repr=False)
-    disagreement: tuple[float, float] = field(repr=False)
-    machines: tuple[int, ...]
+    method: Method = ALL_REDUCE
+    schedule: Schedule = field(default=DERIVED, repr=False)
+    step_seconds: float = 0.0
+    exchange_seconds: float = 0.0
+    memory: float = 0.0
+    task: Task = field(default=DERIVED, repr=False)
+    disagreement: tuple[float, float] = field(default=(0.0, 0.0), repr=False)
+    machines: tuple[int, ...] = DERIVED
     team: int = 1
     sharded: bool = False
     final_seconds: float = 0.0
     firewalled: bool = False
 
-    def __init__(
-        self,
-        method: Method = ALL_REDUCE,
-        schedule: Schedule | None = None,
-        step_seconds: float = 0.0,
-        exchange_seconds: float = 0.0,
-        memory: float = 0.0,
-        task: Task | None = None,
-        disagreement: tuple[float, float] = (0.0, 0.0),
-        machines: tuple[int, ...] | None = None,
-        team: int = 1,
-        sharded: bool = False,
-        final_seconds: float = 0.0,
-        firewalled: bool = False,
-        *,
-        algorithm: str | None = None,
-        options: Mapping[str, Any] | None = None,
-        steps: float | None = None,
-        optimizer: str | None = None,
-    ) -> None:
-        if not isinstance(method, Method):
-            raise InputError(f"the method is {method!r}; pass all arguments by keyword, as Plan(algorithm=..., ...)")
-        if algorithm is not None:
-            method = method._replace(algorithm=algorithm)
-        if options is not None:
-            method = method._replace(options=options)
-        task = task or Task()
-        if steps is not None:
-            task = task._replace(known_factor=steps)
-        if optimizer is not None:
-            task = task._replace(optimizer=optimizer)
-        if schedule is None:
-            schedule = single_node()
-        vars(self).update(
-            method=method,
-            schedule=schedule,
-            step_seconds=step_seconds,
-            exchange_seconds=exchange_seconds,
-            memory=memory,
-            task=task,
-            disagreement=disagreement,
-            machines=machines or tuple(range(schedule.nodes * team)),
-            team=team,
-            sharded=sharded,
-            final_seconds=final_seconds,
-            firewalled=firewalled,
-        )
+    def __post_init__(self) -> None:
+        if not isinstance(self.method, Method):
+            raise InputError(f"the method is {self.method!r}; pass all arguments by keyword")
+        schedule = single_node() if self.schedule is None else self.schedule
+        machines = self.machines or tuple(range(schedule.nodes * self.team))
+        vars(self).update(schedule=schedule, task=self.task or Task(), machines=machines)
 
     @property
     def algorithm(self) -> str:
@@ -261,7 +218,7 @@ class Plan:
 
         Examples
         --------
-        >>> Plan(algorithm="outer-auto", options={"local_steps": 30}).in_a_loop("plan.json")
+        >>> Plan(ALL_REDUCE._replace(algorithm="outer-auto", options={"local_steps": 30})).in_a_loop("plan.json")
         'GossipMixer(model, "plan.json", every=30, outer="auto")'
         """
         arguments = mixer_arguments(self.method, self._file(file), self.team)
@@ -282,7 +239,7 @@ class Plan:
 
         Examples
         --------
-        >>> Plan(algorithm="dsgd").script_lines("ring")[1:]
+        >>> Plan(ALL_REDUCE._replace(algorithm="dsgd")).script_lines("ring")[1:]
         ['mixer = GossipMixer(model, "ring")', 'mixer.mix()  # in the loop, after optimizer.step()']
         """
         lines = []
@@ -302,7 +259,7 @@ class Plan:
 
         Examples
         --------
-        >>> Plan(algorithm="dsgd").trainer_lines("ring")[-1]
+        >>> Plan(ALL_REDUCE._replace(algorithm="dsgd")).trainer_lines("ring")[-1]
         'trainer.add_callback(GossipCallback(trainer, "ring"))'
         """
         arguments = mixer_arguments(self.method, self._file(file), self.team)

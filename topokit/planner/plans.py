@@ -8,10 +8,11 @@ from html import escape
 from math import inf
 from typing import Any
 
+from topokit.compat import old_keywords, plans_keywords
 from topokit.errors import InputError, count
 from topokit.network import Network, format_rate, format_seconds, format_size
 from topokit.planner.machines import sampled_pairs
-from topokit.planner.one_plan import Plan
+from topokit.planner.one_plan import DERIVED, Plan
 from topokit.planner.steps import LOSS_RANGE, MOST_OUTER_NODES, PESSIMISTIC, Task
 from topokit.planner.timing import FORMULAS
 from topokit.tables import to_html
@@ -22,7 +23,8 @@ FINER = 1.25  # the factor from one noise scale that `sensitivity` tries to the 
 TRIES = 42  # which reaches 10,000 times more or less
 
 
-@dataclass(frozen=True, init=False)
+@old_keywords(plans_keywords, instead="considered=")
+@dataclass(frozen=True)
 class Plans:
     """All plans that the network allows, the fastest first.
 
@@ -36,42 +38,19 @@ class Plans:
         The seconds of a step on the slowest node, without communication.
     memory, most_steps : float
         The limits that were passed to `topokit.plan`.
-
-    Notes
-    -----
-    To choose the ranked plans by hand, pass ``plans`` by keyword.
     """
 
     considered: tuple[Plan, ...] = field(default=(), repr=False)
-    network: Network = field(repr=False, kw_only=True)
+    network: Network = field(default=DERIVED, repr=False)
     compute_seconds: float = 0.0
     memory: float = inf
     most_steps: float = inf
 
-    def __init__(
-        self,
-        considered: tuple[Plan, ...] = (),
-        network: Network | None = None,
-        compute_seconds: float = 0.0,
-        memory: float = inf,
-        most_steps: float = inf,
-        *,
-        plans: tuple[Plan, ...] = (),
-    ) -> None:
-        considered = considered or plans
-        if not considered:
+    def __post_init__(self) -> None:
+        if not self.considered:
             raise InputError("there are no plans; pass at least one")
-        if network is None:  # only its number of nodes is used
-            network = Network.uniform(1 + max(max(plan.machines) for plan in considered), inf)
-        vars(self).update(
-            considered=considered,
-            network=network,
-            compute_seconds=compute_seconds,
-            memory=memory,
-            most_steps=most_steps,
-        )
-        if plans:
-            vars(self)["plans"] = plans
+        if self.network is None:  # only its number of nodes is used
+            vars(self)["network"] = Network.uniform(1 + max(max(plan.machines) for plan in self.considered), inf)
 
     @cached_property
     def plans(self) -> tuple[Plan, ...]:
@@ -107,7 +86,7 @@ class Plans:
         for plan in self.considered:
             if len(plan.machines) == 1:
                 return plan
-        return Plan(step_seconds=self.compute_seconds, task=self.best.task, steps=1.0)
+        return Plan(step_seconds=self.compute_seconds, task=self.best.task._replace(known_factor=1.0))
 
     @cached_property
     def all_reduce(self) -> Plan | None:

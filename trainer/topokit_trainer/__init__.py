@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from topokit_trainer.config import TrainConfig
+import lazy_loader
 
 if TYPE_CHECKING:
+    from topokit_trainer.config import TrainConfig
     from topokit_trainer.local.data import Data
     from topokit_trainer.loop import Trainer, train
     from topokit_trainer.record.plots import plot_runs
@@ -16,12 +16,13 @@ if TYPE_CHECKING:
 
 __all__ = ["Data", "RunResult", "Runs", "TrainConfig", "Trainer", "compare_runs", "plot_runs", "train"]
 
-_HOMES = {"Data": "local.data", "RunResult": "record.telemetry", "Trainer": "loop", "train": "loop"}
-_HOMES |= {"Runs": "record.runs", "compare_runs": "record.runs", "plot_runs": "record.plots"}
-
-
-def __getattr__(name: str) -> Any:
-    # Import lazily, so that the command line can list its options without loading PyTorch.
-    if name in _HOMES:
-        return getattr(import_module(f"topokit_trainer.{_HOMES[name]}"), name)
-    raise AttributeError(f"module 'topokit_trainer' has no attribute {name!r}")
+# Names are imported on first use, so the mixers do not load the runner, and the command line does not load PyTorch.
+_HOMES = {
+    "config": ["TrainConfig"],
+    "local.data": ["Data"],
+    "loop": ["Trainer", "train"],
+    "record.plots": ["plot_runs"],
+    "record.runs": ["Runs", "compare_runs"],
+    "record.telemetry": ["RunResult"],
+}
+__getattr__, __dir__, _ = lazy_loader.attach(__name__, ["config"], _HOMES)

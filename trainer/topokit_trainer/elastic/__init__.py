@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
+
+import lazy_loader
 
 if TYPE_CHECKING:
     from topokit_trainer.elastic.mixer import ElasticMixer
 
 __all__ = ["ElasticMixer"]
 
-
-def __getattr__(name: str) -> Any:
-    if name == "ElasticMixer":  # the command line reads logs without PyTorch
-        from topokit_trainer.elastic.mixer import ElasticMixer
-
-        return ElasticMixer
-    raise AttributeError(f"module 'topokit_trainer.elastic' has no attribute {name!r}")
+# The command line reads logs without PyTorch.
+__getattr__, __dir__, _ = lazy_loader.attach(__name__, submod_attrs={"mixer": __all__})

@@ -1,0 +1,99 @@
+"""Superseded import paths, names and keywords. They keep working, and give a `DeprecationWarning`.
+
+The folder ``modules/`` is part of the search path of `topokit`. It has one small module for each released import path.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+import warnings
+from collections.abc import Callable, Mapping
+from functools import wraps
+from importlib import import_module
+from pkgutil import iter_modules
+from typing import Any, TypeVar
+
+Class = TypeVar("Class", bound=type)
+
+
+def warn(old: str, new: str) -> None:
+    """Warn that `old` is superseded. The warning names the line that called the caller of this function."""
+    warnings.warn(f"{old} is deprecated; use {new}", DeprecationWarning, stacklevel=3)
+
+
+def redirect(old: str, new: str) -> None:
+    """Make the module `old`, which is being imported, another name for the module `new` and its submodules."""
+    warnings.warn(f"{old} is deprecated; use {new}", DeprecationWarning, stacklevel=3)
+    module = sys.modules[old] = import_module(new)
+    for submodule in iter_modules(getattr(module, "__path__", [])):
+        sys.modules[f"{old}.{submodule.name}"] = import_module(f"{new}.{submodule.name}")
+
+
+def moved_names(module: str, homes: Mapping[str, str]) -> Callable[[str], Any]:
+    """Return a ``__getattr__`` for a module whose names have moved. `homes` maps each name to its present module."""
+
+    def __getattr__(name: str) -> Any:  # noqa: N807
+        if name not in homes:
+            raise AttributeError(f"module {module!r} has no attribute {name!r}")
+        warn(f"{module}.{name}", f"{homes[name]}.{name}")
+        return getattr(import_module(homes[name]), name)
+
+    return __getattr__
+
+
+def old_keywords(convert: Callable[..., None], instead: str) -> Callable[[Class], Class]:
+    """Let a class also accept the keyword-only parameters of `convert`.
+
+    If one of them is passed, ``convert(init, instance, *args, **kwargs)`` replaces the constructor ``init``.
+    """
+    old = {name: p for name, p in inspect.signature(convert).parameters.items() if p.kind is p.KEYWORD_ONLY}
+
+    def decorate(cls: Any) -> Any:
+        init = cls.__init__
+
+        @wraps(init)
+        def __init__(self: Any, *args: Any, **kwargs: Any) -> None:  # noqa: N807
+            passed = ", ".join(f"{name}=" for name in old if name in kwargs)
+            if passed:
+                warn(f"{cls.__name__}({passed})", instead)
+                convert(init, self, *args, **kwargs)
+            else:
+                init(self, *args, **kwargs)
+
+        signature = inspect.signature(init)
+        vars(__init__)["__signature__"] = signature.replace(parameters=[*signature.parameters.values(), *old.values()])
+        cls.__init__ = __init__
+        return cls
+
+    return decorate
+
+
+def plan_keywords(
+    init: Callable[..., None],
+    plan: Any,
+    *args: Any,
+    algorithm: str | None = None,
+    options: Mapping[str, Any] | None = None,
+    steps: float | None = None,
+    optimizer: str | None = None,
+    **kwargs: Any,
+) -> None:
+    """Construct a `topokit.Plan` from keywords that are now fields of its ``method`` and its ``task``."""
+    init(plan, *args, **kwargs)
+    parts = {
+        "method": {"algorithm": algorithm, "options": options},
+        "task": {"known_factor": steps, "optimizer": optimizer},
+    }
+    for part, values in parts.items():
+        passed = {name: value for name, value in values.items() if value is not None}
+        vars(plan)[part] = getattr(plan, part)._replace(**passed)
+
+
+def plans_keywords(
+    init: Callable[..., None], ranking: Any, considered: Any = (), *args: Any, plans: Any = (), **kwargs: Any
+) -> None:
+    """Construct `topokit.Plans` whose ranked ``plans`` are chosen by hand."""
+    init(ranking, considered or plans, *args, **kwargs)
+    if plans:
+        vars(ranking)["plans"] = plans
