@@ -102,7 +102,7 @@ def _entries(what: What) -> list[dict[str, Any]]:
         from topokit.learned.objectives import SPECTRAL
 
         return _summaries({name: objective.summary for name, objective in SPECTRAL.items()} | OTHER_OBJECTIVES)
-    from topokit_trainer import catalog
+    from topokit_trainer import catalog, specs
     from topokit_trainer.settings import flag
 
     if what == "algorithms":
@@ -111,7 +111,7 @@ def _entries(what: What) -> list[dict[str, Any]]:
             for name, facts in catalog.ALGORITHMS.items()
         ]
     if what == "compressors":
-        return [{"name": name, **asdict(facts)} for name, facts in catalog.COMPRESSORS.items()]
+        return [{"name": name, **asdict(facts)} for name, facts in specs.COMPRESSORS.items()]
     return _summaries(catalog.DATASETS if what == "datasets" else catalog.MODELS)
 
 

@@ -15,7 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from topokit import design
 from topokit_trainer.gossip import GossipMixer, init_process_group
-from topokit_trainer.ranks import process_group
+from topokit_trainer.ranks import default_group
 from topokit_trainer.ranks.firewalls import Reachability
 from topokit_trainer.transport import shared_memory
 
@@ -29,7 +29,7 @@ def pretended_firewall(pairs):
         reaches[one, other] = reaches[other, one] = False
     found = Reachability(["127.0.0.1"] * size, reaches)
     with (
-        mock.patch.object(process_group, "probe_connections", return_value=found),
+        mock.patch.object(default_group, "probe_connections", return_value=found),
         mock.patch.object(shared_memory, "_host", return_value=os.environ["RANK"]),
     ):
         yield

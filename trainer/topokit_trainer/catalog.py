@@ -1,4 +1,4 @@
-"""Short descriptions of the trainer's algorithms, compressors, data sets and models; this does not import PyTorch."""
+"""Short descriptions of the trainer's algorithms, data sets and models; this does not import PyTorch."""
 
 from __future__ import annotations
 
@@ -322,76 +322,6 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
     ),
 }
 
-
-@dataclass(frozen=True, kw_only=True)
-class CompressorFacts:
-    """The catalog entry of a compressor: its syntax, contraction and message size."""
-
-    summary: str
-    written: str  # how the compressor is written on the command line
-    contraction: str  # omega in E ||x - C(x)||^2 <= (1 - omega) ||x||^2, for a vector x of d numbers
-    bits: str  # the message size for a vector of d numbers
-    source: str = ""
-
-
-COMPRESSORS: dict[str, CompressorFacts] = {
-    "identity": CompressorFacts(summary="no compression", written="identity", contraction="1", bits="32 d (float32)"),
-    "bf16": CompressorFacts(summary="rounded to bfloat16", written="bf16", contraction="1 - 2^-16", bits="16 d"),
-    "fp16": CompressorFacts(
-        summary="rounded to half precision, scaled by a power of two so that nothing overflows",
-        written="fp16",
-        contraction="1 - 2^-22",
-        bits="16 d + 32",
-    ),
-    "sign": CompressorFacts(
-        summary="signs, times the mean absolute value",
-        written="sign",
-        contraction="at least 1/d; |x|_1^2 / (d |x|_2^2), 0.64 for Gaussian values",
-        bits="d + 32",
-        source="Bernstein et al. 2018; Karimireddy et al. 2019",
-    ),
-    "qsgd": CompressorFacts(
-        summary="randomly rounded to s levels of each bucket's norm, then scaled down to make it a contraction",
-        written="qsgd:S (buckets of 1024) or qsgd:S,BUCKET",
-        contraction="1 / (1 + min(b/s^2, sqrt(b)/s)), b numbers in a bucket",
-        bits="d (1 + ceil(log2(s + 1))) + 32 d/b",
-        source="Alistarh et al. 2017",
-    ),
-    "int": CompressorFacts(
-        summary="rounded to signed integers of B bits, scaled by the largest absolute value of each bucket",
-        written="int:B (buckets of 64) or int:B,BUCKET",
-        contraction="1 / (1 + (b - 1)/(2^B - 2)^2), b numbers in a bucket",
-        bits="d B + 32 d/b",
-    ),
-    "top-k": CompressorFacts(
-        summary="keeps a fraction of the entries, largest in magnitude; +sign is SignTopK, +qsgd:S is QSGD-TopK",
-        written="top-k:FRACTION, top-k:FRACTION+ENCODING",
-        contraction="k/d, times that of the value compressor; min(k/d, 1/k) with +sign",
-        bits="at most k (2 + log2(d/k)) for the positions, plus the values",
-        source="Alistarh et al. 2018; Basu et al. 2019 (SignTopK, QSGD-TopK)",
-    ),
-    "rand-k": CompressorFacts(
-        summary="keeps a random fraction of the entries; receivers draw the same positions, which are not sent",
-        written="rand-k:FRACTION, rand-k:FRACTION+ENCODING",
-        contraction="k/d in expectation, times that of the value compressor",
-        bits="the k values",
-        source="Stich et al. 2018",
-    ),
-    "low-rank": CompressorFacts(
-        summary="one power iteration from a random start: each matrix as rank-r factors; vectors uncompressed",
-        written="low-rank:R, low-rank:R+bf16, low-rank:R+fp16",
-        contraction="r / min(a, b) in expectation, for a x b matrices",
-        bits="32 r (a + b)",
-        source="Vogels et al. 2019 (PowerSGD)",
-    ),
-    "sparse": CompressorFacts(
-        summary="for sparseloco and sparse-isoloco only: the largest entries of each 64 x 64 tile, in B bits",
-        written="sparse:DENSITY, sparse:DENSITY,B or sparse:DENSITY,B,DECAY (default: sparse:0.03125,2,0.95)",
-        contraction="at most 1; no lower bound is claimed",
-        bits="k (B + 2 + log2(d/k)), and 32 2^B per tensor",
-        source="SparseLoCo, arXiv:2508.15706",
-    ),
-}
 
 DATASETS: dict[str, str] = {
     "digits": "scikit-learn's handwritten digits, 8 x 8, 1,797 images, embedded (1,437 for training)",

@@ -14,16 +14,16 @@ from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 from topokit.errors import InputError
 from topokit_trainer.catalog import ALGORITHMS, DATASETS, MODELS, OPTIMIZERS
-from topokit_trainer.settings import checked, flag, option
-from topokit_trainer.specs import (
+from topokit_trainer.option_values import (
     parse_algorithm,
-    parse_compressor,
     parse_consensus_step,
     parse_outer_step,
     parse_speeds,
     parse_trigger,
     text_length,
 )
+from topokit_trainer.settings import checked, flag, option
+from topokit_trainer.specs import parse_compressor
 
 __all__ = ["ASYNCHRONOUS", "TrainConfig", "add_arguments", "config_from_arguments"]
 

@@ -32,7 +32,8 @@ from topokit_trainer.local.timing import seconds_when_done
 from topokit_trainer.mixing.operators import load_kernel
 from topokit_trainer.nodes import Losses
 from topokit_trainer.parameters.state_dicts import full_state_dict, write_state_dict
-from topokit_trainer.ranks.process_group import count_ranks, open_world
+from topokit_trainer.ranks.default_group import count_ranks
+from topokit_trainer.ranks.process_group import open_world
 from topokit_trainer.ranks.recovery import Recovery, require_recoverable
 from topokit_trainer.ranks.signals import stop_request
 from topokit_trainer.ranks.world import World

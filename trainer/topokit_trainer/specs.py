@@ -1,8 +1,7 @@
-"""Parse the text form of compressors, triggers, speeds and user-defined algorithms, without loading PyTorch.
+"""List the compressors and parse their text form, without loading PyTorch.
 
 A compressor is written ``name``, ``name:number`` or ``name:number,number``. Two can be joined by a plus, as in
-``top-k:0.01+sign``: the first selects the entries to send, and the second encodes their values. Triggers use the same
-syntax.
+``top-k:0.01+sign``: the first selects the entries to send, and the second encodes their values.
 """
 
 from __future__ import annotations
@@ -10,10 +9,80 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import astuple, dataclass
-from math import inf, isfinite
+from math import isfinite
 
 from topokit.errors import InputError
-from topokit_trainer.catalog import COMPRESSORS
+
+
+@dataclass(frozen=True, kw_only=True)
+class CompressorFacts:
+    """The catalog entry of a compressor: its syntax, contraction and message size."""
+
+    summary: str
+    written: str  # how the compressor is written on the command line
+    contraction: str  # omega in E ||x - C(x)||^2 <= (1 - omega) ||x||^2, for a vector x of d numbers
+    bits: str  # the message size for a vector of d numbers
+    source: str = ""
+
+
+COMPRESSORS: dict[str, CompressorFacts] = {
+    "identity": CompressorFacts(summary="no compression", written="identity", contraction="1", bits="32 d (float32)"),
+    "bf16": CompressorFacts(summary="rounded to bfloat16", written="bf16", contraction="1 - 2^-16", bits="16 d"),
+    "fp16": CompressorFacts(
+        summary="rounded to half precision, scaled by a power of two so that nothing overflows",
+        written="fp16",
+        contraction="1 - 2^-22",
+        bits="16 d + 32",
+    ),
+    "sign": CompressorFacts(
+        summary="signs, times the mean absolute value",
+        written="sign",
+        contraction="at least 1/d; |x|_1^2 / (d |x|_2^2), 0.64 for Gaussian values",
+        bits="d + 32",
+        source="Bernstein et al. 2018; Karimireddy et al. 2019",
+    ),
+    "qsgd": CompressorFacts(
+        summary="randomly rounded to s levels of each bucket's norm, then scaled down to make it a contraction",
+        written="qsgd:S (buckets of 1024) or qsgd:S,BUCKET",
+        contraction="1 / (1 + min(b/s^2, sqrt(b)/s)), b numbers in a bucket",
+        bits="d (1 + ceil(log2(s + 1))) + 32 d/b",
+        source="Alistarh et al. 2017",
+    ),
+    "int": CompressorFacts(
+        summary="rounded to signed integers of B bits, scaled by the largest absolute value of each bucket",
+        written="int:B (buckets of 64) or int:B,BUCKET",
+        contraction="1 / (1 + (b - 1)/(2^B - 2)^2), b numbers in a bucket",
+        bits="d B + 32 d/b",
+    ),
+    "top-k": CompressorFacts(
+        summary="keeps a fraction of the entries, largest in magnitude; +sign is SignTopK, +qsgd:S is QSGD-TopK",
+        written="top-k:FRACTION, top-k:FRACTION+ENCODING",
+        contraction="k/d, times that of the value compressor; min(k/d, 1/k) with +sign",
+        bits="at most k (2 + log2(d/k)) for the positions, plus the values",
+        source="Alistarh et al. 2018; Basu et al. 2019 (SignTopK, QSGD-TopK)",
+    ),
+    "rand-k": CompressorFacts(
+        summary="keeps a random fraction of the entries; receivers draw the same positions, which are not sent",
+        written="rand-k:FRACTION, rand-k:FRACTION+ENCODING",
+        contraction="k/d in expectation, times that of the value compressor",
+        bits="the k values",
+        source="Stich et al. 2018",
+    ),
+    "low-rank": CompressorFacts(
+        summary="one power iteration from a random start: each matrix as rank-r factors; vectors uncompressed",
+        written="low-rank:R, low-rank:R+bf16, low-rank:R+fp16",
+        contraction="r / min(a, b) in expectation, for a x b matrices",
+        bits="32 r (a + b)",
+        source="Vogels et al. 2019 (PowerSGD)",
+    ),
+    "sparse": CompressorFacts(
+        summary="for sparseloco and sparse-isoloco only: the largest entries of each 64 x 64 tile, in B bits",
+        written="sparse:DENSITY, sparse:DENSITY,B or sparse:DENSITY,B,DECAY (default: sparse:0.03125,2,0.95)",
+        contraction="at most 1; no lower bound is claimed",
+        bits="k (B + 2 + log2(d/k)), and 32 2^B per tensor",
+        source="SparseLoCo, arXiv:2508.15706",
+    ),
+}
 
 
 @dataclass(frozen=True)
@@ -57,7 +126,7 @@ WRITING = {"low-rank": ("bf16", "fp16")}  # compressors that only support some e
 
 def parse_compressor(text: str, option: str = "--compressor") -> tuple[Stage, ...]:
     """Parse a compressor."""
-    stages = tuple(_stage(part, option, COMPRESSORS, NUMBERS) for part in text.split("+"))
+    stages = tuple(parse_stage(part, option, COMPRESSORS, NUMBERS) for part in text.split("+"))
     if len(stages) > 2:
         raise InputError(
             f"{option} {text!r} has {len(stages)} parts; expected at most two: one that selects entries and one that "
@@ -128,58 +197,8 @@ def parse_sparsity(text: str | None, option: str = "compressor") -> Sparsity:
     return Sparsity(density, int(bits), decay)
 
 
-class Trigger(Stage):
-    """An event trigger: node i sends only when ||x_i - hat x_i||^2 > c_t eta^2.
-
-    hat x_i is the node's public estimate, eta is the learning rate, and c_t is `threshold`. `TRIGGERS` lists the
-    arguments of each kind of trigger.
-    """
-
-    def threshold(self, step: int) -> float:
-        """Return c_t after ``step`` gradient steps."""
-        if self.name == "constant":
-            return self.numbers[0]
-        if self.name == "step":
-            start, increment, every, *until = self.numbers
-            return start + increment * (min([step, *until]) // every)
-        if self.name == "power":
-            return self.numbers[0] * float(step ** self.numbers[1])
-        return 0.0
-
-
-TRIGGERS: Mapping[str, tuple[Number, ...]] = {
-    "none": (),
-    "constant": (Number("a finite threshold of at least 0"),),
-    "step": (
-        Number("a first threshold of at least 0"),
-        Number("an increment of at least 0"),
-        Number("a number of steps (at least 1) between increments", lambda value: value >= 1),
-        Number("a step after which the threshold stays constant", optional=True),
-    ),
-    "power": (
-        Number("a first threshold of at least 0"),
-        Number("an exponent from 0 to below 1", lambda value: 0 <= value < 1),
-    ),
-}
-
-
-def parse_trigger(text: str) -> Trigger:
-    """Parse a trigger."""
-    stage = _stage(text, "--trigger", TRIGGERS, TRIGGERS)
-    return Trigger(stage.name, stage.numbers)
-
-
-def parse_consensus_step(text: str) -> float | None:
-    """Parse a consensus step size. Return None for ``tuned`` and ``theory``."""
-    if text in ("tuned", "theory"):
-        return None
-    with suppress(ValueError):
-        if 0 < float(text) <= 1:
-            return float(text)
-    raise InputError(f"--consensus-step must be 'tuned', 'theory', or a number above 0 and at most 1; got {text!r}")
-
-
-def _stage(text: str, option: str, known: Collection[str], numbers: Mapping[str, tuple[Number, ...]]) -> Stage:
+def parse_stage(text: str, option: str, known: Collection[str], numbers: Mapping[str, tuple[Number, ...]]) -> Stage:
+    """Parse ``name:number,number``. `numbers` describes the arguments of the `known` names that take any."""
     name, colon, rest = text.strip().partition(":")
     if name not in known:
         raise InputError(f"{option} must be one of {', '.join(known)}; got {name!r}")
@@ -199,65 +218,3 @@ def _value(stage: str, number: Number, text: str) -> float:
         if isfinite(value) and number.fits(value):
             return value
     raise InputError(f"{stage} takes {number.words}; got {text.strip()}")
-
-
-def parse_outer_step(text: str) -> tuple[float | None, float | None]:
-    """Parse the learning rate and the momentum of outer steps. ``auto`` returns None for both."""
-    if text == "auto":
-        return None, None
-    with suppress(ValueError):
-        lr, momentum = map(float, text.split(","))
-        if 0 < lr < inf and 0 <= momentum < 1:
-            return lr, momentum
-    raise InputError(
-        "--outer-step must be 'auto', or a learning rate above 0 and a momentum in [0, 1), such as '0.7,0.9'; got "
-        f"{text!r}"
-    )
-
-
-def parse_speeds(text: str) -> tuple[float, dict[int, float]]:
-    """Parse compute speeds. Return the default speed, and the speeds of individual nodes."""
-    words = text.split(",")
-    with suppress(ValueError):
-        common = 1.0 if ":" in words[0] else float(words.pop(0))
-        own = {int(node): float(speed) for node, speed in (word.split(":") for word in words)}
-        positive = all(0 < speed < inf for speed in (common, *own.values()))
-        if positive and len(own) == len(words) and min(own, default=0) >= 0:
-            return common, own
-    raise InputError(
-        "--speeds must be like '1' or '1,3:0.1,5:2': a default speed, then NODE:SPEED pairs (speeds above 0, nodes "
-        f"numbered from 0, each node at most once); got {text!r}"
-    )
-
-
-def parse_algorithm(text: str) -> tuple[str, dict[str, bool | int | float | str]]:
-    """Parse ``NAME,key=value,...`` into an algorithm's name and settings. Values are numbers, booleans or text."""
-    path, *words = text.split(",")
-    settings: dict[str, bool | int | float | str] = {}
-    for word in words:
-        name, equals, value = map(str.strip, word.partition("="))
-        if not equals or not name.isidentifier() or name in settings:
-            raise InputError(
-                f"--algorithm {path}: settings are written like 'beta=0.9', each at most once; got {word!r}"
-            )
-        settings[name] = _plain_value(value)
-    return path.strip(), settings
-
-
-def _plain_value(text: str) -> bool | int | float | str:
-    if text.lower() in ("true", "false"):
-        return text.lower() == "true"
-    for kind in (int, float):
-        with suppress(ValueError):
-            return kind(text)
-    return text
-
-
-def text_length(data: str) -> int | None:
-    """Return the characters per sample for ``--data text`` or ``--data text:LENGTH``, and None for other data."""
-    name, _, length = data.partition(":")
-    if name != "text" or not (length.isdecimal() or data == name):
-        return None
-    if length and int(length) < 1:
-        raise InputError(f"--data text takes a length of at least 1, got {length}")
-    return int(length or 64)

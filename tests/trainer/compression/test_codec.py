@@ -7,6 +7,7 @@ import torch
 from compressors import normal, round_trip
 from torch import nn
 
+from topokit_trainer.algorithms.compressed import pieces_of
 from topokit_trainer.compression import Codec, make_compressor
 from topokit_trainer.compression.codec import drawn_seeds
 from topokit_trainer.local.stacks import NodeStacks
@@ -23,7 +24,7 @@ def stacks():
 @pytest.mark.parametrize("by", ["tensor", "model"])
 def test_models_are_packed_tensor_by_tensor_or_whole(text, by):
     nodes, make = stacks(), make_compressor(text)
-    codec = Codec.of(nodes, make, by, seed=5)
+    codec = Codec(pieces_of(nodes, by), make, seed=5)
     kinds = [stack.dtype for stack in nodes.stacks]
     assert kinds == [torch.float32, torch.float64, torch.float64]
     columns = {  # what is compressed together: stack, columns, shape

@@ -18,7 +18,7 @@ from topokit_trainer.algorithms.momentum import OuterMomentum
 from topokit_trainer.catalog import ALGORITHMS
 from topokit_trainer.config import TrainConfig
 from topokit_trainer.local.models import import_object
-from topokit_trainer.specs import parse_algorithm
+from topokit_trainer.option_values import parse_algorithm
 
 __all__ = [
     "Algorithm",

@@ -11,8 +11,8 @@ from topokit.schedule import Schedule
 from topokit_trainer.config import TrainConfig
 from topokit_trainer.local.optimizers import NodeOptimizer
 from topokit_trainer.nodes import Nodes
+from topokit_trainer.option_values import parse_algorithm
 from topokit_trainer.record.evaluation import Averages
-from topokit_trainer.specs import parse_algorithm
 
 
 class Algorithm(ABC):

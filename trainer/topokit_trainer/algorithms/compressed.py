@@ -34,12 +34,22 @@ from topokit_trainer.averaging.channels import ChannelPlans, require_channels
 from topokit_trainer.averaging.compressed import theoretical_step, tuned_step
 from topokit_trainer.averaging.replicas import Replicas
 from topokit_trainer.compression import Codec, make_compressor
+from topokit_trainer.compression.codec import Piece, whole_rows
 from topokit_trainer.config import TrainConfig
 from topokit_trainer.local.optimizers import NodeOptimizer, StackedOptimizer
+from topokit_trainer.local.stacks import NodeStacks
 from topokit_trainer.nodes import Nodes
-from topokit_trainer.specs import parse_compressor, parse_consensus_step, parse_trigger
+from topokit_trainer.option_values import parse_consensus_step, parse_trigger
+from topokit_trainer.specs import parse_compressor
 
 NAMES = {"choco-sgd": "CHOCO-SGD", "sparq-sgd": "SPARQ-SGD", "squarm-sgd": "SQuARM-SGD"}
+
+
+def pieces_of(stacks: NodeStacks, by: str) -> list[Piece]:
+    """Return what is compressed separately: each parameter ``"tensor"``, or each stack of the ``"model"``."""
+    if by == "model":
+        return whole_rows(stacks.stacks)
+    return [Piece(slot.stack, slot.columns, slot.shape, stacks.stacks[slot.stack].dtype) for slot in stacks.slots]
 
 
 class CompressedGossip(Configured):
@@ -77,7 +87,7 @@ class CompressedGossip(Configured):
         self.nodes, schedule, config = nodes, nodes.schedule, self.config
         make = make_compressor(self.compressor)
         plans = ChannelPlans(schedule, nodes.world)
-        codec = Codec.of(nodes.stacks, make, config.compress_by, config.seed)
+        codec = Codec(pieces_of(nodes.stacks, config.compress_by), make, config.seed)
         self.replicas = Replicas(plans, codec, nodes, nodes.stacks.start(), self.trigger.name != "none")
         share = len(plans.local)
         nodes.keep("hat", self.replicas.own, [slice(row, None, share) for row in range(share)])

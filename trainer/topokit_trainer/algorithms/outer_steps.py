@@ -17,9 +17,20 @@ from topokit_trainer.algorithms.compressed import CompressedGossip
 from topokit_trainer.averaging.period import order_of_rounds
 from topokit_trainer.config import TrainConfig
 from topokit_trainer.local.optimizers import NodeOptimizer
+from topokit_trainer.local.stacks import NodeStacks
 from topokit_trainer.nodes import Nodes
 from topokit_trainer.outer import OuterStep, OuterSteps
-from topokit_trainer.parameters.layout import Layout
+from topokit_trainer.parameters.layout import Layout, Roles
+
+
+def layout_of(stacks: NodeStacks) -> Layout:
+    """Return the layout of the virtual nodes' parameters."""
+    roles = Roles(stacks.template)
+    entries = []
+    for slot in stacks.slots:
+        parameter = stacks.template.get_parameter(slot.name)
+        entries.append(roles.entry(parameter, slot.stack, slot.columns, torch.empty(slot.shape, device="meta")))
+    return Layout(entries)
 
 
 class OuterGossip(Configured):
@@ -75,7 +86,7 @@ class OuterGossip(Configured):
         if averaging.exact and self.config.perturb:
             mean = [nodes.world.sum(x.sum(0, dtype=torch.float64)) / nodes.living for x in slow]
             slow = [row.to(x.dtype).expand_as(x) for row, x in zip(mean, slow, strict=True)]
-        self.outer = OuterSteps(self.outer_step, self.local_steps, slow, averaging, Layout.of_stacks(nodes.stacks))
+        self.outer = OuterSteps(self.outer_step, self.local_steps, slow, averaging, layout_of(nodes.stacks))
         if self.outer.errors:
             nodes.keep("compression error", self.outer.errors)
         nodes.keep("slow weights", self.outer.slow)

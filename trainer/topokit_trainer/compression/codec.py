@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from topokit_trainer.compression.compressor import Compressor, CompressorFactory
 from topokit_trainer.local.seeding import keyed_generator
-from topokit_trainer.local.stacks import NodeStacks
 
 Key = tuple[int, ...]
 
@@ -59,12 +58,6 @@ class Codec:
             self.segments.append(Segment(stack, columns, packed, compressor))
             self.size += compressor.size
         self.contraction = min((segment.compressor.contraction for segment in self.segments), default=1.0)
-
-    @classmethod
-    def of(cls, stacks: NodeStacks, make: CompressorFactory, by: Literal["tensor", "model"], seed: int) -> Codec:
-        """Return a codec for a model that compresses each parameter tensor separately, or each stack as one vector."""
-        tensors = [Piece(s.stack, s.columns, s.shape, stacks.stacks[s.stack].dtype) for s in stacks.slots]
-        return cls(tensors if by == "tensor" else whole_rows(stacks.stacks), make, seed)
 
     @torch.no_grad()
     def encode(self, values: Sequence[Tensor], keys: Sequence[Key]) -> Tensor:

@@ -18,8 +18,8 @@ from topokit.topologies.tree_packing import TREE_PACKING
 from topokit_trainer.averaging.tree_routes import shallowest_trees
 from topokit_trainer.mixing.rounds import off_diagonal
 from topokit_trainer.parameters.rows import local_part, mixing_device
+from topokit_trainer.ranks.default_group import backends_of, count_ranks, make_group
 from topokit_trainer.ranks.error_file import record_errors
-from topokit_trainer.ranks.process_group import backends_of, count_ranks, make_group
 from topokit_trainer.ranks.routed_group import reachability_of
 from topokit_trainer.ranks.world import World
 from topokit_trainer.rounds import is_file, schedule_for

@@ -27,7 +27,8 @@ def run_schedule(source: str | Schedule, config: TrainConfig, report: Reporter |
     from topokit_trainer.assembly import Overrides
     from topokit_trainer.asynchronous.worker import Worker, on_real_clock
     from topokit_trainer.loop import Trainer
-    from topokit_trainer.ranks.process_group import count_ranks, open_world
+    from topokit_trainer.ranks.default_group import count_ranks
+    from topokit_trainer.ranks.process_group import open_world
     from topokit_trainer.record.plots import plot_run
     from topokit_trainer.record.progress import ProgressLine
     from topokit_trainer.search import search_active

@@ -26,7 +26,7 @@ from topokit_trainer.local.models import import_object
 from topokit_trainer.local.seeding import keyed_generator, keyed_seed, seeded
 from topokit_trainer.local.text import read_texts
 from topokit_trainer.local.timing import copied
-from topokit_trainer.specs import text_length
+from topokit_trainer.option_values import text_length
 
 
 @dataclass(frozen=True)

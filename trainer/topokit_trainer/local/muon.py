@@ -5,15 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 from torch.optim import Optimizer
 
 from topokit.errors import InputError
-
-
-def embeddings_of(model: nn.Module) -> set[Tensor]:
-    """Return a model's embedding tables, which include output layers that are tied to them."""
-    return {module.weight for module in model.modules() if isinstance(module, nn.Embedding | nn.EmbeddingBag)}
+from topokit_trainer.local.embeddings import embeddings_of
 
 
 class MuonWithAdamW(Optimizer):

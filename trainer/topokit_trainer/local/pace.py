@@ -13,8 +13,8 @@ from topokit.errors import InputError
 from topokit.matrix import FloatArray
 from topokit_trainer.config import TrainConfig
 from topokit_trainer.local.timing import seconds_when_done
+from topokit_trainer.option_values import parse_speeds
 from topokit_trainer.ranks.world import World
-from topokit_trainer.specs import parse_speeds
 
 HELD_UP = 10  # a gradient's measured time is capped at this multiple of the previous gradient's time
 SIDE = 96  # size of the matrices that "burn" multiplies; a product takes tens of microseconds

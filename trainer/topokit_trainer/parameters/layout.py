@@ -19,8 +19,7 @@ from torch import Tensor, nn
 from topokit.errors import InputError
 from topokit.network.tree_cost import fewer_for_trees
 from topokit_trainer.compression.codec import Piece
-from topokit_trainer.local.muon import embeddings_of
-from topokit_trainer.local.stacks import NodeStacks
+from topokit_trainer.local.embeddings import embeddings_of
 from topokit_trainer.parameters.rows import ParameterRows
 
 BLOCK = 1 << 20  # the number of values in a block, which is the unit of streaming: 4 MB in float32
@@ -114,16 +113,6 @@ class Layout:
         """Return the layout of the flattened parameters of a user's model."""
         roles = Roles(model)
         return cls([roles.entry(slot.parameter, slot.stack, slot.columns, slot.place) for slot in rows.slots])
-
-    @classmethod
-    def of_stacks(cls, stacks: NodeStacks) -> Layout:
-        """Return the layout of the trainer's virtual nodes."""
-        roles = Roles(stacks.template)
-        entries = []
-        for slot in stacks.slots:
-            parameter = stacks.template.get_parameter(slot.name)
-            entries.append(roles.entry(parameter, slot.stack, slot.columns, torch.empty(slot.shape, device="meta")))
-        return cls(entries)
 
     @property
     def size(self) -> int:
