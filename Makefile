@@ -3,7 +3,7 @@
 #   make demo                 design, analyze and train; results and plots go to demo/
 #   make test                 lint, types and the fast tests
 #   make test-all             also the slow tests; those with network namespaces need root on Linux
-#   make lint                 ruff alone
+#   make lint                 ruff and the contracts on imports
 #   make docs                 the generated pages and pictures, and the site build/site/index.html
 #   make bench NAME=x         tests/benchmarks/bench_x.py; NAME=list shows the names
 #   make reproduce NAME=x     tests/reproductions/reproduce_x.py; NAME=list shows the names
@@ -29,6 +29,7 @@ test-all: test
 lint: .venv/ready
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
+	$(BIN)/lint-imports --no-cache
 
 docs: .venv/ready
 	$(BIN)/python docs/generate_cli.py

@@ -38,7 +38,7 @@ from topokit_trainer.local.data import digits, mnist
 from topokit_trainer.local.gpt import GPT
 from topokit_trainer.local.optimizers import configured_optimizer
 from topokit_trainer.local.text import read_texts
-from topokit_trainer.specs import text_length
+from topokit_trainer.option_values import text_length
 
 DOCS = Path(__file__).parents[2] / "docs"
 FIGURES = DOCS / "figures"
