@@ -27,8 +27,8 @@ def test_the_state_for_a_joiner_does_not_grow_with_the_run(three_recent_lines, m
     sizes = []
     snapshot = joining._snapshot
 
-    def measured(*arguments):
-        value = snapshot(*arguments)
+    def measured(*arguments, **options):
+        value = snapshot(*arguments, **options)
         sizes.append(encoding.encode(value).size)
         return value
 

@@ -6,11 +6,16 @@ site waits for it. If the run uses an exact mean, the follower also collects eac
 those results when its download is complete. With gossip, it fetches the donor's latest slow weights instead. Finally
 the follower updates its counters. Only the large tensors of its optimizer, such as Adam's moments, remain out of date.
 
+Sites that are present when a run begins or resumes never become followers: the first round waits for their downloads.
+In a new run, a site that already has the donor's weights does not download them.
+
 A frozen parameter is downloaded only if its fingerprint differs between the joiner and the donor.
 """
 
 from __future__ import annotations
 
+import warnings
+from collections.abc import Sequence
 from concurrent.futures import FIRST_COMPLETED, wait
 from fractions import Fraction
 from typing import Any, TypeAlias
@@ -25,7 +30,7 @@ from topokit_trainer.averaging.trees import RecordedTreeMean, TreeMean
 from topokit_trainer.connections.connection import in_background
 from topokit_trainer.elastic.members import QuorumMembers
 from topokit_trainer.elastic.messages import print_message
-from topokit_trainer.elastic.quorum import RECENT_LINES, Download, SiteReport
+from topokit_trainer.elastic.quorum import RECENT_LINES, Download, Entry, Quorum, SiteReport, first_number, quorum_of
 from topokit_trainer.elastic.state import RunState
 from topokit_trainer.elastic.templates import Templates
 from topokit_trainer.ranks.world import World
@@ -37,6 +42,7 @@ Recordable: TypeAlias = TreeMean | SparseGather  # the kinds of averaging whose 
 
 SMALL = 1024  # elements; tensors of the user's state up to this size, such as step counters, are sent again in updates
 GRACE = 0.2  # the fraction of the time-out for which the other sites wait for a download to finish
+WITHOUT_WEIGHTS = "state-without-weights"  # the snapshot for a site that has the initial weights
 NEVER = "next-quorum"  # an item that is never published, so a request for it ends when the peer enters its next quorum
 
 
@@ -44,17 +50,25 @@ def offer_state(members: QuorumMembers, state: RunState) -> None:
     """Publish the training state after the round, for the joining sites that download it from this site."""
     quorum = members.quorum
     joiners = [site for site, donor in quorum.donors.items() if donor == members.site]
+    items = {_snapshot_item(quorum, site) for site in joiners if quorum.download_of(site) is None}
     try:
-        if any(quorum.download_of(site) is None for site in joiners):
+        if items:
             members.ranks.publish("frozen", state.frozen_fingerprints())
-            members.ranks.publish("state", _snapshot(state, members.site))
+        for item in items:
+            members.ranks.publish(item, _snapshot(state, members.site, with_weights=item != WITHOUT_WEIGHTS))
         if any(quorum.download_of(site) is not None for site in joiners):
             members.ranks.publish("update", _update(state, members.site))
     except TypeError as error:  # only the joiner fails; this site continues to train
         reason = f"the state of {members.site} cannot be sent: {error}"
         templates = Templates(state, state.unfrozen)
-        members.ranks.publish("state", dict.fromkeys(templates.snapshot()) | {"error": reason})
+        for item in items:
+            members.ranks.publish(item, dict.fromkeys(templates.snapshot()) | {"error": reason})
         members.ranks.publish("update", dict.fromkeys(templates.update()) | {"error": reason})
+
+
+def _snapshot_item(quorum: Quorum, joiner: str) -> str:
+    """Return the name under which the donor publishes the snapshot that `joiner` needs."""
+    return WITHOUT_WEIGHTS if quorum.has_initial_weights(joiner) else "state"
 
 
 def has_followers(members: QuorumMembers) -> bool:
@@ -101,14 +115,15 @@ def _books(state: RunState, donor: str) -> dict[str, Any]:
     return books
 
 
-def _snapshot(state: RunState, donor: str) -> dict[str, Any]:
+def _snapshot(state: RunState, donor: str, *, with_weights: bool) -> dict[str, Any]:
     saved = state.saved() | _books(state, donor)
     saved["outer"]["errors"] = None  # if the joiner copied the donor's compression errors, both would send them
     if not state.position.rounds:  # the outer optimizer has not stepped yet
         saved["outer"]["kept"] = None
-    step = state.outer.step
-    if step.fragments == 1 and not step.overlap:  # the parameters are the slow weights
+    if state.has_slow_weights():
         saved["model"][: len(state.rows.stacks)] = [None] * len(state.rows.stacks)
+    if not with_weights:
+        saved["outer"]["slow"] = None
     return saved
 
 
@@ -134,20 +149,49 @@ def _without_large(value: Any) -> Any:
 
 
 def _with_large(update: Any, earlier: Any) -> Any:
-    """Restore the tensors that `_without_large` removed from `update`. Raise KeyError if `earlier` lacks any."""
-    if update is None and isinstance(earlier, Tensor):
-        return earlier
-    if type(update) is dict:
-        return {key: _with_large(item, earlier[key]) if _has_gap(item) else item for key, item in update.items()}
-    if type(update) is list and _has_gap(update):
-        return [_with_large(item, earlier[number]) for number, item in enumerate(update)]
-    return update
+    """Restore the tensors that `_without_large` removed from `update`.
+
+    A part whose tensors `earlier` lacks stays as in `earlier`. For example, a snapshot from before the first step has
+    no moments of Adam. Their step counter is then left out too, so that Adam's bias correction is right.
+    """
+    if update is None:
+        return earlier if isinstance(earlier, Tensor) else None
+    if not _has_gap(update):
+        return update
+    if type(update) is dict and type(earlier) is dict:
+        restorable = [key for key, item in update.items() if key in earlier or not _has_gap(item)]
+        return {key: _with_large(update[key], earlier.get(key)) for key in restorable}
+    if type(update) is list and type(earlier) is list and len(update) == len(earlier):
+        return list(map(_with_large, update, earlier))
+    return earlier
 
 
 def _has_gap(value: Any) -> bool:
     if type(value) is dict:
         return any(map(_has_gap, value.values()))
     return any(map(_has_gap, value)) if type(value) is list else value is None
+
+
+def _tell_of_lost_rounds(site: str, own: Sequence[str], downloaded: Sequence[str]) -> None:
+    """Warn if the state that a download has replaced had rounds that the run lacks. The arguments are their logs."""
+    if not own:
+        return
+    last = Entry.model_validate_json(own[-1])
+    comparable = own[max(first_number(downloaded) - first_number(own), 0) :]
+    if not comparable:
+        print_message(f"{site} replaces its state of step {last.step}, which is too old to be compared with the run's")
+        return
+    digests = {quorum_of(line).digest for line in downloaded}
+    common = [Entry.model_validate_json(line) for line in comparable if quorum_of(line).digest in digests]
+    if not common or common[-1].round < last.round:
+        first = f"from step {common[-1].step + 1} " if common else ""
+        warnings.warn(
+            f"the other sites went on from an older state, so the run lacks what {site} has trained {first}up to step "
+            f"{last.step}; {site} now takes their model. To keep those steps instead, stop all sites, and resume from "
+            f"{site}'s checkpoint of that time, with join_only=True and no checkpoint on the other sites",
+            RuntimeWarning,
+            stacklevel=2,
+        )
 
 
 class Joining:
@@ -172,6 +216,7 @@ class Joining:
         self._results: list[dict[str, Any]] = []
         self._own_frozen = state.frozen_fingerprints()
         self._templates = Templates(state, self._unfrozen)
+        self._item = _snapshot_item(members.quorum, members.site)
         self._frozen: dict[int, Tensor] = {}
         donor = members.quorum.current[self.donor]
         digest = members.quorum.digest
@@ -181,7 +226,8 @@ class Joining:
         """Download the snapshot, and then the donor's frozen tensors that differ from this site's."""
         source = self._ranks.source
         fingerprints = fetch(source(donor, f"/{digest}/frozen"), like=[AtMost(0)] * len(self._own_frozen))
-        snapshot = fingerprints and fetch(source(donor, f"/{digest}/state"), self._meter, self._templates.snapshot())
+        template = self._templates.snapshot()
+        snapshot = fingerprints and fetch(source(donor, f"/{digest}/{self._item}"), self._meter, template)
         if fingerprints is None or snapshot is None:
             return None
         pairs = zip(encoding.decode(fingerprints, {}), self._own_frozen, strict=True)
@@ -241,13 +287,13 @@ class Joining:
             if "error" in value:
                 raise TopokitError(f"{members.site} cannot join: {value['error']}")
         if late:
-            try:
-                snapshot["state"] = _with_large(update["state"], snapshot["state"])
-            except (KeyError, IndexError, TypeError):  # the snapshot is from before the optimizer's first step
-                return False
+            snapshot["state"] = _with_large(update["state"], snapshot["state"])
+        own_history = self._state.history
         self._load_snapshot(snapshot)
         if late:
             self._catch_up(members, update)
+        if not self._ranks.rank:
+            _tell_of_lost_rounds(members.site, own_history, snapshot["history"])
         return True
 
     @torch.no_grad()
@@ -258,6 +304,8 @@ class Joining:
         state.unfreeze(snapshot["unfrozen"])
         outer = snapshot["outer"]
         outer["errors"] = [error.zero_() for error in state.outer.errors]
+        if outer["slow"] is None:
+            outer["slow"] = state.outer.slow
         if outer["kept"] is None:
             state.outer.follow(outer["slow"])
             outer["kept"] = state.outer.kept

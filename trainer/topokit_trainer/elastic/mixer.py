@@ -86,7 +86,7 @@ class ElasticMixer:
     site : str, optional
         The name of this site. Default: ``TOPOKIT_SITE``, or the host's name.
     min_sites : int
-        The number of sites to wait for before a new run begins.
+        The number of sites to wait for before a run begins, or resumes after all sites have stopped.
     join_only : bool, optional
         Wait for an existing run, and never begin a new run. Default: whether ``TOPOKIT_JOIN_ONLY`` is 1.
     links : str, Path or Network, optional

@@ -47,7 +47,7 @@ class Participant:
     ask : callable
         Sends this site's report, and returns the reports of all sites. Only rank 0 calls it.
     min_sites : int
-        The number of sites to wait for before a new run begins.
+        The number of sites to wait for before a run begins or resumes.
 
     Attributes
     ----------
@@ -148,12 +148,20 @@ class Participant:
             closing = False
 
     def _awaited(self, quorum: Quorum) -> str:
-        """Return what a new run is waiting for, or an empty string."""
-        if quorum.leader.quorums or self._replay:
+        """Return what the run is waiting for before it begins or resumes, or an empty string."""
+        if not quorum.starting or self._replay:
             return ""
-        if quorum.leader.join_only:
+        if quorum.leader.join_only and not quorum.leader.quorums:
             return "a run to join"
-        return f"{self._min_sites} sites" if len(quorum.members) < self._min_sites else ""
+        needed = min(report.min_sites for report in quorum.accepted.values())
+        if len(quorum.accepted) >= needed:
+            return ""
+        if not quorum.leader.quorums:
+            return f"{needed} sites"
+        return (
+            f"{needed} sites, to resume from the latest of their checkpoints; if a site is gone for good, restart one "
+            "of the others with a smaller min_sites"
+        )
 
     def leave(self) -> None:
         """Leave the run. This site attends one more quorum, so that its peers can receive its last messages."""
@@ -179,7 +187,9 @@ class Participant:
         members = self.members
         data = {"data (samples, batch size)": str(state.position.data)} if state.position.data else {}
         lost = members.incomplete or not all(all(peers.values()) for peers in members.fetched.values())
+        has_finished = 0 < self.last_step <= state.position.step  # no steps are left for which to wait
         changing = {
+            "min_sites": 1 if has_finished else int(self._min_sites),
             "threads": torch.get_num_threads(),
             "settings": self.identity.settings | data,
             "relayed": self._ranks.relayed(),
@@ -378,13 +388,15 @@ class Participant:
             self._joining = None
             return False
         if self._site in quorum.followers or not late:
-            download.wait(self.members, until_complete=self._replay is not None)
+            download.wait(self.members, until_complete=quorum.starting or self._replay is not None)
             in_time = self._replay.ahead is not None if self._replay else download.progress().complete
             if late or not in_time:
                 return False
         self._joining = None
         if not download.load(self.members, late=late):
             return False
+        if quorum.starting:  # the download must not use up the `seconds` of the first round
+            self.began = time.monotonic()
         self.stale = late  # the donor's state may have been repaired during the download
         self._log.write(self._state.history, anew=True)
         self._tell(Entry.model_validate_json(self._state.history[-1]))

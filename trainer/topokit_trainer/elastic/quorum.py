@@ -17,7 +17,7 @@ from topokit.errors import InputError
 from topokit.files import read_bytes
 
 FINISHED = "finished"
-PROTOCOL = 3  # sites with different protocol versions cannot exchange messages
+PROTOCOL = 4  # sites with different protocol versions cannot exchange messages
 RECENT_LINES = 250  # the number of lines of the log that a joining site downloads
 NAME = r"^[A-Za-z0-9][A-Za-z0-9_.-]*$"  # the pattern of a site's name, which is also its log's file name
 
@@ -70,6 +70,7 @@ class SiteReport(BaseModel):
     run: str = ""  # the run whose state the site has, identified by the digest of that run's first quorum
     live: bool = False  # whether the site has trained since it started, as opposed to only loading a checkpoint
     join_only: bool = False
+    min_sites: int = 1  # the number of sites with which this site would begin or resume a run
     quorums: int = 0  # the number of quorums that the site's state includes
     head: str = ""  # the digest of the last of those quorums
     steps: int = 0  # local steps since that quorum
@@ -119,6 +120,8 @@ class Quorum:
     resuming : set of str
         The current sites that want to resume the local steps of their checkpoints. If this set is not empty, the quorum
         runs no round and is not logged.
+    starting : bool
+        Whether no site is training yet, so that the run begins, or resumes from checkpoints.
     """
 
     def __init__(self, reports: Iterable[SiteReport]) -> None:
@@ -133,6 +136,7 @@ class Quorum:
         self.unfrozen = sorted({index for r in self.current.values() for index in r.unfrozen})
         self.closing = any(r.closing for r in self.current.values())
         self.resuming = {site for site, r in self.current.items() if r.resumes}
+        self.starting = not any(r.live for r in self.accepted.values())
         self.routes = _routes(self.current)
         self.donors: dict[str, str] = {}
         self.followers: dict[str, str] = {}
@@ -184,6 +188,12 @@ class Quorum:
         """Return the download that `site` began at an earlier quorum. None if it has none, or its donor has left."""
         download = self.accepted[site].download
         return download if download is not None and download.donor in self.current else None
+
+    def has_initial_weights(self, site: str) -> bool:
+        """Return whether this quorum begins a new run, and the joining `site` already has its donor's weights."""
+        if self.leader.quorums or self.unfrozen:
+            return False
+        return self.accepted[site].fingerprint == self.current[self.donors[site]].fingerprint
 
     def events(self, before: Collection[str]) -> list[tuple[str, str]]:
         """Return this quorum's events as (site, description) pairs. `before` lists the previous quorum's members."""

@@ -27,6 +27,8 @@ class PublishedModel:
         stacks = state.stacks()
         # Without fragments and overlap the model equals the slow weights, which are constant until the next round.
         is_slow = outer.step.fragments == 1 and not outer.step.overlap
+        if is_slow and not members.quorum.steps:  # the checkpoint of a finished run has the averaged model instead
+            is_slow = state.has_slow_weights()
         rows = [
             slow if is_slow and slow.dtype == stack.dtype else stack.to("cpu", copy=True)
             for stack, slow in zip(stacks, outer.slow, strict=True)
@@ -90,19 +92,24 @@ def _mean(
 ) -> list[Tensor]:
     """Average the tensors of the sites whose values have arrived. Integer tensors keep this site's values.
 
+    So do tensors that are equal on all sites, which a sum and a division would change by rounding.
+
     Parameters
     ----------
     checked : int
         A site counts only if its first `checked` tensors are finite. Later tensors are buffers, such as -inf masks.
     """
     totals = [torch.zeros_like(x, dtype=sum_type(x.dtype), device="cpu") for x in own]
+    differing: set[int] = set()
     count = 0
     for tensors in everyone:
         if tensors is not None and all(ranks.gather(not any(map(_is_broken, tensors[:checked])))):
             count += 1
-            for total, tensor in zip(totals, tensors, strict=True):
+            for number, (total, x, tensor) in enumerate(zip(totals, own, tensors, strict=True)):
                 total.add_(tensor.cpu())
-    return [total.div_(count) if count and x.is_floating_point() else x for total, x in zip(totals, own, strict=True)]
+                if x.is_floating_point() and number not in differing and not torch.equal(x, tensor.to(x.device)):
+                    differing.add(number)
+    return [totals[number].div_(count) if number in differing else x for number, x in enumerate(own)]
 
 
 def _is_broken(tensor: Tensor) -> bool:

@@ -155,6 +155,11 @@ class RunState:
         """Return views of this rank's part of the buffers."""
         return [writable(real_values(buffer)) for buffer in self.tensors.buffers()]
 
+    def has_slow_weights(self) -> bool:
+        """Return whether the parameters equal the slow weights, rounded to the parameters' dtype."""
+        self.outer.wait_for_device()
+        return all(torch.equal(x, slow.to(x)) for x, slow in zip(self.stacks(), self.outer.slow, strict=True))
+
     def write_back(self) -> None:
         """Copy the flat parameter rows back to the model's parameters."""
         self.rows.scatter()
