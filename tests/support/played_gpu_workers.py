@@ -8,7 +8,7 @@ from unittest import mock
 import torch
 import torch.distributed as dist
 from mixer_workers import rank
-from played_gpu import on_gpu, played_gpu, to_gpu
+from played_gpu import on_gpu, played_gpu, tensors_in, to_gpu
 from torch import nn
 
 from topokit import design
@@ -39,6 +39,11 @@ def model_and_step(gpu, dtype):
     return model, optimizer, step
 
 
+def on_the_cpu(checkpoint):
+    assert not any(map(on_gpu, tensors_in(checkpoint))), "a checkpoint takes memory on the GPU"
+    return checkpoint
+
+
 def by_calls(model, optimizer, step, options):
     mixer = GossipMixer(model, options.pop("schedule", "complete"), **options)
     for number in range(STEPS):
@@ -48,7 +53,7 @@ def by_calls(model, optimizer, step, options):
         if mixer.mix(measure=number == 5).replaced:
             optimizer.state.clear()
         if number == 5:
-            mixer.load_state_dict(mixer.state_dict())
+            mixer.load_state_dict(on_the_cpu(mixer.state_dict()))
     return mixer.average_state_dict()["0.weight"]
 
 
@@ -84,7 +89,7 @@ def as_a_site(model, optimizer, step, options):
         while mixer.step < STEPS - 1:
             step(mixer.step)
             mixer.mix()
-        saved = mixer.state_dict()
+        saved = on_the_cpu(mixer.state_dict())
         with mixer.averaged():
             mean = model[0].weight.detach().to("cpu", copy=True)
     mixer.load_state_dict(saved)

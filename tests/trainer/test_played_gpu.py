@@ -8,11 +8,13 @@ import pytest
 import torch
 from elastic_sites import FOREVER
 from mixer_workers import run_all
-from played_gpu import played_gpu
+from played_gpu import on_gpu, played_gpu, to_gpu
 from played_gpu_workers import as_a_site, as_callbacks, by_calls, by_hooks, compare, trained
+from torch import nn
 from tree_workers import random_trees
 
 from topokit_trainer.compression import bits, make_compressor
+from topokit_trainer.elastic import ElasticMixer
 from topokit_trainer.elastic.lighthouse import coordination, host_and_port
 from topokit_trainer.gossip import OuterStep
 
@@ -41,8 +43,8 @@ TOLERANCE = 0.02
 def assert_equal_runs(ranks):
     for on_cpu, *on_gpus in ranks:
         assert np.isfinite(on_cpu).all()
-        for on_gpu in on_gpus:
-            assert np.linalg.norm(on_gpu - on_cpu) < TOLERANCE * np.linalg.norm(on_cpu)
+        for played in on_gpus:
+            assert np.linalg.norm(played - on_cpu) < TOLERANCE * np.linalg.norm(on_cpu)
 
 
 @pytest.fixture(scope="module")
@@ -79,12 +81,41 @@ def test_virtual_nodes():
         "dsgd": (trained, "ring"),
         "trees": (diloco_on, "tree-packing"),
     }
-    for ((on_cpu, on_gpu),) in run_all(1, calls).values():
-        assert on_gpu == pytest.approx(on_cpu, rel=1e-3)
+    for ((on_cpu, played),) in run_all(1, calls).values():
+        assert played == pytest.approx(on_cpu, rel=1e-3)
 
 
 def diloco_on(topology):
     return trained(topology, algorithm="diloco", local_steps=2, outer_compressor="int:8")
+
+
+@pytest.mark.parametrize("moved", [0, 1])
+def test_a_model_on_two_devices_takes_its_outer_step(moved):
+    model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
+    expected = [parameter.detach() + 0.5 for parameter in model.parameters()]
+    with played_gpu():
+        to_gpu(model[moved])
+        outer = OuterStep("average", lr=0.5)
+        with ElasticMixer(model, "tree-packing", state=[], every=1, outer=outer) as mixer:
+            for parameter in model.parameters():
+                parameter.grad = torch.full_like(parameter, -1.0)
+            torch.optim.SGD(model.parameters(), lr=1.0, foreach=False).step()
+            mixer.mix()
+        assert [on_gpu(layer.weight) for layer in model] == [moved == 0, moved == 1]
+    torch.testing.assert_close(list(model.parameters()), expected)
+
+
+def test_master_weights_write_each_dtype_in_a_call_of_its_own():
+    """Before PyTorch 2.11, CUDA writes all targets of ``_foreach_copy_`` in the dtype of the first."""
+    model = nn.Sequential(nn.Linear(8, 8).bfloat16(), nn.LayerNorm(8))
+    masters = [parameter.detach().float().clone() for parameter in model.parameters()]
+    with (
+        mock.patch.object(torch, "_foreach_copy_", wraps=torch._foreach_copy_) as copy,
+        ElasticMixer(model, "tree-packing", state=[], every=1, master_weights=masters) as mixer,
+    ):
+        mixer.mix()
+    written = {frozenset(target.dtype for target in call.args[0]) for call in copy.call_args_list}
+    assert written == {frozenset([HALF]), frozenset([SINGLE])}
 
 
 def pack_signs():

@@ -82,8 +82,12 @@ def version_of(tensor: Tensor) -> int:
 
 def copy_each_(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
     """Copy each source into its target. On a GPU, this launches few kernels instead of one per tensor."""
-    if targets:
-        torch._foreach_copy_(list(targets), list(sources))
+    # One call per combination: before PyTorch 2.11, CUDA writes all targets of a call in the dtype of the first.
+    groups: dict[tuple[object, ...], list[tuple[Tensor, Tensor]]] = {}
+    for target, source in zip(targets, sources, strict=True):
+        groups.setdefault((target.dtype, target.device, source.dtype, source.device), []).append((target, source))
+    for pairs in groups.values():
+        torch._foreach_copy_([target for target, _ in pairs], [source for _, source in pairs])
 
 
 def calls_step_hooks(optimizer: Optimizer) -> bool:

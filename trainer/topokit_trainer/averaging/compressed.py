@@ -114,7 +114,7 @@ class CompressedRounds:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the consensus step size and this rank's public estimates."""
-        return {"gamma": self.gamma, "replicas": [own.clone() for own in self._replicas.own]}
+        return {"gamma": self.gamma, "replicas": [own.to("cpu", copy=True) for own in self._replicas.own]}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore a saved state. In the next round, each rank sends its public estimates to its peers."""

@@ -106,7 +106,7 @@ class SparseGather(Averaging):
         for x, error in zip(block.values, block.errors, strict=True):
             # Replace NaN and Inf by zero, or they would stay in the error buffer forever.
             error.mul_(self._sparsity.decay).add_(x).nan_to_num_(0.0, 0.0, 0.0)
-        table = torch.empty((nodes, codec.size), dtype=torch.uint8)
+        table = torch.empty((nodes, codec.size), dtype=torch.uint8, device="cpu")
         table[self._local.start : self._local.stop] = codec.encode(block.errors)
         self.members.count_bytes(nodes * (nodes - 1) * codec.size)
         lost = yield from self._gather(transport, table)

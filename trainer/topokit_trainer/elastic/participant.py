@@ -245,7 +245,8 @@ class Participant:
 
     def saved(self, *, training: bool) -> dict[str, Any]:
         """Return the checkpoint entries that are specific to this site, including random states if `training`."""
-        on_gpu = [torch.cuda.get_rng_state()] if torch.cuda.is_initialized() else []
+        device = self.members.world.device
+        on_gpu = [torch.cuda.get_rng_state(device)] if device.type == "cuda" else []
         return {
             "site": self._site,
             "rank": self._ranks.rank,
@@ -289,8 +290,8 @@ class Participant:
         on_cpu, *on_gpu = self._random_states
         self._random_states = None
         torch.set_rng_state(on_cpu.cpu())
-        if on_gpu and torch.cuda.is_available():
-            torch.cuda.set_rng_state(on_gpu[0].cpu())
+        if on_gpu and self.members.world.device.type == "cuda":
+            torch.cuda.set_rng_state(on_gpu[0].cpu(), self.members.world.device)
 
     # Rounds
 

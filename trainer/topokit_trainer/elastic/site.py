@@ -117,9 +117,8 @@ class SiteRanks:
             self.outbox.publish(what, encoded if borrowed else encoding.copied(encoded), borrowed)
 
     def copy_of(self, value: Any) -> Any:
-        """Return a copy of `value` with only tensors and built-in types, which ``torch.load`` accepts."""
-        encoded = encoding.encode(value)
-        return encoding.decode(encoded._replace(tensors=[x.clone() for x in encoded.tensors]), self._layouts)
+        """Return a copy of `value` on the CPU, with only tensors and built-in types, which ``torch.load`` accepts."""
+        return encoding.decode(encoding.copied(encoding.encode(value)), self._layouts)
 
     def request(
         self, what: str, peer: SiteReport, meter: Meter | None = None, like: Any = None

@@ -125,7 +125,7 @@ class RunState:
 
     def _build(self) -> None:
         chosen = self.averaged_parameters(self.unfrozen)
-        self.rows = ParameterRows(chosen, set(chosen), self._masters)
+        self.rows = ParameterRows(chosen, set(chosen), self._masters, self._first_averaging.members.world.device)
         layout = Layout.of_rows(self.rows, self.tensors.model)
         # The averaging determines the block sizes. Always use the initial averaging, so that all sites' blocks agree.
         self.outer = OuterSteps(self._step, self._every, self.rows.gather(), self._first_averaging, layout)

@@ -133,7 +133,8 @@ class CallbackMixer(GossipMixer):
 
         Weights that were loaded after `show_average`, such as a best checkpoint, are kept instead.
         """
-        self.state_dict()  # waits for an overlapped outer step, whose messages must not outlive the process group
+        if self._member is not None and self._member.memory is not None and self._member.memory.outer is not None:
+            self._member.memory.outer.wait_for_messages()  # they must not outlive the process group
         self.show_average()
 
     def _note_trained(self) -> None:

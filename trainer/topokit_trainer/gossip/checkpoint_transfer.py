@@ -16,6 +16,7 @@ from topokit_trainer.ranks.routed_group import reachability_of
 from topokit_trainer.torch_private import default_store
 
 KEY = "gossip_ranks"  # the checkpoint key that holds a dict from each rank to its state
+PIECE = 1 << 26  # bytes per message
 PATIENCE = timedelta(seconds=10)  # how long a rank waits for the other ranks after an exception
 
 
@@ -99,14 +100,28 @@ def _transfer(value: Any, source: int, target: int) -> tuple[Any, int]:
     if rank not in path:
         return None, 0
     position = path.index(rank)
-    message = [b""]
+    buffer = BytesIO()
     if rank == source:
-        buffer = BytesIO()
         torch.save(value, buffer)  # unlike a plain pickle, this can be loaded to the CPU
-        message = [buffer.getvalue()]
     else:
-        dist.recv_object_list(message, src=path[position - 1])
+        _receive(buffer, path[position - 1])
+    buffer.seek(0)
     if rank == target:  # the data comes from a rank of this run, so it is trusted like any object that ranks exchange
-        return torch.load(BytesIO(message[0]), map_location="cpu", weights_only=False), 0
-    dist.send_object_list(message, dst=path[position + 1])
-    return None, len(message[0])
+        return torch.load(buffer, map_location="cpu", weights_only=False), 0
+    _send(buffer, path[position + 1])
+    return None, buffer.tell()
+
+
+def _send(buffer: BytesIO, target: int) -> None:
+    """Send the bytes in pieces, followed by an empty one, because NCCL puts each message on both GPUs."""
+    while piece := buffer.read(PIECE):
+        dist.send_object_list([piece], dst=target)
+    dist.send_object_list([b""], dst=target)
+
+
+def _receive(buffer: BytesIO, source: int) -> None:
+    while True:
+        message = [b""]
+        dist.recv_object_list(message, src=source)
+        if not buffer.write(message[0]):
+            return

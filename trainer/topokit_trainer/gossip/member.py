@@ -65,7 +65,7 @@ class Member:
         self._progress = progress
 
         require_whole(world, tensors.parameters)
-        self.rows = ParameterRows(tensors.parameters, masters=masters)
+        self.rows = ParameterRows(tensors.parameters, masters=masters, device=world.device)
         common = {name: getattr(options, name) for name in ("every", "outer", "compressor", "broadcast")}
         initial_sync.verify_across_ranks(world, schedule, self.rows, common, tensors.model)
         if options.outer is None or not options.outer.all_reduces or schedule.trees is not None:
@@ -246,7 +246,7 @@ class Member:
             )
         self._join(UNFREEZE)
         kept = {slot.parameter for slot in self.rows.slots}
-        self.rows = ParameterRows(self._tensors.parameters, kept, self._masters)
+        self.rows = ParameterRows(self._tensors.parameters, kept, self._masters, self._world.device)
         self._tensors.accept_unfrozen()
         initial_sync.verify_across_ranks(self._world, self._schedule, self.rows, {}, self._tensors.model)
 

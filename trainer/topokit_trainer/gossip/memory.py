@@ -130,7 +130,7 @@ class Memory:
         return {
             "compressed": None if self.compressed is None else self.compressed.state_dict(),
             "outer": None if self.outer is None else self.outer.state_dict(),
-            "loaded": None if loaded is None else [stack.clone() for stack in loaded],
+            "loaded": None if loaded is None else [stack.to("cpu", copy=True) for stack in loaded],
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:

@@ -89,7 +89,7 @@ def ranks_of(mesh: DeviceMesh | None, parameters: Sequence[nn.Parameter]) -> Wor
         raise InputError(f"mesh has {mesh.ndim} axes ({names}); pass the one along which ranks gossip: mesh[NAME]")
     group = mesh.get_group() if mesh is not None else dist.group.WORLD
     assert group is not None
-    if device != place and dist.get_world_size(group) > 1 and "cpu" not in backends_of(group):
+    if device.type == "cpu" and dist.get_world_size(group) > 1 and "cpu" not in backends_of(group):
         raise InputError(
             f"a model on {place.type} is mixed on the CPU, and the process group has no backend for the CPU; add one, "
             'as in init_process_group("cpu:gloo,xpu:xccl"), or let the mixer create the process group'

@@ -30,7 +30,7 @@ def finite_rows(stacks: Sequence[Tensor]) -> Tensor:
                 continue  # a finite sum proves that all values are finite; an infinite sum may be a mere overflow
             # Call aminmax on each row separately: over a whole tensor it runs at memory speed, but not with `dim`.
             ends = [torch.stack(row.aminmax()) for row in stack]
-            fine &= torch.stack(ends).isfinite().all(dim=1, keepdim=True)
+            fine &= torch.stack(ends).isfinite().all(dim=1, keepdim=True).to(fine.device)
     return fine
 
 

@@ -19,7 +19,6 @@ from torch import Tensor
 from topokit.errors import InputError
 from topokit_trainer.averaging.interface import Averaging, Block
 from topokit_trainer.averaging.pipeline import Pipeline
-from topokit_trainer.local.timing import seconds_when_done
 from topokit_trainer.mixing.consensus import sum_type
 from topokit_trainer.mixing.finite import finite_rows
 from topokit_trainer.outer.isotropy import make_isotropic_
@@ -197,8 +196,8 @@ class OuterSteps:
 
     def wait_for_device(self) -> None:
         """Wait until offloaded state can be read on the CPU."""
-        if self.step.offload:
-            seconds_when_done()
+        if self.step.offload and self._devices[0].type == "cuda":
+            torch.cuda.current_stream(self._devices[0]).synchronize()
 
     @torch.no_grad()
     def finish(self, stacks: Sequence[Tensor]) -> None:
@@ -311,11 +310,13 @@ class OuterSteps:
     # Checkpoints
 
     def state_dict(self, copy: bool = True) -> dict[str, Any]:
-        """Return what a run needs to resume; this waits for the messages of an exchange under way."""
+        """Return what a run needs to resume, with copies on the CPU. This waits for the messages under way."""
         self.wait_for_messages()
         self.wait_for_device()
         tensors = {"slow": self.slow, "kept": self.kept, "errors": self.errors}
-        state: dict[str, Any] = {name: [x.clone() if copy else x for x in xs] for name, xs in tensors.items()}
+        state: dict[str, Any] = {
+            name: [x.to("cpu", copy=True) if copy else x for x in xs] for name, xs in tensors.items()
+        }
         return state | {"rounds": self.rounds, "under way": self._saved_exchange()}
 
     def _saved_exchange(self) -> dict[str, Any] | None:
@@ -326,7 +327,7 @@ class OuterSteps:
         saved: dict[str, Any] = {"steps": self._under_way.steps, "fragment": self._under_way.fragment}
         saved["nodes"] = self._nodes
         for name, used in vars(self._under_way.messages[0]).items():
-            saved[name] = [torch.zeros_like(x) for x in fragment.of(self.slow)] if used else []
+            saved[name] = [torch.zeros_like(x, device="cpu") for x in fragment.of(self.slow)] if used else []
             for block, message in self._blocks_under_way():
                 for target, x in zip(block.shape.of(saved[name]), getattr(message, name), strict=True):
                     target.copy_(x)

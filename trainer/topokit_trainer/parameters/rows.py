@@ -41,7 +41,7 @@ class Slot:
 
 
 class ParameterRows:
-    """A rank's trainable parameters, flattened into one row per dtype and device. Tied parameters appear once.
+    """A rank's trainable parameters, flattened into one row per dtype. Tied parameters appear once.
 
     Parameters
     ----------
@@ -50,6 +50,9 @@ class ParameterRows:
     masters : callable, optional
         Returns the optimizer's master copy of a parameter, or None. The rows then hold the master values, in float32 or
         wider, and `scatter` writes to both the parameters and the master copies.
+    device : torch.device, optional
+        The device of the rows, by default that of the first trained parameter. Parameters on other devices, as with
+        ``device_map="auto"``, are copied there for each round.
 
     Attributes
     ----------
@@ -58,23 +61,29 @@ class ParameterRows:
     """
 
     def __init__(
-        self, parameters: Iterable[nn.Parameter], kept: Collection[nn.Parameter] = (), masters: Masters | None = None
+        self,
+        parameters: Iterable[nn.Parameter],
+        kept: Collection[nn.Parameter] = (),
+        masters: Masters | None = None,
+        device: torch.device | None = None,
     ) -> None:
         trained = [p for p in dict.fromkeys(parameters) if p.requires_grad or p in kept]
         _require_values(trained)
         self._masters = masters
         self.stacks: list[Tensor] = []
         self.slots: list[Slot] = []
-        groups: dict[tuple[torch.dtype, torch.device], list[nn.Parameter]] = {}
+        device = device or mixing_device(local_part(trained[0]).device)
+        groups: dict[torch.dtype, list[nn.Parameter]] = {}
         for parameter in trained:
             values = real_values(parameter)
             dtype = values.dtype if masters is None else torch.promote_types(values.dtype, torch.float32)
-            groups.setdefault((dtype, mixing_device(values.device)), []).append(parameter)
+            groups.setdefault(dtype, []).append(parameter)
         storages = Counter(_storage_of(parameter) for parameter in trained if _is_plain(parameter))
-        for (dtype, device), members in groups.items():
+        shares_memory = masters is None and device.type == "cpu"
+        for dtype, members in groups.items():
             for slot in self._add_stack(members, dtype, device):
                 slot.place.copy_(self._source(slot.parameter))
-                if masters is None and _can_move(slot.parameter) and storages[_storage_of(slot.parameter)] == 1:
+                if shares_memory and _can_move(slot.parameter) and storages[_storage_of(slot.parameter)] == 1:
                     slot.parameter.data = slot.place
 
     def _add_stack(self, members: list[nn.Parameter], dtype: torch.dtype, device: torch.device) -> list[Slot]:

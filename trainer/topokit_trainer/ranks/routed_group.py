@@ -135,7 +135,7 @@ class RoutedGroup(dist.ProcessGroup):
         for peer in np.flatnonzero(self.reachability.beside[self._rank]).tolist():
             if peer != self._rank:
                 post = self._gloo.send if peer > self._rank else self._gloo.recv
-                post([torch.zeros(1)], peer, HELLO).wait()
+                post([torch.zeros(1, device="cpu")], peer, HELLO).wait()
                 self._hellos[peer] = None
 
     def connect(self, peer: int) -> None:
@@ -149,11 +149,11 @@ class RoutedGroup(dist.ProcessGroup):
                 "avoids blocked pairs"
             )
         if self.reachability.opens[self._rank, peer]:
-            self._hellos[peer] = self._gloo.send([torch.zeros(1)], peer, HELLO)
+            self._hellos[peer] = self._gloo.send([torch.zeros(1, device="cpu")], peer, HELLO)
             self._handshakes.announce(peer)
         else:
             self._handshakes.wait_for(peer)
-            self._gloo.recv([torch.zeros(1)], peer, HELLO).wait()
+            self._gloo.recv([torch.zeros(1, device="cpu")], peer, HELLO).wait()
             self._hellos[peer] = None
 
     # Methods that torch.distributed calls

@@ -185,10 +185,11 @@ def ring_bytes(members: int, size: int) -> float:
 def empty_inbox(world: World, shape: Sequence[int], dtype: torch.dtype, device: torch.device | None = None) -> Tensor:
     """Allocate a tensor that the backend can receive into: in pinned CPU memory if messages pass through the CPU."""
     if world.staged:
-        return torch.empty(shape, dtype=dtype, pin_memory=True)
+        return torch.empty(shape, dtype=dtype, device="cpu", pin_memory=True)
     return torch.empty(shape, dtype=dtype, device=device or world.device)
 
 
 def _on_host(tensor: Tensor) -> Tensor:
     """Start an asynchronous copy of a GPU tensor to pinned CPU memory. Synchronize the stream before reading it."""
-    return torch.empty(tensor.shape, dtype=tensor.dtype, pin_memory=True).copy_(tensor, non_blocking=True)
+    pinned = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=True)
+    return pinned.copy_(tensor, non_blocking=True)
