@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from traceback import format_exc
 from typing import Any
 
@@ -37,11 +36,9 @@ def check_all(runs: Sequence[Run], check: Callable[[Run], None]) -> None:
 
 def _settled(run: Run) -> TrainConfig:
     """Return the run's configuration as it is stored in its folder, with ``auto`` resolved to an algorithm."""
-    from topokit_trainer.algorithms import algorithm_for
+    from topokit_trainer.algorithms import with_algorithm
 
-    if run.config.algorithm == "auto":
-        return replace(run.config, algorithm=algorithm_for(run.schedule))
-    return run.config
+    return with_algorithm(run.config, run.schedule)
 
 
 def _check_folder(run: Run) -> None:

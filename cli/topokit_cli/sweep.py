@@ -17,6 +17,7 @@ from topokit_cli.sources import is_name, resolve, takes_weights
 from topokit_cli.sweep_values import values_of
 from topokit_trainer.catalog import ALGORITHMS
 from topokit_trainer.config import ASYNCHRONOUS, TrainConfig, config_from_arguments, listed, readers
+from topokit_trainer.config_file import overridden
 from topokit_trainer.settings import flag
 
 if TYPE_CHECKING:
@@ -72,7 +73,8 @@ def methods_of(file: Mapping[str, Any], given: Mapping[str, Any]) -> list[Method
     shared = {name: value for name, value in file.items() if name != "methods"}
     methods = []
     for label, own in (file.get("methods") or {"": {}}).items():
-        values = {name: values_of(name, value) for name, value in {**shared, **own, **given}.items()}
+        merged = overridden(overridden(shared, own), given)
+        values = {name: values_of(name, value) for name, value in merged.items()}
         if "data" not in values and _holds_mnist(values.get("data_path", ())):
             values["data"] = ["mnist"]
         methods.append(Method(label, values, own.keys() - given.keys()))

@@ -15,9 +15,12 @@ from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 from launched import python
 
+from topokit import design
 from topokit.designer import design
 from topokit.errors import InputError
 from topokit_cli.main import main
+from topokit_cli.main import main as cli_main
+from topokit_trainer import train
 from topokit_trainer.algorithms import make_algorithm
 from topokit_trainer.catalog import DATASETS, MODELS, OPTIMIZERS
 from topokit_trainer.config import (
@@ -29,6 +32,7 @@ from topokit_trainer.config import (
     help_of,
 )
 from topokit_trainer.config_file import read_run, write_run
+from topokit_trainer.launch.command import main as rank_main
 from topokit_trainer.launch.command import main as run_rank
 from topokit_trainer.record import plots
 from topokit_trainer.record.telemetry import read_metrics
@@ -238,7 +242,37 @@ def test_the_outer_options_reach_every_algorithm_with_outer_steps(name):
         assert constants(outer_momentum=0.5) == (lr, 0.5)
     assert constants(outer_lr=0.4, outer_momentum=0.0) == (0.4, 0.0)
     typed = TrainConfig(algorithm=name, outer_lr=0.7, outer_momentum=0.9, outer_every=30)
-    assert typed == TrainConfig(algorithm=name, outer_step="0.7,0.9", local_steps=30)
+    assert typed.trajectory() == TrainConfig(algorithm=name, outer_step="0.7,0.9", local_steps=30).trajectory()
+    assert make_algorithm(typed).local_steps == 30
+
+
+def test_a_configuration_keeps_what_was_passed_and_can_be_replaced():
+    passed = {"algorithm": "diloco", "outer_lr": 0.7, "outer_momentum": 0.9, "outer_every": 30}
+    config = TrainConfig(**passed)
+    assert config.to_dict() == TrainConfig().to_dict() | passed
+    changed = make_algorithm(replace(config, outer_lr=0.5, outer_every=10))
+    assert (changed.outer_step.lr, changed.outer_step.momentum, changed.local_steps) == (0.5, 0.9, 10)
+    slowmo = TrainConfig(algorithm="dsgd", outer_every=5)
+    assert slowmo.outer_constants() == (1.0, 0.5)
+    assert replace(slowmo, algorithm="diloco").outer_constants() == (None, None)
+
+
+@pytest.mark.parametrize("front", ["topokit train", "python -m topokit_trainer"])
+def test_options_override_a_saved_run_in_either_spelling(front, tmp_path):
+    config = TrainConfig(algorithm="diloco", outer_lr=0.7, outer_momentum=0.9, outer_every=2, steps=1, gradients="loop")
+    train(design("ring", 3), replace(config, out=tmp_path / "run"))
+    words = [
+        str(tmp_path / "run" / "run.toml"),
+        "--outer-lr",
+        "0.5",
+        "--outer-every",
+        "3",
+        "--out",
+        str(tmp_path / "b"),
+    ]
+    assert (cli_main(["train", *words]) if front == "topokit train" else rank_main(words)) == 0
+    stored = json.loads((tmp_path / "b" / "config.json").read_text())
+    assert (stored["outer_step"], stored["local_steps"], stored["outer_every"]) == ("0.5,0.9", 3, 0)
 
 
 def test_diloco_does_not_mistake_stored_defaults_of_slowmo_for_its_own(tmp_path):

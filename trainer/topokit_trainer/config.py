@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import Field, asdict, dataclass, fields
+from dataclasses import Field, asdict, dataclass, fields, replace
 from numbers import Real
 from pathlib import Path
 from typing import Any, Literal, get_args, get_origin, get_type_hints
@@ -271,23 +271,19 @@ class TrainConfig:
     )
 
     def __post_init__(self) -> None:
-        """Validate the values, and normalize those that have several spellings."""
+        """Validate the values, and convert them to the types of their fields."""
         if isinstance(self.consensus_step, Real) and not isinstance(self.consensus_step, bool):
-            self._set(consensus_step=repr(float(self.consensus_step)))
+            vars(self)["consensus_step"] = repr(float(self.consensus_step))
         for f in fields(self):
-            self._set(**{f.name: checked(f, getattr(self, f.name), TYPES[f.name], CHOICES.get(f.name, ()))})
+            vars(self)[f.name] = checked(f, getattr(self, f.name), TYPES[f.name], CHOICES.get(f.name, ()))
         self._check_data()
         self._check_optimizer()
         if self.algorithm in DILOCO_KIND:
-            self._settle_diloco()
+            self._check_diloco()
         else:
-            self._settle_slowmo()
+            self._check_slowmo()
         if self.algorithm in ALGORITHMS:  # a user-defined algorithm declares its own options
             self.refuse_ignored(ALGORITHMS[self.algorithm].options)
-
-    def _set(self, **values: Any) -> None:
-        for name, value in values.items():
-            object.__setattr__(self, name, value)
 
     def _check_data(self) -> None:
         if self.data == "mnist" and self.data_path is None:
@@ -307,15 +303,12 @@ class TrainConfig:
                 f"squarm-sgd is SGD with Nesterov momentum; with {self.optimizer}, use the algorithm 'sparq-sgd'"
             )
 
-    def _settle_diloco(self) -> None:
-        """Normalize the two spellings of the outer step's options, so that equal runs have equal settings."""
-        if self.outer_every:
-            if self.local_steps not in (1, self.outer_every):
-                raise InputError(
-                    f"--local-steps {self.local_steps} and --outer-every {self.outer_every} both set the interval of "
-                    f"the outer steps of {self.algorithm}: pass only one of them"
-                )
-            self._set(local_steps=self.outer_every, outer_every=0)
+    def _check_diloco(self) -> None:
+        if self.outer_every and self.local_steps not in (1, self.outer_every):
+            raise InputError(
+                f"--local-steps {self.local_steps} and --outer-every {self.outer_every} both set the interval of "
+                f"the outer steps of {self.algorithm}: pass only one of them"
+            )
         for name in SLOWMO:
             if getattr(self, name) is not None and self.outer_step != "auto":
                 raise InputError(
@@ -324,37 +317,55 @@ class TrainConfig:
                 )
         if self.outer_lr == 0:
             raise InputError(f"--outer-lr of {self.algorithm} must be above 0, got 0")
-        if self.outer_lr is not None and self.outer_momentum is not None:
-            self._set(outer_step=f"{self.outer_lr},{self.outer_momentum}", outer_lr=None, outer_momentum=None)
 
-    def _settle_slowmo(self) -> None:
-        """With --outer-every, fill in SlowMo's defaults. Without it, reject a non-default outer lr or momentum."""
+    def _check_slowmo(self) -> None:
         if self.outer_every > self.steps:
             raise InputError(f"--outer-every {self.outer_every} is more than the {self.steps} --steps of the run")
         for name, default in SLOWMO.items():
-            value = getattr(self, name)
-            if self.outer_every:
-                self._set(**{name: default if value is None else value})
-            elif value in (None, default):
-                self._set(**{name: None})
-            else:
+            if not self.outer_every and getattr(self, name) not in (None, default):
                 raise InputError(
                     f"{flag(name)} only applies to outer steps: pass --outer-every, or an --algorithm such as 'diloco'"
                 )
 
+    def _derived(self) -> dict[str, Any]:
+        """Return the values in which `canonical` differs from what was passed."""
+        if self.algorithm not in DILOCO_KIND:
+            passed = {name: getattr(self, name) for name in SLOWMO if getattr(self, name) is not None}
+            return SLOWMO | passed if self.outer_every else dict.fromkeys(SLOWMO)
+        derived: dict[str, Any] = {"local_steps": self.outer_every or self.local_steps, "outer_every": 0}
+        if self.outer_lr is not None and self.outer_momentum is not None:
+            derived |= {"outer_step": f"{self.outer_lr},{self.outer_momentum}", **dict.fromkeys(SLOWMO)}
+        return derived
+
+    def canonical(self) -> TrainConfig:
+        """Return the same run in the spelling that algorithms read and run folders store.
+
+        SlowMo's defaults are filled in. DiLoCo and related algorithms use `local_steps` instead of `outer_every`, and
+        `outer_step` instead of both `outer_lr` and `outer_momentum`.
+
+        Examples
+        --------
+        >>> config = TrainConfig(algorithm="diloco", outer_every=30)
+        >>> config.local_steps, config.canonical().local_steps
+        (1, 30)
+        """
+        return replace(self, **self._derived())
+
     def outer_constants(self) -> tuple[float | None, float | None]:
         """Return the learning rate and the momentum of the outer steps. None means the algorithm's default."""
-        if self.outer_step == "auto":
-            return self.outer_lr, self.outer_momentum
-        return parse_outer_step(self.outer_step)
+        config = self.canonical()
+        if config.outer_step == "auto":
+            return config.outer_lr, config.outer_momentum
+        return parse_outer_step(config.outer_step)
 
     def refuse_ignored(self, read: Collection[str]) -> None:
         """Raise `InputError` if a setting that the algorithm would ignore differs from its default.
 
         `read` lists the algorithm-specific settings that the algorithm uses.
         """
+        values = vars(self) | self._derived()
         for f in fields(self):
-            if f.name not in read and getattr(self, f.name) != f.default and readers(f.name):
+            if f.name not in read and values[f.name] != f.default and readers(f.name):
                 outer = f.name == "compressor" and "outer_compressor" in read
                 instead = "; use --outer-compressor instead" if outer else ""
                 owners = listed(readers(f.name))
@@ -366,7 +377,7 @@ class TrainConfig:
 
     def trajectory(self) -> dict[str, Any]:
         """Return the settings that determine the training results. A run can only resume if they are unchanged."""
-        values = self.to_dict()
+        values = self.to_dict() | self._derived()
         return {f.name: values[f.name] for f in fields(self) if not f.metadata["changeable"]}
 
 

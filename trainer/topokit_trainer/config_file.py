@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import tomllib
+from collections.abc import Mapping
 from dataclasses import fields
 from difflib import get_close_matches
 from pathlib import Path
@@ -11,7 +12,8 @@ from typing import Any
 
 from topokit.errors import InputError
 from topokit.files import read_bytes, write_bytes
-from topokit_trainer.config import TYPES, TrainConfig, stored_settings
+from topokit_trainer.config import DILOCO_KIND, SLOWMO, TYPES, TrainConfig, stored_settings
+from topokit_trainer.option_values import parse_outer_step
 from topokit_trainer.settings import flag
 
 SCHEDULE = {"schedule": str, "nodes": int, "weights": str}
@@ -92,6 +94,27 @@ def _check_type(name: str, value: Any, where: str) -> None:
         accepted |= {float, int}
     if type(value) not in accepted:
         raise InputError(f"{where} must be {WORDS[expected]}, got {value!r}")
+
+
+def overridden(earlier: Mapping[str, Any], later: Mapping[str, Any]) -> dict[str, Any]:
+    """Merge settings. A later setting also replaces an earlier one that sets the same value under another name.
+
+    Examples
+    --------
+    >>> overridden({"outer_step": "0.7,0.9"}, {"outer_lr": 0.5})
+    {'outer_lr': 0.5, 'outer_momentum': 0.9}
+    """
+    kept = dict(earlier)
+    pair = kept.get("outer_step", "auto")
+    if "outer_step" in later:
+        kept = {name: value for name, value in kept.items() if name not in SLOWMO}
+    elif later.keys() & SLOWMO and isinstance(pair, str) and pair != "auto" and ";" not in pair:  # not for a sweep
+        del kept["outer_step"]
+        kept["outer_lr"], kept["outer_momentum"] = parse_outer_step(pair)
+    intervals = ("local_steps", "outer_every")
+    if later.keys() & intervals and {**earlier, **later}.get("algorithm") in DILOCO_KIND:
+        kept = {name: value for name, value in kept.items() if name not in intervals}
+    return {**kept, **later}
 
 
 def require_schedule(path: str | Path, settings: dict[str, Any]) -> None:

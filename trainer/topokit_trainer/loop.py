@@ -7,7 +7,7 @@ import signal
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from math import inf, isfinite, sqrt
 from pathlib import Path
 from typing import Any, TypeVar
@@ -18,7 +18,7 @@ from topokit.errors import InputError, TopokitError
 from topokit.schedule import Schedule
 from topokit.schedule.survivors import Survivors
 from topokit.spectral import beta
-from topokit_trainer.algorithms import algorithm_for, make_algorithm
+from topokit_trainer.algorithms import make_algorithm, with_algorithm
 from topokit_trainer.assembly import Overrides, assemble, perturb
 from topokit_trainer.asynchronous.worker import Worker, on_real_clock
 from topokit_trainer.config import ASYNCHRONOUS, TrainConfig
@@ -138,8 +138,7 @@ class Trainer:
             raise InputError(
                 "search_active needs several runs: use topokit_trainer.search.search_active, or topokit train"
             )
-        if config.algorithm == "auto":
-            config = replace(config, algorithm=algorithm_for(schedule))
+        config = with_algorithm(config, schedule)
         self.schedule, self.config, self.world = schedule, config, world or World()
         self._say: Reporter = report or (lambda line: None)
         self.report: Reporter = self._say if self.world.rank == 0 else lambda line: None
@@ -176,7 +175,8 @@ class Trainer:
         # Asynchronous algorithms need an all-gather to count rounds.
         in_rounds = schedule.nodes > 1 and config.algorithm not in ASYNCHRONOUS
         if in_rounds and self.algorithm.local_steps > config.steps and not self.algorithm.rounds(config.steps):
-            notes.append(f"the nodes never average, because --local-steps {config.local_steps} is more than --steps")
+            local_steps = self.algorithm.local_steps
+            notes.append(f"the nodes never average, because --local-steps {local_steps} is more than --steps")
         if schedule.trees is not None and not self.algorithm.uses_trees:
             notes.append(
                 f"{config.algorithm} does not use the schedule's trees; local-sgd and algorithms with outer steps do"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from inspect import signature
 from typing import cast
 
@@ -53,6 +54,11 @@ def algorithm_for(schedule: Schedule) -> str:
     return "push-sum" if schedule.mixing == "column-stochastic" else "dsgd"
 
 
+def with_algorithm(config: TrainConfig, schedule: Schedule) -> TrainConfig:
+    """Return the configuration with the algorithm ``auto`` replaced by the default for the schedule."""
+    return replace(config, algorithm=algorithm_for(schedule)) if config.algorithm == "auto" else config
+
+
 def make_algorithm(config: TrainConfig) -> Algorithm:
     """Build the configured algorithm: a built-in one, or a user-defined class.
 
@@ -66,6 +72,7 @@ def make_algorithm(config: TrainConfig) -> Algorithm:
     >>> make_algorithm(TrainConfig(algorithm="dsgd", order="awc", local_steps=4)).local_steps
     4
     """
+    config = config.canonical()
     if config.algorithm in ALGORITHMS:
         made = import_object(f"{__name__}.{ALGORITHMS[config.algorithm].home}", "--algorithm")
     else:
@@ -74,7 +81,7 @@ def make_algorithm(config: TrainConfig) -> Algorithm:
     if config.outer_every == 0:
         return algorithm
     lr, momentum = config.outer_constants()
-    assert lr is not None  # `TrainConfig` sets both if --outer-every is used
+    assert lr is not None  # `canonical` sets both if --outer-every is used
     assert momentum is not None
     return cast(Algorithm, OuterMomentum(algorithm, config.outer_every, momentum, lr))
 

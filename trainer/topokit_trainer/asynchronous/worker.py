@@ -14,13 +14,12 @@ import signal
 import time
 from collections.abc import Callable
 from contextlib import closing
-from dataclasses import replace
 from pathlib import Path
 from typing import cast
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit_trainer.algorithms import algorithm_for, make_algorithm
+from topokit_trainer.algorithms import algorithm_for, make_algorithm, with_algorithm
 from topokit_trainer.algorithms.async_gossip import AsyncGossip
 from topokit_trainer.assembly import Overrides, assemble, perturb
 from topokit_trainer.asynchronous.gossip import Gossip
@@ -74,8 +73,7 @@ class Worker:
     ) -> None:
         self.out = check_real_clock(schedule, config, world.size)
         self.observers = observers(config, given.on_evaluation)
-        if config.algorithm == "auto":
-            config = replace(config, algorithm=algorithm_for(schedule))
+        config = with_algorithm(config, schedule)
         self.schedule, self.config, self.world = schedule, config, world
         self.report = report or (lambda line: None)
         self.rank, self.goal = world.rank, config.steps * schedule.nodes
@@ -91,7 +89,7 @@ class Worker:
         edges = zip(rule.edges.tolist(), map(float, rule.rates), strict=True)
         self.near = dict(sorted((u + v - self.rank, rate) for (u, v), rate in edges if self.rank in (u, v)))
         # The target number of averagings per gradient, for an average node.
-        self.rate = 2.0 if self.late else 2 * float(sum(rule.rates)) / schedule.nodes / config.local_steps
+        self.rate = 2.0 if self.late else 2 * float(sum(rule.rates)) / schedule.nodes / algorithm.local_steps
         epoch = assembly.nodes.batches.batches_per_epoch
         self.recorder = Recorder(schedule, config, self.out, assembly.evaluator, epoch)
         self.snapshots = self.recorder.snapshots
@@ -136,7 +134,7 @@ class Worker:
         self.gossip = Gossip(self.peers, self.learner.state, self.near, partners, self.late)
         # Each gradient earns a Poisson number of credits, whose mean is the sum of the edge rates. In AD-PSGD it earns
         # exactly one, because each gradient comes with one averaging.
-        rate = sum(self.near.values()) / config.local_steps
+        rate = sum(self.near.values()) / self.learner.local_steps
         self.credit = (lambda: 1.0) if self.late else (lambda: float(credits.poisson(rate)))
         if self.peers.incarnation:
             self._catch_up()  # a restarted rank's parameters may be stale, so replace them before averaging

@@ -12,8 +12,8 @@ from functools import partial
 
 from topokit.errors import InputError, TopokitError
 from topokit.schedule import Schedule
-from topokit_trainer.config import TrainConfig, add_arguments, config_from_arguments
-from topokit_trainer.config_file import read_run
+from topokit_trainer.config import TYPES, TrainConfig, add_arguments, config_from_arguments
+from topokit_trainer.config_file import overridden, read_run
 from topokit_trainer.launch.forked import end_with
 from topokit_trainer.record.telemetry import Metrics, Reporter, how_to_resume
 
@@ -83,8 +83,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
             schedule = parsed.schedule
             if schedule.endswith(".toml"):
                 schedule, settings = read_run(schedule)
-                parser.set_defaults(**settings)
-                parsed = parser.parse_args(arguments)
+                parser.set_defaults(**dict.fromkeys(TYPES))
+                typed = {name: value for name, value in vars(parser.parse_args(arguments)).items() if value is not None}
+                parsed = argparse.Namespace(**{"nodes": None, "weights": None} | overridden(settings, typed))
             config = config_from_arguments(parsed)
             run_schedule(_named(schedule, parsed.nodes, parsed.weights), config, None if parsed.quiet else _report)
         except (TopokitError, RuntimeError) as error:

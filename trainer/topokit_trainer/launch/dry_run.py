@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import warnings
-from dataclasses import replace
 
 from topokit.schedule import Schedule
-from topokit_trainer.algorithms import algorithm_for, make_algorithm
+from topokit_trainer.algorithms import make_algorithm, with_algorithm
 from topokit_trainer.assembly import Overrides, assemble
 from topokit_trainer.config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.launch.launcher import check_launch
@@ -17,8 +16,7 @@ from topokit_trainer.record.telemetry import observers
 
 def check_run(schedule: Schedule, config: TrainConfig, processes: int, survive: bool, restarts: int | None) -> None:
     """Raise the `InputError` that the run would raise at its start. The check builds the nodes on the CPU."""
-    if config.algorithm == "auto":
-        config = replace(config, algorithm=algorithm_for(schedule))
+    config = with_algorithm(config, schedule)
     check_launch(schedule, config, processes, survive, restarts)
     observers(config, None)
     if config.algorithm not in ASYNCHRONOUS:

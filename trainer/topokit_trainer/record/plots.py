@@ -212,7 +212,7 @@ def _places(run: Record, rows: Sequence[Metrics], against: str, network: Network
         raise InputError(
             f"predicted seconds need the schedule of {run.name}, and a network with the same number of nodes"
         )
-    if config.algorithm in ASYNCHRONOUS or config.outer_every:
+    if config.algorithm in ASYNCHRONOUS or config.canonical().outer_every:
         raise InputError(
             f"seconds of {run.name} cannot be predicted: the rounds of asynchronous runs and of --outer-every differ "
             "in cost"

@@ -102,6 +102,7 @@ class RunFolder:
         if self.path is None:
             return
         make_folder(self.path)
+        config = config.canonical()
         settings = config.to_dict() | {"engine": engine} | ({"given": dict(given)} if given else {})
         write_json(self.path / "config.json", settings)
         schedule.save(self.path / "schedule.json")
