@@ -15,11 +15,9 @@ from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 from launched import python
 
-from topokit import design
 from topokit.designer import design
 from topokit.errors import InputError
 from topokit_cli.main import main
-from topokit_cli.main import main as cli_main
 from topokit_trainer import train
 from topokit_trainer.algorithms import make_algorithm
 from topokit_trainer.catalog import DATASETS, MODELS, OPTIMIZERS
@@ -243,7 +241,7 @@ def test_the_outer_options_reach_every_algorithm_with_outer_steps(name):
     assert constants(outer_lr=0.4, outer_momentum=0.0) == (0.4, 0.0)
     typed = TrainConfig(algorithm=name, outer_lr=0.7, outer_momentum=0.9, outer_every=30)
     assert typed.trajectory() == TrainConfig(algorithm=name, outer_step="0.7,0.9", local_steps=30).trajectory()
-    assert make_algorithm(typed).local_steps == 30
+    assert make_algorithm(TrainConfig(algorithm=name, outer_every=30)).local_steps == 30
 
 
 def test_a_configuration_keeps_what_was_passed_and_can_be_replaced():
@@ -270,7 +268,7 @@ def test_options_override_a_saved_run_in_either_spelling(front, tmp_path):
         "--out",
         str(tmp_path / "b"),
     ]
-    assert (cli_main(["train", *words]) if front == "topokit train" else rank_main(words)) == 0
+    assert (main(["train", *words]) if front == "topokit train" else rank_main(words)) == 0
     stored = json.loads((tmp_path / "b" / "config.json").read_text())
     assert (stored["outer_step"], stored["local_steps"], stored["outer_every"]) == ("0.5,0.9", 3, 0)
 
