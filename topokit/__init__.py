@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     )
     from topokit.graphs.files import read_graph
     from topokit.matrix import MixingMatrix
+    from topokit.names import as_schedule
     from topokit.pictures import plot_consensus, plot_graph, plot_spectra, plot_sweep
     from topokit.planner import Plan, Plans, plan
     from topokit.recommender import Recommendation, recommend
@@ -66,6 +67,7 @@ __all__ = [
     "TopokitError",
     "__version__",
     "analyze",
+    "as_schedule",
     "beta",
     "compare",
     "design",
@@ -96,6 +98,7 @@ _HOMES = {
     "errors": ("CheckError", "ConvergenceError", "GraphError", "InputError", "ScheduleError", "TopokitError"),
     "graphs.files": ("read_graph",),
     "matrix": ("MixingMatrix",),
+    "names": ("as_schedule",),
     "pictures": ("plot_consensus", "plot_graph", "plot_spectra", "plot_sweep"),
     "planner": ("Plan", "Plans", "plan"),
     "recommender": ("Recommendation", "recommend"),

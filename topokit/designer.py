@@ -11,7 +11,6 @@ import networkx as nx
 import numpy as np
 from scipy import sparse
 
-import topokit.topologies  # noqa: F401  # importing this module registers the topologies
 from topokit import __version__
 from topokit.compat import moved_names
 from topokit.errors import GraphError, InputError, by_name
@@ -19,9 +18,10 @@ from topokit.graphs.adjacency import GraphLike, asymmetric_pair, pattern_of
 from topokit.kinds import Cyclic, Kind, Trees
 from topokit.matrix import MatrixLike, MixingMatrix
 from topokit.network import Network
-from topokit.registry import TOPOLOGIES, WEIGHTS, Weighting
+from topokit.registry import WEIGHTS, Weighting
 from topokit.schedule import Schedule
 from topokit.search import in_words
+from topokit.topologies.own import find_topology
 from topokit.weights.optimal.period import period_weights
 from topokit.weights.smallest_slem import refuse_unknown_options
 
@@ -46,7 +46,8 @@ def design(
     Parameters
     ----------
     topology : str
-        A name from `topokit.registry.TOPOLOGIES`, or one with a number such as ``"base-3"``.
+        A name from `topokit.registry.TOPOLOGIES`, one with a number such as ``"base-3"``, or your own
+        ``"package.module:function"``.
     weights : str, optional
         A name from `topokit.registry.WEIGHTS`, for topologies that are graphs; each topology has its own default.
     weight_options : mapping, optional
@@ -74,7 +75,7 @@ def design(
     >>> design("ring", 5, weights="uniform").round(0).fractions()[0]
     Fraction(1, 3)
     """
-    entry, preset = TOPOLOGIES.resolve(topology)
+    entry, preset = find_topology(topology)
     try:
         size = operator.index(nodes)
     except TypeError:
@@ -93,7 +94,10 @@ def design(
     provenance |= _labels(arguments.get("graph"))
     built = entry.build(size, **arguments) if entry.edges is None else entry.adjacency(size, **arguments)
     if isinstance(built, (nx.Graph, sparse.sparray)):
-        rule = WEIGHTS[weights or entry.weights or "metropolis-hastings"]
+        default = entry.weights or "metropolis-hastings"
+        if default == "metropolis-hastings" and isinstance(built, nx.DiGraph):
+            default = "balanced"
+        rule = WEIGHTS[weights or default]
         return _weighted(built, rule, weight_options, provenance)
     if isinstance(built, MixingMatrix | np.ndarray):
         built = [built]
@@ -216,7 +220,7 @@ def design_matrix(matrix: MatrixLike, *, name: str = "matrix") -> Schedule:
     True
     """
     provenance = _signed({"topology": name, "weights": "given"})
-    return Schedule.cyclic([MixingMatrix.from_matrix(matrix)], provenance=provenance)
+    return Schedule.cyclic([matrix], provenance=provenance)
 
 
 def was_interrupted(schedule: Schedule) -> bool:

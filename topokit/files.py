@@ -18,6 +18,8 @@ from topokit.errors import InputError
 
 BRACES = re.compile(r"\{[^{}\n]*\}")  # attributes of an edge, as networkx writes them
 REMARK = re.compile(r"\s+#\s.*$")
+MARKDOWN_RULE = re.compile(r" *\|?(?: *:?-{3,}:? *\|)+(?: *:?-{3,}:?)? *")  # the line below a header
+MARKDOWN_MARKS = re.compile(r"^ *\||\*\*|`")  # the left border of a table, bold and code
 MISSING = {"n/a", "na", "#n/a", "<na>", "nan", "null", "none", "-", "--", "?"}  # cells without a value, in lower case
 
 Row: TypeAlias = "tuple[int, list[str]]"  # the line number where the row begins, and the row's cells
@@ -89,7 +91,7 @@ def read_table(text: str) -> Table:
     r"""Read a table. The separator is the most frequent of comma, semicolon, tab and ``|``, or else a space.
 
     Empty rows and comments are skipped. A comment is a line that begins with ``#``, or the text after a ``#`` that is
-    surrounded by spaces.
+    surrounded by spaces. A Markdown table is read without its borders.
 
     Examples
     --------
@@ -101,10 +103,9 @@ def read_table(text: str) -> Table:
     kept = [line if '"' in line else REMARK.sub("", line) for line in lines]
     for k in comments:
         kept[k] = ""
-    plain = BRACES.sub("", "\n".join(kept))
-    separator = max(",;\t|", key=plain.count)
-    if separator not in plain:
-        separator = " "
+    if markdown := any(map(MARKDOWN_RULE.fullmatch, kept)):
+        kept = ["" if MARKDOWN_RULE.fullmatch(line) else MARKDOWN_MARKS.sub("", line) for line in kept]
+    separator = "|" if markdown else _separator(kept)
     if kept[0].lower() == f"sep={separator}":  # Excel declares the separator in a first line such as "sep=;"
         kept[0] = ""
     reader = csv.reader((line + "\n" for line in kept), delimiter=separator, skipinitialspace=True, strict=True)
@@ -128,6 +129,15 @@ def read_table(text: str) -> Table:
         for k in doubts[:3]
     ]
     return Table(rows, separator, notes)
+
+
+def _separator(lines: list[str]) -> str:
+    plain = BRACES.sub("", "\n".join(lines))
+    filled = [line.strip() for line in lines if line.strip()]
+    if 2 * sum(";" in line or "\t" in line for line in filled) > len(filled):
+        plain = re.sub("(?<=[0-9]),(?=[0-9])", "", plain)  # decimal commas may outnumber the separators
+    separator = max(",;\t|", key=plain.count)
+    return separator if separator in plain else " "
 
 
 def matrix_rows(rows: list[Row], first: int = 0) -> list[Row]:

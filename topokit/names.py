@@ -1,30 +1,36 @@
-"""Resolve a user's input to a schedule: a file, a topology with parameters, or a learned graph."""
+"""Resolve whatever names a schedule: a topology with parameters, a learned graph, a file, a graph or matrices."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import os
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeGuard
 
-from topokit.designer import design, was_interrupted
+import networkx as nx
+
+from topokit.designer import design, design_graph, was_interrupted
 from topokit.errors import InputError
-from topokit.registry import TOPOLOGIES, Topology
+from topokit.graphs.files import relabel
+from topokit.matrix import Graph, MatrixLike
+from topokit.registry import PARAMETERS, TOPOLOGIES, Topology
 from topokit.schedule import Schedule
-from topokit.schedule.files import SUFFIXES
+from topokit.schedule.given import schedule_of_file, schedule_of_matrices
+from topokit.topologies.own import find_topology, own_path
 
 if TYPE_CHECKING:
     from topokit.learned import LearnedGraph
 
 LEARNED = "learned"  # the name for the best regular graph that a search finds
 
-ScheduleLike: TypeAlias = Schedule | str | Path
+ScheduleLike: TypeAlias = "Schedule | str | Path | Graph | MatrixLike | Sequence[Any]"
 
 
 @dataclass(frozen=True)
 class Name:
-    """A topology with its parameters, such as ``random-regular:degree=6`` or ``learned:degree=3``.
+    """A topology with its parameters, such as ``random-regular:degree=6``, ``learned:degree=3`` or ``mine:ladder``.
 
     A learned graph has a limit on its ``degree`` or on its number of ``edges``.
     """
@@ -36,6 +42,11 @@ class Name:
     @classmethod
     def read(cls, text: str) -> Name:
         """Parse a name; unknown topologies and parameters raise `InputError`."""
+        if (path := own_path(text)) is not None:
+            pairs = PARAMETERS.split(text.removeprefix(path))[1:]
+            if text != path and not pairs:
+                raise InputError(f"the parameters of {path} must have the form name=value; got {text}")
+            return cls(path, find_topology(path)[0].read_parameters(pairs), learned=False)
         learned = text.partition(":")[0] == LEARNED
         if learned and "edges" in text:
             edges = text.removeprefix(f"{LEARNED}:edges=")
@@ -50,7 +61,7 @@ class Name:
     @property
     def entry(self) -> Topology:
         """The registry entry of the topology."""
-        return TOPOLOGIES.resolve(self.topology)[0]
+        return find_topology(self.topology)[0]
 
     def schedule(
         self,
@@ -86,19 +97,49 @@ def _learned_graph(nodes: int, degree: int | None, edges: int | None, seed: int)
     return learn(Limits(nodes, max_degree=degree, edges=edges), seed=seed, searches=1)
 
 
+def is_name(what: object) -> TypeGuard[str]:
+    """Return whether `what` is meant as the name of a topology, and not as a file or as matrices.
+
+    Examples
+    --------
+    >>> is_name("erdos-renyi:probability=0.5"), is_name("my.module:ladder"), is_name("ring.json")
+    (True, True, False)
+    """
+    if not isinstance(what, str):
+        return False
+    head = what.partition(":")[0]
+    if head == LEARNED or TOPOLOGIES.knows(head) or own_path(what):
+        return True
+    return not ({".", "/", "\\"} & set(head) or os.path.exists(what))
+
+
 def as_schedule(what: ScheduleLike, nodes: int | None = None) -> Schedule:
-    """Return the schedule for a `Schedule` object, the path of a schedule file, or the name of a topology.
+    """Turn anything that describes a schedule into a `Schedule`. Every function that takes a schedule calls this.
+
+    Parameters
+    ----------
+    what : Schedule, str, Path, networkx graph, matrix, or sequence of matrices
+        The name of a topology, optionally with parameters (``"ring-lattice:degree=4"``); your own
+        ``"package.module:function"``; a schedule file; a file of mixing matrices; a graph; or one mixing matrix for
+        each round of a period. W[i, j] is the weight that node i gives to the value from node j. Weights such as 1/3
+        are recognised as fractions, and sums that are off by rounding are repaired; see `Schedule.notes`.
+    nodes : int, optional
+        Number of nodes. Required for the name of a topology, and otherwise ignored.
 
     Examples
     --------
     >>> as_schedule("random-regular:degree=3", 6).name, as_schedule("learned:degree=3", 6).name
     ('random-regular-6', 'learned-6')
+    >>> as_schedule([[0.333] * 3] * 3).claims.exact_averaging
+    True
     """
     if isinstance(what, Schedule):
         return what
-    if isinstance(what, Path) or what.endswith(SUFFIXES):
-        return Schedule.load(what)
-    name = Name.read(what)
-    if nodes is None:
-        raise InputError(f"{what} is a topology: specify the number of nodes, for instance nodes=8")
-    return name.schedule(nodes)
+    if is_name(what):
+        name = Name.read(what)
+        if nodes is None:
+            raise InputError(f"{what} is a topology: specify the number of nodes, for instance nodes=8")
+        return name.schedule(nodes)
+    if isinstance(what, str | os.PathLike):
+        return schedule_of_file(os.fspath(what))
+    return design_graph(relabel(what)) if isinstance(what, nx.Graph) else schedule_of_matrices(what)

@@ -7,8 +7,10 @@ finds it here.
 from __future__ import annotations
 
 import inspect
+import json
 import re
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from difflib import get_close_matches
 from functools import wraps
@@ -36,6 +38,7 @@ __all__ = [
 ]
 
 MAX_TRIED = 500_000  # the most node counts that are tried in search of a valid one; trying all takes about a second
+PARAMETERS = re.compile(r":|,(?=[^,:=]+=)")  # a comma may also separate the numbers within one value
 SMALL = 1000  # up to this many nodes, a period is built without first checking its number of nonzero weights
 
 
@@ -227,6 +230,26 @@ class Topology:
             raise InputError(f"{self.name} needs a value for {missing[0]!r}")
         return arguments
 
+    def read_parameters(self, pairs: Sequence[str]) -> dict[str, Any]:
+        """Parse ``key=value`` pairs, and convert the values to the types in the builder's signature."""
+        signature = inspect.signature(self.build).parameters
+        values: dict[str, Any] = {}
+        for pair in pairs:
+            key, equals, text = (part.strip() for part in pair.partition("="))
+            key = key.replace("-", "_")
+            if not equals or not key:
+                raise InputError(f"a parameter must have the form name=value, for instance degree=4; got {pair!r}")
+            if key == "seed":
+                raise InputError("pass the seed with --seed, or with seed= in Python")
+            if key not in self.parameters:
+                known = ", ".join(known for known in self.parameters if known != "seed") or "none"
+                raise InputError(f"{self.name} has no parameter {key!r}; its parameters: {known}")
+            if key in values:
+                raise InputError(f"the parameter {key!r} is given twice")
+            annotation = signature[key].annotation
+            values[key] = _literal(text) if annotation is inspect.Parameter.empty else _read(key, text, str(annotation))
+        return values
+
     def require(self, nodes: int, **parameters: Any) -> None:
         """Validate the size and the parameters. For an unsupported size, the error names the nearest valid ones."""
         SCHEDULE.check(nodes)
@@ -307,6 +330,8 @@ class TopologyRegistry(Registry[Topology]):
             if name != (meant := f"{match[1]}-{match[2]}"):
                 raise InputError(f"unknown topology {name!r}; did you mean {meant!r}?")
             return self[match[1]], {rule.parameter: int(match[2]) - rule.offset}
+        if name not in self and not get_close_matches(name, self):
+            raise InputError(f"unknown topology {name!r}; known: {', '.join(self)}; or pass package.module:function")
         return self[name], {}
 
     def knows(self, name: str) -> bool:
@@ -319,33 +344,26 @@ class TopologyRegistry(Registry[Topology]):
 
     def read(self, text: str) -> tuple[str, dict[str, Any]]:
         """Parse a topology with its parameters: ``name:key=value,key=value``, or with a colon before each key."""
-        name, *pairs = re.split(r":|,(?=[^,:=]+=)", text)  # a comma may also separate the numbers within one value
+        name, *pairs = PARAMETERS.split(text)
         return name, self.read_parameters(name, pairs)
 
     def read_parameters(self, name: str, pairs: Sequence[str]) -> dict[str, Any]:
-        """Parse ``key=value`` pairs, and convert the values to the types in the builder's signature."""
-        entry, _ = self.resolve(name)
-        signature = inspect.signature(entry.build).parameters
-        values: dict[str, Any] = {}
-        for pair in pairs:
-            key, equals, text = (part.strip() for part in pair.partition("="))
-            key = key.replace("-", "_")
-            if not equals or not key:
-                raise InputError(f"a parameter must have the form name=value, for instance degree=4; got {pair!r}")
-            if key == "seed":
-                raise InputError("pass the seed with --seed, or with seed= in Python")
-            if key not in entry.parameters:
-                known = ", ".join(known for known in entry.parameters if known != "seed") or "none"
-                raise InputError(f"{name} has no parameter {key!r}; its parameters: {known}")
-            if key in values:
-                raise InputError(f"the parameter {key!r} is given twice")
-            values[key] = _read(key, text, str(signature[key].annotation))
-        return values
+        """Parse ``key=value`` pairs for a registered family; see `Topology.read_parameters`."""
+        return self.resolve(name)[0].read_parameters(pairs)
 
     def exists(self, name: str, nodes: int) -> bool:
         """Return whether a family exists for a number of nodes."""
         entry, parameters = self.resolve(name)
         return entry.obstacle(nodes, **parameters) is None
+
+
+def _literal(text: str) -> Any:
+    """Read the value of a parameter without a type hint: a number, a boolean, or else the text itself."""
+    with suppress(ValueError, RecursionError):
+        return json.loads(text.lower())
+    with suppress(ValueError):
+        return float(text)
+    return text
 
 
 def _read(name: str, text: str, annotation: str) -> Any:

@@ -33,6 +33,8 @@ class Limit(NamedTuple):
 SCHEDULE = Limit("a schedule", 20_000_000)
 # A GraphError, so that rankings and sweeps skip that topology and continue.
 PERIOD = Limit("a period", 250_000_000, "nonzero weights", "use fewer nodes or a sparser topology", GraphError)
+DENSE = Limit("a dense matrix in a file", 25_000_000, "entries", "save it as a sparse matrix (.npz or .mtx)")
+UNPACKED = Limit("a compressed graph or matrix", 2_000_000_000, "bytes when unpacked")
 RANKING = Limit("a ranking of topologies", 300_000, advice="name one topology, such as one-peer-exponential")
 RANKED_PERIOD = Limit("a period in a ranking", 30_000_000, "nonzero weights", error=GraphError)
 PLANS = Limit("a ranking of plans", 300_000, advice="count machines, not GPUs, as nodes")

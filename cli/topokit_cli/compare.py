@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 import topokit
+from topokit.files import read_bytes
 from topokit.sizes import SWEEP
 from topokit.tables import distinct
 from topokit_cli.network_options import NetworkOptions
@@ -173,7 +174,12 @@ def compare(
 
 def _items(names: list[str], graph: str | None, weights: str | None, sizes: list[int]) -> tuple[list[Any], list[int]]:
     """Return the items to compare, and the node counts. Without --nodes, the size of --graph is used."""
+    from topokit.graphs.matrix_files import holds_matrices
+
     items: list[Any] = [name_or_file(name) for name in names]
+    for item in items:
+        if isinstance(item, Path) and holds_matrices(item, read_bytes(item)):
+            read_schedule(str(item))  # prints how the weights are read
     if graph is not None:
         items.append(read_own_graph(graph, weights=weights))
         sizes = sizes or [items[-1].number_of_nodes()]

@@ -13,7 +13,7 @@ from topokit_cli.options import refuse
 from topokit_cli.output import out
 from topokit_cli.places import on_machines, pinned_nodes, placed
 from topokit_cli.plans import numbered, show_plans
-from topokit_cli.sources import check_schedule, read_own_graph, topologies, write_schedule
+from topokit_cli.sources import check_schedule, noted, read_own_graph, topologies, write_schedule
 
 if TYPE_CHECKING:
     from topokit.matrix import Graph
@@ -100,7 +100,7 @@ def _schedule(
 
         return learned(nodes, options, graph, network), None
     if not options.ranks:
-        return _made(nodes, options, graph, network), None
+        return noted(_made(nodes, options, graph, network), options.graph or str(options.topology)), None
     ranking = _ranked(nodes, options, network)
     best = ranking.candidates[0]
     assert best.schedule is not None
@@ -129,7 +129,9 @@ def _made(nodes: int, options: DesignOptions, graph: Graph | None, network: Netw
     if options.topology is None:
         assert graph is not None
         return topokit.design_graph(graph, options.weights, weight_options=weighted)
-    given = topologies().read_parameters(options.topology, [*options.param, *_active(nodes, options)])
+    from topokit.topologies.own import find_topology
+
+    given = find_topology(options.topology)[0].read_parameters([*options.param, *_active(nodes, options)])
     if graph is not None:
         given["graph"] = graph
     if options.packs_trees and network is not None:

@@ -237,7 +237,9 @@ class DesignOptions:
             if self.param:
                 refuse("--param", "parameters require a topology: pass --topology")
             return
-        entry, _ = topologies().resolve(self.topology)
+        from topokit.topologies.own import find_topology
+
+        entry, _ = find_topology(self.topology)
         if self.learn:
             refuse("--learn", "it cannot be combined with --topology: pass only one of them")
         if self.graph is not None and not entry.takes_graph:

@@ -53,10 +53,17 @@ def weight_options(weights: str | None, **options: Any) -> dict[str, Any]:
 
 
 def read_schedule(source: str) -> topokit.Schedule:
-    """Read a schedule from a file, or from standard input where `source` is ``-``."""
+    """Read a schedule file or a file of matrices, or read a schedule from standard input if `source` is ``-``."""
     if source == "-":
         return topokit.Schedule.loads(sys.stdin.buffer.read(), origin="standard input")
-    return topokit.Schedule.load(source)
+    return noted(topokit.as_schedule(Path(source)), source)
+
+
+def noted(schedule: topokit.Schedule, source: str) -> topokit.Schedule:
+    """Print how the user's weights were read and repaired, and return the schedule."""
+    for note in schedule.notes:
+        out.note(f"{source}: {note}")
+    return schedule
 
 
 def is_name(source: str) -> bool:
@@ -85,7 +92,7 @@ def resolve(source: str, nodes: int | None = None, weights: str | None = None, s
         name = Name.read(source)
         if nodes is None:
             refuse("--nodes' / '-n", f"pass the number of nodes for {source}")
-        return name.schedule(nodes, seed, weights, weight_options(weights) or None)
+        return noted(name.schedule(nodes, seed, weights, weight_options(weights) or None), source)
     if weights is not None:
         refuse("--weights", f"it only applies to named graphs, such as ring; {source} already has weights")
     schedule = read_schedule(source)
@@ -110,16 +117,19 @@ def name_or_file(name: str) -> str | Path | topokit.Schedule:
 
     For ``-``, read and return the schedule on standard input.
     """
+    from topokit import names
+
+    if not name:
+        raise InputError("the schedule is empty; pass the name of a topology or a file")
     topology, colon, _ = name.partition(":")
-    if topology == "learned" or topologies().knows(topology):
-        return name
     if re.fullmatch(r"[0-9.,]*[0-9](e-?[0-9]+)?,?", name) and not Path(name).is_file():
         raise InputError(
             f"{name} is neither a topology nor a file; separate several values of an option with commas, as in "
             "0.1,0.3 or 8,16"
         )
-    if name != "-" and "/" not in topology and not Path(topology).suffix and not Path(topology).is_file():
-        topologies().resolve(topology)  # raises an error that suggests similar names
+    if name != "-" and names.is_name(name):
+        names.Name.read(name)  # an unknown name raises an error that suggests similar names
+        return name
     if colon:
         raise InputError(f"{topology} is a file, and files have no parameters; remove {name[len(topology) :]}")
     return read_schedule(name) if name == "-" else Path(name)

@@ -121,7 +121,7 @@ def _in_pairs(source: str, schedule: Schedule) -> Schedule:
     from topokit.names import Name
 
     name = Name.read(source)
-    if name.entry.directed or not (name.parameters or name.learned):
+    if name.entry.directed or not (name.parameters or name.learned or ":" in name.topology):
         return design("pairwise", schedule.nodes, graph=name.topology)  # `design` raises an error for a directed graph
     matrix = schedule.round(0)
     links = {(i, j) for i, j in zip(matrix.source.tolist(), matrix.target.tolist(), strict=True) if i != j}

@@ -55,3 +55,15 @@ def test_a_file_wins_over_a_name_and_a_folder_does_not(run, tmp_path):
     (tmp_path / "path").mkdir()
     outcome = run("analyze", "ring", "path", "-n", 5, "--json")
     assert [json.loads(line)["name"] for line in outcome.stdout.splitlines()] == ["star-5", "path-5"]
+
+
+def test_commands_take_a_file_of_matrices_and_a_function(run, tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "own_rungs.py").write_text("import networkx as nx\ndef ladder(n): return nx.ladder_graph(n // 2)\n")
+    (tmp_path / "thirds.csv").write_text("0.3333,0.3333,0.3333\n" * 3)
+    for words in ("analyze thirds.csv", "compare thirds.csv", "design --graph thirds.csv --weights given"):
+        done = run(*words.split())
+        assert (done.status, "0.3333 as 1/3" in done.stderr) == (0, True), words
+    for words in ("analyze", "compare ring", "design --topology"):
+        done = run(*words.split(), "own_rungs:ladder", "-n", 6)
+        assert (done.status, "ladder" in done.stdout) == (0, True), words

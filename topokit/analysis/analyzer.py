@@ -5,10 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
+import networkx as nx
+
 from topokit.analysis.report import Report
+from topokit.convergence.averaging import AveragingProof
 from topokit.errors import InputError, ScheduleError, located
 from topokit.kinds import Cyclic
-from topokit.matrix import MatrixLike, MixingMatrix
+from topokit.kinds.kind import is_matrix, rounds_of
+from topokit.kinds.rounding import mixing_of, notes_on_rounding, repaired, unrounded
 from topokit.names import ScheduleLike, as_schedule
 from topokit.schedule import Schedule
 from topokit.spectral import spectral_gap as gap_of_matrix
@@ -16,16 +20,14 @@ from topokit.trees.proof import prove_trees
 from topokit.weights.optimal.recheck import check_optimality
 
 
-def analyze(
-    what: ScheduleLike | MatrixLike, name: str | None = None, *, seed: int = 0, nodes: int | None = None
-) -> Report:
+def analyze(what: ScheduleLike, name: str | None = None, *, seed: int = 0, nodes: int | None = None) -> Report:
     """Analyse a mixing schedule, or one mixing matrix that is used in every round.
 
     Parameters
     ----------
-    what : Schedule, str, Path, MixingMatrix, ndarray or SciPy sparse array of shape (n, n)
-        A schedule, the path of a schedule file, the name of a topology, or a mixing matrix W. W[i, j] is the weight
-        that node i gives to the value from node j. Round 0 of a schedule is applied first.
+    what : Schedule, str, Path, graph, matrix, or sequence of matrices
+        Anything that `topokit.as_schedule` accepts. W[i, j] is the weight that node i gives to the value from node j,
+        and round 0 is applied first. A single matrix is analysed even if its sums are not 1, or it is not connected.
     name : str, optional
         Name shown in the report. Default: the name of the schedule.
     seed : int, default 0
@@ -56,16 +58,20 @@ def analyze(
     >>> report.exact_averaging.status, round(report.contraction, 4), report.worst_case_rounds
     ('false', 0.2091, 19)
     """
-    if isinstance(what, str | Path):
-        what = as_schedule(what, nodes)
-    if isinstance(what, Schedule):
-        name, digest = name or what.name, what.content_hash
+    if _is_one_matrix(what):
+        rounds = rounds_of(what)
+        mixing = mixing_of(rounds) or "doubly-stochastic"
+        rule = Cyclic([repaired(rounds[0], mixing)], mixing=mixing)
+        what, name, digest = Schedule(rule, {"notes": notes_on_rounding(rule.rounds)}), name or "matrix", None
     else:
-        what, name, digest = Schedule(Cyclic([MixingMatrix.from_matrix(what)])), name or "matrix", None
+        what = as_schedule(what, nodes)
+        digest = what.content_hash
+    name = name or what.name
     with located(name, ScheduleError):
         optimality = check_optimality(what)
         trees = prove_trees(what)
     figures = Report.of(what.rule, name=name, seed=seed, hash=digest, optimality=optimality, trees=trees).figures()
+    figures["notes"] = (*what.notes, *figures["notes"], *_advice_on_proof(what, figures["exact_averaging"]))
     if what.unchecked:
         figures["notes"] += (
             f"these claims were not checked, because that would take too long: {', '.join(what.unchecked)}",
@@ -77,14 +83,27 @@ def analyze(
     return Report(**figures)  # a new report, because the lazy one keeps all mixing matrices in memory
 
 
-def spectral_gap(matrix: MatrixLike | ScheduleLike, nodes: int | None = None) -> float:
+def _is_one_matrix(what: ScheduleLike) -> bool:
+    return not isinstance(what, Schedule | str | Path | nx.Graph) and is_matrix(what)
+
+
+def _advice_on_proof(schedule: Schedule, proof: AveragingProof | None) -> list[str]:
+    """Say how to get a proof, if all that prevents one is that fractions were passed as floats."""
+    if proof is None or proof.status != "numerical":
+        return []
+    if not all(unrounded(W, schedule.mixing).is_exact for W in schedule.rounds):
+        return []
+    return ["for a proof, pass the matrices to topokit.as_schedule, which recognises fractions such as 1/3"]
+
+
+def spectral_gap(matrix: ScheduleLike, nodes: int | None = None) -> float:
     """Return the spectral gap 1 - SLEM of a mixing matrix or a schedule.
 
     Parameters
     ----------
-    matrix : MixingMatrix, ndarray, SciPy sparse array, Schedule, str or Path
-        A mixing matrix or a schedule. For a schedule with several rounds, the result is the gap per round: 1 -
-        ||W^(tau-1) ... W^(0) - J||_2^(1/tau).
+    matrix : Schedule, str, Path, graph, matrix, or sequence of matrices
+        Anything that `topokit.as_schedule` accepts. For several rounds, the result is the gap per round: 1 -
+        ||W^(tau-1) ... W^(0) - J||_2^(1/tau). If only rows or only columns sum to 1, it is 1 - |lambda_2|^(1/tau).
     nodes : int, optional
         Number of nodes. Required if `matrix` is the name of a topology.
 
@@ -100,18 +119,19 @@ def spectral_gap(matrix: MatrixLike | ScheduleLike, nodes: int | None = None) ->
     >>> round(spectral_gap("hypercube", nodes=16), 12), spectral_gap("one-peer-exponential", nodes=16)
     (0.4, 1.0)
     """
-    if not isinstance(matrix, Schedule | str | Path):
-        return gap_of_matrix(matrix)
+    if _is_one_matrix(matrix):
+        rounds = rounds_of(matrix)
+        if mixing_of(rounds) in (None, "doubly-stochastic"):  # a matrix that is not connected has the gap 0
+            return gap_of_matrix(repaired(rounds[0], "doubly-stochastic"))
     schedule = as_schedule(matrix, nodes)
     if not isinstance(schedule.rule, Cyclic):
         raise InputError(
             f"{schedule.name} has random rounds, so it has no spectral gap; use its expected contraction instead"
         )
-    if schedule.period == schedule.copies == 1:
-        return gap_of_matrix(schedule.rounds[0])
     measured = Report.of(schedule.rule)
-    proof = measured.exact_averaging
-    if proof is None or proof.contraction is None:
-        why = measured.notes[0] if measured.notes else f"its rounds are for {schedule.mixing} methods"
+    if schedule.period == schedule.copies == 1 and measured.doubly_stochastic:
+        return gap_of_matrix(schedule.rounds[0])
+    if measured.gap_per_round is None:
+        why = measured.notes[-1] if measured.notes else f"its rounds are for {schedule.mixing} methods"
         raise InputError(f"{schedule.name} has no spectral gap: {why}")
-    return 1.0 if proof.status != "false" else 1 - float(proof.contraction ** (1 / schedule.rule.period))
+    return measured.gap_per_round

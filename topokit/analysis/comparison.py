@@ -21,13 +21,13 @@ from topokit.convergence.transient import transient_iterations
 from topokit.designer import design_graph, was_interrupted
 from topokit.errors import GraphError, InputError, LinkError, count
 from topokit.kinds import Trees
-from topokit.matrix import Graph
-from topokit.names import Name
+from topokit.kinds.kind import is_matrix, rounds_of
+from topokit.kinds.rounding import mixing_of
+from topokit.names import Name, ScheduleLike, as_schedule, is_name
 from topokit.network import Network, bytes_per_node, parse_size, predict
 from topokit.network.allreduce import Algorithm, linked_allreduce_seconds
 from topokit.registry import WEIGHTS
 from topokit.schedule import Schedule
-from topokit.schedule.files import SUFFIXES
 from topokit.search import News, Tell
 from topokit.tables import distinct
 from topokit.topologies.tree_packing import TREE_PACKING
@@ -38,7 +38,7 @@ UNLIKE = (
     "is comparable with the other rows"
 )
 
-Comparable: TypeAlias = "str | Path | Schedule | Graph | sparse.sparray"
+Comparable: TypeAlias = ScheduleLike
 
 
 def _all_reduces(network: Network, size: float, sigma: float, zeta: float) -> Iterator[dict[str, Cell]]:
@@ -106,7 +106,8 @@ def compare(
     what : str, Path, Schedule or graph, several of them, or a mapping from label to them
         What to compare. Each item is the name of a topology, optionally with parameters
         (``"random-regular:degree=6"``); ``"learned"``, the best graph that a search finds with ``degree`` neighbours
-        per node (default 4); a schedule or the path of a schedule file; or a graph that `topokit.design_graph` accepts.
+        per node (default 4); a graph that `topokit.design_graph` accepts; or anything else that `topokit.as_schedule`
+        accepts. A list of matrices is several schedules; to pass it as one period, give it a label.
     nodes : int or iterable of int, optional
         Numbers of nodes of the topologies.
     weights : str or iterable of str, optional
@@ -177,7 +178,7 @@ def _listed(given: Any, kind: type) -> list[Any]:
 
 def _labelled(what: Any) -> list[tuple[str | None, Comparable]]:
     """Return the items to compare as (label, item) pairs. The label is None unless the user passed a mapping."""
-    if isinstance(what, str | Path | Schedule | nx.Graph | sparse.sparray):
+    if isinstance(what, str | nx.Graph) or (not isinstance(what, Mapping) and is_matrix(what)):
         return [(None, what)]
     if isinstance(what, Mapping):
         return list(what.items())
@@ -320,16 +321,16 @@ def _family(
     seeds: Sequence[int],
     on_network: Mapping[str, Any],
 ) -> _Family:
-    if isinstance(item, Schedule):
-        return _Family(label, item.name, lambda *_, **__: item, [(item.nodes, None, 0)])
-    if isinstance(item, Path) or (isinstance(item, str) and item.endswith(SUFFIXES)):
-        schedule = Schedule.load(item)
-        if len(sizes) == 1 and schedule.nodes != sizes[0]:
-            raise InputError(f"{item} has {schedule.nodes} nodes, but --nodes asks for {sizes[0]}")
-        return _Family(label, Path(item).name, lambda *_, **__: schedule, [(schedule.nodes, None, 0)])
-    if not isinstance(item, str):
+    if isinstance(item, nx.Graph) or _is_adjacency(item):
+        graph: Any = item
         name = str(getattr(item, "name", "") or "graph")
-        return _Family(label, name, lambda *_, **how: _finished(design_graph(item, **how)), [(0, r, 0) for r in rules])
+        return _Family(label, name, lambda *_, **how: _finished(design_graph(graph, **how)), [(0, r, 0) for r in rules])
+    if not is_name(item):
+        schedule = as_schedule(item)
+        file = Path(item).name if isinstance(item, str | Path) else None
+        if file and len(sizes) == 1 and schedule.nodes != sizes[0]:
+            raise InputError(f"{item} has {schedule.nodes} nodes, but --nodes asks for {sizes[0]}")
+        return _Family(label, file or schedule.name, lambda *_, **__: schedule, [(schedule.nodes, None, 0)])
     named = Name.read(item)
     if not sizes:
         raise InputError(f"{item} is a topology: specify the number of nodes")
@@ -338,6 +339,11 @@ def _family(
     drawn = "seed" in named.entry.parameters and not named.learned
     points = product(sizes, rules if named.entry.leaves_weights else [None], seeds if drawn else seeds[:1])
     return _Family(label, item, named.schedule, list(points))
+
+
+def _is_adjacency(item: Any) -> bool:
+    """Return whether an item is a sparse matrix that is not a mixing matrix, and therefore a graph."""
+    return bool(sparse.issparse(item) and (mixing_of(rounds_of(item)) is None or (item.tocoo().data == 1).all()))
 
 
 def _finished(schedule: Schedule) -> Schedule:

@@ -13,6 +13,7 @@ from topokit.convergence.acid import AcidConstants, Resistances, acid_constants_
 from topokit.convergence.averaging import simulated_rounds, worst_case_rounds
 from topokit.convergence.messages import DRAWN, busiest_messages, expected_rounds
 from topokit.convergence.neighbours import EffectiveNeighbours, effective_neighbours
+from topokit.convergence.push_sum import rounds_to_agree
 from topokit.convergence.transient import MixingTime, Transient, effective_mixing_time, transient_iterations
 from topokit.errors import InputError
 from topokit.graphs.adjacency import adjacency_of_edges
@@ -99,6 +100,9 @@ class Costs(Rates):
     @cached_property
     def worst_case_rounds(self) -> int | None:
         """Rounds needed to reduce the consensus error 1000-fold in the worst case."""
+        if self._one_sided:
+            push_sum = self.mixing == "column-stochastic"
+            return self._attempt("the worst case", rounds_to_agree, self._cycle, FACTOR, push_sum=push_sum)
         if not self._averages:
             return None
         if self.copies > 1 and self.nodes > MAX_NODES_SEARCH:

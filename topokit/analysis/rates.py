@@ -18,10 +18,11 @@ from topokit.convergence.perron import perron_vector
 from topokit.convergence.proofs.numerical import run_contraction
 from topokit.convergence.proofs.push_pull import PushPullProof, prove_push_pull
 from topokit.convergence.proofs.windows import Windows, exact_after, worst_window
-from topokit.errors import ConvergenceError, ScheduleError, count, factor
+from topokit.convergence.push_sum import asymptotic_rate, dense_product
+from topokit.errors import ConvergenceError, GraphError, ScheduleError, count, factor
 from topokit.kinds import Cyclic, Kind
 from topokit.kinds.faults import EXPECTED, check_connected, first_fault
-from topokit.matrix import IntArray, MixingMatrix
+from topokit.matrix import FloatArray, IntArray, MixingMatrix
 from topokit.matrix.traffic import Traffic
 from topokit.schedule.claims import averages, compute_claims
 from topokit.spectral import DENSE_LIMIT, Spectrum, eigenvalues, spectrum
@@ -97,9 +98,17 @@ class Rates:
         vars(r).update({what: what not in r.faults for what in (*EXPECTED, "connected")})
         plain = r.copies == 1 and r.doubly_stochastic is True
         vars(r).update(_plain=plain, _averages=plain or (r.copies == 2 and averages(rule)))
-        if not r._averages and r.mixing != "push-pull":
+        if not r._averages and not r._one_sided and r.mixing != "push-pull":
             r._note("a row or column does not sum to 1, so the convergence rates of plain averaging do not apply")
+        elif r._one_sided and r.mixing == "row-stochastic":
+            r._note("the columns do not sum to 1, so the nodes agree on a weighted mean, and not on the mean")
         return r
+
+    @property
+    def _one_sided(self) -> bool:
+        """Whether the weights of a period are nonnegative, and only their columns or only their rows sum to 1."""
+        declared = self.copies == 1 and self.mixing in ("column-stochastic", "row-stochastic")
+        return bool(declared and self.period and self.nonnegative and not self.doubly_stochastic)
 
     def _note(self, text: str) -> None:
         if text not in self.notes:
@@ -237,6 +246,8 @@ class Rates:
         The SLEM is the asymptotic factor by which each round multiplies the consensus error, and beta = ||W - J|| is
         the worst-case factor of a single round. The two are equal if W is normal.
         """
+        if self._one_sided and self.gap_per_round is not None:
+            return f"{self.gap_per_round:.4g} per round, in the long run"
         if self.slem is None or self.beta is None:
             return None
         return f"{self.spectral_gap:.4g} (SLEM {factor(self.slem)}, beta {factor(self.beta)})"
@@ -296,14 +307,17 @@ class Rates:
 
     @cached_property
     def contraction_per_round(self) -> float | None:
-        """The geometric mean of the contraction per round, ``contraction ** (1 / period)``."""
+        """The geometric mean of the contraction per round, ``contraction ** (1 / period)``.
+
+        If only the columns or only the rows sum to 1, it is the factor in the long run, ``|lambda_2| ** (1 / period)``.
+        """
+        if self._one_sided:
+            return self._attempt("the rate", asymptotic_rate, self._cycle)
         if self.contraction is None or self.period is None:
             return self.contraction
         status = self.exact_averaging and self.exact_averaging.status
-        if status == "proved":
-            return 0.0
-        if status == "numerical" and self.period > 1:
-            return None  # the contraction is only rounding error, so its root would be meaningless
+        if status == "proved" or (status == "numerical" and self.period > 1):
+            return 0.0  # the root of a rounding error would be meaningless
         return float(self.contraction ** (1 / self.period))
 
     @cached_property
@@ -398,15 +412,22 @@ class Rates:
         "push-sum weights", say=lambda ends: "{:.4g} to {:.4g} in the limit (n times the Perron vector)".format(*ends)
     )
     def perron(self) -> tuple[float, float] | None:
-        """Range of the limiting weights that push-sum divides by. They differ if the rows of W do not sum to one."""
-        if self.mixing != "column-stochastic" or len(self._cycle) != 1 or not self.nonnegative:
+        """Range of the limiting weights that push-sum divides by, at the end of a period."""
+        if self.mixing != "column-stochastic" or not self._cycle or not self.nonnegative:
             return None
-        (W,) = self._cycle
+        weights = self._attempt("the Perron vector", self._perron_vector)
+        return None if weights is None else (float(self.nodes * weights.min()), float(self.nodes * weights.max()))
+
+    def _perron_vector(self) -> FloatArray | None:
+        W = self._cycle[0] if self.period == 1 else MixingMatrix.from_matrix(dense_product(self._cycle))
         if not (W.weight[W.target == W.source] > 0).any():
             self._note("no node has a self-loop, so the push-sum weights may not converge")
             return None
-        weights = self._attempt("the Perron vector", perron_vector, W)
-        return None if weights is None else (float(self.nodes * weights.min()), float(self.nodes * weights.max()))
+        try:
+            return perron_vector(W)
+        except GraphError:  # rounds without self weights can be connected although their product is not
+            self._note("the product of the period is not connected, so some push-sum weights may vanish")
+            return None
 
 
 def _degrees(degrees: Sequence[IntArray]) -> Degree:

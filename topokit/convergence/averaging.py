@@ -15,6 +15,7 @@ from topokit.convergence.proofs.numerical import TOLERANCE, rounds_to_zero, run_
 from topokit.convergence.proofs.windows import Windows, exact_after, worst_window
 from topokit.errors import ConvergenceError, InputError, by_name, count, factor
 from topokit.kinds import Cyclic
+from topokit.kinds.rounding import given_rounds
 from topokit.matrix import MixingMatrix
 from topokit.spectral.periods import mixed
 
@@ -130,8 +131,9 @@ def prove_exact_averaging(
 
     Parameters
     ----------
-    rounds : sequence of MixingMatrix
-        The rounds of one period, each with copies * n rows. Round 0 is applied first. No other property is assumed.
+    rounds : sequence of MixingMatrix or of arrays
+        The rounds of one period, each with copies * n rows. Round 0 is applied first. No other property is assumed. In
+        arrays, weights such as 1/3 are recognised as fractions.
     copies : {1, 2}, default 1
         Number of values that each node keeps: row c * n + i is copy c of node i. With two copies a period is exact if
         the first copies end as the mean of the first copies, regardless of the initial second copies.
@@ -161,6 +163,7 @@ def prove_exact_averaging(
     >>> proof.witness
     Witness(target=0, source=0, value=Fraction(1, 8), expected=Fraction(1, 12), copy=0)
     """
+    rounds = given_rounds(rounds)
     nodes = Cyclic(rounds, copies=copies).nodes
     wrong: tuple[int, Sequence[Fraction | float]] | None
     if (exact := exact_rounds(rounds)) is not None:

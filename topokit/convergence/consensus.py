@@ -15,6 +15,7 @@ from numpy.typing import ArrayLike
 from topokit.convergence.proofs.numerical import product_norm
 from topokit.errors import InputError
 from topokit.kinds import Cyclic, Kind, Teleport
+from topokit.kinds.rounding import given_rounds, repaired
 from topokit.matrix import FloatArray
 from topokit.spectral import DENSE_LIMIT, centred, is_symmetric, iterative_norm, period_product, spectrum
 from topokit.spectral.periods import Rounds, squared_symbols
@@ -64,6 +65,7 @@ def worst_case_rounds(rounds: Rounds, factor: float = 1000, *, copies: int = 1) 
     >>> [worst_case_rounds(one_peer_exponential(n)) for n in (16, 24)]
     [4, 24]
     """
+    rounds = given_rounds(rounds, repaired)
     nodes = Cyclic(rounds, copies=copies).nodes
     _require_factor(factor)
     limit = SLACK / factor

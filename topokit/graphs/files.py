@@ -6,15 +6,14 @@ Every reader produces the same list of edges between named nodes, which is valid
 from __future__ import annotations
 
 import ast
-import gzip
 import io
 import re
-import zlib
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from fractions import Fraction
+from functools import partial
 from math import isfinite
 from pathlib import Path
 from typing import Any
@@ -24,8 +23,10 @@ import numpy as np
 from scipy import sparse
 
 from topokit.errors import GraphError, InputError, count
-from topokit.files import MISSING, Row, Table, as_text, matrix_rows, read_bytes, read_json, read_table
-from topokit.matrix import FloatArray, Graph
+from topokit.files import MISSING, Table, as_text, read_bytes, read_json, read_table
+from topokit.graphs import matrix_files
+from topokit.graphs.matrix_files import Matrices, named_numbers, read_number
+from topokit.matrix import Graph
 from topokit.sizes import SCHEDULE
 
 SOURCE_NAMES = {"source", "from", "src"}
@@ -37,7 +38,7 @@ GENERATED = re.compile("n?[0-9]+")  # node ids that programs generate, such as "
 # Float columns write integers as "1.0"; "07" is a name, not an integer.
 INTEGER = re.compile(r"(-?(?:0|[1-9][0-9]{0,17}))(?:\.0+)?")
 WORD = re.compile(r"""\"([^"]*)"|'([^']*)'|(\S+)""")  # one word of a Pajek file, which may be quoted
-DECIMAL_COMMA = re.compile(r"-?[0-9]*,(?![0-9]{3}$)[0-9]+")  # not "1,000"
+CHOOSE = "for edges, add the header source,target,weight; for a matrix, name its rows and columns, or save it as .npy"
 NUMBER = re.compile(r"[-+0-9.,/eE]+")
 
 
@@ -47,10 +48,11 @@ def read_graph(path: str | Path, *, directed: bool | None = None) -> Graph:
     Parameters
     ----------
     path : str or Path
-        The suffix, optionally followed by ``.gz``, selects the format: a table of edges ``source,target,weight`` or an
-        adjacency matrix (``.csv``, ``.tsv``, ``.txt``, ``.edgelist``; in UTF-8, UTF-16 or a Windows encoding),
-        ``.graphml``, ``.gml``, ``.net`` (Pajek), ``.json`` (node-link data), or a sparse matrix A with the edges u -> v
-        where A[u, v] is not 0 (``.npz``, ``.mtx``).
+        The suffix, optionally followed by ``.gz``, selects the format: a table of edges ``source,target,weight`` or a
+        matrix (``.csv``, ``.tsv``, ``.txt``, ``.dat``, ``.edgelist``, ``.edges``; in UTF-8, UTF-16 or a Windows
+        encoding), ``.graphml``, ``.gml``, ``.net`` (Pajek), ``.json`` (node-link data), or a matrix (``.npy``,
+        ``.npz``, ``.mtx``, ``.mat``). An adjacency matrix has the edge u -> v where A[u, v] is not 0. A mixing matrix,
+        which is known by its sums of 1, has the edge j -> i where W[i, j] is not 0.
     directed : bool, optional
         Whether the edges of an edge table are directed. Other formats specify this themselves, and a matrix is
         undirected if it is symmetric. Default: Gephi's column ``Type`` if present, otherwise undirected.
@@ -73,7 +75,7 @@ def read_graph(path: str | Path, *, directed: bool | None = None) -> Graph:
     >>> list(graph.edges), graph.nodes[2]
     ([(0, 1), (0, 2), (1, 2)], {'label': 'c'})
     """
-    suffix = Path(Path(path).name.lower().removesuffix(".gz")).suffix
+    suffix = matrix_files.suffix_of(path)
     if suffix not in READERS:
         raise GraphError(
             f"{path}: the name of a graph file must end in {', '.join(READERS)}, not {suffix or 'nothing'!r}"
@@ -82,13 +84,10 @@ def read_graph(path: str | Path, *, directed: bool | None = None) -> Graph:
         raise GraphError(f"{path}: a {suffix} file already specifies whether it is directed; omit the option")
     draft = _Draft(asked=directed, directed=bool(directed))
     try:
-        data = read_bytes(path)
-        READERS[suffix](draft, gzip.decompress(data) if data[:2] == b"\x1f\x8b" else data)
+        READERS[suffix](draft, matrix_files.unpacked(read_bytes(path)))
         return draft.finish()
     except InputError as error:
         raise GraphError(str(error) if str(path) in str(error) else f"{path}: {error}") from None
-    except (OSError, EOFError, zlib.error) as error:
-        raise GraphError(f"{path}: not a readable gzip file: {error}") from None
 
 
 def relabel(graph: Graph) -> Graph:
@@ -129,14 +128,25 @@ class _Draft:
         self.measured |= MEASURED & named.keys()
         self.edges.append((u, v, place, None if weight is None else _weight(weight, place)))
 
+    def add_matrices(self, found: Matrices) -> None:
+        """Add the edges of the only matrix in a file, which is an adjacency matrix or a mixing matrix."""
+        if len(found.rounds) > 1:
+            raise GraphError(
+                f"the file has {len(found.rounds)} matrices, but a graph is one; to use them as the rounds of a "
+                "period, pass the file as a schedule, as in `topokit analyze FILE`"
+            )
+        matrix = sparse.csr_array(found.rounds[0].astype(np.float64))
+        mixes = any(np.allclose(matrix.sum(axis=axis), 1, atol=0.02) for axis in (0, 1)) and (matrix.data != 1).any()
+        self.add_matrix(matrix.T if mixes else matrix, found.names)
+        self.notes += found.notes
+        if self.directed and mixes:
+            self.notes.append("its sums are 1, so it was read as a mixing matrix: W[i, j] is what i receives from j")
+        elif self.directed:
+            self.notes.append("it was read as an adjacency matrix: A[u, v] is the edge from u to v")
+
     def add_matrix(self, matrix: Any, names: Sequence[Hashable] | None = None) -> None:
-        """Add the edges of an adjacency matrix, dense or sparse."""
-        if matrix.ndim != 2 or matrix.shape[0] != matrix.shape[1]:
-            raise GraphError(f"an adjacency matrix must be square, got shape {matrix.shape}")
-        SCHEDULE.check(matrix.shape[0])
-        if matrix.dtype.kind not in "bifu":
-            raise GraphError(f"an adjacency matrix must contain real numbers, got {matrix.dtype}")
-        csr = sparse.csr_array(matrix).astype(np.float64)
+        """Add the edges of a square adjacency matrix, dense or sparse."""
+        csr = sparse.csr_array(matrix.astype(np.float64))
         sources, targets, weights = sparse.find(csr)
         self.directed, weighted = bool((csr - csr.T).count_nonzero()), bool((weights != 1).any())
         names = range(csr.shape[0]) if names is None else names
@@ -153,6 +163,9 @@ class _Draft:
         names = self._typed_names()
         graph = self._graph(names)
         self._note_spellings(names.values())
+        unweighted = [f"{place}: the edge {u} - {v}" for u, v, place, weight in self.edges if weight is None]
+        if 0 < len(unweighted) < len(self.edges):
+            self.notes.append(f"{unweighted[0]} has no weight, unlike other edges")
         if what := " and ".join(sorted(self.measured)):
             self.notes.append(f"the {what} of its edges was ignored; pass latencies and bandwidths with --links")
         result = relabel(graph)
@@ -229,50 +242,53 @@ def _name_of(attributes: dict[str, Any]) -> str | None:
 
 def _weight(value: Any, place: str) -> Fraction | float:
     """Read a weight, which may be text."""
-    text = value if isinstance(value, str) else ""
-    with suppress(TypeError, ValueError, ZeroDivisionError, OverflowError):
-        decimal = text.replace(",", ".") if DECIMAL_COMMA.fullmatch(text) else value
-        number = Fraction(text) if "/" in text else float(decimal)
-        if isfinite(number) and not isinstance(value, bool):
+    with suppress(TypeError, ValueError, OverflowError):
+        number = read_number(value) if isinstance(value, str) else float(value)
+        if number is not None and isfinite(number) and not isinstance(value, bool):
             return number
     raise GraphError(f"{place}: the weight {value!r} is not a finite number")
 
 
 def _read_table(draft: _Draft, data: bytes) -> None:
     table = read_table(as_text(data))
-    draft.notes += table.notes
-    if not table.rows:
+    if _is_matrix(table):
+        draft.add_matrices(matrix_files.table_matrices(table))
         return
-    if (matrix := _as_adjacency([cells for _, cells in table.rows])) is not None:
-        draft.add_matrix(matrix)
-    elif len(named := matrix_rows(table.rows)) == len(table.rows) - 1 > 0:
-        draft.add_matrix(_numbers(named), [cells[0] for _, cells in named])
-    else:
-        _read_edges(draft, table)
+    draft.notes += table.notes
+    if table.rows:
+        _read_edges(draft, _without_count(draft, table))
 
 
-def _as_adjacency(rows: list[list[str]]) -> FloatArray | None:
-    """Return the table as an adjacency matrix if it is square, symmetric and zero on the diagonal; else None."""
-    # The rows 0,1 and 1,0 give the same graph when they are read as edges.
-    if len(rows) < 3 or len(rows) != len(rows[0]):
-        return None
-    try:
-        matrix = np.array(rows, dtype=np.float64)
-    except ValueError:
-        return None
-    return matrix if (matrix == matrix.T).all() and not matrix.diagonal().any() else None
+def _is_matrix(table: Table) -> bool:
+    """Return whether a table is a matrix and not a list of edges. Raise `GraphError` if it could be either."""
+    if matrix_files.named_rows(table.rows):
+        return True
+    above, rows = matrix_files.split_header(table.rows)
+    if not rows or any(SOURCE_NAMES & {cell.lower() for cell in cells} for _, cells in above):
+        return False
+    ends = [read_number(cell) for cell in {cell for _, cells in rows for cell in cells[:2]}]
+    if any(0 < end < 1 for end in ends if end is not None) and None not in ends:  # weights, not names of nodes
+        return True
+    if len(rows) < 3 or any(len(cells) != len(rows) for _, cells in rows):
+        return False
+    matrix = np.array([[read_number(cell) for cell in cells] for _, cells in rows], dtype=np.float64)
+    symmetric, hollow = (matrix == matrix.T).all(), not matrix.diagonal().any()
+    if not (symmetric or hollow or np.isin(matrix, (0, 1)).all()) or (above and len(rows) == 3 and not hollow):
+        return False
+    if len(rows) == 3 and not (symmetric and hollow):
+        raise GraphError(f"these numbers could be a 3 x 3 matrix or three edges; {CHOOSE}")
+    return True
 
 
-def _numbers(rows: list[Row]) -> FloatArray:
-    """Return the matrix of the numbers that follow the name in each row. Empty cells are 0."""
-    matrix = np.zeros((len(rows), len(rows)))
-    for k, (line, (name, *cells)) in enumerate(rows):
-        if len(cells) > len(rows) or not all(NUMBER.fullmatch(cell) for cell in cells if cell):
-            raise GraphError(
-                f"line {line}: an adjacency matrix must have {len(rows)} numbers beside {name}, not {', '.join(cells)}"
-            )
-        matrix[k, : len(cells)] = [_weight(cell, f"line {line}") if cell else 0 for cell in cells]
-    return matrix
+def _without_count(draft: _Draft, table: Table) -> Table:
+    """Remove a first line that gives the number of nodes, as DecentralizePy writes it, and check that number."""
+    (line, cells), *rows = table.rows
+    if len(cells) > 1 or not INTEGER.fullmatch(cells[0]) or not rows:
+        return table
+    found = len({cell for _, row in rows for cell in row[:2]})
+    if float(cells[0]) != found:
+        raise GraphError(f"line {line}: {cells[0]} is not an edge, nor the number of nodes, which is {found}")
+    return table._replace(rows=rows)
 
 
 def _read_edges(draft: _Draft, table: Table) -> None:
@@ -336,7 +352,7 @@ def _unnamed_columns(draft: _Draft, table: Table) -> tuple[int, list[str]]:
     if table.separator == "|":  # in CAIDA's files, the further columns (relationship and data source) are not weights
         return 0, ["source", "target"]
     if len(cells) > 3 and not cells[2].startswith("{"):
-        raise GraphError(f"line {line}: {len(cells)} columns without a header; expected source,target[,weight]")
+        raise GraphError(f"line {line}: {len(cells)} columns without a header; {CHOOSE}")
     return 0, ["source", "target", "weight"]
 
 
@@ -433,7 +449,8 @@ def _read_pajek(draft: _Draft, data: bytes) -> None:
     if matrix:
         if labels and len(labels) != len(matrix):
             raise GraphError(f"there are {len(labels)} vertices, but the matrix has {count(len(matrix), 'row')}")
-        draft.add_matrix(_numbers([(k, ["", *row]) for k, row in enumerate(matrix, 1)]), list(labels.values()) or None)
+        numbers = named_numbers([(k, ["", *row]) for k, row in enumerate(matrix, 1)])
+        draft.add_matrix(numbers, list(labels.values()) or None)
     draft.directed |= any(one_way for one_way, *_ in file.edges)
     for one_way, one, other, place, weight in file.edges:
         u, v = labels.get(one, one), labels.get(other, other)
@@ -466,25 +483,15 @@ def _read_json(draft: _Draft, data: bytes) -> None:
     _read_by_networkx(draft, "node-link", read)
 
 
-def _read_matrix(draft: _Draft, data: bytes) -> None:
-    from scipy import io as scipy_io
-
-    try:
-        matrix = sparse.load_npz(io.BytesIO(data)) if data.startswith(b"PK") else scipy_io.mmread(io.BytesIO(data))
-    except Exception as error:  # both readers raise many different exceptions on files of other formats
-        reason = " ".join(str(error).split())
-        raise GraphError(
-            f"the file is neither a sparse matrix saved by SciPy nor in MatrixMarket format: {reason}"
-        ) from None
-    draft.add_matrix(matrix)
+def _read_matrix(suffix: str, draft: _Draft, data: bytes) -> None:
+    draft.add_matrices(matrix_files.read_matrices(data, suffix))
 
 
 READERS: dict[str, Callable[[_Draft, bytes], None]] = {
-    **dict.fromkeys((".csv", ".tsv", ".txt", ".edgelist"), _read_table),
+    **dict.fromkeys((*matrix_files.TEXT, ".edgelist", ".edges"), _read_table),
     ".graphml": _read_graphml,
     ".gml": _read_gml,
     ".net": _read_pajek,
     ".json": _read_json,
-    ".npz": _read_matrix,
-    ".mtx": _read_matrix,
+    **{suffix: partial(_read_matrix, suffix) for suffix in matrix_files.BINARY},
 }

@@ -185,9 +185,20 @@ def number_content(value: Number) -> str | float:
     return str(value) if isinstance(value, Fraction) else value
 
 
-def rounds_of(rounds: Iterable[MatrixLike], what: str = "") -> tuple[MixingMatrix, ...]:
-    """Validate and return one or more rounds of equal size. `what` is the prefix of error messages."""
-    found = tuple(map(MixingMatrix.from_matrix, rounds))
+def is_matrix(what: Any) -> bool:
+    """Return whether `what` is a single matrix, which may be a list of rows, and not a sequence of matrices."""
+    if isinstance(what, list | tuple):
+        row = what[0] if what else None
+        return getattr(row, "ndim", 0) == 1 or (isinstance(row, list | tuple) and not any(map(np.ndim, row[:1])))
+    if isinstance(what, np.ndarray) and what.ndim == 1:
+        return what.dtype.kind not in "OU"
+    return not isinstance(what, Iterable) or getattr(what, "ndim", 3) != 3
+
+
+def rounds_of(rounds: Iterable[MatrixLike] | MatrixLike, what: str = "") -> tuple[MixingMatrix, ...]:
+    """Validate and return rounds of equal size; a single matrix is one round. `what` is the prefix of errors."""
+    listed: Any = [rounds] if is_matrix(rounds) else rounds
+    found = tuple(map(MixingMatrix.from_matrix, listed))
     if not found:
         raise ScheduleError(f"{what}a schedule needs at least one round, found none")
     for t, W in enumerate(found):

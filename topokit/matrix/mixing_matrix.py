@@ -68,6 +68,8 @@ class MixingMatrix:
         The exact definition of the weights, if they are irrational. `weight` then holds their rounded values.
     labels : tuple of int and str, or None
         Names of the nodes, if the schedule has them.
+    note : str
+        What was changed to undo the rounding of a user's weights; usually empty.
 
     Examples
     --------
@@ -87,6 +89,7 @@ class MixingMatrix:
     denominator: IntArray | None = field(default=None, repr=False)
     filter: NullFilter | None = None
     labels: tuple[int | str, ...] | None = field(default=None, repr=False)
+    note: str = field(default="", repr=False)
 
     @classmethod
     def from_entries(
@@ -197,7 +200,7 @@ class MixingMatrix:
 
     @classmethod
     def from_matrix(cls, matrix: MatrixLike) -> MixingMatrix:
-        """Convert a dense or SciPy sparse matrix; zeros are dropped.
+        """Convert a dense or SciPy sparse matrix; zeros are dropped. Fractions, also as text, stay exact.
 
         Examples
         --------
@@ -206,15 +209,34 @@ class MixingMatrix:
         """
         if isinstance(matrix, MixingMatrix):
             return matrix
-        entries: Any = matrix
-        coo = sparse.coo_array(entries)
-        if coo.ndim != 2 or coo.shape[0] != coo.shape[1]:
-            raise InputError(f"a mixing matrix must be square, got shape {coo.shape}")
+        entries: Any = matrix if sparse.issparse(matrix) else _dense(matrix)
+        if entries.ndim != 2 or entries.shape[0] != entries.shape[1]:
+            raise InputError(f"a mixing matrix must be square, got shape {entries.shape}")
+        if entries.dtype.kind in "OU":
+            return cls._from_objects(entries)
+        if entries.dtype.kind not in "buif":
+            raise InputError(f"a mixing matrix must contain real numbers, got {entries.dtype}")
+        coo = sparse.coo_array(entries.astype(np.float64))
         # Converting to CSR sums duplicate entries without sorting.
         entries = (coo.data.astype(np.float64), coo.coords)
         coo = sparse.csr_array(entries, shape=coo.shape).tocoo()
         keep = coo.data != 0
         return cls.from_entries(coo.shape[0], coo.coords[0][keep], coo.coords[1][keep], coo.data[keep])
+
+    @classmethod
+    def _from_objects(cls, entries: NDArray[Any]) -> MixingMatrix:
+        """Convert an array of Python numbers, which is exact unless it has a float that is not a whole number."""
+        target, source = np.nonzero(entries != 0)
+        values = entries[target, source].tolist()
+        try:
+            fractions = np.array([Fraction(value) for value in values], dtype=object)
+            floats = fractions.astype(np.float64)
+        except (TypeError, ValueError, ArithmeticError) as error:
+            raise InputError(f"a mixing matrix must contain finite real numbers: {error}") from None
+        keep = floats != 0
+        if any(isinstance(value, float) and not value.is_integer() for value in values):
+            return cls.from_entries(len(entries), target[keep], source[keep], floats[keep])
+        return cls.from_fractions(len(entries), target[keep], source[keep], fractions[keep].tolist())
 
     @property
     def nonzeros(self) -> int:
@@ -338,6 +360,15 @@ class MixingMatrix:
     def messages(self) -> int:
         """Number of point-to-point messages of the round: entries off the diagonal that are not 0."""
         return int(self.in_degree.sum())
+
+
+def _dense(matrix: Any) -> NDArray[Any]:
+    if hasattr(matrix, "detach"):  # a torch tensor, which may need gradients or have a dtype that NumPy lacks
+        matrix = matrix.detach().cpu().double()
+    try:
+        return np.asarray(matrix)
+    except ValueError:
+        raise InputError("a mixing matrix must be square, but its rows have different lengths") from None
 
 
 MatrixLike: TypeAlias = "MixingMatrix | sparse.sparray | sparse.spmatrix | FloatArray"

@@ -7,7 +7,7 @@ import warnings
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeAlias
 from weakref import WeakKeyDictionary
 from zlib import crc32
 
@@ -34,7 +34,7 @@ DARK = (7, 8, 9)
 GREY = COMMON.index("all-reduce")
 HANDLE, HANDLE_PAD, COLUMN_GAP = 1.8, 0.5, 1.0  # spacing of a legend below the curves, in units of the font size
 
-Schedules = ScheduleLike | Mapping[str, ScheduleLike]
+Schedules: TypeAlias = "ScheduleLike | Mapping[str, ScheduleLike]"
 
 
 def labelled(schedules: Schedules, nodes: int | None = None) -> Mapping[str, Schedule]:

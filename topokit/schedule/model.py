@@ -24,6 +24,7 @@ from topokit.files import read_bytes
 from topokit.kinds import Cyclic, Kind, Mixing, Sampled, Teleport, Tree, Trees
 from topokit.kinds.faults import check_connected, mixing_fault
 from topokit.kinds.kind import FIELDS, Encoder, round_content, round_definition
+from topokit.kinds.rounding import given_rounds, notes_on_rounding, repaired
 from topokit.matrix import MatrixLike, MixingMatrix
 from topokit.schedule.binary import Content
 from topokit.schedule.claims import Claims, check_claims, compute_claims
@@ -148,7 +149,8 @@ class Schedule:
         Parameters
         ----------
         rounds, copies, mixing
-            As in `topokit.kinds.Cyclic`: matrices of copies * n rows, round 0 first.
+            As in `topokit.kinds.Cyclic`: matrices of copies * n rows, round 0 first. If the sums of an array are
+            off by rounding, as with float32 or a solver's result, they are repaired, and `notes` says so.
         provenance, claims, placement
             As in `of`.
 
@@ -166,7 +168,10 @@ class Schedule:
         """
         if mixing not in get_args(Mixing):
             raise ScheduleError(f'mixing is "{mixing}"; expected {" or ".join(map(repr, get_args(Mixing)))}')
-        rule = Cyclic(rounds, copies=copies, mixing=mixing)
+        matrices = given_rounds(rounds, repaired, mixing)
+        if notes := notes_on_rounding(matrices):
+            provenance = {**(provenance or {}), "notes": [*(provenance or {}).get("notes", ()), *notes]}
+        rule = Cyclic(matrices, copies=copies, mixing=mixing)
         return cls.of(rule, provenance=provenance, claims=claims, placement=placement)
 
     @classmethod
@@ -303,6 +308,12 @@ class Schedule:
         """The node names from the user's graph, by node number (``labels`` in the provenance), or None."""
         labels = self.provenance.get("labels")
         return tuple(labels) if isinstance(labels, list) and len(labels) == self.nodes else None
+
+    @property
+    def notes(self) -> tuple[str, ...]:
+        """How the user's weights were read and repaired (``notes`` in the provenance)."""
+        notes = self.provenance.get("notes")
+        return tuple(map(str, notes)) if isinstance(notes, list) else ()
 
     def content(self, encode: Encoder = round_content) -> dict[str, Any]:
         """Return all fields except the hash as JSON values, including defaults. `encode` serializes each round."""

@@ -13,6 +13,7 @@ import numpy as np
 from topokit.errors import GraphError
 from topokit.graphs.adjacency import GraphLike
 from topokit.graphs.messages import messages_of
+from topokit.kinds.rounding import repaired
 from topokit.matrix import INT64_MAX, MixingMatrix
 from topokit.registry import weighting
 
@@ -39,7 +40,8 @@ def _number(value: Any, source: int, target: int) -> Fraction | float:
 def given_weights(graph: GraphLike, attribute: str = "weight") -> MixingMatrix:
     """Read the weights from an edge attribute and check that they are doubly stochastic.
 
-    A self-loop holds the self weight. For a node without a self-loop, the self weight fills the row up to 1.
+    A self-loop holds the self weight. For a node without a self-loop, the self weight fills the row up to 1. Sums
+    that are off by rounding are repaired, and the `note` of the result says so.
 
     Parameters
     ----------
@@ -77,7 +79,7 @@ def given_weights(graph: GraphLike, attribute: str = "weight") -> MixingMatrix:
     value: Any
     for u, v, value in graph.edges(data=attribute):
         if value is None:
-            raise GraphError(f"the edge {u} -> {v} has no {attribute!r}; given weights need one on every edge")
+            raise GraphError(f"the edge from node {u} to node {v} has no {attribute!r}; every edge needs one")
         entries[v, u] = _number(value, u, v)
         if not graph.is_directed():
             entries[u, v] = entries[v, u]
@@ -88,13 +90,16 @@ def given_weights(graph: GraphLike, attribute: str = "weight") -> MixingMatrix:
     for i, total in enumerate(_sums(nodes, entries, axis=0)):
         if abs(float(1 - total)) > tolerance:
             entries.setdefault((i, i), 1 - total)
+    matrix = matrix_of_entries(nodes, {key: w for key, w in entries.items() if w != 0})
+    if (better := repaired(matrix, "doubly-stochastic")) is not matrix:
+        return better
     for axis, (line, whose) in enumerate((("row", "what it receives"), ("column", "what it sends"))):
         for i, total in enumerate(_sums(nodes, entries, axis)):
             if abs(float(total - 1)) > tolerance:
                 raise GraphError(
                     f"the {line} of node {i} ({whose}) sums to {total}; every row and column must sum to 1"
                 )
-    return matrix_of_entries(nodes, {key: w for key, w in entries.items() if w != 0})
+    return matrix
 
 
 def matrix_of_entries(nodes: int, entries: dict[tuple[int, int], Fraction | float]) -> MixingMatrix:

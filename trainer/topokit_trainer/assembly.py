@@ -12,6 +12,7 @@ import torch
 from torch import nn
 
 from topokit.errors import InputError
+from topokit.own_code import import_object
 from topokit.schedule import Schedule
 from topokit_trainer.algorithms import Algorithm
 from topokit_trainer.config import TrainConfig
@@ -20,7 +21,7 @@ from topokit_trainer.local.data import Data, NodeBatches, given_data, load_data,
 from topokit_trainer.local.gpt import GPT
 from topokit_trainer.local.gradients import GradientEngine, choose_engine
 from topokit_trainer.local.losses import cross_entropy, loss_of_logits
-from topokit_trainer.local.models import ModelFactory, cnn, import_object, mlp
+from topokit_trainer.local.models import ModelFactory, cnn, mlp
 from topokit_trainer.local.optimizers import (
     NodeOptimizer,
     OptimizerFactory,

@@ -9,12 +9,12 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict
 from math import inf, isfinite, sqrt
-from pathlib import Path
 from typing import Any, TypeVar
 
 from torch import nn
 
 from topokit.errors import InputError, TopokitError
+from topokit.names import ScheduleLike, as_schedule
 from topokit.schedule import Schedule
 from topokit.schedule.survivors import Survivors
 from topokit.spectral import beta
@@ -45,7 +45,9 @@ from topokit_trainer.record.telemetry import Metrics, Observer, Reporter, RunFol
 Result = TypeVar("Result")
 
 
-def train(schedule: Schedule | str | Path, config: TrainConfig | None = None, **parts: Any) -> RunResult:
+def train(
+    schedule: ScheduleLike, config: TrainConfig | None = None, *, nodes: int | None = None, **parts: Any
+) -> RunResult:
     """Train with a schedule. Under a launcher, every rank calls this with the same arguments.
 
     If the program has already created a process group, it is used and left open. Otherwise the ranks create one for the
@@ -53,8 +55,11 @@ def train(schedule: Schedule | str | Path, config: TrainConfig | None = None, **
 
     Parameters
     ----------
-    schedule : Schedule, or path of a schedule file
+    schedule : Schedule, str, Path, graph, matrix, or sequence of matrices
+        Anything that `topokit.as_schedule` accepts.
     config : TrainConfig, optional
+    nodes : int, optional
+        Number of nodes. Required if `schedule` is the name of a topology.
     **parts
         The keyword arguments of `Trainer`.
 
@@ -65,14 +70,14 @@ def train(schedule: Schedule | str | Path, config: TrainConfig | None = None, **
 
     Examples
     --------
-    >>> from topokit.designer import design
-    >>> result = train(design("ring", 4), TrainConfig(steps=40, batch_size=16, checkpoint_every=0))
+    >>> result = train("ring", TrainConfig(steps=40, batch_size=16, checkpoint_every=0), nodes=4)
     >>> result.final["accuracy"] > 0.5
     True
     """
     config = config or TrainConfig()
-    if isinstance(schedule, str | Path):
-        schedule = Schedule.load(schedule)
+    schedule = as_schedule(schedule, nodes)
+    if nodes not in (None, schedule.nodes):
+        raise InputError(f"{schedule.name} has {schedule.nodes} nodes, but nodes={nodes} was passed")
     try:
         if on_real_clock(schedule, config, count_ranks()):
             report = parts.pop("report", None)

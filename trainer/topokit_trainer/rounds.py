@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from pathlib import Path
 
-from topokit.designer import design
 from topokit.errors import InputError
-from topokit.registry import TOPOLOGIES
+from topokit.names import Name, ScheduleLike, as_schedule, is_name
 from topokit.schedule import Schedule
 
 LOCAL_STEPS = 30  # the default number of local steps between two outer steps
@@ -39,24 +37,15 @@ class Round:
     replaced: bool = field(default=False, repr=False)
 
 
-def is_file(schedule: str) -> bool:
-    """Return whether a string is the path of a schedule file, and not the name of a topology."""
-    return bool({".", "/", "\\"} & set(schedule))
-
-
-def schedule_for(schedule: str | Path | Schedule, size: int) -> Schedule | None:
-    """Resolve a topology name, a file or a `Schedule` into a schedule for `size` ranks, and validate it.
+def schedule_for(source: ScheduleLike, size: int) -> Schedule | None:
+    """Resolve anything that `as_schedule` accepts into a schedule for `size` ranks, and validate it.
 
     Return None if there is only one rank.
     """
-    if isinstance(schedule, Path) or (isinstance(schedule, str) and is_file(schedule)):
-        schedule = Schedule.load(schedule)
-    if isinstance(schedule, str):
-        TOPOLOGIES.resolve(schedule)
     if size == 1:
+        _ = Name.read(source) if is_name(source) else as_schedule(source)  # a mistake must show on one rank too
         return None
-    if isinstance(schedule, str):
-        schedule = design(schedule, size)
+    schedule = as_schedule(source, size)
     if schedule.nodes != size:
         raise InputError(
             f"{schedule.name} has {schedule.nodes} nodes, but {size} ranks gossip, and each rank is one node; start "

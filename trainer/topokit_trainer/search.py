@@ -105,6 +105,7 @@ def plan_search(schedule: Schedule) -> SearchPlan:
             f"--search-active cannot reuse the {' and '.join(own)} of {name} for other numbers of nodes; design a "
             "schedule with --topology teleportation --param inner=NAME"
         )
+    TOPOLOGIES.resolve(name)  # `design` would import module:function, which a name from a file must not cause
     n, weights = schedule.nodes, schedule.provenance.get("weights")
     if weights is not None and weights != design(name, n).provenance.get("weights"):
         raise InputError(

@@ -146,7 +146,7 @@ def test_given_weights_are_taken_over():
 @pytest.mark.parametrize(
     ("graph", "message"),
     [
-        (nx.path_graph(2), "the edge 0 -> 1 has no 'weight'"),
+        (nx.path_graph(2), "the edge from node 0 to node 1 has no 'weight'"),
         (weighted((0, 1, "x")), "the edge 0 -> 1 is 'x', which is not a finite number"),
         (weighted((0, 1, float("nan"))), "is nan, which is not a finite number"),
         (weighted((0, 1, 10**400)), "not a finite number"),

@@ -7,6 +7,7 @@ from inspect import signature
 from typing import cast
 
 from topokit.errors import InputError
+from topokit.own_code import import_object
 from topokit.schedule import Schedule
 from topokit_trainer.algorithms.algorithm import (
     Algorithm,
@@ -18,7 +19,6 @@ from topokit_trainer.algorithms.algorithm import (
 from topokit_trainer.algorithms.momentum import OuterMomentum
 from topokit_trainer.catalog import ALGORITHMS
 from topokit_trainer.config import TrainConfig
-from topokit_trainer.local.models import import_object
 from topokit_trainer.option_values import parse_algorithm
 
 __all__ = [

@@ -20,7 +20,7 @@ from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 
 from topokit.errors import InputError
-from topokit.schedule import Schedule
+from topokit.names import ScheduleLike
 from topokit_trainer.gossip.member import Member, Progress
 from topokit_trainer.gossip.memory import Options
 from topokit_trainer.gossip.ranks import ranks_of, schedule_on
@@ -48,9 +48,9 @@ class GossipMixer:
         The model to train. Every rank begins with the values of rank 0, frozen parameters and buffers included; only
         tensors that differ are sent. If you pass only parameters, buffers are not synchronized. Tensors listed in
         the model's ``_ddp_params_and_buffers_to_ignore`` are never synchronized.
-    schedule : str, Path or Schedule
-        The name of a topology, such as ``"one-peer-exponential"``, the path of a schedule file, or a `Schedule`. A
-        named topology is built with one node per rank.
+    schedule : str, Path, Schedule or matrices
+        The name of a topology, such as ``"one-peer-exponential"``, or anything else that `topokit.as_schedule`
+        accepts. A named topology is built with one node per rank.
     mesh : DeviceMesh, optional
         The ranks that gossip: one axis of a device mesh, such as ``mesh["gossip"]``. Default: all ranks.
     every : int, optional
@@ -100,7 +100,7 @@ class GossipMixer:
     def __init__(
         self,
         model: nn.Module | Iterable[nn.Parameter],
-        schedule: str | Path | Schedule,
+        schedule: ScheduleLike,
         *,
         mesh: DeviceMesh | None = None,
         every: int | None = None,

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
-from pathlib import Path
 
 import torch
 import torch.distributed as dist
@@ -13,6 +12,7 @@ from torch.distributed.device_mesh import DeviceMesh
 
 from topokit.errors import InputError
 from topokit.kinds.trees import Trees
+from topokit.names import ScheduleLike, is_name
 from topokit.schedule import Schedule
 from topokit.topologies.tree_packing import TREE_PACKING
 from topokit_trainer.averaging.tree_routes import shallowest_trees
@@ -22,7 +22,7 @@ from topokit_trainer.ranks.default_group import backends_of, count_ranks, make_g
 from topokit_trainer.ranks.error_file import record_errors
 from topokit_trainer.ranks.routed_group import reachability_of
 from topokit_trainer.ranks.world import World
-from topokit_trainer.rounds import is_file, schedule_for
+from topokit_trainer.rounds import schedule_for
 
 TIMEOUTS = {"cpu": 1800.0, "cuda": 600.0}  # PyTorch's default time-outs for gloo and NCCL, in seconds
 
@@ -124,13 +124,13 @@ def require_whole(world: World, parameters: Sequence[nn.Parameter]) -> None:
                 )
 
 
-def schedule_on(world: World, schedule: str | Path | Schedule) -> Schedule | None:
+def schedule_on(world: World, schedule: ScheduleLike) -> Schedule | None:
     """Resolve a schedule for the ranks of `world`, as `schedule_for` does.
 
     If the name of a tree topology is given and some ranks cannot connect, the trees use only the working links.
     """
     found = schedule_for(schedule, world.size)
-    by_name = isinstance(schedule, str) and found is not None and found.trees is not None and not is_file(schedule)
+    by_name = is_name(schedule) and found is not None and found.trees is not None
     if by_name and world.firewalled is not None:
         return Schedule.of(Trees(shallowest_trees(world.size, world.linked)), provenance={"topology": TREE_PACKING})
     return found

@@ -11,6 +11,7 @@ from contextlib import closing, suppress
 from functools import partial
 
 from topokit.errors import InputError, TopokitError
+from topokit.names import Name, as_schedule
 from topokit.schedule import Schedule
 from topokit_trainer.config import TYPES, TrainConfig, add_arguments, config_from_arguments
 from topokit_trainer.config_file import overridden, read_run
@@ -34,7 +35,7 @@ def run_schedule(source: str | Schedule, config: TrainConfig, report: Reporter |
     from topokit_trainer.search import search_active
 
     def load() -> Schedule:
-        return source if isinstance(source, Schedule) else Schedule.load(source)
+        return as_schedule(source)
 
     early: Schedule | None = None
     with suppress(TopokitError):  # the schedule is loaded again below, where all ranks raise the error together
@@ -103,8 +104,6 @@ def _named(source: str, nodes: int | None, weights: str | None) -> str | Schedul
         return source
     if nodes is None or os.path.isfile(source):
         raise InputError("--nodes and --weights only apply to a topology name, as in: ring --nodes 8")
-    from topokit.names import Name
-
     return Name.read(source).schedule(nodes, weights=weights)
 
 

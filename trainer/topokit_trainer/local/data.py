@@ -20,9 +20,9 @@ from torch.utils.data import Dataset, IterableDataset, Subset, TensorDataset
 
 from topokit.errors import InputError
 from topokit.matrix import IntArray
+from topokit.own_code import import_object
 from topokit_trainer.config import TrainConfig
 from topokit_trainer.local.calls import collate, placed, stacked
-from topokit_trainer.local.models import import_object
 from topokit_trainer.local.seeding import keyed_generator, keyed_seed, seeded
 from topokit_trainer.local.text import read_texts
 from topokit_trainer.local.timing import copied

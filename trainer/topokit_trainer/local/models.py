@@ -1,17 +1,11 @@
-"""The built-in models, and the import of user-defined ones."""
+"""The built-in models."""
 
 from __future__ import annotations
 
-import importlib
-import os
-import sys
 from collections.abc import Callable
 from math import prod
-from typing import Any
 
 from torch import nn
-
-from topokit.errors import InputError
 
 ModelFactory = Callable[[], nn.Module]
 
@@ -46,15 +40,3 @@ def cnn(shape: tuple[int, ...], classes: int, width: int = 16) -> nn.Module:
         nn.Flatten(),
         nn.Linear(2 * width * (height // 4) * (breadth // 4), classes),
     )
-
-
-def import_object(path: str, option: str) -> Any:
-    """Import ``package.module:name``. If that fails, the error names the command-line option."""
-    module, _, name = path.partition(":")
-    here = os.getcwd()
-    if here not in sys.path:
-        sys.path.append(here)  # an installed command, unlike `python -m`, does not look into the current folder
-    try:
-        return getattr(importlib.import_module(module), name)
-    except (ImportError, AttributeError) as error:
-        raise InputError(f"{option} {path} cannot be imported: {error}") from error

@@ -1,0 +1,47 @@
+"""Import the user's own code, which is named ``package.module:name``.
+
+Only text that the user passed may get here. Names in schedule files, invitations and messages of peers are looked up
+in the registries, and never imported.
+"""
+
+from __future__ import annotations
+
+import importlib
+import os
+import sys
+from itertools import count
+from typing import Any
+
+from topokit.errors import InputError
+
+_LOCAL: dict[str, Any] = {}  # objects that were passed in Python and cannot be imported, by the path they were given
+
+
+def import_object(path: str, what: str) -> Any:
+    """Import ``package.module:name``. If that fails, the error begins with `what`, such as a command-line option."""
+    if path in _LOCAL:
+        return _LOCAL[path]
+    module, _, name = path.partition(":")
+    here = os.getcwd()
+    if here not in sys.path:
+        sys.path.append(here)  # an installed command, unlike `python -m`, does not look into the current folder
+    try:
+        return getattr(importlib.import_module(module), name)
+    except (ImportError, AttributeError) as error:
+        hint = "; omit .py" if module.endswith(".py") else ""
+        raise InputError(f"{what} {path} cannot be imported: {error}{hint}") from error
+
+
+def path_of(made: Any) -> str:
+    """Return a path under which `import_object` finds a class or a function, even if it is local to a function.
+
+    Examples
+    --------
+    >>> path_of(InputError)
+    'topokit.errors:InputError'
+    """
+    path = f"{made.__module__}:{made.__name__}"
+    if getattr(sys.modules.get(made.__module__), made.__name__, None) is made:
+        return path
+    # One function may create several classes of the same name.
+    return next(each for k in count(1) if _LOCAL.setdefault(each := f"{path}#{k}", made) is made)
