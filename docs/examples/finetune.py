@@ -23,7 +23,7 @@ parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.R
 parser.add_argument("texts", type=Path, help="a folder, with the same files on every machine")
 parser.add_argument("--model", default="distilbert/distilgpt2", help="a name on huggingface.co, or a folder")
 parser.add_argument("--out", type=Path, default=Path("run"), help="the folder for checkpoints and the adapter")
-parser.add_argument("--sites", type=int, default=1, help="sites to wait for before a new run begins")
+parser.add_argument("--sites", type=int, default=1, help="sites to wait for before the run begins or resumes")
 parser.add_argument("--steps", type=int, default=300)
 parser.add_argument("--every", type=int, default=10, help="steps between two rounds of averaging")
 parser.add_argument("--save-every", type=int, default=100, help="steps between two evaluations and checkpoints")

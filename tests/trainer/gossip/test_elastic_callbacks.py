@@ -18,6 +18,7 @@ EPOCH = 5  # steps
 IN_EPOCHS = {"epochs": 4, "samples": EPOCH * 2 * BATCH}  # with two batches per step
 LOADING = {"steps": STEPS, "accumulation": 2, "workers": 1}
 OWN_DATA = {"steps": 12, "options": {"own_data": True}}
+IN_ORDER = {"samples": None, **OWN_DATA}
 # The jobs of a, and those of b by the quorum at which they begin. Quorum k is at step k * EVERY.
 STORIES = {
     "returns": (
@@ -32,6 +33,9 @@ STORIES = {
     "stops": ([Job(12)], {1: Job(12, stops_at=8)}),
     "last": ([Job(6)], {2: Job(6)}),
     "own": ([Job(samples=7, **OWN_DATA)], {1: Job(samples=50, **OWN_DATA)}),
+    "same own, lightning": ([Job(**IN_ORDER)], {0: Job(**IN_ORDER)}),
+    # Accelerate splits a stream between the ranks of b, which then take two batches per step.
+    "same own, transformers": ([Job(accumulation=2, **IN_ORDER)], {0: Job(**IN_ORDER)}),
     "wrong": ([Job(15)], {1: Job(16), 2: Job(15, samples=50), 3: Job(15, fails_at=10)}),
     "resumes": ([Job(accumulation=2, **IN_EPOCHS), Job(accumulation=2, resume=8, **IN_EPOCHS)], {}),
     "alone first": ([Job(8, options={"lighthouse": None}), Job(12, resume=8)], {}),
@@ -170,6 +174,15 @@ def test_sites_may_have_their_own_data(story):
     assert steps_of(b) == list(range(3, 12))
     assert len(set(samples_of([b, b_too], range(12)))) == 9 * 2 * BATCH
     assert_end_together(12, a, b, b_too)
+    assert not any("same batches" in warning for warning in a["warnings"])
+
+
+@slow
+def test_sites_whose_own_data_gives_the_same_batches_are_warned_once(story, library):
+    (a,), (b,), _ = story(f"same own, {library}")
+    assert all(batch in a["batches"] for batch in b["batches"])
+    for job in (a, b):
+        assert sum("a and b train on the same batches" in warning for warning in job["warnings"]) == 1
 
 
 @slow

@@ -8,8 +8,9 @@ import socket
 import ssl
 import time
 from collections.abc import Callable
-from concurrent.futures import Future
+from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextlib import closing, suppress
+from functools import partial
 from threading import Lock, Thread
 from typing import Any, TypeVar
 
@@ -25,6 +26,7 @@ Message = TypeVar("Message", bound=BaseModel)
 PATIENCE = 600.0  # seconds to wait for a peer that is alive, but does not send or read
 MESSAGE_SECONDS = 10.0  # the time limit from the first byte of a message to its last byte
 LONGEST_WAIT = 5.0  # seconds per poll; a poll may not notice that another thread has closed the socket
+HEAD_START = 0.25  # seconds that each address of a name gets before the next one is tried too, as in RFC 8305
 RELAY_BUFFER = 1 << 16
 TCP_OPTIONS = {
     "TCP_NODELAY": 1,
@@ -36,6 +38,10 @@ TCP_OPTIONS = {
     "TCP_NOTSENT_LOWAT": 1 << 17,
 }
 Selector = getattr(selectors, "PollSelector", selectors.SelectSelector)
+
+
+class StallError(TimeoutError):
+    """A connection is open, but the peer's bytes did not arrive in time."""
 
 
 class Connection:
@@ -54,6 +60,11 @@ class Connection:
         for name, value in TCP_OPTIONS.items():
             with suppress(OSError, AttributeError):  # some systems lack some of these options
                 connected.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+
+    def peer(self) -> Address:
+        """Return the numeric address of the other end."""
+        host, port = socket.getnameinfo(self._socket.getpeername(), socket.NI_NUMERICHOST | socket.NI_NUMERICSERV)
+        return host, int(port)
 
     def secure(self, context: ssl.SSLContext, deadline: float) -> None:
         """Upgrade the connection to TLS. The handshake must complete by `deadline`, a ``time.monotonic`` value."""
@@ -80,7 +91,7 @@ class Connection:
     def _wait(self, event: int, deadline: float) -> None:
         seconds = deadline - time.monotonic()
         if seconds <= 0:
-            raise TimeoutError("the peer is silent")
+            raise StallError("the peer is silent")
         descriptor = self._socket.fileno()
         if descriptor < 0:
             raise ConnectionError("the connection is closed")
@@ -140,7 +151,7 @@ class Connection:
         try:
             self.read(1, deadline=0)
         except OSError as error:
-            return isinstance(error, TimeoutError) and error.errno is None  # a time-out from the kernel has an errno
+            return isinstance(error, StallError)
         return False
 
     def close(self) -> None:
@@ -156,10 +167,52 @@ def after(seconds: float) -> float:
     return time.monotonic() + seconds
 
 
+def hosts_of(address: Address) -> list[str]:
+    """Return the numeric hosts that the name in `address` stands for, in the system's order of preference."""
+    found = socket.getaddrinfo(*address, type=socket.SOCK_STREAM)
+    return list(dict.fromkeys(socket.getnameinfo(entry[4], socket.NI_NUMERICHOST)[0] for entry in found))  # type: ignore[arg-type]
+
+
+def _connect(address: Address, timeout: float) -> socket.socket:
+    """Connect to whichever host of a name answers first. Tried in turn, each dead one would cost the whole time-out."""
+    hosts = hosts_of(address)
+    if len(hosts) == 1:
+        return socket.create_connection((hosts[0], address[1]), timeout)
+    attempts: list[Future[socket.socket]] = []
+    pending: set[Future[socket.socket]] = set()
+    winner = None
+    while winner is None and (hosts or pending):
+        if hosts:
+            attempts.append(in_background(partial(socket.create_connection, (hosts.pop(0), address[1]), timeout)))
+            pending.add(attempts[-1])
+        done, pending = wait(pending, HEAD_START if hosts else None, FIRST_COMPLETED)
+        winner = next((attempt for attempt in done if attempt.exception() is None), None)
+    for attempt in attempts:
+        if attempt is not winner:
+            attempt.add_done_callback(_close_if_connected)
+    return (winner or attempts[-1]).result()
+
+
+def _close_if_connected(attempt: Future[socket.socket]) -> None:
+    if attempt.exception() is None:
+        attempt.result().close()
+
+
+def describe_failure(error: OSError) -> str:
+    """Return why an attempt to connect has failed, in words for the user."""
+    if isinstance(error, StallError):
+        return "the connection opens and then stalls; if a VPN or a tunnel is on the way, try a lower MTU"
+    if isinstance(error, TimeoutError):
+        return "no answer; a firewall may block the port"
+    if isinstance(error, ConnectionRefusedError):
+        return "connection refused; nothing listens at that port"
+    return error.strerror or str(error)
+
+
 def dial(address: Address, tls: Tls | None, greeting: Greeting | None, timeout: float) -> Connection:
     """Connect to a listener, do the TLS handshake if `tls` is given, and send `greeting` if there is one."""
     try:
-        connection = Connection(socket.create_connection(address, timeout))
+        connection = Connection(_connect(address, timeout))
     except (UnicodeError, OverflowError) as error:
         raise ConnectionError(f"the address is not valid: {error}") from None
     try:

@@ -10,7 +10,7 @@ from threading import Condition, Thread
 
 from topokit.errors import InputError
 from topokit_trainer.connections.addresses import Address, joined_address
-from topokit_trainer.connections.connection import Connection, after, dial, in_background
+from topokit_trainer.connections.connection import Connection, after, describe_failure, dial, in_background
 from topokit_trainer.connections.gateway import SILENCE
 from topokit_trainer.connections.messages import Call, Greeting
 from topokit_trainer.connections.tls import Tls
@@ -28,10 +28,17 @@ class Registration:
     ----------
     called : callable
         Called in a new thread with each `Call` that is addressed to this rank.
+
+    Attributes
+    ----------
+    failure : str
+        Why the last attempt to register failed. Empty while the rank is registered.
     """
 
     def __init__(self, gateway: Address, tls: Tls, name: str, called: Callable[[Call], None]) -> None:
         self.gateway = gateway
+        self.failure = ""
+        self._reached = gateway  # numeric while registered, so that further connections need no name server
         self._tls = tls
         self._name = name
         self._called = called
@@ -43,7 +50,7 @@ class Registration:
 
     def dial(self, greeting: Greeting) -> Connection:
         """Make another connection to the gateway."""
-        return dial(self.gateway, self._tls, greeting, DIAL_SECONDS)
+        return dial(self._reached, self._tls, greeting, DIAL_SECONDS)
 
     def wait(self, timeout: float) -> bool:
         """Wait up to `timeout` seconds for the registration, and return whether it has succeeded.
@@ -73,7 +80,9 @@ class Registration:
                     self._receive_calls(connection)
             except OSError as error:
                 refusal = _refusal_in(error)
+                self.failure = describe_failure(error)
             with self._changed:
+                self._reached = self.gateway
                 self._connection = None
                 self._refusal = refusal
                 self._changed.notify_all()
@@ -81,6 +90,8 @@ class Registration:
 
     def _receive_calls(self, connection: Connection) -> None:
         with self._changed:
+            self._reached = connection.peer()
+            self.failure = ""
             self._connection = connection
             self._refusal = ""
             self._changed.notify_all()

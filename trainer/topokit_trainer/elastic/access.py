@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import time
 import warnings
 from collections.abc import Callable
+from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from numbers import Integral
 from pathlib import Path
@@ -18,11 +20,11 @@ from topokit_trainer.connections.addresses import (
     joined_address,
     split_address,
 )
+from topokit_trainer.connections.connection import dial, hosts_of
 from topokit_trainer.connections.endpoint import Endpoint
 from topokit_trainer.connections.invitation import VARIABLE, Invitation
 from topokit_trainer.connections.uploads import Pieces
-from topokit_trainer.elastic.lighthouse import PATIENCE, host_and_port, no_lighthouse_at
-from topokit_trainer.elastic.messages import print_message
+from topokit_trainer.elastic.lighthouse import HEARTBEAT, PATIENCE, PROBE_SECONDS, Outage, host_and_port
 from topokit_trainer.ranks.interfaces import own_host
 
 NOT_ENCRYPTED = (
@@ -102,7 +104,7 @@ class Access:
         if not self.lighthouse:
             return "127.0.0.1"
         try:
-            return own_host(host_and_port(self.lighthouse)[0])
+            return own_host(_answering_host(host_and_port(self.lighthouse)))
         except (OSError, UnicodeError) as error:
             raise InputError(f"there is no route to the lighthouse {self.lighthouse}: {_reason(error)}") from None
 
@@ -111,12 +113,21 @@ class Access:
 
         If `site` is a name, a message with that name is printed when the wait takes longer than `timeout`.
         """
-        if endpoint.registration is None or endpoint.registration.wait(min(timeout, PATIENCE)):
+        began = time.monotonic()
+        registration = endpoint.registration
+        if registration is None or registration.wait(min(timeout, PATIENCE)):
             return
-        if site is not None:
-            print_message(f"{site} waits for the lighthouse at {self.lighthouse}")
-        if not endpoint.registration.wait(PATIENCE):
-            raise no_lighthouse_at(str(self.lighthouse), invited=True)
+        outage = Outage(site, str(self.lighthouse), invited=True)
+        while not registration.wait(HEARTBEAT):
+            outage.tell(time.monotonic() - began, registration.failure)
+
+
+def _answering_host(address: Address) -> str:
+    """Return the host that answers, if a name has several. Peers may not reach this site by the route to a dead one."""
+    if len(hosts_of(address)) > 1:
+        with suppress(OSError), closing(dial(address, None, None, PROBE_SECONDS)) as probe:
+            return probe.peer()[0]
+    return address[0]
 
 
 def _refuse(path: str) -> Pieces:

@@ -31,6 +31,7 @@ class Activity:
     """
 
     def __init__(self, ranks: SiteRanks, meters: Mapping[str, Meter]) -> None:
+        self.first_batch = ""
         self._ranks = ranks
         self._meters = meters
         self._phase: Phase = "steps"
@@ -78,7 +79,10 @@ class Activity:
         self._seconds = dict.fromkeys(PHASES, 0.0)
         self._loss_sum = 0.0
         self._losses = 0
+        first_batch = self.first_batch
+        self.first_batch = ""
         return {
+            "first_batch": first_batch,
             "loss": float(f"{sum(loss_sums) / sum(counts):.6g}") if sum(counts) else None,
             "step_seconds": round(seconds["steps"], 6),
             "quorum_seconds": round(seconds["quorum"], 3),

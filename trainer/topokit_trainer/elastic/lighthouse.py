@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import os
-import socket
 import time
 from collections.abc import Iterable
-from contextlib import suppress
+from contextlib import closing, suppress
 from datetime import timedelta
 from queue import Empty, SimpleQueue
 from threading import Event, Thread
@@ -16,7 +15,7 @@ from pydantic import ValidationError
 
 from topokit.errors import InputError, TopokitError
 from topokit_trainer.connections.addresses import joined_address, split_address
-from topokit_trainer.connections.connection import speaks_tls
+from topokit_trainer.connections.connection import describe_failure, dial, speaks_tls
 from topokit_trainer.connections.registration import Registration
 from topokit_trainer.connections.tunnel import Tunnel
 from topokit_trainer.elastic.messages import print_message
@@ -24,9 +23,15 @@ from topokit_trainer.elastic.quorum import SiteReport
 
 HEARTBEAT = 0.1  # seconds between heartbeats
 # Seconds to wait after reconnecting. Otherwise a restarted lighthouse would form a quorum of only the first site.
-GRACE = 1.0
+# Reconnecting takes about five round trips, so this suffices for round trips of almost a second.
+GRACE = 5.0
 PROBE_SECONDS = 2.0  # the time limit for checking whether a silent lighthouse requires an invitation
 PATIENCE = 600.0  # seconds to wait for an unreachable lighthouse
+PAUSED = (
+    "this site sent no heartbeat for {seconds:.0f} s, so the other sites may have gone on without it. It was "
+    "suspended, or a call held Python's GIL; to allow for that, raise the lighthouse's --heartbeat-timeout and the "
+    "sites' timeout="
+)
 
 
 def coordination() -> Any:
@@ -50,10 +55,24 @@ def host_and_port(address: str) -> tuple[str, int]:
     return split_address(address, "the address of the lighthouse")
 
 
-def no_lighthouse_at(address: str, *, invited: bool) -> TopokitError:
-    """Return the error to raise when no lighthouse answers at `address`."""
-    command = "topokit lighthouse --invite HOST" if invited else "topokit lighthouse"
-    return TopokitError(f"no lighthouse answers at {address}; start one there: {command}")
+class Outage:
+    """A site's wait for a lighthouse that does not answer. With `site` None, nothing is printed."""
+
+    def __init__(self, site: str | None, address: str, *, invited: bool) -> None:
+        self._site = site
+        self._address = address
+        self._invited = invited
+        self.told: set[str] = set()
+
+    def tell(self, seconds: float, failure: str) -> None:
+        """Print why the last attempt failed, once for each reason. Raise an error after `PATIENCE` seconds."""
+        why = f" (last attempt: {failure})" if failure else ""
+        if seconds > PATIENCE:
+            command = "topokit lighthouse --invite HOST" if self._invited else "topokit lighthouse"
+            raise TopokitError(f"no lighthouse answers at {self._address}{why}; start one there: {command}")
+        if self._site is not None and why not in self.told:
+            print_message(f"{self._site} waits for the lighthouse at {self._address}{why}")
+        self.told.add(why)
 
 
 class Lighthouse:
@@ -79,6 +98,7 @@ class Lighthouse:
         self._ignored: set[str] = set()
         self._heard = time.monotonic()
         self._failed = -GRACE
+        self._failure = ""
         self._closed = Event()
         self._heart = Thread(target=self._beat, daemon=True)
         self._heart.start()
@@ -86,16 +106,23 @@ class Lighthouse:
     def _beat(self) -> None:
         timeout = timedelta(seconds=self._timeout)
         while not self._closed.is_set():
+            began = time.monotonic()
+            was_connected = self._client is not None
             try:
                 if self._client is None:
-                    # torchft's own retries back off, and would take longer than GRACE.
-                    socket.create_connection(self._dialed, self._timeout).close()
-                    self._client = self._connect(f"http://{joined_address(self._dialed)}", timeout)
+                    # torchft's own retries back off, and it would wait for a dead address of the lighthouse's name.
+                    with closing(dial(self._dialed, None, None, self._timeout)) as probe:
+                        reached = probe.peer()
+                    self._client = self._connect(f"http://{joined_address(reached)}", timeout)
                 self._client.heartbeat(self._replica, timeout)
                 self._heard = time.monotonic()
-            except (RuntimeError, OSError):
+            except (RuntimeError, OSError) as error:
+                self._failure = describe_failure(error) if isinstance(error, OSError) else "a heartbeat got no answer"
                 self._disconnect()
             self._closed.wait(HEARTBEAT)
+            seconds = time.monotonic() - began
+            if was_connected and seconds > self._timeout + 1:  # longer than a heartbeat that times out
+                print_message(PAUSED.format(seconds=seconds))
 
     def _disconnect(self) -> None:
         self._failed = time.monotonic()
@@ -118,7 +145,7 @@ class Lighthouse:
 
         began = time.monotonic()
         asked = None
-        told = False
+        outage = Outage(report.site, self._address, invited=self._registration is not None)
         while True:
             client = self._client
             if client is not None and client is not asked and self._heard > self._failed + GRACE:
@@ -131,12 +158,8 @@ class Lighthouse:
                 continue
             if report.leaves:
                 return [report]
-            self._require_fitting_invitation(thoroughly=not told)
-            if silence > PATIENCE:
-                raise no_lighthouse_at(self._address, invited=self._registration is not None)
-            if not told:
-                print_message(f"{report.site} waits for the lighthouse at {self._address}")
-                told = True
+            self._require_fitting_invitation(thoroughly=not outage.told)
+            outage.tell(silence, (self._registration and self._registration.failure) or self._failure)
 
     def _require_fitting_invitation(self, thoroughly: bool) -> None:
         """Raise `InputError` if the invitation is wrong or missing. With `thoroughly`, probe the lighthouse for TLS."""

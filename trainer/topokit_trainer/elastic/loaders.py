@@ -108,7 +108,7 @@ class StreamSource:
         self._skipped = {0: first}
         # Each worker reads its own part of a stream, so the number of workers determines the order of batches.
         workers = max(loader.num_workers, 1)
-        stream = f"a stream with {workers} readers whose first batch has the hash {_hash_of(first)}"
+        stream = f"a stream with {workers} readers whose first batch has the hash {hash_of(first)}"
         self.data: list[int | str] = [stream, loader.batch_size or 1]
 
     def batches(self, queue: BatchQueue) -> Generator[Any]:
@@ -234,13 +234,14 @@ def _shuffles(loader: DataLoader[Any]) -> bool:
     )
 
 
-def _hash_of(batch: Any) -> str:
+def hash_of(batch: Any) -> str:
+    """Return a short hash of a batch. Of objects other than dense tensors and built-in types, only the type counts."""
     return sha256(repr(_contents(batch)).encode()).hexdigest()[:8]
 
 
 def _contents(value: Any) -> Any:
     """Return the contents of a batch in a form whose ``repr`` is complete, and the same in every process."""
-    if isinstance(value, Tensor):
+    if isinstance(value, Tensor) and value.layout == torch.strided and not value.is_nested:
         return digest(value)
     if isinstance(value, np.ndarray):
         return _contents(value.tolist())

@@ -19,6 +19,7 @@ from topokit.files import read_bytes
 FINISHED = "finished"
 PROTOCOL = 4  # sites with different protocol versions cannot exchange messages
 RECENT_LINES = 250  # the number of lines of the log that a joining site downloads
+LOG_FOLDER = "sites"  # the subfolder of a trainer's output folder in which the callbacks write the log
 NAME = r"^[A-Za-z0-9][A-Za-z0-9_.-]*$"  # the pattern of a site's name, which is also its log's file name
 
 
@@ -89,6 +90,7 @@ class SiteReport(BaseModel):
     routes: Routes | None = None  # the trees for this quorum; only the previous quorum's first site proposes any
     # The rest is measured since the site's previous report. Times are durations, because the sites' clocks differ.
     loss: float | None = None  # the mean of what the script has passed to `ElasticMixer.report`
+    first_batch: str = ""  # a hash, from a callback with its own data
     step_seconds: FiniteFloat = 0.0  # spent on local steps
     quorum_seconds: FiniteFloat = 0.0  # spent waiting for the other sites at the previous quorum
     exchange_seconds: FiniteFloat = 0.0  # spent on the outer step after that quorum
@@ -261,8 +263,10 @@ def printable(text: str) -> str:
 
 
 def log_files(path: Path) -> list[Path]:
-    """Return the logs in a folder, or the path itself if it is not a folder."""
-    return sorted(path.glob("*.jsonl")) if path.is_dir() else [path]
+    """Return the logs in a folder, or else in its subfolder `LOG_FOLDER`; or the path itself if it is not a folder."""
+    if not path.is_dir():
+        return [path]
+    return sorted(path.glob("*.jsonl")) or sorted(path.glob(f"{LOG_FOLDER}/*.jsonl"))
 
 
 def quorum_of(line: str | bytes) -> Quorum:
@@ -319,5 +323,5 @@ def parse_entries(lines: Iterable[bytes], path: Path) -> list[Entry]:
 
 def _no_log(path: Path) -> InputError:
     return InputError(
-        f"{path} holds no log of an elastic run; pass the folder that was passed to ElasticMixer(log=...)"
+        f"{path} holds no log of an elastic run; pass the Trainer's output folder, or that of ElasticMixer(log=...)"
     )

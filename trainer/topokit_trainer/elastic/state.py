@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+import warnings
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from copy import deepcopy
@@ -79,10 +81,31 @@ class PeriodicScheduler:
 
 
 def _step_scheduler(scheduler: Any, steps: int) -> None:
-    if isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau):
+    """Advance `scheduler` by `steps` training steps. Do nothing for other objects, or for a schedule by a metric."""
+    accelerate = sys.modules.get("accelerate.scheduler")
+    if accelerate is not None and isinstance(scheduler, accelerate.AcceleratedScheduler):
+        if scheduler.step_with_optimizer and not scheduler.split_batches:  # it then steps once for each process
+            steps *= accelerate.AcceleratorState().num_processes
+        scheduler = scheduler.scheduler
+    if isinstance(scheduler, ReduceLROnPlateau | Optimizer):
+        return
+    if isinstance(scheduler, LRScheduler):
         torch_private.mark_as_stepped(scheduler.optimizer)  # avoids a warning: only the donor's optimizer has stepped
         for _ in range(steps):
             scheduler.step()
+    elif steps and _looks_like_scheduler(scheduler):
+        warnings.warn(
+            f"this site skips steps to catch up with a faster site, but cannot advance its {type(scheduler).__name__}, "
+            "so its learning rate may fall behind; use an LRScheduler of torch.optim, or set the rate from mixer.step",
+            RuntimeWarning,
+            stacklevel=2,
+        )
+
+
+def _looks_like_scheduler(one: Any) -> bool:
+    """Return whether an object steps and drives an optimizer or a scheduler, without being an optimizer's wrapper."""
+    drives = hasattr(one, "optimizer") or hasattr(one, "scheduler")
+    return drives and hasattr(one, "step") and not hasattr(one, "zero_grad")
 
 
 class RunState:

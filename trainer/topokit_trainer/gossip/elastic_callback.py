@@ -16,15 +16,16 @@ from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.elastic.arguments import only_joins
 from topokit_trainer.elastic.batches import BatchQueue
-from topokit_trainer.elastic.loaders import OWN_DATA, source_of
+from topokit_trainer.elastic.loaders import OWN_DATA, hash_of, source_of
 from topokit_trainer.elastic.messages import print_message
 from topokit_trainer.elastic.mixer import ElasticMixer
+from topokit_trainer.elastic.quorum import LOG_FOLDER
 from topokit_trainer.elastic.replay import REPLAY
 from topokit_trainer.gossip.mixer import GossipMixer
 
 ELASTIC_OPTIONS = {*signature(ElasticMixer).parameters, "own_data"}
 FIXED_RANK_OPTIONS = set(signature(GossipMixer).parameters)
-LOG_FOLDER = "sites"  # a subfolder of the trainer's output folder
+REPEATS = 2  # one equal hash is no proof, because all batches of an unknown class have the same hash
 
 
 def joins_run(options: Mapping[str, Any]) -> bool:
@@ -138,6 +139,7 @@ class ElasticCallbackMixer(ElasticMixer):
         self._loader: SharedLoader | None = None
         self._loss: Tensor | None = None  # the summed loss of the current step's batches
         self._stepped_batches = 0  # the number of batches in the current round's completed steps
+        self._repeated: set[str] = set()  # the hashes of own batches that another site has trained on too
         self._unlogged_wait = 0.0
         self._logged_bytes = 0
 
@@ -197,6 +199,22 @@ class ElasticCallbackMixer(ElasticMixer):
         self._loader = loader
         if loader is not None:
             loader.open(self._queue)
+
+    def add_batch(self, batch: Any) -> None:
+        """With own data, report the first batch of each round, and warn if other sites train on the same batches."""
+        activity = self._participant.activity
+        if self._loader is not None or activity.first_batch or len(self._repeated) >= REPEATS:
+            return
+        activity.first_batch = hash_of(batch)
+        hashes = {site: report.first_batch for site, report in self._participant.members.quorum.current.items()}
+        twins = [site for site, first in hashes.items() if first and first == hashes.get(self.site)]
+        if len(twins) > 1:
+            self._repeated.add(hashes[self.site])
+        if len(self._repeated) == REPEATS:
+            self.warn(
+                f"{' and '.join(twins)} train on the same batches, so they repeat each other's work; shuffle the data "
+                "with a different seed on each site, such as data_seed= in TrainingArguments"
+            )
 
     def add_loss(self, loss: Tensor) -> None:
         """Add a batch's loss to the current step's loss. `loss` must already be scaled for accumulation."""

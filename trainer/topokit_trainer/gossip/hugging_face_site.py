@@ -77,6 +77,7 @@ class TrainerSite:
         return self._loader
 
     def _training_step(self, training_step: Callable[..., torch.Tensor], *arguments: Any, **more: Any) -> torch.Tensor:
+        self.mixer.add_batch(more["inputs"] if "inputs" in more else arguments[1])
         loss = training_step(*arguments, **more)
         self.mixer.add_loss(loss)
         return loss

@@ -139,9 +139,12 @@ class GossipCallback(Callback):
         average = partial(self._average_state_dict, trainer, strategy.lightning_module_state_dict)
         replace_attribute(self._patches, strategy, "lightning_module_state_dict", average)
 
-    def on_train_batch_end(self, trainer: Trainer, pl_module: LightningModule, outputs: Any, *_: Any) -> None:
+    def on_train_batch_end(
+        self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, *_: Any
+    ) -> None:
         """Average with the peers, even if the gradient scaler skipped the optimizer step."""
         if self._site is not None:
+            self._site.mixer.add_batch(batch)
             self._site.add_loss(outputs)
         with self._communicating():
             self._mix_if_stepped(trainer)
