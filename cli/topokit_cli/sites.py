@@ -99,7 +99,7 @@ def _print_tables(overview: Overview) -> None:
     out.text("\n".join(overview.events))
     out.text()
     out.table(["site", "loss", "steps/s", "in steps [s]", "waited [s]", "last transfer", "rate"], map(_speeds, rows))
-    out.text(overview.holdup().sentence)
+    out.text("\n".join([*overview.left_out(), overview.holdup().sentence]))
 
 
 def _speeds(row: SiteRow) -> list[object]:

@@ -27,7 +27,8 @@ class Round:
     consensus_distance : float or None
         Root mean square distance of the ranks' parameters from their mean after the round, if it was requested.
     replaced : bool
-        Whether this rank's parameters had NaN or Inf values, and were replaced by those of its peers.
+        Whether this rank's parameters were replaced, because they had NaN or Inf values or their update had exploded.
+        The optimizer's state should then be cleared.
     """
 
     number: int

@@ -344,7 +344,7 @@ class ElasticMixer:
         self._participant.advance_exchange()
         sent = self.bytes_sent - self._reported_bytes
         self._reported_bytes += sent
-        return Round(self.rounds, time.monotonic() - began, sent, replaced=is_due and self._participant.repaired)
+        return Round(self.rounds, time.monotonic() - began, sent, replaced=is_due and self._participant.guard.discarded)
 
     def report(self, *, loss: torch.Tensor | float) -> None:
         """Record the loss of a step, so that ``topokit sites`` can show it. Call this before `mix`.

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from statistics import median
 from typing import NamedTuple
 
+from topokit.errors import count
 from topokit_trainer.elastic.links import LinkRates, Pair, measures_bandwidth
 from topokit_trainer.elastic.quorum import FINISHED, Entry, Quorum, SiteReport, Transfer, printable
 
@@ -29,6 +30,8 @@ class SiteRow:
         The slowest of the incoming transfers that the site reported last.
     transfer_from : str or None
         The site that sent `transfer`.
+    left_out_rounds : list of int
+        The rounds in which the site's update had exploded or was not finite.
     """
 
     site: str
@@ -42,6 +45,7 @@ class SiteRow:
     waited_seconds: float | None = None
     transfer_from: str | None = None
     transfer: Transfer | None = None
+    left_out_rounds: list[int] = field(default_factory=list)
 
     def add(self, report: SiteReport) -> None:
         """Add the measurements of a report."""
@@ -114,6 +118,8 @@ class Overview:
             row.ranks = len(report.addresses)
             row.last_round = entry.round
             row.local_steps = report.steps if site in quorum.current else None
+        for site in quorum.left_out():
+            self.rows[site].left_out_rounds.append(entry.round)
         for site, what in entry.events:
             if site in self.rows:
                 self.rows[site].state = FINISHED if what == FINISHED else "gone"
@@ -128,6 +134,15 @@ class Overview:
         """Return whether the log is complete: the run has ended, or all sites that write the log have finished."""
         finished = {site for site, row in self.rows.items() if row.state == FINISHED}
         return not self._has_members or finished.issuperset(writers)
+
+    def left_out(self) -> list[str]:
+        """Return a sentence for each site whose update was ever left out."""
+        return [
+            f"{site} was left out of {count(len(rounds), 'round')}, last of round {rounds[-1]}: its update had "
+            "exploded or was not finite. Check its learning rate and its data."
+            for site, row in sorted(self.rows.items())
+            if (rounds := row.left_out_rounds)
+        ]
 
     def holdup(self) -> Holdup:
         """Return the site or link that delayed the last rounds most."""

@@ -7,15 +7,15 @@ state then average, and joining sites download that state. There is no voting an
 from __future__ import annotations
 
 import time
-import warnings
 from collections.abc import Callable
+from dataclasses import asdict
 from hashlib import sha256
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from topokit.errors import InputError, TopokitError
+from topokit.errors import InputError
 from topokit_trainer.elastic import joining
 from topokit_trainer.elastic.activity import Activity
 from topokit_trainer.elastic.averagings import QuorumAveragings
@@ -31,10 +31,9 @@ from topokit_trainer.elastic.rerouting import Rerouter
 from topokit_trainer.elastic.site import SiteRanks
 from topokit_trainer.elastic.site_means import PublishedModel, average_unfrozen
 from topokit_trainer.elastic.state import RunState
-from topokit_trainer.mixing.finite import finite_rows
+from topokit_trainer.elastic.update_guard import SiteGuard
+from topokit_trainer.explosions import UpdateHistory
 from topokit_trainer.ranks.raw_bytes import fingerprint
-
-MOST_REPAIRS = 10  # a site leaves after this many consecutive rounds with NaN or Inf parameters
 
 
 class Participant:
@@ -65,8 +64,8 @@ class Participant:
         The step at which the run ends, or 0 if that is unknown.
     stale : bool
         Whether the slow weights or the outer momentum may differ from those of the other sites.
-    repaired : bool
-        Whether NaN or Inf parameters were replaced in the last round.
+    guard : SiteGuard
+        Discards local steps that have exploded or are not finite.
     """
 
     model: PublishedModel
@@ -90,7 +89,7 @@ class Participant:
         self.head = identity.replica
         self.began = time.monotonic()
         self.stale = False
-        self.repaired = False
+        self.guard = SiteGuard(identity.site, state, members.ranks)
         self.last_step = 0
         self._site = identity.site
         self._ranks: SiteRanks = members.ranks
@@ -103,7 +102,6 @@ class Participant:
         self._min_sites = min_sites
         self._announce = announce
         self._live = False
-        self._repairs_in_a_row = 0
         self._random_states: list[Tensor] | None = None  # set if a checkpoint's local steps can be resumed
         self._joining: Joining | None = None
         self._recorded_mean: joining.Recordable | None = None  # set while slow joiners need this round's result
@@ -175,7 +173,7 @@ class Participant:
         if not resumes:
             self.finish_exchange()
         self._ranks.outbox.end()
-        self._mend()
+        self.guard.inspect(self.model.buffers if self._live else None)
         report = self._report(leaves, closing, resumes)
         with self.activity.during("quorum"):
             if self._replay:
@@ -198,6 +196,8 @@ class Participant:
             "quorums": state.quorums,
             "head": self.head,
             "steps": state.position.local_steps,
+            "update": self.guard.update,
+            "not_finite": self.guard.discarded,
             "used_batches": state.position.used_batches,
             "prefetched_batches": max(self._ranks.gather(len(state.prefetched))),
             "fetched": members.fetched,
@@ -220,27 +220,6 @@ class Participant:
             return None
         return self._rerouter.propose(self._state.history)
 
-    def _mend(self) -> None:
-        """Return to the last outer step if a parameter is NaN or Inf, so that the value does not reach other sites."""
-        state = self._state
-        self.repaired = not self._are_finite(state.stacks())
-        self._repairs_in_a_row = self._repairs_in_a_row + 1 if self.repaired else 0
-        if not self.repaired:
-            return
-        problem = f"the parameters of {self._site} are not finite at step {state.position.step}"
-        if self._repairs_in_a_row >= MOST_REPAIRS:
-            raise TopokitError(f"{problem}, for the {MOST_REPAIRS}th round in a row; lower the learning rate")
-        state.outer.wait_for_device()
-        if not self._live or not self._are_finite(state.outer.slow):
-            raise TopokitError(f"{problem}, and there are no earlier finite parameters to restore")
-        state.put([*state.outer.slow, *self.model.buffers])  # buffers such as running statistics may hold NaN too
-        state.reset_optimizers()
-        message = f"{problem}; the site returns to its last outer step, and its optimizer is reset"
-        warnings.warn(message, RuntimeWarning, stacklevel=7)
-
-    def _are_finite(self, stacks: list[Tensor]) -> bool:
-        return all(self._ranks.gather(bool(finite_rows(stacks).all())))
-
     # Checkpoints
 
     def saved(self, *, training: bool) -> dict[str, Any]:
@@ -253,6 +232,7 @@ class Participant:
             "head": self.head,
             "fetched": self.members.fetched,
             "lost at": self.members.lost_at,
+            "updates": asdict(self.guard.history),
             "random": [torch.get_rng_state(), *on_gpu] if training else None,
         }
 
@@ -264,6 +244,7 @@ class Participant:
         saver = checkpoint["site"]
         if saver == self._site:
             self.head = checkpoint["head"]
+            self.guard.history = UpdateHistory(**checkpoint.get("updates", {}))
         else:
             state.shares.swap(self._site, saver)
         renamed = {self._site: saver}
@@ -326,6 +307,7 @@ class Participant:
     def _average(self, quorum: Quorum) -> None:
         state = self._state
         position = state.position
+        self.guard.follow(quorum, self.model.buffers if self._live else None)
         state.advance_schedulers(quorum.steps - position.local_steps)
         position.earlier_steps += quorum.steps
         position.local_steps = 0

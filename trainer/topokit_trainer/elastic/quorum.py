@@ -15,6 +15,7 @@ from pydantic import BaseModel, ConfigDict, Field, FiniteFloat, ValidationError
 
 from topokit.errors import InputError
 from topokit.files import read_bytes
+from topokit_trainer.explosions import Update, explosion
 
 FINISHED = "finished"
 PROTOCOL = 4  # sites with different protocol versions cannot exchange messages
@@ -75,6 +76,8 @@ class SiteReport(BaseModel):
     quorums: int = 0  # the number of quorums that the site's state includes
     head: str = ""  # the digest of the last of those quorums
     steps: int = 0  # local steps since that quorum
+    update: Update | None = None  # the norm of those steps' change, and of the site's earlier changes
+    not_finite: bool = False  # whether the site has discarded those steps because of NaN or Inf
     used_batches: int | None = None  # batches used since that quorum; None in old logs, meaning one per step
     prefetched_batches: int = 0  # batches that the site has prefetched, and keeps for the next round
     fetched: dict[str, dict[str, bool]] = {}  # for each item and peer, whether the download succeeded
@@ -186,6 +189,21 @@ class Quorum:
             else:
                 self.followers[site] = download.donor
 
+    def exploded(self) -> dict[str, str]:
+        """Map each current site whose update has exploded to a description. Such a site discards its update."""
+        updates = {site: report.update for site, report in self.current.items() if report.update is not None}
+        verdicts = {
+            site: explosion(own, (update for other, update in updates.items() if other != site))
+            for site, own in updates.items()
+            if own.is_suspect
+        }
+        return {site: why for site, why in verdicts.items() if why}
+
+    def left_out(self) -> dict[str, str]:
+        """Map each current site whose local steps are not part of this round to the reason."""
+        broken = {site: "its parameters are not finite" for site, report in self.current.items() if report.not_finite}
+        return broken | self.exploded()
+
     def download_of(self, site: str) -> Download | None:
         """Return the download that `site` began at an earlier quorum. None if it has none, or its donor has left."""
         download = self.accepted[site].download
@@ -204,6 +222,7 @@ class Quorum:
             events += [(site, "began the run") for site in self.current]
         events += [(site, f"joined with the state of {donor}") for site, donor in self.donors.items()]
         events += [(r.site, f"was refused: {why}") for r in self.reports if (why := self.refused.get(r.replica))]
+        events += [(site, f"is left out: {why}") for site, why in self.left_out().items()]
         for site, report in self.members.items():
             for what, peers in report.fetched.items():
                 events += [(site, f"got no {what} from {peer}") for peer, arrived in peers.items() if not arrived]

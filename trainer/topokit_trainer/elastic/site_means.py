@@ -80,7 +80,9 @@ def average_unfrozen(members: QuorumMembers, state: RunState) -> None:
         return
     own = [state.values_of(index) for index in new]
     members.ranks.publish("layers", own)
-    everyone = (own if site == members.site else members.fetch("layers", site, own) for site in members.sites)
+    left_out = members.quorum.exploded()
+    sound = [site for site in members.sites if site not in left_out]
+    everyone = (own if site == members.site else members.fetch("layers", site, own) for site in sound)
     for tensor, mean in zip(own, _mean(members.ranks, own, everyone, checked=len(own)), strict=True):
         tensor.copy_(mean)
     state.unfreeze(members.quorum.unfrozen)

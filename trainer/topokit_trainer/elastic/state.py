@@ -265,7 +265,7 @@ class RunState:
                 _step_scheduler(one.scheduler, (now + steps) // one.period - now // one.period)
 
     def reset_optimizers(self) -> None:
-        """Clear the state of all optimizers, because NaN or Inf in the parameters also corrupts their momentum."""
+        """Clear the state of all optimizers, because NaN, Inf or an explosion also corrupts their momentum."""
         for one in self.objects:
             if isinstance(one, Optimizer):
                 one.state.clear()

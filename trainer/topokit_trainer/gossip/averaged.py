@@ -16,29 +16,31 @@ from topokit_trainer.ranks.raw_bytes import fingerprint
 from topokit_trainer.ranks.world import World
 
 
-def _weight(world: World, stacks: Sequence[Tensor]) -> Tensor:
-    """Return this rank's weight in the mean. A non-finite rank gets zero, unless all ranks are non-finite."""
+def _weight(world: World, stacks: Sequence[Tensor], left_out: bool) -> Tensor:
+    """Return this rank's weight in the mean. A rank that is left out or not finite gets zero, unless all ranks do."""
     fine = finite_rows(stacks)[0].double() if stacks else torch.ones(1, dtype=torch.float64, device=world.device)
+    if left_out:
+        fine.zero_()
     ranks = float(world.sum(fine.clone()))
     return (fine / ranks if ranks else torch.full_like(fine, 1 / world.size)).cpu()
 
 
 @contextmanager
-def averaged(rows: ParameterRows, buffers: Sequence[Tensor], world: World) -> Iterator[None]:
+def averaged(rows: ParameterRows, buffers: Sequence[Tensor], world: World, *, left_out: bool) -> Iterator[None]:
     """Replace the parameters and buffers by their means over all ranks, and restore them on exit.
 
-    A rank whose values are not finite is left out of the mean, and keeps the mean on exit. See also
-    `GossipMixer.averaged`.
+    A rank whose values are not finite is left out of the mean, and keeps the mean on exit. A rank that passes
+    `left_out` gets its own values back, for the next round to judge. See also `GossipMixer.averaged`.
     """
     stacks = rows.gather()
     # Skip buffers that are equal on all ranks, such as lookup tables and masks, which can be large.
     differing = find_differing(world, buffers)
     floating = [real_values(buffers[index]) for index in differing if _has_mean(buffers[index])]
     discrete = {index: ranks for index, ranks in differing.items() if not _has_mean(buffers[index])}
-    weight = _weight(world, stacks)
-    weight_of_buffers = _weight(world, [_as_row(buffer, world) for buffer in floating])
-    restored = [buffers[index] for index in range(len(buffers)) if weight_of_buffers or index not in differing]
-    if weight:
+    weight = _weight(world, stacks, left_out)
+    weight_of_buffers = _weight(world, [_as_row(buffer, world) for buffer in floating], left_out)
+    restored = [x for index, x in enumerate(buffers) if weight_of_buffers or left_out or index not in differing]
+    if weight or left_out:
         restored += stacks
     own = [tensor.clone() for tensor in restored]
     try:

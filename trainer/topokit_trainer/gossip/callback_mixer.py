@@ -35,7 +35,7 @@ class CallbackMixer(GossipMixer):
     Parameters
     ----------
     optimizers : callable
-        Returns the optimizers whose state is cleared after non-finite parameters have been replaced.
+        Returns the optimizers whose state is cleared after non-finite or exploded parameters have been replaced.
 
     Attributes
     ----------

@@ -26,7 +26,7 @@ from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 from topokit.errors import InputError, TopokitError
 from topokit_trainer import torch_private
 from topokit_trainer.local.timing import Span
-from topokit_trainer.ranks.world import PeerLostError, World, name_ranks
+from topokit_trainer.ranks.world import PeerLostError, World, collective, name_ranks
 
 STALL = 1.0  # seconds that a GPU waits for a message before the watchdog checks whether the peer has ended
 # The reasons for which a rank can wait for all other ranks
@@ -40,6 +40,7 @@ ON_ALL_RANKS = {  # actions that all ranks must take together, with the two part
 }
 CATCH_UP = 10  # the maximum number of rounds that a rank shadows outside of `GossipMixer.join`
 COLLECTIVE = "averaged(), average_state_dict() and save_average() must be called on all ranks, not only on rank 0"
+SHARED = 16  # the number of a rank's shared values that the store keeps, because gossiping ranks can be rounds apart
 BACKOFF = 1e-3, 0.1  # the initial and the maximum seconds between two polls of the store
 
 
@@ -83,6 +84,8 @@ class Coordinator:
         self._compared = False
         self._lock = Lock()  # the main thread and the watchdog both publish the counters
         self._publish()
+        self._shared: deque[tuple[int, object]] = deque([(0, None)], maxlen=SHARED)  # numbered from 1
+        self._write("shared", list(self._shared))
         self._waits: deque[tuple[int, Span]] = deque()  # each wait, with the number of its round (from 1)
         self._round = 0
         self._lost: PeerLostError | None = None
@@ -271,6 +274,31 @@ class Coordinator:
             if self._store.check(keys):
                 return [text.decode() for text in self._store.multi_get(keys)]
         return None
+
+    def share(self, value: object) -> None:
+        """Store a JSON value for the other ranks, without waiting. All ranks must call this equally often."""
+        self._shared.append((self._shared[-1][0] + 1, value))
+        with suppress(dist.DistError, RuntimeError):  # if the store's host has exited, the next round reports it
+            self._write("shared", list(self._shared))
+
+    def shared_by_others(self, timeout: float) -> list[Any]:
+        """Wait until the other ranks have called `share` as often as this rank, and return their values."""
+        number = self._shared[-1][0]
+        deadline = time.monotonic() + timeout
+        pause = BACKOFF[0]
+        ended = None
+        while True:
+            with collective("a comparison of updates"):
+                found = [[value for k, value in shared if k >= number] for shared in self._read("shared")]
+                if all(found):
+                    return [values[0] for rank, values in enumerate(found) if rank != self.world.rank]
+                late = found.index([])
+                if late == ended or time.monotonic() > deadline:
+                    raise PeerLostError("a comparison of updates", RuntimeError("it has not reached the round"), late)
+                # Read once more after an exit, because the rank may have shared its value just before.
+                ended = late if self._store.check([f"ended {late}"]) else None
+            time.sleep(pause)
+            pause = min(2 * pause, BACKOFF[1])
 
     def _note(self, own: Counters) -> None:
         self.require_same_step()

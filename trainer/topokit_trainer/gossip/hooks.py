@@ -75,7 +75,7 @@ def gossip(
 
     def around_step(*_: Any) -> None:
         if _is_step(optimizer) and (mixer.finish if overlap else mixer.mix)().replaced:
-            optimizer.state.clear()  # the NaN or Inf has probably reached the optimizer's momentum too
+            optimizer.state.clear()  # the NaN, Inf or explosion has probably reached the optimizer's momentum too
 
     with ExitStack() as hooks:
         if overlap:

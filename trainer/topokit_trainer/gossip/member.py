@@ -21,6 +21,7 @@ from topokit_trainer.gossip.equal_steps import EqualSteps
 from topokit_trainer.gossip.memory import Memory, Options
 from topokit_trainer.gossip.ranks import TIMEOUTS, require_links, require_whole
 from topokit_trainer.gossip.sites import SiteExchange
+from topokit_trainer.gossip.update_guard import UpdateGuard
 from topokit_trainer.mixing.consensus import consensus_distance, sampled_columns
 from topokit_trainer.mixing.finite import FiniteOnly
 from topokit_trainer.outer import OuterStep, OuterSteps
@@ -77,6 +78,8 @@ class Member:
         self.exchange = SiteExchange(world, TIMEOUTS["cpu"], tensors)
         self._engine = RoundEngine(schedule, self.exchange)
         self.memory = Memory(schedule, self._engine, tensors, self.rows, options) if options.need_memory else None
+        outer = None if self.memory is None else self.memory.outer
+        self._guard = None if outer is None else UpdateGuard(outer, tensors, self.coordinator)
         self.under_way: RoundUnderWay | OuterSteps | None = None
         self._started = (-1, -1)  # the step count and a parameter's version counter at the last call of `start`
         self._reported_bytes = 0
@@ -111,11 +114,11 @@ class Member:
             number = self._progress.rounds + 1
             self._undone.before_round()
             if outer is not None:
-                self._finite.note(outer.mend(stacks), number)
+                self._mend(outer, stacks, number, begins=steps % outer.pace == 0)
                 with self.coordinator.waiting(number):
                     outer.after(steps, stacks)
                 if outer.rounds < number:  # an overlapped exchange has started, but no round has completed in this step
-                    self._write_back()  # values that were not finite may have been replaced
+                    self._write_back()  # `_mend` may have replaced the values
                     return Round(self._progress.rounds, self.coordinator.waited(), replaced=self._finite.replaced)
             elif self.memory is not None and self.memory.compressed is not None:
                 with self.coordinator.waiting(number):
@@ -123,6 +126,12 @@ class Member:
             else:
                 self._mix_plainly(stacks, number)
             return self._done(measure)
+
+    def _mend(self, outer: OuterSteps, stacks: list[torch.Tensor], number: int, *, begins: bool) -> None:
+        """Return to the last outer step if the update is not finite, or has exploded when an exchange `begins`."""
+        self._finite.note(outer.mend(stacks), number)
+        if begins and self._guard is not None and self._guard.undo_if_exploded(stacks, number):
+            self._finite.replaced = True
 
     def _mix_plainly(self, stacks: list[torch.Tensor], number: int) -> None:
         with self.coordinator.waiting(number):
@@ -163,7 +172,7 @@ class Member:
         number = self._progress.rounds + 1
         stacks = self._stacks()
         if self.memory is not None and self.memory.outer is not None:
-            self._finite.note(self.memory.outer.mend(stacks), number)
+            self._mend(self.memory.outer, stacks, number, begins=True)
             if self._finite.replaced:
                 self._write_back()
             with self.coordinator.waiting(number):
@@ -258,6 +267,8 @@ class Member:
         if memory.is_new:
             # Run this collective first, because ranks that have left their loops have already started it.
             self.coordinator.require_same_step()
+            if self._guard is not None:
+                self._guard.remember_buffers()
         elif memory.is_shared and memory.loaded.peek() is not None:
             if self._shadowing:
                 return
@@ -288,10 +299,11 @@ class Member:
 
     @contextmanager
     def _mean_of_all(self) -> Iterator[None]:
+        exploded = self._guard is not None and self._guard.has_exploded(self.rows.gather(), self._progress.rounds)
         if self.memory is not None:
             self.memory.loaded.suspended = True
         try:
-            with averaged(self.rows, plain_tensors(self._tensors.buffers()), self._world):
+            with averaged(self.rows, plain_tensors(self._tensors.buffers()), self._world, left_out=exploded):
                 self._tensors.reshard()
                 yield
         finally:
@@ -326,7 +338,8 @@ class Member:
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's entries of the mixer's state."""
         memory = {} if self.memory is None else self.memory.state_dict()
-        return {"weights": initial_sync.fingerprint_of(self.rows), **memory}
+        updates = {} if self._guard is None else {"updates": self._guard.state_dict()}
+        return {"weights": initial_sync.fingerprint_of(self.rows), **memory, **updates}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Resume from a mixer's state."""
@@ -334,4 +347,6 @@ class Member:
             self._overwritten.require_not_lost(self.rows, state)
         if self.memory is not None:
             self.memory.load_state_dict(state)
+        if self._guard is not None:
+            self._guard.load_state_dict(state.get("updates", {}))
         self.coordinator.resume(state["steps"])

@@ -9,7 +9,7 @@ When an overlapped exchange ends, the progress of the local steps during the ove
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -23,7 +23,7 @@ from topokit_trainer.mixing.consensus import sum_type
 from topokit_trainer.mixing.finite import finite_rows
 from topokit_trainer.outer.isotropy import make_isotropic_
 from topokit_trainer.outer.step import OuterStep
-from topokit_trainer.parameters.layout import Fragment, Layout
+from topokit_trainer.parameters.layout import BLOCK, Fragment, Layout
 
 
 @dataclass
@@ -158,13 +158,31 @@ class OuterSteps:
         if bool(fine.all()):  # on a GPU this waits, once in many steps
             return fine
         for row in torch.nonzero(~fine[:, 0]).flatten().tolist():
-            for stack, slow in zip(stacks, self.slow, strict=True):
-                stack[row].copy_(slow[row])
-            for block, message in self._blocks_under_way():
-                # Measure the progress during the overlap from the row's restored values.
-                for before, now in zip(message.before, block(stacks), strict=True):
-                    before[row].copy_(now[row])
+            self.undo_update(stacks, row)
         return fine
+
+    @torch.no_grad()
+    def undo_update(self, stacks: Sequence[Tensor], row: int) -> None:
+        """Reset one node's parameters to its slow weights."""
+        for stack, slow in zip(stacks, self.slow, strict=True):
+            stack[row].copy_(slow[row])
+        for block, message in self._blocks_under_way():
+            # Measure the progress during the overlap from the row's restored values.
+            for before, now in zip(message.before, block(stacks), strict=True):
+                before[row].copy_(now[row])
+
+    def squared_update(self, stacks: Sequence[Tensor]) -> float:
+        """Return the squared distance of the parameters from the slow weights, over all fragments."""
+        return _sum_of_squares(
+            fast - slow.to(fast.device, non_blocking=True).to(fast.dtype)
+            for stack, whole in zip(stacks, self.slow, strict=True)
+            for fast, slow in zip(stack.split(BLOCK, dim=1), whole.split(BLOCK, dim=1), strict=True)
+        )
+
+    def squared_weights(self) -> float:
+        """Return the squared norm of the slow weights."""
+        self.wait_for_device()
+        return _sum_of_squares(part for slow in self.slow for part in slow.split(BLOCK, dim=1))
 
     def after(self, steps: int, stacks: Sequence[Tensor]) -> None:
         """Begin, advance or end an exchange after local step `steps`, counted from 1; `stacks` change in place."""
@@ -384,6 +402,11 @@ class Selection:
     def __call__(self, stacks: Sequence[Tensor]) -> list[Tensor]:
         """Return views of the block."""
         return self.shape.of(self.fragment.of(stacks))
+
+
+def _sum_of_squares(tensors: Iterable[Tensor]) -> float:
+    """Return the sum of all squared values. This waits for a GPU only once."""
+    return float(sum(torch.linalg.vector_norm(x, dtype=sum_type(x.dtype)).double().square() for x in tensors))
 
 
 def _widened(fast: Tensor, slow: Tensor) -> Tensor:
