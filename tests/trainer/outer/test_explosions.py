@@ -100,7 +100,7 @@ def test_a_site_that_keeps_exploding_leaves_and_topokit_sites_still_names_it(tmp
         sites = run_sites("ab", hook=b_has(300, range(2, 99)), every=1, steps=14, log=tmp_path, failing="b")
     assert "the update of b has exploded at step 12, for the 10th round in a row" in str(sites["b"])
     shown = CliRunner().invoke(app, ["sites", str(tmp_path)]).output
-    assert "b was left out of 9 rounds, last of round 11" in " ".join(shown.split())
+    assert "b was left out of 9 rounds, most recently round 11" in " ".join(shown.split())
     rows = json.loads(CliRunner().invoke(app, ["sites", str(tmp_path), "--json"]).stdout)["sites"]
     assert [row["left_out_rounds"] for row in rows] == [[], list(range(3, 12))]
 

@@ -138,7 +138,7 @@ class Overview:
     def left_out(self) -> list[str]:
         """Return a sentence for each site whose update was ever left out."""
         return [
-            f"{site} was left out of {count(len(rounds), 'round')}, last of round {rounds[-1]}: its update had "
+            f"{site} was left out of {count(len(rounds), 'round')}, most recently round {rounds[-1]}: its update had "
             "exploded or was not finite. Check its learning rate and its data."
             for site, row in sorted(self.rows.items())
             if (rounds := row.left_out_rounds)
