@@ -21,7 +21,7 @@ demo: .venv/demo
 	$(BIN)/python -m topokit_cli.demo demo
 
 test: .venv/ready
-	$(MAKE) -j 3 lint types unit floors
+	$(MAKE) -j 3 lint types unit rounding floors
 
 test-all: test
 	OMP_NUM_THREADS=1 $(BIN)/pytest -n 2 --dist loadfile -m slow
@@ -73,7 +73,7 @@ reproduce: .venv/ready
 
 # The parts that `make test` runs side by side with lint
 
-.PHONY: types unit floors
+.PHONY: types unit rounding floors
 
 # mypy has a low priority, so that it uses the time in which tests wait.
 types: .venv/ready
@@ -82,10 +82,16 @@ types: .venv/ready
 # Three workers suit two cores, because many tests wait for ranks or for time to pass. More threads only slow them down.
 # Bytecode is always written: without it, each worker needs five seconds to rewrite the assertions.
 WORKERS ?= 3
-unit floors: export OMP_NUM_THREADS = 1
-unit floors: export PYTHONDONTWRITEBYTECODE =
+unit rounding floors: export OMP_NUM_THREADS = 1
+unit rounding floors: export PYTHONDONTWRITEBYTECODE =
 unit: .venv/ready
 	$(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder -m "not slow"
+
+# Runs the tests of stored numbers again, with kernels that round differently, and alike on all x86 processors.
+rounding: export MKL_CBWR = COMPATIBLE
+rounding: export ATEN_CPU_CAPABILITY = default
+rounding: .venv/ready
+	$(BIN)/pytest -m "not slow" tests/repository/test_released_files.py
 
 # Runs the commands that need no PyTorch with the oldest dependencies that pyproject.toml allows.
 # Those versions have no wheels for Python 3.13; FLOOR_PYTHON=python3.11 selects an older interpreter.

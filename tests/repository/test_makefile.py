@@ -45,6 +45,7 @@ def test_an_old_name_runs_its_script(target):
         (["fault-tests"], "-m slow tests/faults"),
         (["demo-text", "TEXT=plays"], 'compare_language_model.py "plays" demo-text'),
         (["types"], "mypy"),
+        (["rounding"], "test_released_files.py"),
     ],
 )
 def test_variables_reach_the_command(arguments, expected):

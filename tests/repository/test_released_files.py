@@ -1,23 +1,32 @@
 """Files that the released commits wrote open whole, and their runs continue as those commits continued them.
 
-`tests/support/released_runs.py` lists the cases, and says how the archives were written.
+`tests/support/released_runs.py` lists the cases, and says how the archives were written. `make test` runs this file
+under two roundings.
 """
 
 import json
+import os
 import shutil
 
 import numpy as np
 import pytest
 import released_runs as runs
+import released_trainers as trainers
+import torch
+from elastic_sites import FOREVER
 from ranks import in_turn, run_ranks
-from released_runs import ELASTIC, MIXERS, RELEASES, RUNS, SCHEDULES, THIRD, cases_of
+from released_runs import ELASTIC, FOURTH, MIXERS, RELEASES, RUNS, SCHEDULES, THIRD, cases_of
 
 from topokit import Schedule
 from topokit.network import Network
 from topokit_cli.main import main
+from topokit_trainer.connections.invitation import Invitation
+from topokit_trainer.elastic.lighthouse import coordination, host_and_port
+from topokit_trainer.outer.isotropy import FLOOR
 
 # Leaves room for another order of sums. A lost momentum, error feedback or message changes results by 1e-3 or more.
 CLOSE = {"rel": 1e-4, "abs": 1e-5}
+ELASTIC_CASES = [(release, name) for release in RELEASES for name in cases_of(release, ELASTIC)]
 
 
 @pytest.fixture(scope="module")
@@ -33,17 +42,25 @@ def read(path):
 def test_schedule_files(stored, release, tmp_path):
     folder = stored[release] / "files"
     expected = read(folder / "expected.json")
-    for file in SCHEDULES:
+    for file in cases_of(release, SCHEDULES):
         Schedule.load(folder / file).save(tmp_path / file)
         for schedule in (Schedule.load(folder / file), Schedule.load(tmp_path / file)):
             assert schedule.has_hash(expected[file]["hash"]), file
             np.testing.assert_allclose(runs.first_rounds(schedule), expected[file]["rounds"], rtol=1e-14, err_msg=file)
+            assert runs.trees_of(schedule) == expected[file].get("trees", []), file
 
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_links_files(stored, release):
     folder = stored[release] / "files"
     assert runs.contents_of(Network.load(folder / "links.csv")) == read(folder / "expected.json")["links.csv"]
+
+
+def test_an_invitation(stored):
+    file = stored[FOURTH] / "files" / "invitation"
+    for given in (file, file.read_text()):
+        invitation = Invitation.read(given)
+        assert (invitation.address, invitation.secret) == runs.INVITATION
 
 
 def run_cases():
@@ -85,24 +102,81 @@ def test_a_finished_run_is_read(stored, release, tmp_path, capsys):
     assert metrics[-1]["loss"] == loss
 
 
+def mixer_tolerance(name, dtype, weights):
+    """Return how far another processor's rounding can move a weight.
+
+    The gradient of a softmax layer lacks a rank, so one of its singular values is only the rounding error of the
+    weights: about eps times their norm. An isotropic step multiplies small singular values by up to 1 / FLOOR.
+    """
+    if not runs.is_isotropic(name):
+        return CLOSE
+    return {"abs": max(CLOSE["abs"], torch.finfo(dtype).eps * np.linalg.norm(weights) / FLOOR)}
+
+
+def check_mixers(stored, ranks, *, repeated):
+    """Resume the cases that are new in each release, or those that it repeats. They share their processes."""
+    cases = [
+        (name, stored[release] / "mixers", runs.mixer_dtype(release, name))
+        for release in RELEASES
+        for name in cases_of(release, MIXERS)
+        if MIXERS[name][1] == ranks and (MIXERS[name][0] != release) == repeated
+    ]
+    for rank, results in enumerate(run_ranks(in_turn, ranks, [(runs.run_mixer, *case, True) for case in cases])):
+        for (name, folder, dtype), result in zip(cases, results, strict=True):
+            expected = read(folder / f"{name}.{rank}.json")
+            tolerance = mixer_tolerance(name, dtype, expected["weights"])
+            assert result["rounds"] == expected["rounds"], folder / name
+            assert result["weights"] == pytest.approx(expected["weights"], **tolerance), folder / name
+
+
 @pytest.mark.dist
 @pytest.mark.parametrize("ranks", [3, 4])
 def test_mixers_resume(stored, ranks):
-    """All cases with this number of ranks share their processes."""
-    cases = [(release, name) for release in RELEASES for name in cases_of(release, MIXERS) if MIXERS[name][1] == ranks]
-    calls = [(runs.run_mixer, name, stored[release] / "mixers", True) for release, name in cases]
-    for rank, results in enumerate(run_ranks(in_turn, ranks, calls)):
-        for (release, name), result in zip(cases, results, strict=True):
-            expected = read(stored[release] / "mixers" / f"{name}.{rank}.json")
-            assert result["rounds"] == expected["rounds"], (release, name)
-            assert result["weights"] == pytest.approx(expected["weights"], **CLOSE), (release, name)
+    check_mixers(stored, ranks, repeated=False)
+
+
+@pytest.mark.slow
+@pytest.mark.dist
+@pytest.mark.parametrize("ranks", [3, 4])
+def test_mixers_resume_from_later_releases(stored, ranks):
+    check_mixers(stored, ranks, repeated=True)
+
+
+def assert_same_end(result, expected):
+    assert result["warnings"] == []
+    assert result["batches"] == expected["batches"]
+    assert result["weights"] == pytest.approx(expected["weights"], **CLOSE)
+
+
+@pytest.mark.slow
+@pytest.mark.dist
+@pytest.mark.parametrize("library", trainers.MODULES)
+def test_a_trainers_checkpoint_resumes_on_fixed_ranks(stored, library, tmp_path):
+    folder = stored[FOURTH] / "trainers" / library / "ranks"
+    results = run_ranks(trainers.resume, 2, library, folder, tmp_path, loaded=[trainers.MODULES[library]])
+    for rank, result in enumerate(results):
+        assert_same_end(result, read(folder / f"{rank}.json"))
+
+
+@pytest.mark.slow
+@pytest.mark.dist
+@pytest.mark.parametrize("library", trainers.MODULES)
+def test_a_trainers_checkpoint_resumes_an_elastic_run(stored, library, tmp_path):
+    folder = stored[FOURTH] / "trainers" / library / "site"
+    server = coordination().LighthouseServer("127.0.0.1:0", 1, **FOREVER)
+    try:
+        address = f"127.0.0.1:{host_and_port(server.address())[1]}"
+        (result,) = run_ranks(trainers.resume_site, 1, library, folder, tmp_path, address)
+    finally:
+        server.shutdown()
+    assert_same_end(result, read(folder / "a.json"))
 
 
 @pytest.mark.parametrize("site", ["a", "other"])
-@pytest.mark.parametrize("name", ELASTIC)
-def test_an_elastic_checkpoint_resumes(stored, name, site):
+@pytest.mark.parametrize(("release", "name"), ELASTIC_CASES)
+def test_an_elastic_checkpoint_resumes(stored, release, name, site):
     """Site a saved it among others, in the middle of a round; now one site continues alone."""
-    folder = stored[THIRD] / "elastic"
+    folder = stored[release] / "elastic"
     expected = read(folder / f"{name}.json")[site]
     result = runs.run_site(name, folder / f"{name}.pt", site=site)
     assert result["batches"] == expected["batches"]
@@ -110,27 +184,33 @@ def test_an_elastic_checkpoint_resumes(stored, name, site):
     assert result["weights"] == pytest.approx(expected["weights"], **CLOSE)
 
 
-@pytest.mark.parametrize("name", ELASTIC)
-def test_an_elastic_log_is_read(stored, name, capsys):
+@pytest.mark.parametrize(("release", "name"), ELASTIC_CASES)
+def test_an_elastic_log_is_read(stored, release, name, capsys):
     sites = ELASTIC[name][1]
-    assert main(["sites", str(stored[THIRD] / "elastic" / name)]) == 0
+    assert main(["sites", str(stored[release] / "elastic" / name)]) == 0
     shown = capsys.readouterr().out
     assert f"step {runs.STEPS}," in shown
     assert f"{sites[-1]} joined with the state of" in shown
     assert all(f"{site} finished" in shown for site in sites)
 
 
-def skip_if_rounding_differs(folder, name):
-    if name != "exact" and read(folder / f"{name}.a.json")["processor"] != runs.processor():
-        pytest.skip("a replay needs the kind of processor and the PyTorch that wrote the log")
+def rounds_as_stored(folder, release, name):
+    """Return whether this process computes the bits that the case's log holds."""
+    if name.startswith("exact"):
+        return True
+    # MKL computes the eigenvalues of isotropic steps. Only its compatible mode rounds alike on different processors.
+    if runs.is_isotropic(name) and (release == THIRD or os.environ.get("MKL_CBWR") != "COMPATIBLE"):
+        return False
+    return read(folder / f"{name}.a.json")["processor"] == runs.processor()
 
 
 @pytest.mark.dist
-@pytest.mark.parametrize("name", ELASTIC)
-def test_an_elastic_log_replays(stored, name, tmp_path):
+@pytest.mark.parametrize(("release", "name"), ELASTIC_CASES)
+def test_an_elastic_log_replays(stored, release, name, tmp_path):
     """Each site compares its parameters with the log at every round, bit for bit."""
-    folder = stored[THIRD] / "elastic"
-    skip_if_rounding_differs(folder, name)
+    folder = stored[release] / "elastic"
+    if not rounds_as_stored(folder, release, name):
+        pytest.skip("a replay needs the rounding and the PyTorch that wrote the log")
     shutil.copy(folder / name / "a.jsonl", tmp_path / "log.jsonl")
     sites = ELASTIC[name][1]
     for site, result in zip(sites, run_ranks(runs.replay_site, len(sites), name, tmp_path), strict=True):
@@ -139,7 +219,8 @@ def test_an_elastic_log_replays(stored, name, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.dist
-def test_the_command_replays_an_elastic_log(stored, capsys):
-    log = stored[THIRD] / "elastic" / "exact"
-    assert main(["replay", str(log), "--", runs.__file__, "--site", "exact"]) == 0
+@pytest.mark.parametrize("release", [THIRD, FOURTH])
+def test_the_command_replays_an_elastic_log(stored, release, capsys):
+    log = stored[release] / "elastic" / "exact"
+    assert main(["replay", str(log), "--", runs.__file__, "exact"]) == 0
     assert "the parameters of all sites match the log" in capsys.readouterr().out

@@ -3,13 +3,13 @@
 The released commits ran this file, so it uses the public interface only. To store the files of a release:
 
     git archive COMMIT | tar -x -C OLD
-    PYTHONPATH=OLD:OLD/trainer:OLD/cli python tests/support/released_runs.py COMMIT
+    export MKL_CBWR=COMPATIBLE ATEN_CPU_CAPABILITY=default  # a rounding that every x86 processor can reproduce
+    PYTHONPATH=OLD:OLD/trainer:OLD/cli python tests/support/store_release.py COMMIT
 
 Each case holds what was stored in the middle of a run, and the result that the same commit got from resuming it.
 """
 
 import json
-import multiprocessing
 import os
 import platform
 import re
@@ -17,7 +17,6 @@ import shutil
 import socket
 import sys
 import tarfile
-import tempfile
 import time
 from pathlib import Path
 
@@ -29,8 +28,8 @@ from topokit.network import Network
 from topokit_trainer import TrainConfig, train
 
 RELEASED = Path(__file__).resolve().parents[1] / "data" / "released"
-RELEASES = ["6c6a918", "a561b70", "7966dce"]
-FIRST, SECOND, THIRD = RELEASES
+RELEASES = ["6c6a918", "a561b70", "7966dce", "9af4ced"]
+FIRST, SECOND, THIRD, FOURTH = RELEASES
 STEPS = 24
 
 
@@ -46,6 +45,8 @@ def unpack(release, folder):
 
 
 def designed(topology, nodes):
+    if topology == "tree-packing":
+        return design(topology, nodes, network=Network.loads(LINKS), message_bytes=1e8)
     return design(topology, nodes, **{"active": 4} if topology == "teleportation" else {})
 
 
@@ -62,19 +63,22 @@ def weights_of(model):
     return nn.utils.parameters_to_vector(model.parameters()).tolist()
 
 
-# Schedule files and links files
+# Schedule files, links files and invitations
 
-# file: topology, nodes. Every kind of schedule, and every format.
+# file: first release, topology, nodes. Every kind of schedule, and every format.
 SCHEDULES = {
-    "ring.json": ("ring", 12),
-    "torus.npz": ("torus", 9),
-    "base.json.gz": ("base", 7),
-    "ceca.json": ("ceca-2p", 5),
-    "random-matching.json": ("random-matching", 6),
-    "matcha.json": ("matcha", 6),
-    "pairwise.json": ("pairwise", 5),
-    "teleportation.json": ("teleportation", 8),
+    "ring.json": (FIRST, "ring", 12),
+    "torus.npz": (FIRST, "torus", 9),
+    "base.json.gz": (FIRST, "base", 7),
+    "ceca.json": (FIRST, "ceca-2p", 5),
+    "random-matching.json": (FIRST, "random-matching", 6),
+    "matcha.json": (FIRST, "matcha", 6),
+    "pairwise.json": (FIRST, "pairwise", 5),
+    "teleportation.json": (FIRST, "teleportation", 8),
+    "trees.json": (FOURTH, "tree-packing", 4),
+    "trees.npz": (FOURTH, "tree-packing", 4),
 }
+INVITATION = ("oslo.example.org", 29510), bytes(range(20))  # an address, and a secret that belongs to no run
 LINKS = """host,nodes,send,receive,inside
 a,0-1,1Gbit/s,2Gbit/s,40Gbit/s
 b,2-3,500Mbit/s,800Mbit/s,20Gbit/s
@@ -89,18 +93,22 @@ def first_rounds(schedule):
     return [schedule.round(t).to_dense().tolist() for t in range(4)]
 
 
+def trees_of(schedule):
+    return [[str(tree.share), list(tree.parents)] for tree in getattr(schedule, "trees", None) or ()]
+
+
 def contents_of(network):
     links = [[float(x) for x in network.link(i, j)] for i in range(4) for j in range(4) if i != j]
     hosts = [[host.name, list(host.nodes), host.send, host.receive, host.inside] for host in network.hosts]
     return {"links": links, "hosts": hosts}
 
 
-def store_files(folder, scratch):
+def store_files(release, folder, scratch):
     expected = {}
-    for file, (topology, nodes) in SCHEDULES.items():
-        schedule = designed(topology, nodes)
+    for file in cases_of(release, SCHEDULES):
+        schedule = designed(*SCHEDULES[file][1:])
         schedule.save(folder / file)
-        expected[file] = {"hash": schedule.content_hash, "rounds": first_rounds(schedule)}
+        expected[file] = {"hash": schedule.content_hash, "rounds": first_rounds(schedule), "trees": trees_of(schedule)}
     (scratch / "links.csv").write_text(LINKS)
     network = Network.load(scratch / "links.csv")
     network.save(folder / "links.csv")
@@ -112,6 +120,7 @@ def store_files(folder, scratch):
 
 OUTER = {"local_steps": 4}
 INT4 = {"local_steps": 4, "outer_compressor": "int:4"}
+SPARSE = "sparse:0.25"
 STREAMED = {"local_steps": 6, "fragments": 2, "outer_overlap": 2}  # an exchange is under way when a checkpoint is due
 
 # name: first release, processes, topology, nodes, settings. The name begins with that of the algorithm.
@@ -144,6 +153,11 @@ RUNS = {
     "diloco,int4,ranks": (THIRD, 3, "ring", 3, INT4),
     "diloco,int4,streamed": (THIRD, 1, "ring", 3, INT4 | STREAMED),
     "gossip-isoloco,int4": (THIRD, 1, "one-peer-exponential", 4, INT4),
+    "outer-auto": (FOURTH, 1, "ring", 4, OUTER),
+    "sparseloco": (FOURTH, 1, "ring", 3, OUTER | {"outer_compressor": SPARSE}),
+    "sparseloco,streamed,trees": (FOURTH, 1, "tree-packing", 4, STREAMED | {"outer_compressor": SPARSE}),
+    "local-sgd,trees": (FOURTH, 1, "tree-packing", 4, OUTER),
+    "diloco,int4,streamed,trees": (FOURTH, 1, "tree-packing", 4, INT4 | STREAMED),
 }
 
 
@@ -208,16 +222,30 @@ MIXERS = {
         {"every": 6, "compressor": "int:4"},
         OVERLAPPED,
     ),
+    "average": (FOURTH, 3, "ring", {"every": 4}, {}),
+    "auto": (FOURTH, 3, "ring", {"every": 4}, {}),
+    "auto,int4,under-way,trees": (FOURTH, 4, "tree-packing", {"every": 6, "compressor": "int:4"}, OVERLAPPED),
+    "sparseloco": (FOURTH, 3, "ring", {"every": 4, "compressor": SPARSE}, {}),
+    "sparse-isoloco,under-way": (FOURTH, 3, "tree-packing", {"every": 6, "compressor": SPARSE}, OVERLAPPED),
 }
 
 
-def run_mixer(name, folder, resume):
+def is_isotropic(name):
+    return "iso" in name or "auto" in name
+
+
+def mixer_dtype(release, name):
+    """Return float64 for isotropic steps, which amplify rounding errors. The files of 7966dce are all in float32."""
+    return torch.float64 if is_isotropic(name) and release != THIRD else torch.float32
+
+
+def run_mixer(name, folder, dtype, resume):
     """Train until step `SAVED_AT` and save, or resume from there; return the weights and the rounds at the end."""
     from topokit_trainer.gossip import GossipMixer, OuterStep
 
     _, _, topology, arguments, outer = MIXERS[name]
     torch.manual_seed(0)
-    model = small_model()
+    model = small_model().to(dtype)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
     outer_step = None if outer is None else OuterStep(name.split(",")[0], **outer)
     mixer = GossipMixer(model, topology, outer=outer_step, **arguments)
@@ -230,7 +258,7 @@ def run_mixer(name, folder, resume):
     for step in range(SAVED_AT, STEPS + 2) if resume else range(SAVED_AT):
         batch = slice(15 * mixer.rank + step % 3, 15 * mixer.rank + 15, 3)
         optimizer.zero_grad()
-        nn.functional.cross_entropy(model(x[batch]), y[batch]).backward()
+        nn.functional.cross_entropy(model(x[batch].to(dtype)), y[batch]).backward()
         optimizer.step()
         mixer.mix()
     if not resume:
@@ -238,23 +266,29 @@ def run_mixer(name, folder, resume):
     return {"weights": weights_of(model), "rounds": mixer.rounds}
 
 
-def store_mixer(name, folder):
-    run_mixer(name, folder, resume=False)
-    result = run_mixer(name, folder, resume=True)
+def store_mixer(name, folder, dtype):
+    run_mixer(name, folder, dtype, resume=False)
+    result = run_mixer(name, folder, dtype, resume=True)
     (folder / f"{name}.{os.environ['RANK']}.json").write_text(json.dumps(result))
 
 
 # Checkpoints and logs of `ElasticMixer`
 
-# name: first release, sites (the last one joins late), local steps, arguments of the outer step.
-# "exact" computes with small multiples of powers of two only, so that its log replays on every processor.
+EXACT = {"lr": 1.0, "momentum": 0.5}
+TREES = {"topology": "tree-packing"}
+
+# name: first release, sites (the last one joins late), arguments of the mixer, arguments of its outer step.
+# The "exact" cases multiply by powers of two only, so that their logs replay on every processor.
 ELASTIC = {
-    "exact": (THIRD, "ab", 4, {"lr": 1.0, "momentum": 0.5}),
-    "gossip-diloco": (THIRD, "abc", 4, {}),
-    "under-way": (THIRD, "abc", 6, OVERLAPPED),
-    "diloco": (THIRD, "abc", 4, {"method": "diloco"}),
-    "gasloc": (THIRD, "abc", 4, {"method": "gasloc"}),
-    "isotropic": (THIRD, "abc", 4, {"method": "isotropic"}),
+    "exact": (THIRD, "ab", {"every": 4}, EXACT),
+    "gossip-diloco": (THIRD, "abc", {"every": 4}, {}),
+    "under-way": (THIRD, "abc", {"every": 6}, OVERLAPPED),
+    "diloco": (THIRD, "abc", {"every": 4}, {"method": "diloco"}),
+    "gasloc": (THIRD, "abc", {"every": 4}, {"method": "gasloc"}),
+    "isotropic": (THIRD, "abc", {"every": 4}, {"method": "isotropic"}),
+    "exact,int4,under-way,trees": (FOURTH, "ab", TREES | {"every": 6, "compressor": "int:4"}, EXACT | OVERLAPPED),
+    "exact,sparse": (FOURTH, "ab", TREES | {"every": 4, "compressor": SPARSE}, {"method": "sparseloco"}),
+    "auto,int4,trees": (FOURTH, "abc", TREES | {"every": 4, "compressor": "int:4"}, {"method": "auto"}),
 }
 
 
@@ -268,17 +302,17 @@ def run_site(name, checkpoint=None, after_step=lambda mixer: None, **options):
     from topokit_trainer.elastic import ElasticMixer
     from topokit_trainer.gossip import OuterStep
 
-    _, _, every, outer = ELASTIC[name]
+    _, _, arguments, outer = ELASTIC[name]
     model = nn.Linear(4, 3, dtype=torch.float64)
     for parameter in model.parameters():
         nn.init.zeros_(parameter)
     model.bias.requires_grad = False
     targets = (torch.arange(40 * 12).square() % 17).double().view(40, 3, 4)
-    exact = name == "exact"
+    exact = name.startswith("exact")
     optimizer = torch.optim.SGD([model.weight], lr=0.5 if exact else 0.1, momentum=0 if exact else 0.6)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 1.0 if exact else 0.95)
-    state = [optimizer, scheduler]
-    mixer = ElasticMixer(model, "one-peer-exponential", state=state, every=every, outer=OuterStep(**outer), **options)
+    options = {"topology": "one-peer-exponential"} | arguments | options
+    mixer = ElasticMixer(model, state=[optimizer, scheduler], outer=OuterStep(**outer), **options)
     if checkpoint:
         mixer.load_state_dict(torch.load(checkpoint, weights_only=True))
     batches = []
@@ -327,76 +361,11 @@ def store_site(name, folder, scratch, address):
         (folder / f"{name}.json").write_text(json.dumps(resumed))
 
 
-def serve(address):
-    from topokit_cli.elastic import lighthouse
-
-    lighthouse(address, 5.0, 600.0)
-
-
-# Storing all of it
-
-
 def free_port():
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         return probe.getsockname()[1]
 
 
-def on_ranks(size, function, *arguments):
-    """Call a function in forked processes with the environment of torchrun, or in this process if there is one rank."""
-    if size == 1:
-        return function(*arguments)
-    port = free_port()
-
-    def rank(number):
-        os.environ.update(RANK=str(number), WORLD_SIZE=str(size), MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port))
-        os.environ.update(LOCAL_RANK=str(number), LOCAL_WORLD_SIZE=str(size), GLOO_SOCKET_IFNAME="lo")
-        function(*arguments)
-
-    processes = [multiprocessing.get_context("fork").Process(target=rank, args=(number,)) for number in range(size)]
-    for process in processes:
-        process.start()
-    for process in processes:
-        process.join()
-    assert not any(process.exitcode for process in processes), arguments
-
-
-def store(release, top, scratch):
-    for kind in ("files", "runs", "mixers", "elastic"):
-        (top / kind).mkdir()
-    store_files(top / "files", scratch)
-    for name in cases_of(release, RUNS):
-        on_ranks(RUNS[name][1], store_run, name, top / "runs", scratch)
-        on_ranks(RUNS[name][1], store_resumed_run, name, top / "runs", scratch)
-    shutil.copytree(scratch / "dsgd", top / "finished")
-    for name in cases_of(release, MIXERS):
-        on_ranks(MIXERS[name][1], store_mixer, name, top / "mixers")
-    for name in cases_of(release, ELASTIC):
-        from topokit_trainer.elastic.lighthouse import coordination
-
-        coordination()  # loads torchft once, before the forks
-        address = f"127.0.0.1:{free_port()}"
-        lighthouse = multiprocessing.get_context("fork").Process(target=serve, args=(address,), daemon=True)
-        lighthouse.start()
-        on_ranks(len(ELASTIC[name][1]), store_site, name, top / "elastic", scratch, address)
-        lighthouse.kill()
-
-
-def without_owner(member):
-    return member.replace(uid=0, gid=0, uname="", gname="", mtime=0, deep=False)
-
-
-def main(release):
-    torch.set_num_threads(1)
-    with tempfile.TemporaryDirectory() as top, tempfile.TemporaryDirectory() as scratch:
-        os.chdir(scratch)  # run folders record their path: keep it relative
-        store(release, Path(top), Path())
-        with tarfile.open(RELEASED / f"{release}.tar.xz", "w:xz") as archive:
-            archive.add(top, ".", filter=without_owner)
-
-
-if __name__ == "__main__":
-    if sys.argv[1] == "--site":  # the script for `topokit replay`
-        run_site(sys.argv[2])
-    else:
-        main(sys.argv[1])
+if __name__ == "__main__":  # the script for `topokit replay`
+    run_site(sys.argv[1])
