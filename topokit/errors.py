@@ -71,6 +71,19 @@ def by_name(message: str, labels: Sequence[int | str] | None) -> str:
     return re.sub(r"\bnode ([0-9]+)\b", name, message)
 
 
+def how_to_install(extra: str) -> str:
+    """Return the advice for a missing optional dependency.
+
+    The advice installs from a clone, because the name topokit on PyPI belongs to another project.
+
+    Examples
+    --------
+    >>> how_to_install("plot")
+    'run pip install -e ".[plot]" in your clone of topokit'
+    """
+    return f'run pip install -e ".[{extra}]" in your clone of topokit'
+
+
 def count(number: int, noun: str) -> str:
     """Format a number with its noun: "1 round", "4 rounds"."""
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from topokit.errors import CheckError, TopokitError
+from topokit.errors import CheckError, TopokitError, how_to_install
 
 BAD_INPUT = 1
 USAGE = 2
@@ -36,7 +36,7 @@ def explain(error: BaseException) -> tuple[int, str] | None:
     if isinstance(error, ModuleNotFoundError) and error.name:
         package = error.name.partition(".")[0]
         if package in EXTRAS:
-            return BAD_INPUT, f"this needs {package}, which is not installed: pip install 'topokit[{EXTRAS[package]}]'"
+            return BAD_INPUT, f"this needs {package}, which is not installed; {how_to_install(EXTRAS[package])}"
     return _explain_usage(error)
 
 

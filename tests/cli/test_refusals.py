@@ -200,7 +200,7 @@ def test_no_command_shows_the_help_and_fails(run):
 def test_what_a_user_can_mend_is_explained():
     for module, extra in (("matplotlib.figure", "plot"), ("torch", "train"), ("sklearn.datasets", "train")):
         status, message = explain(ModuleNotFoundError(f"No module named {module!r}", name=module))
-        assert (status, f"pip install 'topokit[{extra}]'" in message) == (1, True)
+        assert (status, f'pip install -e ".[{extra}]"' in message) == (1, True)
     assert explain(ModuleNotFoundError("No module named 'topokit.nothing'", name="topokit.nothing")) is None
     assert explain(PermissionError(13, "Permission denied", "/s.json")) == (1, "/s.json: Permission denied")
     assert "not enough memory" in explain(MemoryError())[1]

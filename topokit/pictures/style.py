@@ -11,7 +11,7 @@ from io import BytesIO
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from topokit.errors import InputError
+from topokit.errors import InputError, how_to_install
 from topokit.files import write_bytes
 
 if TYPE_CHECKING:
@@ -63,7 +63,7 @@ RC: Any = {
 def require_matplotlib() -> None:
     """Raise `InputError` if matplotlib is not installed. Call this before any long computation that ends in a plot."""
     if find_spec("matplotlib") is None:
-        raise InputError("plotting needs matplotlib, which is not installed: pip install 'topokit[plot]'")
+        raise InputError(f"plotting needs matplotlib, which is not installed; {how_to_install('plot')}")
 
 
 @contextmanager

@@ -216,7 +216,7 @@ def test_names_in_any_letters_are_drawn_as_they_are(tmp_path):
 def test_without_matplotlib_it_says_what_to_install(monkeypatch):
     monkeypatch.setitem(sys.modules, "matplotlib", None)
     for use in (partial(plot_graph, design("ring", 4)), partial(check_suffix, "a.png")):
-        with pytest.raises(InputError, match=r"pip install 'topokit\[plot\]'"):
+        with pytest.raises(InputError, match=r'pip install -e "\.\[plot\]"'):
             use()
 
 

@@ -342,5 +342,5 @@ def test_weights_of_a_whole_period():
 
 def test_the_sdp_says_what_is_missing(monkeypatch):
     monkeypatch.setitem(sys.modules, "cvxpy", None)
-    with pytest.raises(InputError, match=r"needs cvxpy: pip install 'topokit\[sdp\]'"):
+    with pytest.raises(InputError, match=r'needs cvxpy; run pip install -e "\.\[sdp\]"'):
         optimal_weights(nx.path_graph(4), method="sdp")

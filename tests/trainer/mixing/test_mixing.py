@@ -145,7 +145,7 @@ def test_without_numba(monkeypatch):
     mixing.cpu_kernels.cache_clear()
     try:
         op, x = operator(RING), normal(16, 10)
-        with pytest.warns(RuntimeWarning, match=r"pip install 'topokit\[train\]'"):
+        with pytest.warns(RuntimeWarning, match=r'pip install -e "\.\[train\]"'):
             mixed = op.mix_(x.clone())
         with warnings.catch_warnings():
             warnings.simplefilter("error")

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 from scipy import sparse
 
-from topokit.errors import ConvergenceError, InputError
+from topokit.errors import ConvergenceError, InputError, how_to_install
 from topokit.weights.optimal.certificate import Certificate, Iterate, compact
 from topokit.weights.optimal.problem import WeightProblem
 
@@ -19,7 +19,7 @@ def sdp_weights(problem: WeightProblem, time_limit: float | None) -> Iterate:
     try:
         cp: Any = import_module("cvxpy")
     except ImportError:
-        raise InputError("the method 'sdp' needs cvxpy: pip install 'topokit[sdp]', or use another method") from None
+        raise InputError(f"the method 'sdp' needs cvxpy; {how_to_install('sdp')}, or use another method") from None
     n, m = problem.nodes, len(problem.edges)
     ends = problem.edges.T.ravel(), np.tile(np.arange(m), 2)
     A = sparse.csr_array((np.repeat((1.0, -1.0), m), ends), shape=(n, m))

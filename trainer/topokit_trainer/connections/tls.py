@@ -14,7 +14,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
-from topokit.errors import TopokitError
+from topokit.errors import TopokitError, how_to_install
 from topokit_trainer.connections.invitation import Invitation
 
 # The validity period is so long that even a wrong system clock falls within it.
@@ -35,7 +35,7 @@ def tls_of(invitation: Invitation) -> Tls:
     try:
         certificate, key = _certificate_and_key(invitation, password)
     except ImportError as error:
-        raise TopokitError(f"invitations need cryptography ({error}): pip install 'topokit[elastic]'") from None
+        raise TopokitError(f"invitations need cryptography ({error}); {how_to_install('elastic')}") from None
     tls = Tls(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
     with TemporaryDirectory() as folder:
         # `ssl` reads keys only from files. This file is encrypted, and its password never leaves the process.

@@ -13,7 +13,7 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from topokit.errors import InputError, TopokitError
+from topokit.errors import InputError, TopokitError, how_to_install
 from topokit_trainer.connections.addresses import joined_address, split_address
 from topokit_trainer.connections.connection import describe_failure, dial, speaks_tls
 from topokit_trainer.connections.registration import Registration
@@ -40,7 +40,7 @@ def coordination() -> Any:
     try:
         import torchft.coordination
     except ImportError as error:
-        raise TopokitError(f"elastic runs need torchft ({error}): pip install 'topokit[elastic]'") from None
+        raise TopokitError(f"elastic runs need torchft ({error}); {how_to_install('elastic')}") from None
     return torchft.coordination
 
 

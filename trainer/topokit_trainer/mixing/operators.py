@@ -23,6 +23,7 @@ import torch
 from numpy.typing import ArrayLike
 from torch import Tensor
 
+from topokit.errors import how_to_install
 from topokit_trainer.mixing.consensus import sum_type
 
 # The number of values in a scratch tensor: small enough for a CPU's cache, and large enough to keep a GPU busy.
@@ -185,8 +186,8 @@ def cpu_kernels() -> ModuleType | None:
         from topokit_trainer.mixing import cpu_kernels as kernels
     except ImportError as error:
         warnings.warn(
-            f"mixing on the CPU will take several times longer, because numba cannot be imported ({error}); install "
-            "it with pip install 'topokit[train]'",
+            f"mixing on the CPU will take several times longer, because numba cannot be imported ({error}); "
+            + how_to_install("train"),
             RuntimeWarning,
             stacklevel=2,
         )
