@@ -1,16 +1,19 @@
-"""The wheel, unpacked and used from another folder, has all that a user gets."""
+"""The wheel has all that a user gets, and both it and the editable install work from another folder."""
 
 import os
-import shutil
 import subprocess
 import sys
 import zipfile
+from contextlib import chdir
+from email import message_from_bytes
 from pathlib import Path
 
 import pytest
+from hatchling.build import build_editable, build_wheel
+from packaging.requirements import Requirement
 
 ROOT = Path(__file__).parents[2]
-FILES, FOLDERS = ("pyproject.toml", "README.md", "LICENSE"), ("topokit", "trainer", "cli")
+PACKAGES = [ROOT / "topokit", ROOT / "trainer" / "topokit_trainer", ROOT / "cli" / "topokit_cli"]
 
 # In one process, as each would load the same.
 JOURNEY = """
@@ -24,18 +27,23 @@ runpy.run_module("topokit_trainer", run_name="__main__")
 """
 
 
+FIND = """
+import importlib.util, site, sys
+site.addsitedir(sys.argv[1])
+for name in sys.argv[2:]:
+    print(importlib.util.find_spec(name).origin)
+"""
+
+
+def built(build, folder):
+    with chdir(ROOT):  # as pip does
+        return zipfile.ZipFile(folder / build(str(folder)))
+
+
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("wheel")
-    build = "from setuptools.build_meta import build_wheel; build_wheel('dist')"  # as pip does
-    # Built from a copy, so that no build folder is left behind, nor an old one found.
-    for name in FILES:
-        shutil.copy(ROOT / name, folder)
-    for name in FOLDERS:
-        shutil.copytree(ROOT / name, folder / name, ignore=shutil.ignore_patterns("__pycache__", "*.egg-info"))
-    subprocess.run([sys.executable, "-c", build], cwd=folder, stdout=subprocess.DEVNULL, check=True)
-    (built,) = folder.glob("dist/*.whl")
-    return zipfile.ZipFile(built)
+    with built(build_wheel, tmp_path_factory.mktemp("wheel")) as archive:
+        yield archive
 
 
 def test_it_has_three_packages_whole(wheel):
@@ -61,3 +69,28 @@ def test_it_works_elsewhere(wheel, tmp_path):
     assert done.stdout.startswith(str(tmp_path / "installed"))
     assert "exact averaging" in done.stdout
     assert "usage: " in done.stdout
+
+
+def test_the_extra_all_has_the_elastic_packages_where_torchft_has_wheels(wheel):
+    (metadata,) = (name for name in wheel.namelist() if name.endswith("/METADATA"))
+    requirements = [Requirement(line) for line in message_from_bytes(wheel.read(metadata)).get_all("Requires-Dist")]
+
+    def needed(extra, system, machine):
+        where = {"extra": extra, "sys_platform": system, "platform_machine": machine}
+        return {(each.name, each.specifier) for each in requirements if each.marker and each.marker.evaluate(where)}
+
+    assert needed("elastic", "linux", "x86_64") < needed("all", "linux", "x86_64")
+    assert "torchft" not in dict(needed("dev", "darwin", "arm64"))
+    assert "topokit" not in [each.name for each in requirements]
+
+
+def test_a_folder_with_the_name_of_a_package_does_not_hide_the_editable_install(tmp_path):
+    with built(build_editable, tmp_path) as archive:
+        archive.extractall(tmp_path / "installed")
+    names = [package.name for package in PACKAGES]
+    for name in names:
+        (tmp_path / name).mkdir()
+    # -E and -S keep the installation that runs the tests out of sight.
+    command = [sys.executable, "-E", "-S", "-c", FIND, tmp_path / "installed", *names]
+    found = subprocess.check_output(command, cwd=tmp_path, text=True, timeout=100)
+    assert found.splitlines() == [str(package.resolve() / "__init__.py") for package in PACKAGES]
