@@ -401,6 +401,11 @@ def _mistake(how: str) -> None:
         model.append(nn.Linear(10, 10))
     if other and how == "order":
         model[1].weight = nn.Parameter(torch.zeros(8, 32).T)
+    if how == "scaling":
+        model[1].lora_alpha = {"default": 64 if other else 8.0}
+    if how == "scales":  # as in an 8-bit layer of bitsandbytes; the codes are equal
+        model[0].weight = nn.Parameter(torch.ones(8, 8, dtype=torch.int8), requires_grad=False)
+        model[0].weight.SCB = torch.full((8,), 2.0 if other else 1.0)
     topology = "ring" if other and how in ("schedule", "version") else "one-peer-exponential"
     if how == "loaded too early":
         saved = GossipMixer(model, topology, broadcast=False).state_dict() | {"rounds": 7}

@@ -95,6 +95,11 @@ def calls_step_hooks(optimizer: Optimizer) -> bool:
     return hasattr(optimizer, "_optimizer_step_post_hooks")
 
 
+def persistent_buffers(module: nn.Module) -> list[Tensor]:
+    """Return the module's own buffers that its ``state_dict`` has."""
+    return [x for name, x in module.named_buffers(recurse=False) if name not in module._non_persistent_buffers_set]
+
+
 def names_ignored_by_ddp(module: nn.Module) -> list[str]:
     """Return the names of the module's parameters and buffers that DistributedDataParallel is told to ignore."""
     # Avoid getattr: a wrapper would forward it to the inner module, and return names relative to that module.

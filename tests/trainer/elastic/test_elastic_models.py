@@ -142,7 +142,7 @@ def test_a_site_that_only_joins_waits_for_the_checkpoint(monkeypatch, capfd, by_
         ({"outer": "gasloc"}, "outer step is .*gasloc"),
         ({"every": 2}, "number of local steps is 2"),
         ({"topology": "ring"}, "topology is ring"),
-        ({"model": partial(two_layers, 4)}, "model is 40 parameters"),
+        ({"model": partial(two_layers, 4)}, r"parameter 0.weight is float32 of shape \(4, 4\)"),
     ],
 )
 def test_settings_that_differ_are_named(other, said):

@@ -6,11 +6,10 @@ from torch import nn
 
 from topokit.errors import InputError
 from topokit.network import Host, Link, Network
-from topokit_trainer.elastic.arguments import common_settings
+from topokit_trainer.elastic import ElasticMixer
 from topokit_trainer.elastic.quorum import FINISHED, Quorum, SiteReport
 from topokit_trainer.elastic.schedules import QuorumSchedules, schedule_of
 from topokit_trainer.elastic.shares import Shares, samples_of
-from topokit_trainer.outer import OuterStep
 
 
 def report(site, **fields):
@@ -32,7 +31,7 @@ def test_who_is_refused(site, model, leaves, why):
     new = report(site, replica="0", head="0", quorums=0, settings={"model": model})
     quorum = Quorum([new, report("b", leaves=leaves)])
     assert list(quorum.refused) == ["0"]
-    assert why in quorum.refused["0"]
+    assert why in quorum.refused["0"].reason
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -100,7 +99,8 @@ b,a,5Gbit/s,90ms
 
 
 def test_a_links_file_has_the_digest_that_released_checkpoints_store():
-    settings = common_settings(nn.Linear(1, 1), 1, "ring", 1, OuterStep(), None, [], Network.loads(LONG_LINK))
+    mixer = ElasticMixer(nn.Linear(1, 1), "ring", state=[], site="a", links=Network.loads(LONG_LINK))
+    settings = mixer.state_dict()["description"]["settings"]
     assert settings["links file"] == "70454eba75e451b5"  # as 7966dce computes it
 
 

@@ -201,12 +201,14 @@ def test_messages_are_through_before_other_groups_use_nccl(device):
 # Mistakes
 
 MISTAKES = {
-    "width": "the parameter 1.weight is float32 of shape (33, 8) on rank 1, and float32 of shape (32, 8) on rank 0",
-    "type": "the parameter 0.weight is float64 of shape (8, 8) on rank 1, and float32 of shape (8, 8) on rank 0",
-    "frozen": "rank 0 averages the parameter 0.weight, float32 of shape (8, 8), and rank 1 does not",
-    "extra": "rank 1 averages the parameter 2.weight, float32 of shape (10, 10), and rank 0 does not",
-    "order": "the parameter 1.weight has strides (1, 32) on rank 1, and (8, 1) on rank 0",
-    "every": "every is 2 on rank 1, and 1 on rank 0",
+    "width": "the mixed parameter 1.weight is float32 of shape (33, 8) on rank 1, and float32 of shape (32, 8) on rank",
+    "type": "the mixed parameter 0.weight is float64 of shape (8, 8) on rank 1, and float32 of shape (8, 8) on rank 0",
+    "frozen": "the mixed parameter 0.weight is absent on rank 1, and float32 of shape (8, 8) on rank 0 and rank 2",
+    "extra": "the mixed parameter 2.weight is float32 of shape (10, 10) on rank 1, and absent on rank 0 and rank 2",
+    "order": "the mixed parameter 1.weight is float32 of shape (32, 8) with strides (1, 32) on rank 1, and float32 of",
+    "every": "the number of local steps is 2 on rank 1, and 1 on rank 0 and rank 2",
+    "scaling": "the lora_alpha of 1 is 64 on rank 1, and 8 on rank 0 and rank 2",
+    "scales": "the fingerprint of 0.weight is",
     "schedule": "rank 1 has the schedule ring-3",
     "version": "rank 1 has topokit 9.9, rank 0 has 1.0",
     "sharded over all": "the model is sharded over the ranks that gossip",

@@ -99,7 +99,7 @@ def test_sites_compare_the_arguments_of_the_scheduler(tmp_path, reports):
     for rate in (0.1, 0.5):
         scheduler = {"lr_scheduler_type": "cosine_with_min_lr", "lr_scheduler_kwargs": {"min_lr_rate": rate}}
         hugging_face(tmp_path / str(rate), Model(), max_steps=1, **scheduler).train()
-        settings.append(reports[-1].settings)
+        settings.append(reports[-1].described)
     assert settings[0] != settings[1]
 
 

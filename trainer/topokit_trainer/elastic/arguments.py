@@ -1,26 +1,19 @@
-"""Validate the arguments of `ElasticMixer`, and collect the settings that must be equal on all sites."""
+"""Validate the arguments of `ElasticMixer`."""
 
 from __future__ import annotations
 
 import os
 import re
 import socket
-import warnings
-from collections.abc import Mapping, Sequence
-from dataclasses import asdict
-from hashlib import sha256
+from collections.abc import Sequence
 from numbers import Integral
 from typing import Any
 
 import torch.distributed as dist
 from torch import nn
 
-from topokit.errors import InputError, count
-from topokit.network import Network
-from topokit_trainer.elastic.participant import short_digest
+from topokit.errors import InputError
 from topokit_trainer.elastic.quorum import NAME
-from topokit_trainer.outer import OuterStep
-from topokit_trainer.outer.saved_settings import settings_of
 from topokit_trainer.transport import encoding
 
 
@@ -73,58 +66,3 @@ def require_none_awaited(min_sites: int, join_only: bool) -> None:
         raise InputError(
             f"this site {wish}, but it has no lighthouse; set TOPOKIT_INVITE, or TORCHFT_LIGHTHOUSE=HOST:PORT"
         )
-
-
-def common_settings(
-    model: nn.Module,
-    shards: int,
-    topology: str,
-    every: int,
-    outer: OuterStep,
-    compressor: str | None,
-    state: Sequence[Any],
-    network: Network | None,
-) -> dict[str, str]:
-    """Return the settings that must be identical on all sites of a run, and in its checkpoints."""
-    size = sum(parameter.numel() for parameter in model.parameters())
-    layout = short_digest([(x.shape, x.dtype, x.requires_grad) for x in (*model.parameters(), *model.buffers())])
-    return {
-        "model": f"{size} parameters in {count(shards, 'shard')} (layout {layout})",
-        "topology": topology,
-        "number of local steps": str(every),
-        "outer step": str({name: value for name, value in asdict(outer).items() if name != "offload"}),
-        "compressor": settings_of(every, outer, compressor)["compressor"] or "none",
-        "state": str([type(one).__name__ for one in state]),
-        "links file": _digest_of_links(network) if network else "none",
-    }
-
-
-def require_same_settings(saved: Mapping[str, str], own: Mapping[str, str]) -> None:
-    """Raise `InputError` if the settings in a checkpoint differ from this mixer's settings."""
-    is_from_0_1 = "compressor" not in saved  # topokit 0.1 had no compressors
-    saved = {"compressor": "none", **saved}
-    for name, value in own.items():
-        if saved.get(name) == value:
-            continue
-        if is_from_0_1 and name == "links file" and "none" not in (saved.get(name), value):
-            # The digest covers the parsed network, and 0.1 did not copy missing values from the reverse direction.
-            warnings.warn(
-                "topokit 0.1 saved this checkpoint with different links. Either the links file has changed, or it "
-                "lists a pair in one direction only, and its values now apply to both directions. The run resumes "
-                "with the current links",
-                RuntimeWarning,
-                stacklevel=3,
-            )
-            continue
-        raise InputError(
-            f"the checkpoint's {name} is {saved.get(name)}, and this mixer's is {value}; use the same model and "
-            "settings"
-        )
-
-
-def _digest_of_links(network: Network) -> str:
-    """Hash the fields of `network` that elastic runs use. Checkpoints store the hash, so it must not change."""
-    parts = ", ".join(
-        f"{name}={getattr(network, name)!r}" for name in ("hosts", "links", "fabric", "overhead", "sites")
-    )
-    return sha256(f"Network({parts})".encode()).hexdigest()[:16]

@@ -17,6 +17,8 @@ ADVICE = (
     "call mix() once after each batch. With gradient accumulation, pass accumulation= to batches(), or use "
     "mixer.loader(), which works with any number of batches per step"
 )
+OWN_DATA = "If each site has its own data, pass own_data=True to the callback, or loop while mixer.step < steps"
+OTHER_DATA = f"use the same dataset and batch size on all sites (the gradient accumulation may differ). {OWN_DATA}"
 
 
 class BatchQueue:
@@ -40,8 +42,8 @@ class BatchQueue:
         known = self.state.position.data
         if known and known != data:
             raise InputError(
-                f"this site's number of samples and batch size are {data}, but those of the run are {known}; use the "
-                "same dataset and batch size on all sites"
+                f"this site's number of samples and batch size are {data}, but those of the run are {known}; "
+                f"{OTHER_DATA}"
             )
         self.state.position.data = data
         self.state.prefetched.clear()

@@ -22,11 +22,9 @@ from torch.utils.data import (
 )
 
 from topokit.errors import InputError
-from topokit_trainer.elastic.batches import BatchQueue
+from topokit_trainer.elastic.batches import OWN_DATA, BatchQueue
 from topokit_trainer.elastic.shares import samples_of
 from topokit_trainer.parameters.fingerprints import digest
-
-OWN_DATA = "If each site has its own data, pass own_data=True to the callback, or loop while mixer.step < steps"
 
 
 class IndexedSource:
@@ -230,7 +228,8 @@ def _shuffles(loader: DataLoader[Any]) -> bool:
     custom = sampler if loader.batch_size is not None else loader.batch_sampler
     raise InputError(
         f"the run decides which site gets which samples, so it cannot use the sampler {type(custom).__name__}; create "
-        f"the DataLoader with batch_size= and shuffle= only. {OWN_DATA}"
+        f"the DataLoader with batch_size= and shuffle= only, and do not let a Trainer group samples by length. "
+        f"{OWN_DATA}"
     )
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from topokit.errors import InputError
 from topokit.files import read_bytes, write_text
-from topokit_trainer.elastic.quorum import Entry, first_number, log_files, parse_entries, quorum_of
+from topokit_trainer.elastic.quorum import NOTES, Entry, first_number, log_files, parse_entries, quorum_of
 
 EARLIER = "earlier"  # the subfolder for logs that a returning site cannot continue
 
@@ -24,6 +24,13 @@ class LogFile:
         if self._path is not None and not self._written and self._path.exists():
             raise InputError(f"a new run would replace {self._path}; use another log folder, or load a checkpoint")
 
+    def note(self, text: str) -> None:
+        """Append `text` to the notes that ``topokit sites`` shows as long as the run has no log."""
+        if self._path is not None:
+            self._path.parent.mkdir(parents=True, exist_ok=True)
+            with self._path.with_suffix(NOTES).open("a", encoding="utf-8") as file:
+                file.write(f"{text}\n")
+
     def write(self, history: Sequence[str], *, anew: bool = False) -> None:
         """Append the lines of `history` that have not been written yet.
 
@@ -34,6 +41,7 @@ class LogFile:
         if anew or not self._written:
             self._path.parent.mkdir(parents=True, exist_ok=True)
             write_text(self._path, _keep_earlier_lines(self._path, history[0]) + "".join(history))
+            self._path.with_suffix(NOTES).unlink(missing_ok=True)
         else:
             with self._path.open("a", encoding="utf-8") as file:
                 file.writelines(history[self._written :])

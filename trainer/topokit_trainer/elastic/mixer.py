@@ -18,17 +18,22 @@ from torch.utils.data import DataLoader
 
 from topokit.errors import InputError, count
 from topokit.network import Network
+from topokit_trainer.agreement import Description
 from topokit_trainer.elastic.access import Access
 from topokit_trainer.elastic.arguments import (
     check_arguments,
-    common_settings,
     only_joins,
     require_none_awaited,
-    require_same_settings,
     site_name,
 )
 from topokit_trainer.elastic.averagings import QuorumAveragings
 from topokit_trainer.elastic.batches import BatchQueue, IndexBatches
+from topokit_trainer.elastic.description import (
+    describe_checkpoint,
+    describe_site,
+    mixer_settings,
+    require_fitting_checkpoint,
+)
 from topokit_trainer.elastic.lighthouse import PATIENCE, Lighthouse
 from topokit_trainer.elastic.loaders import source_of
 from topokit_trainer.elastic.log import LogFile
@@ -160,11 +165,11 @@ class ElasticMixer:
             replica=self._ranks.first(f"{self.site}:{uuid4().hex[:8]}"),
             protocol=PROTOCOL,
             grouped=dist.is_initialized(),
-            settings=common_settings(
-                model, self._ranks.shards, topology, int(every), outer, compressor, state, network
-            ),
             join_only=only_joins(join_only),
         )
+        self._settings = mixer_settings(topology, int(every), outer, compressor, network)
+        self._trainer_settings: dict[str, Any] = {}  # compared between sites, but not with a checkpoint
+        self._described: Description | None = None  # set on joining, because it hashes all quantized weights
         if not self._address and not replayed:
             require_none_awaited(min_sites, identity.join_only)
         numbers = sum(parameter.numel() for parameter in tensors.parameters if parameter.requires_grad)
@@ -221,6 +226,10 @@ class ElasticMixer:
         state = self._state
         if not state.history:  # weights may have been loaded since the mixer was created
             state.outer.follow(state.stacks())
+        self._described = describe_checkpoint(state, self._ranks, self._settings)
+        if self._address:
+            described = self._described.with_settings(self._trainer_settings)
+            self._participant.admission.describe(describe_site(described, state, self._ranks))
         with ExitStack() as self._open:
             identity = self._participant.identity
             connected = self._ranks.connected(self._access, identity, state.frozen_tensors)
@@ -247,7 +256,8 @@ class ElasticMixer:
                 print_message(f"{self.site} leaves at the next quorum: {reason}")
                 self._ranks.outbox.end()
                 replica = self._participant.identity.replica
-                self._ask(SiteReport(site=self.site, replica=replica, protocol=PROTOCOL, leaves=reason))
+                report = SiteReport(site=self.site, replica=replica, protocol=PROTOCOL, leaves=reason)
+                self._participant.admission.ask(report)
 
     def _share_last_steps(self) -> None:
         """Run an early round if this site has steps that its peers lack. Do nothing if there are no peers."""
@@ -439,16 +449,19 @@ class ElasticMixer:
             **self._state.saved(),
             **self._participant.saved(training=self._training),
             "frozen": self._state.saved_frozen(whole=frozen),
-            "settings": self._participant.identity.settings,
+            "description": self._description().model_dump(),
         }
         copy: dict[str, Any] = self._ranks.copy_of(checkpoint)
         return copy
 
+    def _description(self) -> Description:
+        return self._described or describe_checkpoint(self._state, self._ranks, self._settings)
+
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load a checkpoint that `state_dict` returned on any site of the run. Call this before the ``with`` block."""
-        if self._training or "settings" not in state:
+        if self._training or not {"description", "settings"} & state.keys():
             raise InputError("load the state_dict() of an ElasticMixer with the same model and settings, before 'with'")
-        require_same_settings(state["settings"], self._participant.identity.settings)
+        require_fitting_checkpoint(state, self._description(), self.model)
         if self._replay:
             return
         self._state.load_frozen(state["frozen"])

@@ -15,16 +15,16 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from topokit.errors import InputError
 from topokit_trainer.elastic import joining
 from topokit_trainer.elastic.activity import Activity
+from topokit_trainer.elastic.admission import Admission
 from topokit_trainer.elastic.averagings import QuorumAveragings
 from topokit_trainer.elastic.joining import Joining
 from topokit_trainer.elastic.lighthouse import HEARTBEAT
 from topokit_trainer.elastic.log import LogFile
 from topokit_trainer.elastic.members import QuorumGossip, QuorumMembers
 from topokit_trainer.elastic.messages import print_message
-from topokit_trainer.elastic.quorum import FINISHED, Entry, Quorum, Routes, SiteReport
+from topokit_trainer.elastic.quorum import DATA, FINISHED, Entry, Quorum, Routes, SiteReport
 from topokit_trainer.elastic.repair import repair, segment_fingerprints
 from topokit_trainer.elastic.replay import Replay
 from topokit_trainer.elastic.rerouting import Rerouter
@@ -54,6 +54,8 @@ class Participant:
         The digest of the last quorum that this site's state includes.
     members : QuorumMembers
         The connections of the current quorum, and the record of lost messages.
+    admission : Admission
+        This site's description, and the refusals.
     activity : Activity
         The measurements for the next report.
     model : PublishedModel
@@ -86,6 +88,7 @@ class Participant:
         self.identity = identity
         self.members = members
         self.activity = Activity(members.ranks, members.meters)
+        self.admission = Admission(identity, ask, log, announce=announce)
         self.head = identity.replica
         self.began = time.monotonic()
         self.stale = False
@@ -96,7 +99,6 @@ class Participant:
         self._state = state
         self._averagings = averagings
         self._rerouter = Rerouter(identity.site, averagings.schedules)
-        self._ask = ask
         self._replay = replay
         self._log = log
         self._min_sites = min_sites
@@ -122,23 +124,23 @@ class Participant:
             self._attend(closing)
 
     def _attend(self, closing: bool) -> None:
-        refused_before = False
         told = False
         while True:
             quorum = self._meet(closing=closing)
-            if why := quorum.refused.get(self.identity.replica):
-                if refused_before or not why.startswith("another site"):  # it may be this site's old process
-                    raise InputError(f"{self._site} cannot join: {why}")
-                refused_before = True
-            elif awaited := self._awaited(quorum):
+            if not self.admission.admits(quorum):
+                continue
+            if awaited := self._awaited(quorum):
+                self.admission.tell_refusals(quorum)
                 if not told and not self._ranks.rank:
                     print_message(f"{self._site} waits for {awaited}")
                 told = True
                 time.sleep(HEARTBEAT)
             elif quorum.resuming == set(quorum.accepted):
+                self.admission.tell_refusals(quorum)
                 self._resume(quorum)
                 return
             elif quorum.resuming:  # other sites need a round, so the resuming sites must finish their exchanges first
+                self.admission.tell_refusals(quorum)
                 self._random_states = None
                 continue
             elif self._take_part(quorum) and not (self._replay and self._replay.is_due(0)):
@@ -178,18 +180,18 @@ class Participant:
         with self.activity.during("quorum"):
             if self._replay:
                 return Quorum(self._replay.quorum(report))
-            return Quorum(self._ranks.first([] if self._ranks.rank else self._ask(report)))
+            return Quorum(self._ranks.first([] if self._ranks.rank else self.admission.ask(report)))
 
     def _report(self, leaves: str, closing: bool, resumes: bool) -> SiteReport:
         state = self._state
         members = self.members
-        data = {"data (samples, batch size)": str(state.position.data)} if state.position.data else {}
+        data = {DATA: str(state.position.data)} if state.position.data else {}
         lost = members.incomplete or not all(all(peers.values()) for peers in members.fetched.values())
         has_finished = 0 < self.last_step <= state.position.step  # no steps are left for which to wait
         changing = {
             "min_sites": 1 if has_finished else int(self._min_sites),
             "threads": torch.get_num_threads(),
-            "settings": self.identity.settings | data,
+            "settings": data,
             "relayed": self._ranks.relayed(),
             "run": state.run,
             "live": self._live,
@@ -278,6 +280,7 @@ class Participant:
 
     def _begin(self, quorum: Quorum, name: str) -> None:
         self.began = time.monotonic()
+        self.admission.adopt(quorum)
         earlier = self.members
         earlier.close()
         self.members = QuorumMembers(quorum, self._site, self._ranks, earlier.world.device, self._replay)
@@ -387,7 +390,7 @@ class Participant:
 
     def _record(self, quorum: Quorum) -> None:
         state = self._state
-        events = quorum.events(list(state.shares.dealt))
+        events = self.admission.take_events() + quorum.events(list(state.shares.dealt))
         position = state.position
         entry = Entry(
             time=time.time(), round=position.rounds, step=position.step, events=events, reports=quorum.reports

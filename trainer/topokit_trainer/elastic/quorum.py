@@ -15,6 +15,7 @@ from pydantic import BaseModel, ConfigDict, Field, FiniteFloat, ValidationError
 
 from topokit.errors import InputError
 from topokit.files import read_bytes
+from topokit_trainer.agreement import Description, Difference, copied_parameters, first_difference, listed
 from topokit_trainer.explosions import Update, explosion
 
 FINISHED = "finished"
@@ -22,6 +23,16 @@ PROTOCOL = 4  # sites with different protocol versions cannot exchange messages
 RECENT_LINES = 250  # the number of lines of the log that a joining site downloads
 LOG_FOLDER = "sites"  # the subfolder of a trainer's output folder in which the callbacks write the log
 NAME = r"^[A-Za-z0-9][A-Za-z0-9_.-]*$"  # the pattern of a site's name, which is also its log's file name
+NOTES = ".waiting"  # the suffix of the file in which a site notes refusals until the run has a log
+DATA = "data (samples, batch size)"  # a key of `SiteReport.settings`
+NAME_TAKEN = "name"
+
+
+class Refusal(NamedTuple):
+    """Why a site is refused. `subject` is `NAME_TAKEN`, what differs, such as `DATA`, or empty."""
+
+    reason: str
+    subject: str = ""
 
 
 class Download(BaseModel):
@@ -68,7 +79,10 @@ class SiteReport(BaseModel):
     relayed: dict[str, str] = {}
     grouped: bool = False  # whether the site's ranks have a process group
     threads: int = 1
-    settings: dict[str, str] = {}  # must be equal on all sites
+    settings: dict[str, str] = {}  # the part of the description that may come later; up to protocol 3, all of it
+    described: str = ""  # the digest of the site's description
+    description: Description | None = None  # sent only if the digests in a quorum differ; see `admission`
+    gives_up: bool = False  # whether the site has waited long enough for another site to break a tie
     run: str = ""  # the run whose state the site has, identified by the digest of that run's first quorum
     live: bool = False  # whether the site has trained since it started, as opposed to only loading a checkpoint
     join_only: bool = False
@@ -107,7 +121,15 @@ class Quorum:
     ----------
     leader : SiteReport
         The report that defines the run's state: that of a site with the longest history. Ties go to the history
-        that most sites have, and a run that is training takes precedence over a loaded checkpoint.
+        that most sites have, and a run that is training takes precedence over a loaded checkpoint. Until a site
+        trains, the leader is one of the largest group of sites whose descriptions agree.
+    descriptions : dict
+        The descriptions that sites have sent, by digest.
+    dispute : str
+        If no site trains yet and more sites are needed for a majority, what the sites disagree on. The quorum then
+        runs no round.
+    tied : bool
+        Whether the awaited sites are present, and there is still no majority. Once a site gives up, all are refused.
     current : dict
         The reports of the sites that have the leader's history. These sites average in this round.
     donors : dict
@@ -132,10 +154,14 @@ class Quorum:
     def __init__(self, reports: Iterable[SiteReport]) -> None:
         self.reports = sorted(reports, key=lambda r: (r.site, r.replica))
         self.digest = sha256(repr([(r.replica, r.head) for r in self.reports]).encode()).hexdigest()[:16]
+        self.descriptions = _descriptions(self.reports)
         self.leader = _leader(self.reports)
         self.accepted: dict[str, SiteReport] = {}
-        self.refused: dict[str, str] = {}
+        self.refused: dict[str, Refusal] = {}
+        self.dispute = ""
+        self.tied = False
         self._admit()
+        self._count_votes()
         self.current = {site: r for site, r in self.accepted.items() if r.head == self.leader.head}
         self.steps = max((r.steps for r in self.current.values()), default=0)
         self.unfrozen = sorted({index for r in self.current.values() for index in r.unfrozen})
@@ -152,28 +178,56 @@ class Quorum:
         for report in sorted(self.reports, key=lambda r: r.head != self.leader.head):
             if report.leaves:
                 continue
-            if why := self._objection(report):
-                self.refused[report.replica] = why
+            if refusal := self._objection(report):
+                self.refused[report.replica] = refusal
             else:
                 self.accepted[report.site] = report
 
-    def _objection(self, report: SiteReport) -> str | None:
+    def _difference(self, report: SiteReport, other: SiteReport) -> Difference | None:
+        return _difference(report, other, self.descriptions)
+
+    def _side_of(self, report: SiteReport) -> list[str]:
+        """Return the names of the sites that agree with `report`."""
+        return [r.site for r in self.reports if not self._difference(r, report)]
+
+    def _count_votes(self) -> None:
+        """Set `dispute` and `tied` if the sites that are refused may still turn out to be right."""
+        voters = _voters(self.reports, self.leader)
+        rivals = [r for r in voters if self._difference(r, self.leader)]
+        if not rivals or any(r.live for r in voters):
+            return
+        votes = _votes(voters, self.descriptions)
+        rival = max(rivals, key=lambda r: votes[r.replica])
+        present = [r for r in self.reports if not r.leaves]
+        awaited = min(r.min_sites for r in present)
+        is_complete = len(present) >= awaited
+        leads = votes[self.leader.replica] > votes[rival.replica]
+        if leads and (is_complete or 2 * votes[self.leader.replica] > awaited):
+            return
+        difference = self._difference(rival, self.leader)
+        assert difference is not None
+        sentence = difference.between(self._side_of(rival), self._side_of(self.leader))
+        self.tied = is_complete
+        if self.tied and any(r.gives_up for r in present):
+            refusal = Refusal(f"the sites disagree, and no side has a majority: {sentence}", difference.subject)
+            self.refused = {r.replica: refusal for r in present}
+        else:
+            self.dispute = sentence
+
+    def _objection(self, report: SiteReport) -> Refusal | None:
         leader = self.leader
-        if report.protocol != leader.protocol:
-            return "it has a different version of topokit; install the same version on all sites"
-        for key, value in leader.settings.items():
-            if report.settings.get(key, value) != value:
-                return f"its {key} is {report.settings[key]}, and must be {value}"
+        if difference := self._difference(report, leader):
+            return Refusal(difference.against(self._side_of(leader)), difference.subject)
         if report.run not in ("", leader.run):
-            return (
+            return Refusal(
                 f"it has the state of the run {report.run}, and {leader.site} trains the run {leader.run}; stop the "
                 f"sites of the run {leader.run}, or use another lighthouse. Start the sites that have no checkpoint "
                 "with join_only=True"
             )
         if report.site in self.accepted:
-            return "another site has this name; set a different TOPOKIT_SITE on each site"
+            return Refusal("another site has this name; set a different TOPOKIT_SITE on each site", NAME_TAKEN)
         if not self.accepted and report.head != leader.head:
-            return "the run has finished"
+            return Refusal("the run has finished")
         return None
 
     def _assign_donors(self) -> None:
@@ -221,7 +275,11 @@ class Quorum:
         if not before:
             events += [(site, "began the run") for site in self.current]
         events += [(site, f"joined with the state of {donor}") for site, donor in self.donors.items()]
-        events += [(r.site, f"was refused: {why}") for r in self.reports if (why := self.refused.get(r.replica))]
+        events += [(r.site, f"was refused: {no.reason}") for r in self.reports if (no := self.refused.get(r.replica))]
+        for site, report in self.accepted.items():
+            own, right = (self.descriptions.get(r.described, Description()) for r in (report, self.leader))
+            if names := copied_parameters(own, right):
+                events.append((site, f"gets the frozen {listed(names)} of {self.leader.site}, because its own differ"))
         events += [(site, f"is left out: {why}") for site, why in self.left_out().items()]
         for site, report in self.members.items():
             for what, peers in report.fetched.items():
@@ -242,17 +300,49 @@ def _routes(current: Mapping[str, SiteReport]) -> Routes | None:
     return next((routes for routes in proposals if routes.sites == sorted(current)), None)
 
 
+def _descriptions(reports: Sequence[SiteReport]) -> dict[str, Description]:
+    return {r.described: r.description for r in reports if r.description}
+
+
+def _difference(report: SiteReport, other: SiteReport, descriptions: Mapping[str, Description]) -> Difference | None:
+    if report.protocol != other.protocol:
+        advice = "install the same version of topokit on all sites"
+        return Difference("protocol version", str(report.protocol), str(other.protocol), advice)
+    is_known = report.described != other.described and {report.described, other.described} <= descriptions.keys()
+    here, there = (descriptions[r.described] if is_known else Description() for r in (report, other))
+    return first_difference(here.with_settings(report.settings), there.with_settings(other.settings))
+
+
+def _voters(reports: Sequence[SiteReport], first: SiteReport) -> list[SiteReport]:
+    """Return the sites whose majority decides how the run of `first` begins or resumes.
+
+    A run that is training is right, and sites without a checkpoint cannot outvote a checkpoint.
+    """
+    if first.live or first.leaves or not any(r.described for r in reports):  # up to protocol 3, there was no vote
+        return []
+    return [r for r in reports if r.run == first.run and not r.leaves]
+
+
+def _votes(voters: Sequence[SiteReport], descriptions: Mapping[str, Description]) -> dict[str, int]:
+    """Return for each replica the number of `voters` that agree with it. If some are training, only those count."""
+    counted = [r for r in voters if r.live] or voters
+    return {r.replica: sum(not _difference(other, r, descriptions) for other in counted) for r in voters}
+
+
 def _leader(reports: Sequence[SiteReport]) -> SiteReport:
     heads = Counter(r.head for r in reports)
     training = Counter(r.run for r in reports if r.live and not r.leaves)  # live runs outrank checkpoints
-    settings = [r.settings for r in reports]
+    described = [(r.described, r.settings) for r in reports]
 
     def precedence(r: SiteReport) -> tuple[int, ...]:
         sound = r.leaves in ("", FINISHED)
         waits = r.join_only and not r.quorums
-        return sound, training[r.run], r.quorums, not waits, heads[r.head], settings.count(r.settings)
+        return sound, training[r.run], r.quorums, not waits, heads[r.head], described.count((r.described, r.settings))
 
-    return max(reports, key=precedence)
+    first = max(reports, key=precedence)
+    voters = _voters(reports, first)
+    votes = _votes(voters, _descriptions(reports))
+    return max(voters, key=lambda r: (votes[r.replica], precedence(r)), default=first)
 
 
 class Entry(BaseModel):
@@ -341,6 +431,10 @@ def parse_entries(lines: Iterable[bytes], path: Path) -> list[Entry]:
 
 
 def _no_log(path: Path) -> InputError:
+    files = sorted([*path.glob(f"*{NOTES}"), *path.glob(f"{LOG_FOLDER}/*{NOTES}")])
+    notes = [read_bytes(file).decode(errors="replace") for file in files]
+    if lines := dict.fromkeys(printable(line) for note in notes for line in note.splitlines()):
+        return InputError("\n".join([f"the run in {path} has not begun:", *lines]))
     return InputError(
         f"{path} holds no log of an elastic run; pass the Trainer's output folder, or that of ElasticMixer(log=...)"
     )

@@ -175,8 +175,11 @@ class RunState:
         return self.rows.gather()
 
     def buffers(self) -> list[Tensor]:
-        """Return views of this rank's part of the buffers."""
-        return [writable(real_values(buffer)) for buffer in self.tensors.buffers()]
+        """Return views of this rank's part of the saved buffers. The other buffers are part of `extra_states`."""
+        return list(self._buffer_views(saved=True).values())
+
+    def _buffer_views(self, *, saved: bool) -> dict[str, Tensor]:
+        return {name: writable(real_values(x)) for name, x in self.tensors.named_buffers(saved=saved).items()}
 
     def has_slow_weights(self) -> bool:
         """Return whether the parameters equal the slow weights, rounded to the parameters' dtype."""
@@ -202,8 +205,11 @@ class RunState:
         return real_values(parameter if master is None else master)
 
     def extra_states(self) -> dict[str, Any]:
-        """Return the result of each module's ``get_extra_state``, omitting results that cannot be serialized."""
-        states = {}
+        """Return the result of each module's ``get_extra_state``, omitting results that cannot be serialized.
+
+        Buffers that the model does not save are included by name, because they vary between versions of a library.
+        """
+        states: dict[str, Any] = self._buffer_views(saved=False)
         for name, module in self._with_extra_state().items():
             state = module.get_extra_state()
             with suppress(TypeError):
@@ -216,6 +222,9 @@ class RunState:
         for name, module in self._with_extra_state().items():
             if name in states:
                 module.set_extra_state(states[name])
+        for name, buffer in self._buffer_views(saved=False).items():
+            if isinstance(states.get(name), Tensor) and states[name].shape == buffer.shape:
+                buffer.copy_(states[name])
 
     def _with_extra_state(self) -> dict[str, nn.Module]:
         assert self.tensors.model is not None
@@ -303,11 +312,20 @@ class RunState:
     def load(self, saved: dict[str, Any]) -> None:
         """Restore the training state from the result of `saved`."""
         self.unfreeze(saved.get("unfrozen", []))
-        self.put(saved["model"])
+        self.put(self._without_unsaved_buffers(saved["model"]))
         self.load_extra_states(saved.get("extra", {}))
         self.outer.load_state_dict(saved["outer"])
         self.load_objects(saved["state"])
         self.load_books(saved)
+
+    def _without_unsaved_buffers(self, values: Sequence[Tensor]) -> Sequence[Tensor]:
+        """Load and remove the unsaved buffers, which checkpoints up to topokit 0.2 list among the other buffers."""
+        stacks = len(self.rows.stacks)
+        if len(values) == stacks + len(self.buffers()):
+            return values
+        for buffer, value in zip(self.tensors.buffers(), values[stacks:], strict=True):
+            writable(real_values(buffer)).copy_(value)
+        return [*values[:stacks], *self.buffers()]
 
     def load_objects(self, states: Sequence[Any]) -> None:
         """Load the states of the user's objects."""

@@ -11,6 +11,7 @@ from torch import Tensor
 
 from topokit.errors import InputError
 from topokit_trainer.mixing.rounds import Route
+from topokit_trainer.parameters.description import form_of
 from topokit_trainer.parameters.fingerprints import differing, digests
 from topokit_trainer.ranks.raw_bytes import as_bytes
 from topokit_trainer.ranks.world import World
@@ -19,11 +20,6 @@ from topokit_trainer.transport.exchange import Exchange
 # Tensors are sent in buckets of this many bytes, so that small tensors do not each pay the link's latency.
 BUCKET = 1 << 26
 ONLY_ROW = np.array([0])
-
-
-def form_of(tensor: Tensor) -> str:
-    """Describe the dtype and shape of a tensor."""
-    return f"{str(tensor.dtype).removeprefix('torch.')} of shape {tuple(tensor.shape)}"
 
 
 def find_differing(world: World, tensors: Sequence[Tensor]) -> dict[int, tuple[int, ...]]:

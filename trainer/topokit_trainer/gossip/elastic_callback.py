@@ -16,7 +16,7 @@ from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.elastic.arguments import only_joins
 from topokit_trainer.elastic.batches import BatchQueue
-from topokit_trainer.elastic.loaders import OWN_DATA, hash_of, source_of
+from topokit_trainer.elastic.loaders import hash_of, source_of
 from topokit_trainer.elastic.messages import print_message
 from topokit_trainer.elastic.mixer import ElasticMixer
 from topokit_trainer.elastic.quorum import LOG_FOLDER
@@ -174,19 +174,12 @@ class ElasticCallbackMixer(ElasticMixer):
         settings : mapping
             The trainer's settings that must be equal on all sites. These settings may change when a run is resumed.
         """
-        common = {"number of steps": self.last_step, "own_data": loader is None, **settings}
-        identity = self._participant.identity
-        identity.settings = identity.settings | {name: str(value) for name, value in common.items()}
+        self._trainer_settings = {"number of steps": self.last_step, "own_data": loader is None, **settings}
         self._participant.last_step = self.last_step
         resumed_at = self.step
-        try:
-            if loader is not None:
-                self._queue.restart(loader.source.data)  # refuse a different dataset before the download
-            self.__enter__()
-        except InputError as error:
-            if "batch size" in str(error):
-                raise InputError(f"{error}. {OWN_DATA}") from None
-            raise
+        if loader is not None:
+            self._queue.restart(loader.source.data)  # refuse a different dataset before the download
+        self.__enter__()
         if self.step < resumed_at:
             self.warn(f"the run is at step {self.step}, so this site's checkpoint of step {resumed_at} is not used")
         self._stepped_batches = self._state.position.used_batches

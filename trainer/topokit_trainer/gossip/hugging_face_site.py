@@ -98,20 +98,21 @@ class TrainerSite:
             self.mixer.resume(trainer.state.global_step, read_state(checkpoint / STATE_FILE))
         if args.max_steps <= 0:
             self.mixer.explain_epochs(self._steps_per_epoch)
-        self.mixer.join(self._loader, {"learning-rate schedule": self._describe_scheduler()})
+        self.mixer.join(self._loader, self._settings())
         self._follow_step()
         if not self.mixer.has_steps_left:
             self.mixer.leave()
             self._replace("get_batch_samples", lambda *_, **__: ([], None))  # the Trainer checks only after a step
 
-    def _describe_scheduler(self) -> str:
-        """Describe the scheduler's formula, which is not part of the state that a joiner receives."""
+    def _settings(self) -> dict[str, Any]:
+        """Return the arguments that shape a step, and are not part of the state that a joiner receives."""
         args = self._trainer.args
-        kind = getattr(args.lr_scheduler_type, "value", args.lr_scheduler_type)
-        description = f"{kind} with {args.get_warmup_steps(self._trainer.state.max_steps)} warmup steps"
-        for name, value in sorted((args.lr_scheduler_kwargs or {}).items()):
-            description += f", {name}={value}"
-        return description
+        return {
+            "learning-rate schedule": getattr(args.lr_scheduler_type, "value", args.lr_scheduler_type),
+            "number of warmup steps": args.get_warmup_steps(self._trainer.state.max_steps),
+            "lr_scheduler_kwargs": args.lr_scheduler_kwargs or {},
+            "max_grad_norm": args.max_grad_norm or 0,
+        }
 
     def end_step(self, control: TrainerControl) -> None:
         """Count a step. If the run's step jumps ahead, trigger the logging, evaluation and saving that were skipped."""

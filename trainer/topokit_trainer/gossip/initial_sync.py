@@ -2,24 +2,30 @@
 
 from __future__ import annotations
 
+import sys
 import warnings
-from collections.abc import Iterable, Sequence
-from typing import Any, NamedTuple, TypeAlias
+from collections.abc import Sequence
+from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 import topokit
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit_trainer.gossip.broadcast import copy_from_first, find_differing, form_of
+from topokit_trainer.agreement import Description, first_difference, listed
+from topokit_trainer.gossip.broadcast import copy_from_first, find_differing
+from topokit_trainer.parameters.description import (
+    adapter_settings,
+    quantized_fingerprints,
+    quantized_forms,
+    trained_form_of,
+)
 from topokit_trainer.parameters.fingerprints import digests, plain_tensors
+from topokit_trainer.parameters.model_tensors import ModelTensors
 from topokit_trainer.parameters.rows import ParameterRows
 from topokit_trainer.ranks.raw_bytes import fingerprint
 from topokit_trainer.ranks.world import World
-
-# Maps each parameter's name to a description of its dtype and shape, and to its strides.
-Forms: TypeAlias = dict[str, tuple[str, tuple[int, ...]]]
 
 
 class Overwritten(NamedTuple):
@@ -48,17 +54,23 @@ def fingerprint_of(rows: ParameterRows) -> str:
 
 
 def verify_across_ranks(
-    world: World, schedule: Schedule, rows: ParameterRows, settings: dict[str, Any], model: nn.Module | None = None
+    world: World, schedule: Schedule, rows: ParameterRows, settings: dict[str, Any], tensors: ModelTensors
 ) -> None:
-    """Raise `InputError` if the ranks have different schedules, settings or parameter shapes."""
-    names = {} if model is None else {parameter: name for name, parameter in model.named_parameters()}
-    forms = {
-        names.get(slot.parameter, f"number {number}"): (form_of(slot.place), slot.place.stride())
-        for number, slot in enumerate(rows.slots)
-    }
-    everyone = world.gather((schedule.content_hash, schedule.name, topokit.__version__, settings, forms))
-    first_hash, first_name, first_version, first_settings, first_forms = everyone[0]
-    for rank, (own_hash, name, version, own_settings, own_forms) in enumerate(everyone):
+    """Raise `InputError` if the ranks have different schedules, settings, mixed parameters or quantized weights."""
+    names = {parameter: name for name, parameter in tensors.named_parameters().items()}
+    forms = {f"mixed parameter {names[slot.parameter]}": trained_form_of(slot.place) for slot in rows.slots}
+    own = Description(tensors=forms).with_settings(settings | adapter_settings(tensors.owner))
+    if settings.get("broadcast"):  # it would copy the codes without their scales
+        own.tensors |= quantized_forms(tensors)
+        own.quantized = quantized_fingerprints(tensors)
+    everyone = world.gather(((schedule.content_hash, schedule.name, topokit.__version__), own))
+    _require_same_schedule([schedule for schedule, _ in everyone])
+    _require_agreement([description for _, description in everyone])
+
+
+def _require_same_schedule(everyone: Sequence[tuple[str, str, str]]) -> None:
+    first_hash, first_name, first_version = everyone[0]
+    for rank, (own_hash, name, version) in enumerate(everyone):
         if own_hash != first_hash and version != first_version:
             raise InputError(
                 f"rank {rank} has topokit {version}, rank 0 has {first_version}, and they disagree on the schedule "
@@ -69,40 +81,36 @@ def verify_across_ranks(
                 f"rank {rank} has the schedule {name} ({own_hash}), rank 0 has {first_name} ({first_hash}); use the "
                 "same schedule on all ranks"
             )
-        for what, value in own_settings.items():
-            if value != first_settings[what]:
-                raise InputError(
-                    f"{what} is {value!r} on rank {rank}, and {first_settings[what]!r} on rank 0; use the same "
-                    "value on all ranks"
-                )
-        if list(own_forms.values()) != list(first_forms.values()):
-            raise InputError(f"{_difference(own_forms, first_forms, rank)}; all ranks need the same shapes and dtypes")
 
 
-def _difference(here: Forms, there: Forms, rank: int) -> str:
-    """Name the first parameter that differs between a rank and rank 0."""
-    for name in [*there, *here]:
-        if name not in here or name not in there:
-            has, lacks = (f"rank {rank}", "rank 0") if name in here else ("rank 0", f"rank {rank}")
-            return f"{has} averages the parameter {name}, {(here | there)[name][0]}, and {lacks} does not"
-        (form, strides), (first_form, first_strides) = here[name], there[name]
-        if form != first_form:
-            return f"the parameter {name} is {form} on rank {rank}, and {first_form} on rank 0"
-        if strides != first_strides:
-            return f"the parameter {name} has strides {strides} on rank {rank}, and {first_strides} on rank 0"
-    return f"rank {rank} has its parameters in a different order than rank 0"
+def _require_agreement(everyone: Sequence[Description]) -> None:
+    first = everyone[0]
+    for own in everyone:
+        if list(own.tensors.values()) == list(first.tensors.values()):  # ranks may name their layers differently
+            own.tensors = first.tensors
+    differences = [first_difference(own, first) for own in everyone]
+    if found := next(filter(None, differences), None):
+        here, there = ([f"rank {k}" for k, one in enumerate(differences) if one == side] for side in (found, None))
+        raise InputError(f"{found.between(here, there)}. All ranks need the same model and settings")
 
 
 @torch.no_grad()
-def broadcast_model(world: World, rows: ParameterRows, others: Iterable[Tensor]) -> Overwritten | None:
-    """Overwrite the parameter rows and `others` with the values of rank 0.
+def broadcast_model(world: World, rows: ParameterRows, model: ModelTensors) -> Overwritten | None:
+    """Overwrite the parameter rows, the frozen parameters and the buffers with the values of rank 0.
 
     If this rank's rows changed, return their fingerprints from before and after. Otherwise return None.
     """
     before = fingerprint_of(rows)
-    tensors = [*(slot.place for slot in rows.slots), *plain_tensors(others)]
-    copy_from_first(world, tensors, find_differing(world, tensors))
+    names = {parameter: name for name, parameter in model.named_parameters().items()}
+    frozen = [(names[parameter], part) for parameter in model.frozen for part in plain_tensors([parameter])]
+    tensors = [*(part for _, part in frozen), *(slot.place for slot in rows.slots), *plain_tensors(model.buffers())]
+    receivers = find_differing(world, tensors)
+    copy_from_first(world, tensors, receivers)
     rows.scatter()
+    replaced = [name for index, (name, _) in enumerate(frozen) if world.rank in receivers.get(index, ())]
+    if replaced:  # an adapter's file does not show which base model it was trained on
+        which = listed(list(dict.fromkeys(replaced)))
+        print(f"rank {world.rank} gets the frozen {which} of rank 0, because its own differ", file=sys.stderr)
     after = fingerprint_of(rows)
     return None if after == before else Overwritten(before, after)
 

@@ -85,7 +85,8 @@ class LightningSite:
                 "a scheduler steps once per epoch, but each site counts its own epochs, so the learning rates can "
                 'differ between sites; use a scheduler with "interval": "step"'
             )
-        mixer.join(self._loader, {"number of steps per epoch": self._steps_per_epoch} if counts_epochs else {})
+        epochs = {"number of steps per epoch": self._steps_per_epoch} if counts_epochs else {}
+        mixer.join(self._loader, {"gradient_clip_val": trainer.gradient_clip_val or 0, **epochs})
         self.mixer = mixer
         self._follow_step()
         if self._steps_per_epoch:

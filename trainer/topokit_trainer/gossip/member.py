@@ -25,6 +25,7 @@ from topokit_trainer.gossip.update_guard import UpdateGuard
 from topokit_trainer.mixing.consensus import consensus_distance, sampled_columns
 from topokit_trainer.mixing.finite import FiniteOnly
 from topokit_trainer.outer import OuterStep, OuterSteps
+from topokit_trainer.outer.saved_settings import step_settings
 from topokit_trainer.parameters.fingerprints import plain_tensors
 from topokit_trainer.parameters.master_weights import UndoneRounds
 from topokit_trainer.parameters.model_tensors import ModelTensors
@@ -67,8 +68,8 @@ class Member:
 
         require_whole(world, tensors.parameters)
         self.rows = ParameterRows(tensors.parameters, masters=masters, device=world.device)
-        common = {name: getattr(options, name) for name in ("every", "outer", "compressor", "broadcast")}
-        initial_sync.verify_across_ranks(world, schedule, self.rows, common, tensors.model)
+        common = step_settings(options.every, options.outer, options.compressor) | {"broadcast": options.broadcast}
+        initial_sync.verify_across_ranks(world, schedule, self.rows, common, tensors)
         if options.outer is None or not options.outer.all_reduces or schedule.trees is not None:
             require_links(world, schedule)  # outer steps that all-reduce do not use the schedule's links
         self.coordinator = Coordinator(world)
@@ -92,8 +93,7 @@ class Member:
         self._finite = FiniteOnly(world.rank)
 
     def _broadcast(self) -> initial_sync.Overwritten | None:
-        others = [*self._tensors.frozen, *self._tensors.buffers()]
-        overwritten = initial_sync.broadcast_model(self._world, self.rows, others)
+        overwritten = initial_sync.broadcast_model(self._world, self.rows, self._tensors)
         if self._tensors.model is None:
             initial_sync.warn_of_unequal_buffers(self._world, self._tensors.buffers_left_out())
         return overwritten
@@ -257,7 +257,7 @@ class Member:
         kept = {slot.parameter for slot in self.rows.slots}
         self.rows = ParameterRows(self._tensors.parameters, kept, self._masters, self._world.device)
         self._tensors.accept_unfrozen()
-        initial_sync.verify_across_ranks(self._world, self._schedule, self.rows, {}, self._tensors.model)
+        initial_sync.verify_across_ranks(self._world, self._schedule, self.rows, {}, self._tensors)
 
     def _follow_loaded(self) -> None:
         """Reset the slow weights and the public estimates to any weights that were loaded since the last step."""

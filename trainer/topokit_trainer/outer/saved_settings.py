@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Mapping
+from dataclasses import asdict
 from hashlib import sha256
 from typing import Any
 
@@ -46,6 +47,19 @@ def settings_of(
         values = sum(slot.place.numel() for slot in rows.slots)
         settings["parameters"] = f"{values} values in {len(places)} tensors, layout {layout}"
     return settings
+
+
+def step_settings(every: int, outer: OuterStep | None, compressor: str | None) -> dict[str, Any]:
+    """Return the settings of rounds that all sites or ranks must have in common, for a `Description`."""
+    fields = {"method": None} if outer is None else asdict(outer)
+    normalized = settings_of(every, outer, compressor)["compressor"]
+    return {"number of local steps": every, **outer_settings(fields), "compressor": normalized}
+
+
+def outer_settings(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Name the fields of an `OuterStep` for a `Description`. Where the state is kept may differ."""
+    compared = {name: value for name, value in fields.items() if name != "offload"}
+    return {"outer step" if name == "method" else f"outer {name}": value for name, value in compared.items()}
 
 
 def _normalized(compressor: str) -> str:

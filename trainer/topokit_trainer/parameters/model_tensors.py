@@ -12,6 +12,9 @@ from torch import Tensor, nn
 from topokit.errors import InputError
 from topokit_trainer import torch_private
 
+# What DDP, torch.compile and activation checkpointing insert into the names of a model's tensors.
+WRAPPERS = frozenset({"module", "_orig_mod", "_checkpoint_wrapped_module"})
+
 
 class ModelTensors:
     """The parameters and buffers that ranks keep in sync. Tensors that DistributedDataParallel ignores are excluded.
@@ -55,6 +58,21 @@ class ModelTensors:
         """Return the model's current buffers. Modules may replace their buffers at any time."""
         return [] if self.model is None else self._common(self.model.buffers())
 
+    def named_parameters(self) -> dict[str, nn.Parameter]:
+        """Return `parameters` by their names without wrappers, or by their numbers if the model is unknown."""
+        self.reshard()
+        names = {} if self.owner is None else {p: name for name, p in self.owner.named_parameters()}
+        return _by_short_name({names.get(p, f"number {k}"): p for k, p in enumerate(self.parameters)})
+
+    def named_buffers(self, *, saved: bool) -> dict[str, Tensor]:
+        """Return the buffers that the model's ``state_dict`` has if `saved` is set, and otherwise the other buffers."""
+        if self.model is None:
+            return {}
+        common = set(self.buffers())
+        persistent = {x for module in self.model.modules() for x in torch_private.persistent_buffers(module)}
+        named = self.model.named_buffers()
+        return _by_short_name({name: x for name, x in named if x in common and (x in persistent) == saved})
+
     def buffers_left_out(self) -> list[Tensor]:
         """Return the buffers that would be mixed if the model had been passed instead of its ``parameters()``."""
         if self.model is not None or self.owner is None:
@@ -95,6 +113,22 @@ class ModelTensors:
                 "the model's parameters were replaced after the mixer was created; create the mixer after any such "
                 "change (a new layer, fully_shard, load_state_dict with assign=True), and before the optimizer"
             )
+
+
+def unwrapped(name: str) -> str:
+    """Return the name that a module or tensor has in the model without `WRAPPERS`.
+
+    Examples
+    --------
+    >>> unwrapped("_orig_mod.module.head.weight")
+    'head.weight'
+    """
+    return ".".join(part for part in name.split(".") if part not in WRAPPERS)
+
+
+def _by_short_name(named: dict[str, Any]) -> dict[str, Any]:
+    short = {unwrapped(name): tensor for name, tensor in named.items()}
+    return short if len(short) == len(named) else named  # a user's own submodule may be called "module"
 
 
 def _is_fsdp(module: nn.Module) -> bool:

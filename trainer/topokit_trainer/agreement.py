@@ -1,0 +1,149 @@
+"""Descriptions of what gives weights and steps their meaning, and the comparison of two descriptions."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from numbers import Real
+from typing import Any, NamedTuple
+
+from pydantic import BaseModel, JsonValue
+
+# At most this many frozen parameters may differ and be copied, such as the embeddings and the head with a new token.
+FEW = 4
+ABSENT = "absent"
+SHOWN = 4  # the number of names that a message lists
+
+
+class Description(BaseModel):
+    """What sites or ranks must have in common to train one model.
+
+    Attributes
+    ----------
+    tensors : dict
+        The dtype and shape of each tensor. The names and their order must be equal.
+    settings : dict
+        Values from `plain`. A setting that only one side has is not compared, because libraries add settings.
+    quantized : dict
+        A fingerprint of the codes and scales of each quantized parameter. These parameters are never copied.
+    frozen : dict
+        A fingerprint of each other frozen parameter. A few may differ; see `copied_parameters`.
+    """
+
+    tensors: dict[str, str] = {}
+    settings: dict[str, JsonValue] = {}
+    quantized: dict[str, str] = {}
+    frozen: dict[str, str] = {}
+
+    def with_settings(self, settings: Mapping[str, Any]) -> Description:
+        """Return a copy that also has `settings`."""
+        return self.model_copy(update={"settings": self.settings | {name: plain(x) for name, x in settings.items()}})
+
+
+class Difference(NamedTuple):
+    """The first entry in which two descriptions differ, with both values as text."""
+
+    subject: str
+    here: str
+    there: str
+    advice: str = ""
+
+    def between(self, here: Sequence[str], there: Sequence[str]) -> str:
+        """Return a sentence that names the sites or ranks on each side."""
+        return self._advised(
+            f"the {self.subject} is {self.here} on {listed(here)}, and {self.there} on {listed(there)}"
+        )
+
+    def against(self, there: Sequence[str]) -> str:
+        """Return a sentence about one site that differs from the sites `there`, which are right."""
+        return self._advised(f"its {self.subject} is {self.here}, and must be {self.there}, as on {listed(there)}")
+
+    def _advised(self, sentence: str) -> str:
+        return f"{sentence}; {self.advice}" if self.advice else sentence
+
+
+def first_difference(here: Description, there: Description) -> Difference | None:
+    """Return the first difference that keeps two sites or ranks from training together, or None.
+
+    Examples
+    --------
+    >>> one, same, other = (Description().with_settings({"lr": lr}) for lr in (1, 1.0, 0.1))
+    >>> first_difference(one, same)
+    >>> first_difference(other, one).between(["bonn"], ["lima", "oslo"])
+    'the lr is 0.1 on bonn, and 1 on lima and oslo'
+    """
+    return next(_differences(here, there), None)
+
+
+def _differences(here: Description, there: Description) -> Iterator[Difference]:
+    for name in there.tensors | here.tensors:
+        forms = here.tensors.get(name, ABSENT), there.tensors.get(name, ABSENT)
+        if forms[0] != forms[1]:
+            yield Difference(name, *forms)
+    for number, names in enumerate(zip(here.tensors, there.tensors, strict=False)):
+        if names[0] != names[1]:
+            yield Difference(f"tensor number {number}", *names)
+    for name in _unequal(here.settings, there.settings):
+        yield Difference(name, _shown(here.settings[name]), _shown(there.settings[name]))
+    for name in _unequal(here.quantized, there.quantized):
+        advice = "quantized weights are never copied, so load the same base model and quantize it in the same way"
+        yield Difference(f"fingerprint of {name}", here.quantized[name], there.quantized[name], advice)
+    copied = copied_parameters(here, there)
+    common = len(here.frozen.keys() & there.frozen.keys())
+    if len(copied) > min(FEW, common / 2):
+        advice = (
+            f"{len(copied)} of {common} frozen parameters differ, so this is another base model. Load the same "
+            "pretrained weights, and set the same seed before you create random frozen layers"
+        )
+        yield Difference(f"fingerprint of {copied[0]}", here.frozen[copied[0]], there.frozen[copied[0]], advice)
+
+
+def copied_parameters(here: Description, there: Description) -> list[str]:
+    """Return the names of the frozen parameters that one side has to copy from the other."""
+    return _unequal(here.frozen, there.frozen)
+
+
+def _unequal(here: Mapping[str, Any], there: Mapping[str, Any]) -> list[str]:
+    return [name for name, value in there.items() if here.get(name, value) != value]
+
+
+def _shown(value: JsonValue) -> str:
+    return "none" if value is None else str(value)
+
+
+def plain(value: Any) -> JsonValue:
+    """Convert a setting to a JSON value that does not depend on how the setting was written.
+
+    Examples
+    --------
+    >>> plain((1.0, 3 * 1e-4, float("inf"))), plain({"b", "a"})
+    ([1, 0.0003, 'inf'], ['a', 'b'])
+    """
+    if hasattr(value, "tolist"):  # tensors, and NumPy's arrays and numbers
+        value = value.tolist()
+    if value is None or isinstance(value, bool | int | str):
+        return value
+    if isinstance(value, Real):
+        number = float(f"{float(value):.12g}")
+        if not math.isfinite(number):
+            return str(number)
+        return int(number) if number.is_integer() and abs(number) < 2**53 else number
+    if isinstance(value, Mapping):
+        return {str(key): plain(item) for key, item in value.items()}
+    if isinstance(value, list | tuple | set):
+        items = [plain(item) for item in value]
+        return sorted(items, key=str) if isinstance(value, set) else items
+    # The text of other objects may contain their address, which differs between processes.
+    return str(value) if type(value).__module__ == "torch" else type(value).__name__
+
+
+def listed(names: Sequence[str]) -> str:
+    """Join names for a message.
+
+    Examples
+    --------
+    >>> listed("a"), listed("abc"), listed("abcdefg")
+    ('a', 'a, b and c', 'a, b, c and 4 more')
+    """
+    *first, last = names if len(names) <= SHOWN else [*names[: SHOWN - 1], f"{len(names) - SHOWN + 1} more"]
+    return f"{', '.join(first)} and {last}" if first else last
