@@ -6,7 +6,9 @@ import json
 import re
 from collections import defaultdict
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
+from ipaddress import ip_address, ip_network
 from typing import Any
 
 from topokit.errors import InputError, located
@@ -25,6 +27,46 @@ NO_SOURCE = (
     "the host that ran ping is not named; run ping with -I ADDRESS, or begin each line with 'HOST: ' as pdsh does"
 )
 UDP = "iperf3 sent UDP at a fixed rate, which does not measure the bandwidth; run it without -u"
+# Addresses that are not reachable from the internet: private networks, carrier-grade NAT, and IPv6's local addresses.
+PRIVATE = [ip_network(net) for net in ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7")]
+NAMING = "name each host with `iperf3 --title NAME`, where NAME is what the other hosts pass to --client"
+
+
+@dataclass
+class _Calls:
+    """The runs of iperf3 through NAT. Such a client's own address is not the one by which others know it."""
+
+    clients: set[str] = field(default_factory=set)
+    servers: set[str] = field(default_factory=set)
+    untitled: set[str] = field(default_factory=set)
+
+    def hosts(self, client: str, server: str, title: str, called: str) -> tuple[str, str]:
+        """Return the names of a run's hosts, from their addresses, the run's title, and the name that was called."""
+        if not _is_private(client) or _is_private(server):
+            return client, server
+        if title:
+            client, server = title, called or server
+        else:
+            self.untitled.add(client)
+        self.clients.add(client)
+        self.servers.add(server)
+        return client, server
+
+    def check(self, notes: list[str]) -> None:
+        """Raise an error or add a note if one machine may have two names, or several machines one."""
+        doubled = len(self.clients) == len(self.servers) > 1 and self.clients.isdisjoint(self.servers)
+        if not (doubled or self.untitled):
+            return
+        seen = f"hosts behind NAT, such as {min(self.untitled or self.clients)}, only call, and others only answer"
+        if doubled and self.untitled:
+            raise InputError(f"{seen}, so each machine would count twice; {NAMING}")
+        notes.append(f"{seen}: one machine may count twice, and machines with the same address count as one; {NAMING}")
+
+
+def _is_private(address: str) -> bool:
+    with suppress(ValueError):
+        return any(ip_address(address) in network for network in PRIVATE)
+    return False
 
 
 def is_log(text: str) -> bool:
@@ -37,7 +79,9 @@ def is_log(text: str) -> bool:
 
 def read_log(text: str, measurements: Measurements) -> None:
     """Add the measurements in a log to `measurements`. The log may mix JSON reports and text output."""
-    runs: dict[str, _Run] = defaultdict(_Run)  # one parser per host, because pdsh interleaves the hosts' lines
+    calls = _Calls()
+    # One parser per host, because pdsh interleaves the hosts' lines.
+    runs: dict[str, _Run] = defaultdict(lambda: _Run(calls))
     for line, part in _parts(text):
         with located(f"line {line}"):
             if isinstance(part, str):
@@ -45,7 +89,8 @@ def read_log(text: str, measurements: Measurements) -> None:
                 runs[host].read(printed, host, line, measurements)
             else:
                 for report in part if isinstance(part, list) else [part]:
-                    _read_report(report, line, measurements)
+                    _read_report(report, line, measurements, calls)
+    calls.check(measurements.notes)
     if not measurements.pairs:
         raise InputError("the file has no successful run; expected the output of iperf3, ping or fping")
 
@@ -77,7 +122,7 @@ def _parts(text: str) -> Iterator[tuple[int, Any]]:
         position = end
 
 
-def _read_report(report: Any, line: int, measurements: Measurements) -> None:
+def _read_report(report: Any, line: int, measurements: Measurements, calls: _Calls) -> None:
     """Read the JSON report of one iperf3 run, written by either the client or the server."""
     if isinstance(report, dict) and "error" in report:
         measurements.notes.append(f"line {line}: a failed run was skipped: {str(report['error'])[:80]!r}")
@@ -87,6 +132,9 @@ def _read_report(report: Any, line: int, measurements: Measurements) -> None:
         client, server = (str(start["connected"][0][key]) for key in ("local_host", "remote_host"))
         if "accepted_connection" in start:
             client, server = server, client
+        else:
+            called = start.get("connecting_to", {}).get("host", "")
+            client, server = calls.hosts(client, server, str(report.get("title", "")), str(called))
         protocol = start["test_start"]["protocol"]
         pair = (server, client) if start["test_start"].get("reverse") else (client, server)
         keys = {pair: "sum_received", pair[::-1]: "sum_received_bidir_reverse"}
@@ -113,7 +161,9 @@ def _read_report(report: Any, line: int, measurements: Measurements) -> None:
 class _Run:
     """The parser state for the run of ping or iperf3 that one host is printing."""
 
+    calls: _Calls
     pair: tuple[str, str] | None = None
+    called: str = ""  # the name that iperf3 was told to connect to
     reverse: bool = False
     # For each direction, the index of this run's rate in the list of measured bandwidths.
     summed: dict[tuple[str, str], int] = field(default_factory=dict)
@@ -136,19 +186,21 @@ class _Run:
             if found[2]:
                 measurements.add_round_trip(measured, parse_seconds(f"{found[2]}ms"))
         else:
-            self._read_iperf(text, line, measurements)
+            self._read_iperf(text, host, line, measurements)
 
-    def _read_iperf(self, text: str, line: int, measurements: Measurements) -> None:
+    def _read_iperf(self, text: str, host: str, line: int, measurements: Measurements) -> None:
         if text.startswith("Accepted connection"):
             raise InputError(
                 "this is the output of an iperf3 server; use the output of its clients, or run iperf3 with --json"
             )
         if text.startswith("Connecting to host"):
             self.reverse = False
+            self.called = text.removeprefix("Connecting to host").partition(",")[0].strip()
         elif text.startswith("Reverse mode"):
             self.reverse = True
         elif found := IPERF.match(text):
-            self.pair = (found[2], found[1]) if self.reverse else (found[1], found[2])
+            client, server = self.calls.hosts(found[1], found[2], host, self.called)
+            self.pair = (server, client) if self.reverse else (client, server)
             self.summed = {}
             measurements.of(*self.pair, line)
         elif (found := IPERF_SUMMARY.match(text)) and self.pair:

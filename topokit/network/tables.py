@@ -8,6 +8,7 @@ from typing import Any, TypeAlias
 
 from topokit.errors import InputError, located
 from topokit.files import Row, matrix_rows, read_table
+from topokit.graphs.matrix_files import read_number
 from topokit.network.columns import (
     LINKS,
     MEASURED,
@@ -68,6 +69,7 @@ class _Reader:
         self.listed: dict[Any, int] = {}  # the line number of each link, to detect duplicates
         # Times from matrices that do not say whether they are one-way latencies or round trips.
         self.unnamed_times: list[tuple[Measured, float]] = []
+        self.says_only_latency = False  # cloud providers also call a round trip "latency"
 
     def read(self, position: int) -> int:
         """Read the row at `position`, or the whole matrix that starts there. Return the number of rows consumed."""
@@ -99,6 +101,8 @@ class _Reader:
             self.notes.append(
                 "the times were read as round trips; write latency into the first cell if they are one way"
             )
+        if alone and self.says_only_latency:
+            self.notes.append("the times were read as one way; write RTT into the first cell if they are round trips")
         for measured, seconds in self.unnamed_times:
             if alone:
                 self.measurements.add_round_trip(measured, seconds)
@@ -196,6 +200,7 @@ class _Reader:
             self.measurements.add_round_trip(measured, seconds)
         elif SYNONYMS["latency"][0].intersection(corner_words):
             measured.latencies.append(seconds)
+            self.says_only_latency |= "way" not in corner_words
         else:
             self.unnamed_times.append((measured, seconds))
 
@@ -204,11 +209,17 @@ class _Reader:
         corner, *above = self.rows[position][1]
         if self.table == "from" and not is_rate(_unit_in(corner)):  # "us" may be a host name, not microseconds
             return
+        if not self.table and above and all(read_number(cell) is not None for cell in (corner, *above)):
+            raise InputError(
+                "a matrix needs names: add a first row such as 'RTT ms,a,b,c', whose first cell has the unit, and "
+                "begin each row with its name"
+            )
         beside = [cells[0] for _, cells in self.rows[position + 1 : position + 1 + len(above)]]
         if (_unit_in(corner) or not self.table) and len(above) > 1 and _share_names(above, beside):
             odd = (name for name in above + beside if not above.count(name) == beside.count(name) == 1)
             raise InputError(
-                f"a matrix needs the same names for its rows and its columns, each once; see {next(odd, corner)!r}"
+                f"a matrix needs the same names for its rows and its columns, each once; see {next(odd, corner)!r}; "
+                "give a host that only sends or only receives an empty column or row, or remove it"
             )
 
 

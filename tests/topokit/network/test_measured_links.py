@@ -331,3 +331,50 @@ def test_ping_over_ipv6():
     assert ("2001:db8::", "2001:db8::2") in table(Network.loads(numbered, bandwidth="1Mbit/s"))
     with pytest.raises(InputError, match="line 3: this output format of ping is not supported"):
         Network.loads(f"{named}a: PING6(56=40+8+8 bytes) ::1 --> ::3\na: {summary}", bandwidth="1Mbit/s")
+
+
+def iperf_text(own, peer, rate, title=""):
+    lines = [
+        f"Connecting to host {peer}, port 5201",
+        f"[  5] local {own} port 50412 connected to {peer} port 5201",
+        f"[  5]   0.00-8.00   sec   {rate} MBytes   {rate} Mbits/sec                  receiver",
+    ]
+    return "".join(f"{title and title + ':  '}{line}\n" for line in lines)
+
+
+def test_machines_behind_nat_do_not_count_twice():
+    def log(titled):
+        pairs = [(k, peer) for k in (1, 2, 3) for peer in (1, 2, 3) if k != peer]
+        return "".join(
+            iperf_text(f"172.31.0.{k}", f"203.0.113.{peer}", 100 * k, titled * f"203.0.113.{k}") for k, peer in pairs
+        )
+
+    with pytest.raises(InputError, match=r"each machine would count twice; .*iperf3 --title NAME"):
+        Network.loads(log(titled=False))
+    network = Network.loads(log(titled=True))
+    assert (network.nodes, table(network)["203.0.113.2", "203.0.113.1"]) == (3, (200, 0))
+    assert "NAT" not in said(network)
+
+
+def test_containers_with_the_same_address_are_pointed_out_and_can_be_named():
+    homes = {"a": 300, "b": 250, "c": 5}
+    unnamed = Network.loads("".join(iperf_text("172.17.0.2", "203.0.113.1", rate) for rate in homes.values()))
+    assert "machines with the same address count as one" in said(unnamed)
+    named = Network.loads("".join(iperf_text("172.17.0.2", "203.0.113.1", homes[name], name) for name in homes))
+    assert (named.nodes, table(named)["c", "203.0.113.1"]) == (4, (5, 0))
+
+
+def test_published_tables_of_times_are_read_or_refused_with_a_way_out():
+    def load(text):
+        return Network.loads(text, bandwidth="1Mbit/s")
+
+    markdown = (
+        "| Average RTT (ms) | Lima | Oslo |\n| --- | :---: | :---: |\n| **Lima** |  | 210 |\n| **Oslo** | 212 |  |\n"
+    )
+    assert table(load(markdown)) == {("Lima", "Oslo"): (1, 105), ("Oslo", "Lima"): (1, 106)}
+    assert "read as one way; write RTT" in said(load(markdown.replace("RTT", "latency")))
+    with pytest.raises(InputError, match="a matrix needs names: add a first row"):
+        load("0\t0.21\n0.21\t0\n")
+    with pytest.raises(InputError, match="see 'Bonn'; give a host that only sends or only receives an empty column"):
+        load("RTT ms,Bonn,Lima\nLima,190,\nRiga,35,230\n")
+    assert len(table(load("RTT ms,Bonn,Lima,Riga\nBonn\nLima,190,\nRiga,35,230\n"))) >= 3
