@@ -44,12 +44,14 @@ def _settled(run: Run) -> TrainConfig:
 def _check_folder(run: Run) -> None:
     """Raise an error if the run's folder already holds a run with different settings."""
     from topokit_trainer.record.checkpoint import require_same_settings
+    from topokit_trainer.record.code_hashes import require_same_code
     from topokit_trainer.record.runs import read_record
 
     folder = run.config.out
     if folder is None or run.config.overwrite:
         return
     if (folder / "summary.json").exists() or any(folder.glob("checkpoints/step-*")):
+        require_same_code(folder, run.config)
         before = read_record(folder)
         then = before.config.trajectory() | {"schedule": before.topology}
         require_same_settings(folder, then, _settled(run).trajectory() | {"schedule": run.schedule.content_hash})
@@ -83,4 +85,6 @@ def _finished(run: Run) -> Evaluations | None:
         return None
     then = read_record(folder)
     same = then.topology == run.schedule.content_hash and then.config.trajectory() == _settled(run).trajectory()
+    if same:
+        out.note(f"skipped: {folder} already holds its results")
     return then.rows if same else None

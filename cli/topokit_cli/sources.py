@@ -70,7 +70,7 @@ def is_name(source: str) -> bool:
     """Return whether a source is a topology name. If a file of that name exists, the source is the file."""
     if source == "-" or Path(source).is_file():
         return False
-    if Path(source).is_dir() and not topologies().knows(source):
+    if source and Path(source).is_dir() and not topologies().knows(source):
         return False  # treat a folder as a file, so that reading it raises an error that says it is a folder
     return isinstance(name_or_file(source), str)
 

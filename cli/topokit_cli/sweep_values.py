@@ -19,6 +19,9 @@ SEPARATORS = {  # sweep separators for options whose values may contain commas; 
     "outer_step": ";",  # "0.7,0.9" is one value
     "speeds": ";",
 }
+OWN_LIST = re.compile(
+    r"([\w.]+:\w+(?:,\w+=[^,]*)*?,\w+=)([^,]*), *([-+.0-9][^,]*|true|false)"
+)  # own:Class,beta=0.1,0.3
 WHOLE = ("schedule", "data_path", *SINGLE)  # these options are never split; a path may contain any character
 NUMBERS = {int: "a whole number, or several such as 0,1,2", float: "a number, or several such as 0.03,0.1,0.3"}
 
@@ -36,6 +39,9 @@ def values_of(name: str, given: Any) -> list[Any]:
         words = [word.strip() for word in re.split(SEPARATORS.get(name, ","), given)]
     else:
         words = [given]
+    if name == "algorithm" and (found := OWN_LIST.search(str(given))):
+        start, first, second = found.groups()
+        refuse("--algorithm", f"to sweep a class's own setting, repeat the class: {start}{first},{start}{second}")
     values = [_value(name, word, given) for word in words]
     if len(set(values)) < len(values):
         raise InputError(f"two of the runs would have the same name: {name.replace('_', '-')} lists a value twice")

@@ -21,7 +21,7 @@ from topokit_cli.several_runs import Evaluations, check_all, train_missing
 from topokit_cli.sources import check_figure, write_figure
 from topokit_cli.sweep import Run, methods_of, plan
 from topokit_trainer.config import CHOICES, TYPES, TrainConfig, help_of
-from topokit_trainer.config_file import COMMAND, SINGLE, read_settings, require_schedule
+from topokit_trainer.config_file import COMMAND, SINGLE, is_settings_file, read_settings, require_schedule
 from topokit_trainer.settings import flag
 
 if TYPE_CHECKING:
@@ -160,7 +160,7 @@ class TrainCommand(Command):
 
 def _read_run(context: typer.Context, sources: list[str]) -> list[str]:
     """Read the settings file, if one was passed instead of schedules. Return the arguments unchanged."""
-    file = next((source for source in sources if source.endswith(".toml")), None)
+    file = next((source for source in sources if is_settings_file(source)), None)
     if file is None or context.resilient_parsing:
         return sources
     if FILE in context.meta:
@@ -247,7 +247,7 @@ def train(
     options = {"nodes": nodes, "weights": weights, **vars(settings)}
     given = {name: value for name, value in options.items() if _was_typed(context, name)}
     given |= {_switch(word): [False, True] for word in vary}
-    if not schedules[0].endswith(".toml"):
+    if not is_settings_file(schedules[0]):
         given["schedule"] = schedules
     runs = plan(methods_of(context.meta.get(FILE, {}), given))
     if any(run.config.search_active for run in runs) and (len(runs) > 1 or curves.plot):

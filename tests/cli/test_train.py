@@ -111,3 +111,34 @@ def test_labels_go_to_rows_by_name_or_in_order(run):
     assert "'stra=S' names no row" in compare("ring=R", "stra=S").stderr
     assert "ring has two labels" in compare("ring=R", "ring=S").stderr
     assert "one label for each of ring, star" in compare("R").stderr
+
+
+@pytest.mark.parametrize("seeds", ["0", "0,1"])
+def test_an_edited_algorithm_does_not_keep_its_old_results(run, tmp_path, monkeypatch, seeds):
+    def train(*more):
+        for module in ("edited", "edited_step"):  # as in a new process
+            monkeypatch.delitem(sys.modules, module, raising=False)
+        return run(
+            "train", "ring.json", "--seed", seeds, *OPTIONS, "--algorithm", "edited:Mine", "--out", "runs", *more
+        )
+
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "edited.py").write_text(
+        "from topokit_trainer.algorithms import Algorithm\nimport edited_step\n"
+        "class Mine(Algorithm):\n    name = 'mine'\n    step = edited_step.step\n    def check(self, *_): pass\n"
+    )
+    descend = "def step(self, nodes, step):\n    nodes.descend(step)\n"
+    (tmp_path / "edited_step.py").write_text(descend + "    nodes.mix(step)\n")
+    first, again = train(), train()
+    assert (first.status, again.status, again.stdout) == (0, 0, first.stdout)
+    (tmp_path / "edited_step.py").write_text(descend)
+    refused = train()
+    assert (refused.status, "edited_step changed since the run in runs" in refused.stderr) == (1, True)
+    assert train("--overwrite").stdout not in ("", first.stdout)
+
+
+def test_mistakes_in_settings_are_named(run, tmp_path):
+    (tmp_path / "empty.TOML").write_text('schedule = ""\nnodes = 4\n')
+    assert "the schedule is empty" in run("train", "empty.TOML").stderr
+    refused = run("train", "ring.json", "--algorithm", "mine:Mine,beta=0.1,0.3")
+    assert "mine:Mine,beta=0.1,mine:Mine,beta=0.3" in refused.stderr

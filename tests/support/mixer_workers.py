@@ -51,6 +51,11 @@ def rank() -> int:
     return int(os.environ["RANK"])
 
 
+def first_rounds(*schedules: Any) -> list[Any]:
+    """Give the first mixing matrix of a mixer for each way to name a schedule."""
+    return [GossipMixer(nn.Linear(2, 2), schedule).schedule.round(0).to_dense() for schedule in schedules]
+
+
 def start_of(rank: int) -> np.ndarray:
     return np.random.default_rng(rank).standard_normal(COLUMNS)
 

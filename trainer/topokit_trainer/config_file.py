@@ -26,6 +26,11 @@ KEYS = TYPES | SCHEDULE | COMMAND
 WORDS = {bool: "true or false", int: "a whole number", float: "a number", str: "text in quotes"}
 
 
+def is_settings_file(source: str) -> bool:
+    """Return whether an argument names a settings file, and not a schedule."""
+    return source.lower().endswith(".toml")
+
+
 def read_settings(path: str | Path) -> dict[str, Any]:
     """Read a TOML settings file, and return a dict that maps names in `KEYS` to a value or a list of values.
 

@@ -39,6 +39,7 @@ from topokit_trainer.ranks.signals import stop_request
 from topokit_trainer.ranks.world import World
 from topokit_trainer.record import telemetry
 from topokit_trainer.record.checkpoint import Checkpoints, Progress, notes_on_more_steps
+from topokit_trainer.record.code_hashes import require_same_code
 from topokit_trainer.record.evaluation import EvaluationFunction
 from topokit_trainer.record.telemetry import Metrics, Observer, Reporter, RunFolder, RunResult
 
@@ -201,6 +202,7 @@ class Trainer:
         if out is None:
             return None
         telemetry.refuse_search(out)
+        require_same_code(out, self.config)
         found = (out / "checkpoints").exists()
         if not found and (out / "metrics.jsonl").exists() and not self.config.overwrite:
             raise InputError(

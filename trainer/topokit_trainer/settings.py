@@ -6,11 +6,13 @@ import operator
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import Field, field
 from difflib import get_close_matches
+from inspect import isfunction
 from math import isfinite
 from pathlib import Path
 from typing import Any
 
 from topokit.errors import InputError
+from topokit.own_code import path_of
 
 
 def option(
@@ -74,6 +76,8 @@ def _within_bounds(name: str, number: float, rules: Mapping[str, Any]) -> float:
 
 def _text(name: str, value: Any, rules: Mapping[str, Any]) -> str:
     """Validate a text setting against its known names and its parser, and return it in its stored form."""
+    if rules["own"] and (isinstance(value, type) or isfunction(value)):
+        value = path_of(value)
     if not isinstance(value, str):
         raise InputError(f"{name} must be text, got {value!r}")
     is_own = rules["own"] and all(value.partition(":"))

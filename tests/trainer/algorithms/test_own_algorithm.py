@@ -13,7 +13,7 @@ from workers import final_parameters, train_all
 
 from topokit.designer import design, design_matrix
 from topokit.errors import InputError
-from topokit_trainer import Trainer
+from topokit_trainer import Trainer, train
 from topokit_trainer.algorithms import make_algorithm
 
 PAGE = Path(__file__).parents[3] / "docs" / "algorithms.md"
@@ -90,3 +90,21 @@ def test_it_goes_on_from_a_checkpoint(tmp_path):
 def test_what_it_does_not_take_is_said_in_a_sentence(changes, message):
     with pytest.raises(InputError, match=message):
         make_algorithm(settings(**changes))
+
+
+def test_train_takes_the_class_and_the_name_of_a_topology():
+    from damped import Damped
+
+    def with_beta(beta):
+        class Local(Damped):
+            options = ()
+
+            def __init__(self):
+                super().__init__(local_steps=1, beta=beta)
+
+        return settings(algorithm=Local)
+
+    first, second = with_beta(BETA), with_beta(1.0)  # two classes of one name must not be confused
+    losses = [train("ring", config, nodes=6, **PARTS).final["loss"] for config in (first, second)]
+    assert losses[0] == train(RING, settings(algorithm=OWN), **PARTS).final["loss"] != losses[1]
+    assert settings(algorithm=Damped).algorithm == "damped:Damped"

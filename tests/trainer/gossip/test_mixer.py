@@ -11,6 +11,7 @@ from mixer_workers import (
     Model,
     beside_other_groups,
     by_hooks,
+    first_rounds,
     gossip_again,
     held_up,
     interrupted,
@@ -238,6 +239,12 @@ def test_mistakes_are_told():
 def test_other_arguments_are_refused(arguments, told):
     with pytest.raises(InputError, match=told):
         GossipMixer(*arguments)
+
+
+@pytest.mark.dist
+def test_a_schedule_may_be_a_name_with_parameters_or_a_matrix():
+    mean = np.full((3, 3), 1 / 3)
+    np.testing.assert_array_equal(run_ranks(first_rounds, 3, "ring-lattice:degree=2", mean.round(4)), [[mean] * 2] * 3)
 
 
 def test_another_state_is_refused():

@@ -23,6 +23,7 @@ from topokit_trainer.asynchronous.snapshots import Snapshot, Snapshots
 from topokit_trainer.config import TrainConfig
 from topokit_trainer.parameters.state_dicts import full_state_dict, write_state_dict
 from topokit_trainer.ranks.world import reason_of
+from topokit_trainer.record.code_hashes import require_same_code
 from topokit_trainer.record.evaluation import MEASURED, Evaluator, figures
 from topokit_trainer.record.telemetry import Metrics, RunFolder, append_line, read_lines, read_metrics, write_json
 
@@ -68,6 +69,7 @@ class Recorder:
     def _prepare(self, engine: str, given: Mapping[str, str]) -> dict[str, Any]:
         config, schedule = self.config, self.schedule
         try:
+            require_same_code(self.out, config)
             resumed = self.snapshots.begin(config.trajectory() | {"schedule": schedule.content_hash}, config.overwrite)
             self.folder.open(config, schedule, config.steps if resumed else 0, engine, given, schedule.nodes)
         except TopokitError as error:

@@ -14,7 +14,7 @@ from topokit.errors import InputError, TopokitError
 from topokit.names import Name, as_schedule
 from topokit.schedule import Schedule
 from topokit_trainer.config import TYPES, TrainConfig, add_arguments, config_from_arguments
-from topokit_trainer.config_file import overridden, read_run
+from topokit_trainer.config_file import is_settings_file, overridden, read_run
 from topokit_trainer.launch.forked import end_with
 from topokit_trainer.record.telemetry import Metrics, Reporter, how_to_resume
 
@@ -82,7 +82,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         try:
             schedule = parsed.schedule
-            if schedule.endswith(".toml"):
+            if is_settings_file(schedule):
                 schedule, settings = read_run(schedule)
                 parser.set_defaults(**dict.fromkeys(TYPES))
                 typed = {name: value for name, value in vars(parser.parse_args(arguments)).items() if value is not None}

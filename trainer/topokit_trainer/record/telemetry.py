@@ -16,6 +16,7 @@ from topokit.schedule import Schedule
 from topokit.tables import to_csv
 from topokit_trainer.config import TrainConfig
 from topokit_trainer.config_file import write_run
+from topokit_trainer.record import code_hashes
 
 if TYPE_CHECKING:
     from torch import nn
@@ -104,6 +105,8 @@ class RunFolder:
         make_folder(self.path)
         config = config.canonical()
         settings = config.to_dict() | {"engine": engine} | ({"given": dict(given)} if given else {})
+        if hashes := code_hashes.code_hashes(config):
+            settings[code_hashes.KEY] = hashes
         write_json(self.path / "config.json", settings)
         schedule.save(self.path / "schedule.json")
         write_run(self.path / "run.toml", config, self.path / "schedule.json", ranks)
