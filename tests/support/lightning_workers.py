@@ -168,18 +168,19 @@ def checkpoints_at_odd_times(folder: Path) -> dict[str, Any]:
     fit_run(callback_invariants.Run(folder, steps=epoch), saver)
     found["without the base"] = resumed("adapter", strict=False)
 
-    with suppress(KeyError):
+    with suppress(KeyError), warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "to save a checkpoint after SIGTERM")
         failure = LambdaCallback(on_train_epoch_end=fail)
         fit_run(callback_invariants.Run(folder), failure, OnExceptionCheckpoint(folder, "all"))
     found["all fail"] = resumed("all")
 
     run = callback_invariants.Run(folder)
-    impatient = mock.patch("topokit_trainer.gossip.checkpoint_transfer.PATIENCE", timedelta(seconds=0.1))
+    impatient = mock.patch("topokit_trainer.callbacks.checkpoint_transfer.PATIENCE", timedelta(seconds=0.1))
     with suppress(KeyError), impatient, warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         fit_run(run, LambdaCallback(on_train_epoch_end=fail_first_on_rank_0), OnExceptionCheckpoint(folder, "one"))
-    (warning,) = (str(each.message) for each in caught if each.category is RuntimeWarning)
-    found["one fails"] = resumed("one") | {"own": run.model.flat(), "warning": warning}
+    *at_start, warning = (str(each.message) for each in caught if each.category is RuntimeWarning)
+    found["one fails"] = resumed("one") | {"own": run.model.flat(), "warning": warning, "at start": at_start}
     return found
 
 

@@ -13,9 +13,9 @@ from torch import nn
 
 from topokit import design
 from topokit_trainer import TrainConfig, train
+from topokit_trainer.callbacks.fixed_ranks import FixedRanks
 from topokit_trainer.elastic import ElasticMixer
 from topokit_trainer.gossip import GossipMixer, gossip
-from topokit_trainer.gossip.callback_mixer import CallbackMixer
 
 STEPS = 9
 
@@ -66,17 +66,17 @@ def by_hooks(model, optimizer, step, options):
 
 def as_callbacks(model, optimizer, step, options):
     """Do what both callbacks do with their mixer; the libraries themselves would ask CUDA for a device."""
-    mixer = CallbackMixer(model, "complete", optimizers=lambda: [optimizer], **options)
+    driver = FixedRanks(model, "complete", options, lambda: {"optimizer": optimizer})
     for number in range(STEPS):
         step(number)
-        mixer.mix()
+        driver.end_step()
         if number == 5:
-            mixer.metrics()
-            mixer.show_average()
-            state = mixer.rank_state({"optimizer": optimizer})
-            mixer = CallbackMixer(model, "complete", optimizers=lambda: [optimizer], **options)
-            mixer.resume(number + 1, state, {"optimizer": optimizer})
-    mixer.end_training()
+            driver.measure()
+            driver.show_average()
+            state = driver.checkpoint()
+            driver = FixedRanks(model, "complete", options, lambda: {"optimizer": optimizer})
+            driver.resume(number + 1, state)
+    driver.finish()
     return model[0].weight.detach().cpu()
 
 

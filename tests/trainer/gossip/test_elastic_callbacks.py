@@ -9,8 +9,8 @@ from callback_sites import BATCH, DECAY, EVERY, LR, SAMPLES, Job, run_stories
 from ranks import run_ranks
 
 from topokit.errors import InputError
+from topokit_trainer.callbacks.options import fixed_rank_options, joins_run
 from topokit_trainer.elastic.quorum import read_log
-from topokit_trainer.gossip.elastic_callback import fixed_rank_options, joins_run
 
 LOADED = {"transformers": "transformers.trainer", "lightning": "lightning.pytorch"}
 STEPS = 24

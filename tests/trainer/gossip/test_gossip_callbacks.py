@@ -17,8 +17,8 @@ from page_workers import run_after
 from ranks import in_turn, run_ranks
 from recorded_regression import ACCUMULATED, STEPS, by_hand
 
+from topokit_trainer.callbacks.fixed_ranks import FixedRanks
 from topokit_trainer.gossip import GossipMixer, Round
-from topokit_trainer.gossip.callback_mixer import CallbackMixer
 
 PAGE = Path(__file__).parents[3] / "docs" / "callbacks.md"
 WORKERS = {
@@ -26,6 +26,7 @@ WORKERS = {
     "lightning": ("lightning_workers", "lightning.pytorch"),
 }
 BLOCKS = re.findall(r"^```python\n(.*?)^```$", PAGE.read_text(), re.DOTALL | re.MULTILINE)
+pytestmark = pytest.mark.timeout(600)
 
 
 @pytest.fixture(scope="module", params=WORKERS)
@@ -40,7 +41,7 @@ def found(library, tmp_path_factory):
     (block,) = (block for block in BLOCKS if f"from {library}" in block)
     blocks = [(f"{PAGE.name}, {library}", block)]
     worker = WORKERS[library][0]
-    return run_ranks(run_after, 2, worker, tmp_path_factory.mktemp("run"), blocks, loaded=WORKERS[library])
+    return run_ranks(run_after, 2, worker, tmp_path_factory.mktemp("run"), blocks, loaded=WORKERS[library], timeout=500)
 
 
 def test_the_page_shows_nothing_else():
@@ -126,11 +127,11 @@ def test_optimizers_begin_anew_with_the_values_of_peers(monkeypatch):
     optimizer = torch.optim.SGD([parameter], lr=0.1, momentum=0.9)
     parameter.grad = torch.tensor([torch.nan])
     optimizer.step()
-    mixer = CallbackMixer(torch.nn.Linear(1, 1), "ring", optimizers=lambda: [optimizer])
-    mixer.mix()
+    driver = FixedRanks(torch.nn.Linear(1, 1), "ring", {}, lambda: {"optimizer": optimizer})
+    driver.end_step()
     assert optimizer.state[parameter]
-    monkeypatch.setattr(GossipMixer, "mix", lambda self, measure: Round(1, replaced=True))
-    mixer.mix()
+    monkeypatch.setattr(GossipMixer, "mix", lambda self: Round(1, replaced=True))
+    driver.end_step()
     assert not optimizer.state
 
 
@@ -246,6 +247,8 @@ def check_checkpoints_at_odd_times(found):
     failed = found[0]["odd"]["one fails"]
     np.testing.assert_array_equal(failed["checkpoint"], failed["own"])
     assert "has the model of rank 0" in failed["warning"]
+    (at_start,) = failed["at start"]
+    assert "the ranks wait for rank 0 before every batch" in at_start
     assert "has no state of rank 0" in failed["warnings"][0]
 
 

@@ -8,8 +8,9 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from topokit.errors import InputError
+from topokit_trainer.callbacks.elastic_site import ElasticSite, SharedLoader
+from topokit_trainer.callbacks.options import fixed_rank_options
 from topokit_trainer.elastic import schedules
-from topokit_trainer.gossip.elastic_callback import ElasticCallbackMixer, SharedLoader, fixed_rank_options
 
 SITE = {"schedule": "tree-packing", "every": 3, "lighthouse": "127.0.0.1:9", "site": "a"}
 DATA = [{"number": number} for number in range(40)]
@@ -108,7 +109,7 @@ def test_a_site_whose_checkpoint_is_ahead_of_the_run_trains_to_the_end(tmp_path)
     arguments = {"samples": 4, "max_steps": 8, "save_steps": 6}
     hugging_face(tmp_path, Model(), site={"schedule": "ring"}, **arguments).train()
     trainer = hugging_face(tmp_path, Model(), **arguments)
-    with mock.patch.object(ElasticCallbackMixer, "resume"):  # as if another site had begun the run at step 0
+    with mock.patch.object(ElasticSite, "resume"):  # as if another site had begun the run at step 0
         trainer.train(str(tmp_path / "checkpoint-6"))
     assert trainer.state.global_step == 8
     assert len(trainer.model.seen) == 8

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from numbers import Integral
 from pathlib import Path
@@ -35,7 +35,7 @@ from topokit_trainer.elastic.description import (
     require_fitting_checkpoint,
 )
 from topokit_trainer.elastic.lighthouse import PATIENCE, Lighthouse
-from topokit_trainer.elastic.loaders import source_of
+from topokit_trainer.elastic.loaders import Source, hash_of, source_of
 from topokit_trainer.elastic.log import LogFile
 from topokit_trainer.elastic.members import QuorumMembers
 from topokit_trainer.elastic.messages import print_message
@@ -49,6 +49,7 @@ from topokit_trainer.parameters.loaded_weights import LoadedWeights
 from topokit_trainer.parameters.master_weights import MasterWeights, UndoneRounds, masters_of
 from topokit_trainer.parameters.model_tensors import ModelTensors
 from topokit_trainer.parameters.rows import mixing_device
+from topokit_trainer.parameters.schedule_free import refuse_schedule_free
 from topokit_trainer.parameters.state_dicts import full_state_dict, write_state_dict
 from topokit_trainer.rounds import LOCAL_STEPS, Round
 
@@ -159,6 +160,8 @@ class ElasticMixer:
         self._replay = Replay(Path(replayed), self.site) if replayed else None
         self._access = Access(replays=True) if replayed else Access.of(lighthouse, invite, port, public_address)
         self._address = self._access.lighthouse
+        if self._address:
+            refuse_schedule_free(state)
         self._lighthouse: Lighthouse | None = None
         identity = SiteReport(
             site=self.site,
@@ -198,6 +201,7 @@ class ElasticMixer:
         self._indices: IndexBatches | None = None
         self._training = False
         self._reported_bytes = 0
+        self._stepped_batches = 0  # the number of batches in the current round's completed steps
 
     @property
     def step(self) -> int:
@@ -239,6 +243,7 @@ class ElasticMixer:
             self._open = self._open.pop_all()
         self._loaded = LoadedWeights(state.rows, self.model)
         self._reported_bytes = 0
+        self._stepped_batches = state.position.used_batches
         self._training = True
         return self
 
@@ -333,7 +338,7 @@ class ElasticMixer:
         self._require_training()
         self._participant.last_step = steps
         self._indices = None
-        with closing(source_of(loader).batches(self._queue)) as batches:
+        with closing(self.batches_of(source_of(loader))) as batches:
             while self.step < steps:
                 yield next(batches)
 
@@ -352,6 +357,7 @@ class ElasticMixer:
         if is_due:
             self._round()
         self._participant.advance_exchange()
+        self._stepped_batches = self._state.position.used_batches
         sent = self.bytes_sent - self._reported_bytes
         self._reported_bytes += sent
         return Round(self.rounds, time.monotonic() - began, sent, replaced=is_due and self._participant.guard.discarded)
@@ -445,12 +451,18 @@ class ElasticMixer:
         """
         if self._training and self._loaded.peek() is not None:
             self._follow_loaded_weights()
-        checkpoint = {
-            **self._state.saved(),
-            **self._participant.saved(training=self._training),
-            "frozen": self._state.saved_frozen(whole=frozen),
-            "description": self._description().model_dump(),
-        }
+        position = self._state.position
+        used = position.used_batches
+        position.used_batches = min(used, self._stepped_batches)  # gradients that are only accumulated are not saved
+        try:
+            checkpoint = {
+                **self._state.saved(),
+                **self._participant.saved(training=self._training),
+                "frozen": self._state.saved_frozen(whole=frozen),
+                "description": self._description().model_dump(),
+            }
+        finally:
+            position.used_batches = used
         copy: dict[str, Any] = self._ranks.copy_of(checkpoint)
         return copy
 
@@ -466,3 +478,38 @@ class ElasticMixer:
             return
         self._state.load_frozen(state["frozen"])
         self._participant.load(state)
+        self._stepped_batches = self._state.position.used_batches
+
+    # For trainer callbacks
+
+    def declare(self, last_step: int, settings: Mapping[str, Any], source: Source | None) -> None:
+        """Set the run's last step, and the settings and data that all sites must share. Call this before joining."""
+        self._trainer_settings = dict(settings)
+        self._participant.last_step = last_step
+        if source is not None:
+            self._queue.restart(source.data)  # refuse a different dataset before the download
+
+    def skip_to(self, steps: int) -> None:
+        """Set the step at which the run starts if this site begins it. Call this before joining."""
+        self._state.position.earlier_steps = steps
+
+    def batches_of(self, source: Source) -> Generator[Any]:
+        """Yield this rank's share of the batches of `source` indefinitely."""
+        return source.batches(self._queue)
+
+    def report_batch(self, batch: Any) -> dict[str, str]:
+        """Report the hash of a round's first batch to the other sites. Return each site's hash of the last round."""
+        activity = self._participant.activity
+        activity.first_batch = activity.first_batch or hash_of(batch)
+        return {site: report.first_batch for site, report in self._participant.members.quorum.current.items()}
+
+    def advance_schedulers(self) -> None:
+        """Step the learning-rate schedulers once. Call this if the trainer skipped their step."""
+        self._state.advance_schedulers(1)
+
+    def load_average(self) -> None:
+        """Share this site's last steps, and keep the mean of all sites' models. Call this just before leaving."""
+        self._share_last_steps()
+        with self.averaged():
+            mean = [x.clone() for x in (*self._state.stacks(), *self._state.buffers())]
+        self._state.put(mean)

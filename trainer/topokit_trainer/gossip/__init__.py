@@ -2,8 +2,7 @@
 
 =============================================  =========================================================================
 `mixer`, `hooks`                               `GossipMixer`, called by hand or by the optimizer
-`hugging_face`, `lightning`                    the callbacks, built on `callback_mixer` and `checkpoint_transfer`
-`hugging_face_site`, `lightning_site`          the callbacks in an elastic run, built on `elastic_callback`
+`hugging_face`, `lightning`                    the released import paths of `topokit_trainer.callbacks`
 `member`, `memory`                             one rank's rounds; the state of its outer steps and compression
 `ranks`, `sites`, `initial_sync`, `broadcast`  the process group, DDP inside a site, and the initial broadcast
 `coordinator`, `equal_steps`                   handling ranks that stop early; warning if ranks stay identical

@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.gossip.mixer import GossipMixer
+from topokit_trainer.parameters.schedule_free import refuse_schedule_free
 from topokit_trainer.torch_private import calls_step_hooks
 
 
@@ -68,6 +69,8 @@ def gossip(
     """
     optimizer = _innermost(optimizer)
     mixer = GossipMixer(model, schedule, **options)
+    if mixer.size > 1:
+        refuse_schedule_free([optimizer])
 
     def before_forward(module: nn.Module, inputs: Any) -> None:
         if module.training and torch.is_grad_enabled() and not mixer.under_way:

@@ -372,6 +372,33 @@ class GossipMixer:
         self._progress.steps = state["steps"]
         self._progress.rounds = state["rounds"]
 
+    # For trainer callbacks
+
+    def skip_to(self, steps: int) -> None:
+        """Set the step and round counters as if `steps` steps had been taken. The weights are not changed."""
+        if not steps:
+            return
+        state = self.state_dict()
+        state["steps"] = steps
+        state["rounds"] = steps // self._options.steps_per_round
+        if state["outer"] is not None:
+            state["outer"]["rounds"] = state["rounds"]
+        self.load_state_dict(state)
+
+    def ignore_loads(self, ignore: bool) -> None:
+        """Set whether weights that are loaded into the model are temporary, and must not reset the outer steps."""
+        if self._member is not None and self._member.memory is not None:
+            self._member.memory.loaded.suspended = ignore
+
+    def wait_for_messages(self) -> None:
+        """Wait until the messages of an overlapped outer step have arrived, without applying the step."""
+        if self._member is not None and self._member.memory is not None and self._member.memory.outer is not None:
+            self._member.memory.outer.wait_for_messages()
+
+    def count_bytes(self, sent: int) -> None:
+        """Add to `bytes_sent` the bytes that this rank has sent by other means, such as for a checkpoint."""
+        self._world.traffic.bytes += sent
+
     def _settings(self) -> dict[str, Any]:
         rows = self._member.rows if self._member is not None and self._options.need_memory else None
         return settings_of(self.every, self._options.outer, self._options.compressor, rows)

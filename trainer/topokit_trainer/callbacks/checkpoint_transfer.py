@@ -11,7 +11,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from topokit_trainer.gossip.callback_mixer import RankState, from_all_ranks
+from topokit_trainer.callbacks.fixed_ranks import RankState, from_all_ranks
 from topokit_trainer.ranks.routed_group import reachability_of
 from topokit_trainer.torch_private import default_store
 

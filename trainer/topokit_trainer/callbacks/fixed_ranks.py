@@ -1,15 +1,13 @@
-"""The mixer for trainer callbacks. It swaps the averaged model in and out, and saves and restores each rank's state.
+"""The driver for fixed ranks. It swaps the averaged model in and out, and saves and restores each rank's state.
 
 A checkpoint of Hugging Face's or Lightning's Trainer has one model and one optimizer, because DistributedDataParallel
 keeps all ranks equal. With gossip, the ranks differ. The Trainer therefore saves the averaged model, and
-`CallbackMixer.rank_state` returns the additional state that each rank needs to resume.
+`FixedRanks.checkpoint` returns the additional state that each rank needs to resume.
 """
 
 from __future__ import annotations
 
-import warnings
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import ExitStack
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -17,11 +15,15 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
+from torch.optim import Optimizer
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit_trainer.gossip.mixer import GossipMixer, Round
+from topokit_trainer.callbacks.driver import Driver, warn_on_first_rank
+from topokit_trainer.callbacks.options import fixed_rank_options
+from topokit_trainer.gossip.mixer import GossipMixer
 from topokit_trainer.parameters.rows import writable
+from topokit_trainer.parameters.schedule_free import refuse_schedule_free
 from topokit_trainer.ranks.raw_bytes import fingerprint
 
 SAMPLE = 1024  # the number of parameter values that are sampled to estimate the logged consensus distance
@@ -29,13 +31,13 @@ SAMPLE = 1024  # the number of parameter values that are sampled to estimate the
 RankState: TypeAlias = dict[str, Any]
 
 
-class CallbackMixer(GossipMixer):
-    """A `GossipMixer` for trainer callbacks, which can switch the model between this rank's weights and the average.
+class FixedRanks(Driver[GossipMixer]):
+    """Drives a `GossipMixer`, and switches the model between this rank's weights and the average.
 
     Parameters
     ----------
-    optimizers : callable
-        Returns the optimizers whose state is cleared after non-finite or exploded parameters have been replaced.
+    stateful : callable
+        Returns the trainer's optimizers, schedulers and gradient scalers, by name. Their states differ between ranks.
 
     Attributes
     ----------
@@ -43,61 +45,36 @@ class CallbackMixer(GossipMixer):
         Whether the model currently holds the averaged weights.
     """
 
-    model: nn.Module
-
     def __init__(
         self,
         model: nn.Module,
         schedule: str | Path | Schedule,
-        *,
-        optimizers: Callable[[], Iterable[Any]],
-        **options: Any,
+        options: Mapping[str, Any],
+        stateful: Callable[[], Mapping[str, Any]],
     ) -> None:
-        self._checkpoint_bytes = 0
-        super().__init__(model, schedule, **options)
-        self._optimizers = optimizers
+        self.model = model
+        self._stateful = stateful
+        if not _is_alone():
+            refuse_schedule_free(stateful().values())
+        super().__init__(GossipMixer(model, schedule, **fixed_rank_options(options)))
         self.shows_average = False
         self._own_values: dict[str, Tensor] = {}  # a CPU copy of this rank's weights, while the model holds the average
         self._average_fingerprints: dict[str, str] = {}
         self._initial_buffers = {} if _is_alone() else _fingerprints(self._saved_buffers())
         self._trained_names: set[str] = set()
         self._note_trained()
-        self._unlogged_wait = 0.0
-        self._logged_bytes = 0
 
-    def mix(self, *, measure: bool = False) -> Round:
-        """Call `GossipMixer.mix`, and record the waiting time for `metrics`."""
+    def end_step(self) -> None:
+        """Count an optimizer step, and run a round if one is due."""
         self._note_trained()
-        done = super().mix(measure=measure)
-        self._unlogged_wait += done.waited
-        if done.replaced:
-            for optimizer in self._optimizers():
-                optimizer.state.clear()
-        return done
+        if self._mix().replaced:
+            for each in self._stateful().values():
+                if isinstance(each, Optimizer):
+                    each.state.clear()  # the NaN or Inf has probably reached the optimizer's momentum too
 
-    # Logs
-
-    @property
-    def bytes_sent(self) -> int:
-        """All bytes that this rank has sent, including those for checkpoints."""
-        return super().bytes_sent + self._checkpoint_bytes
-
-    def count_checkpoint_bytes(self, count: int) -> None:
-        """Add to `bytes_sent` the bytes that the callback has sent to save or load a checkpoint."""
-        self._checkpoint_bytes += count
-
-    def metrics(self) -> dict[str, float]:
-        """Return the metrics to log for the time since the last call; all ranks call this together."""
-        # Measure first, so that the bytes of the measurement are counted.
-        distance = self.consensus_distance(sample=SAMPLE)
-        metrics = {
-            "gossip_waited": self._unlogged_wait,
-            "gossip_bytes_sent": self.bytes_sent - self._logged_bytes,
-            "consensus_distance": distance,
-        }
-        self._unlogged_wait = 0.0
-        self._logged_bytes = self.bytes_sent
-        return metrics
+    def measure(self) -> dict[str, float]:
+        """Return the consensus distance, unless the model holds the average."""
+        return {} if self.shows_average else {"consensus_distance": self.mixer.consensus_distance(sample=SAMPLE)}
 
     # The averaged model
 
@@ -108,7 +85,7 @@ class CallbackMixer(GossipMixer):
         if not _is_alone():
             # Do not leave the `averaged` context open. After an exception, the garbage collector would close it at some
             # later time, which would overwrite the weights that the model holds by then.
-            with self.averaged():
+            with self.mixer.averaged():
                 average = _copies(self._changing_tensors())
             self._own_values = _copies(self._changing_tensors())
             self._write(average)
@@ -123,18 +100,15 @@ class CallbackMixer(GossipMixer):
 
     def _set_shows_average(self, shows: bool) -> None:
         self.shows_average = shows
-        if self._member is not None and self._member.memory is not None:
-            # `show_own` discards weights loaded while the model holds the average, so they must not reset the slow
-            # weights. `averaged` ignores such loads too.
-            self._member.memory.loaded.suspended = shows
+        # `show_own` discards weights loaded while the model holds the average, so they must not reset the slow weights.
+        self.mixer.ignore_loads(shows)
 
-    def end_training(self) -> None:
+    def finish(self) -> None:
         """Leave the averaged weights in the model at the end of training. All ranks must call this.
 
         Weights that were loaded after `show_average`, such as a best checkpoint, are kept instead.
         """
-        if self._member is not None and self._member.memory is not None and self._member.memory.outer is not None:
-            self._member.memory.outer.wait_for_messages()  # they must not outlive the process group
+        self.mixer.wait_for_messages()  # they must not outlive the process group
         self.show_average()
 
     def _note_trained(self) -> None:
@@ -162,16 +136,11 @@ class CallbackMixer(GossipMixer):
 
     # Checkpoints
 
-    def rank_state(self, stateful: Mapping[str, Any]) -> RankState:
+    def checkpoint(self) -> RankState:
         """Return the state that this rank needs to resume, in addition to the averaged model.
 
         All ranks must call this, after `show_average` for the same step. Frozen parameters and constant buffers are
         omitted.
-
-        Parameters
-        ----------
-        stateful : mapping
-            The optimizers, schedulers and gradient scalers, by name.
         """
         own = self._own_values if self.shows_average else _copies(self._changing_tensors())
         weights = {name: own[name] for name in self._trained_parameters()}
@@ -184,51 +153,30 @@ class CallbackMixer(GossipMixer):
             "average": self._average_fingerprints,
             "weights": weights,
             "extra": {name: module.get_extra_state() for name, module in _with_extra_state(self.model).items()},
-            "mixer": self.state_dict(),
-            "stateful": {name: each.state_dict() for name, each in stateful.items()},
+            "mixer": self.mixer.state_dict(),
+            "stateful": {name: each.state_dict() for name, each in self._stateful().items()},
         }
 
-    def resume(self, steps: int, state: RankState | None, stateful: Mapping[str, Any]) -> None:
+    def resume(self, steps: int, saved: RankState | None) -> None:
         """Restore this rank's state after the trainer has loaded its checkpoint. All ranks must call this.
 
         If any rank cannot use its state, all ranks resume from the averaged model, and rank 0 warns.
-
-        Parameters
-        ----------
-        steps : int
-            The number of completed steps.
-        state : dict or None
-            The saved result of `rank_state`, or None if the checkpoint has none for this rank.
         """
-        if state is None and _is_alone():  # with a single rank, the Trainer's checkpoint has all the state
-            self.skip_to(steps)
+        if saved is None and _is_alone():  # with a single rank, the Trainer's checkpoint has all the state
+            self.mixer.skip_to(steps)
             return
-        obstacle = _first_obstacle(self._obstacle(state))
+        obstacle = _first_obstacle(self._obstacle(saved))
         if obstacle is None:
-            assert state is not None
-            obstacle = self._restore(state, stateful)
+            assert saved is not None
+            obstacle = self._restore(saved)
         if obstacle is None:
             return
-        self.skip_to(steps)
-        if _is_alone() or dist.get_rank() == 0:
-            warnings.warn(
-                f"the run does not resume exactly: {obstacle}. Each rank's own weights and optimizer state, outer "
-                "momentum and compression memory are not restored; all ranks resume from the checkpoint's model and "
-                "the optimizer state of rank 0",
-                RuntimeWarning,
-                stacklevel=2,
-            )
-
-    def skip_to(self, steps: int) -> None:
-        """Set the step and round counters as if `steps` steps had been taken. The weights are not changed."""
-        if not steps:
-            return
-        state = self.state_dict()
-        state["steps"] = steps
-        state["rounds"] = steps // self._options.steps_per_round
-        if state["outer"] is not None:
-            state["outer"]["rounds"] = state["rounds"]
-        self.load_state_dict(state)
+        self.mixer.skip_to(steps)
+        warn_on_first_rank(
+            f"the run does not resume exactly: {obstacle}. Each rank's own weights and optimizer state, outer "
+            "momentum and compression memory are not restored; all ranks resume from the checkpoint's model and "
+            "the optimizer state of rank 0"
+        )
 
     def _obstacle(self, state: RankState | None) -> str | None:
         """Return the reason why this rank cannot resume from `state`, or None if it can."""
@@ -246,20 +194,20 @@ class CallbackMixer(GossipMixer):
                 return "the model in the checkpoint differs from the model that was saved with the ranks' states"
         return None
 
-    def _restore(self, state: RankState, stateful: Mapping[str, Any]) -> str | None:
+    def _restore(self, state: RankState) -> str | None:
         """Load this rank's state. If the mixer's part is rejected, keep the averaged model and return the reason."""
         self._trained_names.update(state["average"])
         average = _copies(self._changing_tensors())
         self._write(state["weights"])
         try:
-            self.load_state_dict(state["mixer"])
+            self.mixer.load_state_dict(state["mixer"])
         except InputError as error:  # all ranks raise this error together, because they have the same settings
             self._write(average)
             return f"the gossip settings have changed ({error})"
         for name, module in _with_extra_state(self.model).items():
             if name in state["extra"]:
                 module.set_extra_state(state["extra"][name])
-        for name, each in stateful.items():
+        for name, each in self._stateful().items():
             # A checkpoint from a run in another precision may have no gradient scaler state.
             if state["stateful"].get(name):
                 each.load_state_dict(state["stateful"][name])
@@ -291,29 +239,6 @@ def from_all_ranks(value: Any) -> list[Any]:
     values = [None] * dist.get_world_size()
     dist.all_gather_object(values, value)
     return values
-
-
-def replace_attribute(patches: ExitStack, owner: Any, name: str, value: Any) -> None:
-    """Replace an attribute or a method of a library's object until `patches` is closed."""
-    if name in vars(owner):
-        patches.callback(setattr, owner, name, vars(owner)[name])
-    else:
-        patches.callback(delattr, owner, name)
-    setattr(owner, name, value)
-
-
-def read_state(path: Path) -> dict[str, Any] | None:
-    """Read the state file that a callback has added to a checkpoint. Return None if the file does not exist."""
-    if not path.exists():
-        return None
-    try:
-        state: dict[str, Any] = torch.load(path, map_location="cpu", weights_only=True)
-    except Exception as error:  # torch.load raises many types of exceptions for a damaged file
-        raise InputError(
-            f"{path} cannot be read ({error}); use another checkpoint, or delete this file to resume from the "
-            "checkpoint's model"
-        ) from error
-    return state
 
 
 def _is_alone() -> bool:

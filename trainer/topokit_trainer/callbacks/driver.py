@@ -1,0 +1,77 @@
+"""The interface through which a trainer's callback drives a mixer."""
+
+from __future__ import annotations
+
+import warnings
+from abc import ABC, abstractmethod
+from typing import Any, Generic, TypeVar
+
+import torch.distributed as dist
+
+from topokit_trainer.elastic.mixer import ElasticMixer
+from topokit_trainer.gossip.mixer import GossipMixer
+from topokit_trainer.rounds import Round
+
+Mixer = TypeVar("Mixer", GossipMixer, ElasticMixer)
+
+
+class Driver(ABC, Generic[Mixer]):
+    """Holds a mixer during one training run, and knows nothing of the trainer's library.
+
+    All ranks call each method together, except for `traffic` and `show_own`.
+    """
+
+    def __init__(self, mixer: Mixer) -> None:
+        self.mixer: Mixer = mixer
+        self._unlogged_wait = 0.0
+        self._logged_bytes = 0
+
+    @abstractmethod
+    def resume(self, steps: int, saved: dict[str, Any] | None) -> None:
+        """Continue after `steps` steps. `saved` is the result of `checkpoint`, or None if the checkpoint lacks it."""
+
+    @abstractmethod
+    def end_step(self) -> None:
+        """Count an optimizer step, and run a round if one is due."""
+
+    def _mix(self) -> Round:
+        done = self.mixer.mix()
+        self._unlogged_wait += done.waited
+        return done
+
+    @abstractmethod
+    def measure(self) -> dict[str, float]:
+        """Return the metrics that describe the run at this step."""
+
+    def traffic(self) -> dict[str, float]:
+        """Return the seconds waited and the bytes sent since the last call."""
+        sent = self.mixer.bytes_sent - self._logged_bytes
+        metrics = {"gossip_waited": self._unlogged_wait, "gossip_bytes_sent": sent}
+        self._unlogged_wait = 0.0
+        self._logged_bytes += sent
+        return metrics
+
+    def show_average(self) -> None:
+        """Load the weights that the trainer should evaluate and save. By default, they are the model's own."""
+
+    def show_own(self) -> None:
+        """Undo `show_average`, before training continues."""
+
+    @abstractmethod
+    def checkpoint(self) -> dict[str, Any]:
+        """Return the state to add to the trainer's checkpoint."""
+
+    @abstractmethod
+    def finish(self) -> None:
+        """End training, and leave the mean of all models in the model."""
+
+
+def is_first_rank() -> bool:
+    """Return whether this process is rank 0, or the only process."""
+    return not dist.is_initialized() or dist.get_rank() == 0
+
+
+def warn_on_first_rank(message: str) -> None:
+    """Give a `RuntimeWarning` on rank 0 only."""
+    if is_first_rank():
+        warnings.warn(message, RuntimeWarning, stacklevel=3)

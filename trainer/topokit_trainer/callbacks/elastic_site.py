@@ -1,0 +1,219 @@
+"""The driver for a site of an elastic run, and the DataLoader that yields the site's share of the data."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterator, Mapping, Sequence
+from math import ceil
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor, nn
+
+from topokit.errors import InputError
+from topokit.schedule import Schedule
+from topokit_trainer.callbacks.driver import Driver, is_first_rank, warn_on_first_rank
+from topokit_trainer.callbacks.options import site_options
+from topokit_trainer.elastic.loaders import source_of
+from topokit_trainer.elastic.messages import print_message
+from topokit_trainer.elastic.mixer import ElasticMixer
+from topokit_trainer.elastic.quorum import LOG_FOLDER
+
+REPEATS = 2  # one equal hash is no proof, because all batches of an unknown class have the same hash
+
+
+class SharedLoader:
+    """Replaces a trainer's DataLoader, and yields only the batches that are assigned to this rank.
+
+    The trainer ends each epoch after ``len()`` batches. The next epoch's iterator continues where the previous one
+    stopped.
+
+    Parameters
+    ----------
+    endless_length : int
+        The value of ``len()`` for an iterable dataset that has no length.
+    """
+
+    def __init__(self, loader: Any, ranks: int, endless_length: int) -> None:
+        self.source = source_of(loader)
+        self.dataset = loader.dataset
+        self.batch_size = loader.batch_size
+        self._batches: Generator[Any] | None = None
+        try:
+            self._length = ceil(len(self.dataset) / ((self.batch_size or 1) * ranks))
+        except TypeError:
+            self._length = endless_length
+        if self._length < 1:
+            raise InputError("the training stream has no length, so the run needs max_steps")
+
+    def __len__(self) -> int:
+        """Return the number of batches per epoch, which is the number that this site would need to train alone."""
+        return self._length
+
+    def __iter__(self) -> Iterator[Any]:
+        """Yield this rank's batches. Trainers may create this iterator before the site has joined the run."""
+        while self._batches is not None:  # `yield from` would close the batches together with this iterator
+            yield next(self._batches)
+        raise InputError(
+            "in an elastic run, the Trainer's DataLoader has batches only during training; to look at the data, "
+            "iterate over your own DataLoader"
+        )
+
+    def open(self, mixer: ElasticMixer) -> None:
+        """Start loading the batches that the run assigns to this site."""
+        self._batches = mixer.batches_of(self.source)
+
+    def close(self) -> None:
+        """Stop the DataLoader's workers."""
+        if self._batches is not None:
+            self._batches.close()
+            self._batches = None
+
+
+class ElasticSite(Driver[ElasticMixer]):
+    """Drives an `ElasticMixer` through a trainer's hooks, instead of a ``with`` block.
+
+    Parameters
+    ----------
+    last_step : int
+        The step at which the run ends, or 0 if there is no limit.
+
+    Attributes
+    ----------
+    is_member : bool
+        Whether this site has joined the run, and has not left it yet.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        schedule: str | Path | Schedule,
+        options: Mapping[str, Any],
+        *,
+        state: Sequence[Any],
+        output: str | Path,
+        last_step: int,
+    ) -> None:
+        defaults: dict[str, Any] = {"outer": "average", "log": Path(output, LOG_FOLDER)}
+        options = defaults | site_options(options)
+        if not isinstance(schedule, str):
+            raise InputError("an elastic run needs the name of a topology, such as 'tree-packing', not a schedule")
+        super().__init__(ElasticMixer(model, schedule, state=state, **options))
+        self.last_step = last_step
+        self.is_member = False
+        self._loader: SharedLoader | None = None
+        self._loss: Tensor | None = None  # the summed loss of the current step's batches
+        self._repeated: set[str] = set()  # the hashes of own batches that another site has trained on too
+
+    @property
+    def has_steps_left(self) -> bool:
+        """Whether the run has not reached its last step."""
+        return not self.last_step or self.mixer.step < self.last_step
+
+    def resume(self, steps: int, saved: dict[str, Any] | None) -> None:
+        """Restore the mixer from `saved`, the mixer's entry in the trainer's checkpoint. Call before `join`."""
+        if saved is not None:
+            self.mixer.load_state_dict(saved)
+        elif steps:
+            self.mixer.skip_to(steps)
+            warn_on_first_rank(
+                f"the checkpoint of step {steps} has no state of an elastic run. If this site begins the run, it "
+                "starts at that step, with new outer momentum and from the beginning of the data"
+            )
+
+    def join(self, loader: SharedLoader | None, settings: Mapping[str, Any]) -> None:
+        """Join the elastic run, or start it if this is the first site.
+
+        Parameters
+        ----------
+        loader : SharedLoader or None
+            The shared training data, or None if each site has its own data.
+        settings : mapping
+            The trainer's settings that must be equal on all sites. These settings may change when a run is resumed.
+        """
+        mixer = self.mixer
+        common = {"number of steps": self.last_step, "own_data": loader is None, **settings}
+        resumed_at = mixer.step
+        mixer.declare(self.last_step, common, None if loader is None else loader.source)
+        mixer.__enter__()
+        self.is_member = True
+        if mixer.step < resumed_at:
+            warn_on_first_rank(
+                f"the run is at step {mixer.step}, so this site's checkpoint of step {resumed_at} is not used"
+            )
+        self.use_loader(loader)
+
+    def use_loader(self, loader: SharedLoader | None) -> None:
+        """Close the previous loader, and make `loader` yield this site's batches."""
+        if self._loader is not None:
+            self._loader.close()
+        self._loader = loader
+        if loader is not None:
+            loader.open(self.mixer)
+
+    def add_batch(self, batch: Any) -> None:
+        """With own data, report the first batch of each round, and warn if other sites train on the same batches."""
+        if self._loader is not None or len(self._repeated) >= REPEATS:
+            return
+        hashes = self.mixer.report_batch(batch)
+        twins = [site for site, first in hashes.items() if first and first == hashes.get(self.mixer.site)]
+        if len(twins) > 1:
+            self._repeated.add(hashes[self.mixer.site])
+        if len(self._repeated) == REPEATS:
+            warn_on_first_rank(
+                f"{' and '.join(twins)} train on the same batches, so they repeat each other's work; shuffle the data "
+                "with a different seed on each site, such as data_seed= in TrainingArguments"
+            )
+
+    def add_loss(self, loss: Tensor) -> None:
+        """Add a batch's loss to the current step's loss. `loss` must already be scaled for accumulation."""
+        self._loss = loss.detach() if self._loss is None else self._loss + loss.detach()
+
+    def end_step(self) -> None:
+        """Count a step, and run a round if one is due. A round can advance the step to the count of a faster site."""
+        if self._loss is not None:
+            self.mixer.report(loss=self._loss)
+            self._loss = None
+        self._mix()
+
+    def measure(self) -> dict[str, float]:
+        """Return the number of sites."""
+        return {"gossip_sites": len(self.mixer.sites)}
+
+    def checkpoint(self) -> dict[str, Any]:
+        """Return the mixer's state, without frozen parameters."""
+        return self.mixer.state_dict(frozen=False)
+
+    def finish(self) -> None:
+        """Share the last steps, load the mean of all sites' models, and leave the run, unless the site has left it."""
+        if not self.is_member:
+            return
+        mixer = self.mixer
+        mixer.load_average()
+        self.use_loader(None)
+        self.is_member = False
+        mixer.__exit__(None, None, None)
+        others = [site for site in mixer.sites if site != mixer.site]
+        if self.has_steps_left:
+            self._tell(f"stopped early, at step {mixer.step}; sites that continue get another model")
+        elif others:
+            self._tell(f"finished at step {mixer.step}, together with {', '.join(others)}")
+        else:
+            self._tell(f"finished at step {mixer.step}, without other sites")
+
+    def abandon(self, error: BaseException) -> None:
+        """Leave the run after an error, and tell the other sites the reason."""
+        if self.is_member:
+            self.is_member = False
+            self.mixer.__exit__(type(error), error, None)
+            self.use_loader(None)
+
+    def explain_epochs(self, steps_per_epoch: int) -> None:
+        """Print what an epoch means, for a run whose length is set in epochs."""
+        self._tell(
+            f"trains for {self.last_step} steps, {steps_per_epoch} per epoch. N sites read the dataset N times in "
+            "such an epoch; set max_steps to choose the length of the run directly"
+        )
+
+    def _tell(self, message: str) -> None:
+        if is_first_rank():
+            print_message(f"{self.mixer.site} {message}")
