@@ -9,6 +9,7 @@ import time
 import warnings
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from unittest import mock
 
@@ -27,6 +28,7 @@ EVERY = 3
 SAVE_EVERY = 4
 LR = 0.1
 DECAY = 0.5  # per epoch, in Lightning's runs whose length is in epochs
+QUIET = {"use_cpu": True, "disable_tqdm": True, "report_to": []}
 
 
 class Killed(BaseException):
@@ -78,7 +80,7 @@ class Model(nn.Module):
         self.job = job
         self.batches = []
 
-    def forward(self, number):
+    def record(self, number):
         step, rate = self.look()
         if self.training:
             if step == self.job.killed_at:
@@ -86,6 +88,9 @@ class Model(nn.Module):
             if step == self.job.fails_at:
                 raise KeyError("label")
             self.batches.append((step, rate, number.tolist()))
+
+    def forward(self, number):
+        self.record(number)
         targets = torch.sin(number[:, None] * torch.arange(1.0, 5.0))
         return {"loss": (self.weight - targets).square().mean() + 1}
 
@@ -110,14 +115,56 @@ class Job:
     resume: int = 0
     download_until: int = 0  # the quorum before which the download of the run's state does not end
     manual: bool = False  # Lightning's manual optimization
+    library: str | None = None  # if it is not the same in all stories
     options: dict = field(default_factory=dict)
 
     def data(self):
         return Stream() if self.samples is None else [{"number": number} for number in range(self.samples)]
 
 
-def with_transformers(job, model, folder, options, seen):
-    from transformers import Trainer, TrainerCallback, TrainingArguments
+def tiny_sft_trainer(rows, arguments, kind=None):
+    """Return TRL's trainer for a LoRA adapter of a tiny Llama, on rows of token numbers below 24."""
+    import datasets
+    from peft import LoraConfig
+    from tokenizers import Tokenizer, models
+    from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
+    from trl import SFTConfig, SFTTrainer
+
+    datasets.disable_progress_bars()
+    words = Tokenizer(models.WordLevel({str(number): number for number in range(24)}, unk_token="0"))
+    torch.manual_seed(0)
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1}
+    data = datasets.Dataset.from_list([{"input_ids": row} for row in rows])
+    return (kind or SFTTrainer)(
+        LlamaForCausalLM(LlamaConfig(vocab_size=24, pad_token_id=0, eos_token_id=1, **sizes)),
+        SFTConfig(bf16=False, **arguments),
+        train_dataset=data,
+        eval_dataset=data.select([0]),
+        processing_class=PreTrainedTokenizerFast(tokenizer_object=words, pad_token="0", eos_token="1"),
+        peft_config=LoraConfig(r=1, target_modules=["v_proj"]),
+    )
+
+
+def plain_trainer(job, model, arguments):
+    from transformers import Trainer, TrainingArguments
+
+    return Trainer(model, TrainingArguments(**arguments), train_dataset=job.data(), eval_dataset=[{"number": 0}])
+
+
+def sft_trainer(job, model, arguments):
+    """`model` only records the batches here, and its weight is a part of the adapter that starts at zero."""
+    trainer = tiny_sft_trainer([[2 + number, 22, 23] for number in range(job.samples)], arguments)
+
+    def record(embedding, inputs):
+        model.train(embedding.training).record(inputs[0][:, 0] - 2)
+
+    trainer.model.get_input_embeddings().register_forward_pre_hook(record)
+    (model.weight,) = (value for name, value in trainer.model.named_parameters() if "lora_B" in name)
+    return trainer
+
+
+def with_transformers(job, model, folder, options, seen, make_trainer=plain_trainer):
+    from transformers import TrainerCallback
 
     from topokit_trainer.gossip.hugging_face import GossipCallback
 
@@ -132,11 +179,9 @@ def with_transformers(job, model, folder, options, seen):
         def on_epoch_end(self, args, state, control, **_):
             seen["epochs"].append((state.global_step, int(state.epoch)))
 
-    arguments = TrainingArguments(
-        str(folder),
-        use_cpu=True,
-        disable_tqdm=True,
-        report_to=[],
+    arguments = dict(
+        **QUIET,
+        output_dir=str(folder),
         max_steps=job.steps,
         num_train_epochs=job.epochs,
         learning_rate=LR,
@@ -150,7 +195,8 @@ def with_transformers(job, model, folder, options, seen):
         save_steps=SAVE_EVERY,
         logging_steps=2,
     )
-    trainer = Trainer(model, arguments, train_dataset=job.data(), eval_dataset=[{"number": 0}], callbacks=[Watcher()])
+    trainer = make_trainer(job, model, arguments)
+    trainer.add_callback(Watcher())
     seen["callback"] = GossipCallback(trainer, **options)
     trainer.add_callback(seen["callback"])
     model.look = lambda: (trainer.state.global_step, trainer.optimizer.param_groups[0]["lr"])
@@ -219,7 +265,11 @@ def with_lightning(job, model, folder, options, seen):
     return trainer.global_step
 
 
-LIBRARIES = {"transformers": with_transformers, "lightning": with_lightning}
+LIBRARIES = {
+    "transformers": with_transformers,
+    "trl": partial(with_transformers, make_trainer=sft_trainer),
+    "lightning": with_lightning,
+}
 
 
 def start(library, job, folder, site):
@@ -231,7 +281,7 @@ def start(library, job, folder, site):
     with warnings.catch_warnings(record=True) as warned, suppress(Killed, KeyError):
         warnings.simplefilter("always")
         try:
-            seen["step"] = LIBRARIES[library](job, model, folder, options, seen)
+            seen["step"] = LIBRARIES[job.library or library](job, model, folder, options, seen)
         except InputError as error:
             seen["error"] = str(error)
     callback = seen.pop("callback")
