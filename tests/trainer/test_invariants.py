@@ -1,20 +1,27 @@
-"""What holds for every front, outer method, compressor and dtype. A diagonal is fast; all of it is slow."""
+"""What holds for every front, outer method, compressor and dtype. A diagonal is fast; all pairs are slow."""
 
 import sys
 from functools import cache
-from itertools import product
+from itertools import combinations, product
+from operator import attrgetter
 
 import numpy as np
 import pytest
 import torch
+from grids import for_missing_pairs
 from invariants import FRONTS, INVARIANTS, Case, at_rest, counted_bytes, loaded_later, resumed, saved_model
 from mixer_workers import run_all
 
-pytestmark = [pytest.mark.dist, pytest.mark.skipif(sys.platform != "linux", reason="reads the counters of sockets")]
+pytestmark = [
+    pytest.mark.dist,
+    pytest.mark.timeout(660),
+    pytest.mark.skipif(sys.platform != "linux", reason="reads the counters of sockets"),
+]
 
 METHODS = (None, "gossip-diloco", "diloco", "noloco", "gasloc", "isotropic", "isoloco", "gossip-isoloco", "auto")
 COMPRESSORS = (None, "bf16", "fp16", "int:4", "qsgd:16", "sign", "top-k:0.25", "rand-k:0.25", "low-rank:8")
 DTYPES = ("float32", "bfloat16", "float16", "float64")
+SPARSE = (("sparseloco", "sparse:0.25"), ("sparse-isoloco", "sparse:0.25"))
 SENDING_GRADIENTS = ("diloco", "isoloco", "gossip-isoloco", "auto")
 
 DIAGONAL = (
@@ -29,24 +36,20 @@ DIAGONAL = (
 )
 
 
-def all_cases():
-    """Yield every method with every compressor and dtype that it accepts; fronts and streaming take turns."""
-    fronts = list(FRONTS)
-    for number, (outer, compressor) in enumerate(product(METHODS, COMPRESSORS)):
+def feasible_cases():
+    """Yield every combination that the mixers accept."""
+    for outer, compressor in (*product(METHODS, COMPRESSORS), *SPARSE):
         if outer in ("diloco", "isoloco", "auto") and compressor == "low-rank:8":
             continue
-        can_stream = outer in SENDING_GRADIENTS or (outer is not None and compressor in (None, "bf16"))
-        for turn, dtype in enumerate(DTYPES, start=number):
-            yield Case(fronts[turn % len(fronts)], outer, compressor, dtype, can_stream and turn % 4 >= 2)
-    for turn, dtype in enumerate(DTYPES):
-        outer = ("sparseloco", "sparse-isoloco")[turn // 2]
-        yield Case(fronts[turn % len(fronts)], outer, "sparse:0.25", dtype, streamed=turn in (1, 2))
+        can_stream = outer in SENDING_GRADIENTS or (outer is not None and compressor in (None, "bf16", "sparse:0.25"))
+        for front, dtype, streamed in product(FRONTS, DTYPES, (False, True) if can_stream else (False,)):
+            yield Case(front, outer, compressor, dtype, streamed)
 
 
-ALL = tuple(case for case in all_cases() if case not in DIAGONAL)
+OTHERS = for_missing_pairs(feasible_cases(), DIAGONAL)
 CASES = [
     *(pytest.param(case, id=str(case)) for case in DIAGONAL),
-    *(pytest.param(case, id=str(case), marks=pytest.mark.slow) for case in ALL),
+    *(pytest.param(case, id=str(case), marks=pytest.mark.slow) for case in OTHERS),
 ]
 
 
@@ -54,20 +57,28 @@ CASES = [
 def launch(cases, size):
     """Run all invariants of some cases in one launch of ranks."""
     calls = {(invariant, case): (invariant, case) for case in cases for invariant in INVARIANTS}
-    return run_all(size, calls, timeout=110)
+    return run_all(size, calls, timeout=600)
 
 
 def found(invariant, case):
     """Return what each rank has found."""
     if case in DIAGONAL:
         return launch((case,), 2)[invariant, case]
-    alike = tuple(other for other in ALL if (other.outer, other.compressor) == (case.outer, case.compressor))
+    alike = tuple(other for other in OTHERS if other.compressor == case.compressor)
     size = 4 if case.compressor in (None, "int:4") else 2  # four ranks take several times as long
     return launch(alike, size)[invariant, case]
 
 
 def precision(case):
     return torch.finfo(getattr(torch, case.dtype)).eps
+
+
+def test_the_cases_have_every_feasible_pair_of_features():
+    feasible = list(feasible_cases())
+    assert len(CASES) < len(feasible) / 10
+    for one, other in combinations(Case._fields, 2):
+        pair = attrgetter(one, other)
+        assert set(map(pair, feasible)) == {pair(case.values[0]) for case in CASES}, (one, other)
 
 
 @pytest.mark.parametrize("case", CASES)

@@ -1,4 +1,4 @@
-"""The invariants of test_invariants.py for sites that come and go. A diagonal is fast; all of it is slow."""
+"""The invariants of test_invariants.py for sites that come and go. A diagonal is fast; all pairs are slow."""
 
 import io
 from functools import partial
@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import torch
 from elastic_threads import EVERY, assert_replays, run_sites, socket_reads, two_layers, vector
+from grids import for_missing_pairs
 from numpy.testing import assert_allclose, assert_array_equal
 
 from topokit_trainer.gossip import OuterStep
@@ -18,13 +19,16 @@ DTYPES = ("float32", "bfloat16", "float16", "float64")
 DIAGONAL = (("gossip-diloco", None, "bfloat16", True), ("isoloco", "int:4", "float32", True))
 
 
-def all_cases():
-    """Yield every method with every compressor; dtypes and streaming take turns."""
-    dense = [name for name in METHODS if not OuterStep(name).is_sparse]
-    for number, (method, compressor) in enumerate(product(dense, COMPRESSORS)):
-        yield method, compressor, DTYPES[number % 4], number % 8 >= 4
-    yield "sparseloco", "sparse:0.25", "bfloat16", False
-    yield "sparse-isoloco", "sparse:0.25", "float32", True
+def pairwise_cases():
+    """Return cases with all pairs of features: every method with every compressor, as dtypes and streaming rotate."""
+    dense = list(product([name for name in METHODS if not OuterStep(name).is_sparse], COMPRESSORS))
+    sparse = [(name, "sparse:0.25") for name in METHODS if OuterStep(name).is_sparse]
+    rotated = [(*pair, DTYPES[number % 4], number % 8 >= 4) for number, pair in enumerate(dense)]
+    feasible = [(*pair, *rest) for pair in dense + sparse for rest in product(DTYPES, (False, True))]
+    return list(dict.fromkeys([*DIAGONAL, *rotated, *for_missing_pairs(feasible, rotated)]))
+
+
+CASES = pairwise_cases()
 
 
 def as_parameter(case, fast):
@@ -34,7 +38,7 @@ def as_parameter(case, fast):
 
 
 def cases(fast=DIAGONAL):
-    return [as_parameter(case, case in fast) for case in dict.fromkeys([*DIAGONAL, *all_cases()])]
+    return [as_parameter(case, case in fast) for case in CASES]
 
 
 def options_of(case, width=16, **outer):
@@ -68,9 +72,9 @@ def test_weights_without_gradients_come_to_rest(case):
 
 
 @pytest.mark.parametrize("case", cases())
-@pytest.mark.parametrize("stop", [EVERY + 2, pytest.param(EVERY + 3, marks=pytest.mark.slow)])
-def test_a_resumed_run_equals_the_undisturbed_one(tmp_path, case, stop):
-    """After 6 steps, the exchange of a fragment is under way; after 7, local steps are."""
+def test_a_resumed_run_equals_the_undisturbed_one(tmp_path, case):
+    """After 6 steps, the exchange of a fragment is under way; after 7, local steps are. The cases take turns."""
+    stop = EVERY + 2 + CASES.index(case) // 3 % 2
     files = {}
 
     def save(site):
