@@ -27,7 +27,10 @@ def test_methods_agree():
         assert (slem, broken) == pytest.approx((1 / 3, 0), abs=1e-3)
 
 
-def test_what_is_missing_is_said():
+def test_what_is_missing_is_said(tmp_path, monkeypatch):
+    (tmp_path / "sitecustomize.py").write_text("import sys; sys.modules['mixingmatrix'] = None")  # even if installed
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     row = next(bench(["karate"], ["mixingmatrix"]))
-    assert "No module named 'mixingmatrix'" in row.get("remark", "") or row["slem"] < 1
+    assert row["remark"].startswith("ModuleNotFoundError: import of mixingmatrix")
+    assert "slem" not in row
     assert set(METHODS) == {"topokit", "cvxpy + CLARABEL", "cvxpy + SCS", "mixingmatrix"}

@@ -220,6 +220,19 @@ def test_every_algorithm_can_be_made_and_is_described(name):
     assert any(letter.isdigit() for letter in facts.source), "a source has a year"
 
 
+# These compute an exact mean, for which they need only the number of nodes.
+ON_ANY_SCHEDULE = (
+    "allreduce",
+    "average",
+    "diloco",
+    "isoloco",
+    "local-sgd",
+    "outer-auto",
+    "sparse-isoloco",
+    "sparseloco",
+)
+
+
 @pytest.mark.parametrize("other", ["ceca", "push-pull", "teleportation", "push-sum"])
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_schedules_that_belong_to_one_algorithm_are_refused_by_others_that_mix_by_them(name, other):
@@ -227,7 +240,7 @@ def test_schedules_that_belong_to_one_algorithm_are_refused_by_others_that_mix_b
     if name == other:
         assert algorithm_for(SCHEDULES[other]) == name
         return
-    if ALGORITHMS[name].needs.startswith("any schedule"):
+    if name in ON_ANY_SCHEDULE:
         Trainer(SCHEDULES[other], config, model=linear, data=blobs())
         return
     word = make_algorithm(config).name.split()[0]
