@@ -77,7 +77,8 @@ def test_ranks_measure_their_memory():
     assert list(steps["mlp-8"]) == ["local", "DDP", "GossipMixer, mix", "GossipMixer, start and finish"]
     kept = {place: [models for models, _ in operations.values()] for place, operations in memory.items()}
     assert kept["on a CPU"] == pytest.approx([0, 0, 0, 0, 2], abs=0.3), "slow weights and momentum of outer steps"
-    assert kept["laid out as on a GPU"] == pytest.approx([2, 2, 2, 2, 4], abs=0.3), "a row, and what a peer sends"
+    # A row, and what a peer sends. Outer steps receive in blocks, so they keep a row, slow weights and momentum.
+    assert kept["laid out as on a GPU"] == pytest.approx([2, 2, 2, 2, 3], abs=0.3)
 
 
 # About twice what an idle machine measures: times over those of a copy, of encoding and of adding.
@@ -123,5 +124,6 @@ CLAIMS = {
 @pytest.mark.dist
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("claim", CLAIMS)
+@pytest.mark.timed
 def test_it_is_as_fast_as_the_documentation_says(claim):
     assert any(CLAIMS[claim]() for _ in range(3)), "in none of three tries; other programs may get in the way"

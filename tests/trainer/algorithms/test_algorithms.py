@@ -26,6 +26,7 @@ from topokit.matrix import MixingMatrix
 from topokit.schedule import Schedule
 from topokit_trainer import Trainer
 from topokit_trainer.catalog import ALGORITHMS
+from topokit_trainer.outer.methods import METHODS
 
 REPLICAS = ("choco-sgd", "sparq-sgd", "squarm-sgd")
 ON_FOUR = (*REPLICAS, "allreduce", "dsgd", "gossip-isoloco", "relay-sgd", "teleportation")  # ranks, in the fast suite
@@ -199,8 +200,14 @@ def test_half_precision_trains(name):
     assert metrics[-1]["loss"] < metrics[0]["loss"]
 
 
-@pytest.mark.slow  # gradients of a softmax lack a rank, where isotropic steps amplify rounding
-@pytest.mark.parametrize("name", [name for name in EQUATIONS if name not in PACKED and "iso" not in name])
+def is_isotropic(name):
+    method = METHODS.get(name.removeprefix("outer-"))
+    return method is not None and method.isotropy != "none"
+
+
+# The gradient of a softmax layer lacks a rank, and isotropic steps amplify the rounding errors in that direction.
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [name for name in EQUATIONS if name not in PACKED and not is_isotropic(name)])
 def test_1000_steps_in_float32_stay_with_those_in_float64(name):
     found, long = [], {"steps": 1000, "eval_every": 1000, "lr_schedule": "constant"}
     for dtype in ("float64", "float32"):
