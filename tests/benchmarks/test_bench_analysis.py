@@ -7,6 +7,7 @@ import pytest
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", bench_proofs.CASES)
+@pytest.mark.timed
 def test_every_proof_takes_less_than_ten_seconds(name):
     status, seconds = bench_proofs.measure(name)
     # 10,000 is no power of two, which the one-peer exponential needs.
@@ -23,6 +24,7 @@ def test_methods_agree():
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
+@pytest.mark.timed
 def test_a_million_nodes():
     for _, method, seconds, gap in bench_spectral.measure(1_000_000):
         assert (method, gap > 0) == ("topokit", True)

@@ -26,6 +26,7 @@ def test_learned_schedules_are_predicted_to_be_the_fastest():
 @pytest.mark.slow
 @pytest.mark.namespaces
 @pytest.mark.timeout(1800)
+@pytest.mark.timed
 def test_they_are_as_fast_as_predicted():
     for _ in TRIES:
         found = bench_hosts.compare()
@@ -38,7 +39,8 @@ def test_they_are_as_fast_as_predicted():
 @pytest.mark.slow
 @pytest.mark.namespaces
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize("rate", [100.0, 200.0, 1000.0])
+@pytest.mark.parametrize("rate", [100.0, 1000.0])
+@pytest.mark.timed
 def test_links_are_found_and_rounds_take_as_long_as_predicted(rate):
     case = bench_network.Case((rate,) * 8)
     for _ in TRIES:

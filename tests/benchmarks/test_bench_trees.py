@@ -52,6 +52,7 @@ def transfers(cases):
 
 @pytest.mark.slow
 @pytest.mark.namespaces
+@pytest.mark.timed
 def test_pairs_have_their_own_rates_and_delays_within_the_card():
     pairs = [Pair(0, 1, 2e6), Pair(0, 2, 4e6), Pair(0, 3, 4e6, 0.05), Pair(3, 0, 4e6, 0.03)]
     size = round(2 * bench_trees.MBIT)  # two seconds at 1 Mbit/s
@@ -65,6 +66,7 @@ def test_pairs_have_their_own_rates_and_delays_within_the_card():
 @pytest.mark.slow
 @pytest.mark.namespaces
 @pytest.mark.timeout(300)
+@pytest.mark.timed
 def test_trees_are_near_their_bound_and_ahead_on_two_sites():
     scene = bench_trees.scenes(None)["two sites"]
     trees, all_to_all = bench_trees.measure("two sites", scene, 3, ["all-to-all"])

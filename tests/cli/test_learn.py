@@ -101,6 +101,7 @@ def test_a_sequence_keeps_to_the_peers_and_the_allowed_pairs(run, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.timed
 def test_on_a_network_the_fewest_seconds_decide(run):
     schedule, outcome = learn(run, "-n", 8, *HOSTS, "--time-limit", 2)
     assert "static graph" in outcome.stderr

@@ -12,7 +12,7 @@ from topokit.designer import design
 from topokit_trainer.launch.command import main
 from topokit_trainer.record.telemetry import read_metrics
 
-pytestmark = [pytest.mark.namespaces, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.namespaces, pytest.mark.slow, pytest.mark.timed, pytest.mark.timeout(300)]
 
 SIZE = 4
 

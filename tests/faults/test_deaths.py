@@ -11,7 +11,7 @@ from launched import launched
 from topokit.designer import design
 from topokit_trainer.record.telemetry import read_metrics
 
-pytestmark = [pytest.mark.dist, pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.dist, pytest.mark.slow, pytest.mark.timed, pytest.mark.timeout(240)]
 
 
 @pytest.mark.parametrize("way", ["killed", "stopped"])

@@ -19,7 +19,7 @@ TOPOKIT = ["-m", "topokit_cli"]
 @pytest.mark.namespaces
 @pytest.mark.timeout(900)
 def test_a_site_with_a_bug_is_named_and_the_others_go_on(tmp_path):
-    text = EXAMPLE.read_text().replace("every=500, seconds=1", "every=20, min_sites=3")
+    text = EXAMPLE.read_text().replace("every=500, seconds=1", "every=20, min_sites=3, timeout=30")
     (tmp_path / "good.py").write_text(text)
     (tmp_path / "bad.py").write_text(
         text.replace("mixer.mix()", "mixer.mix(); 1 / (mixer.step * dist.get_rank() - 50)")
@@ -34,7 +34,7 @@ def test_a_site_with_a_bug_is_named_and_the_others_go_on(tmp_path):
         return process
 
     with network_hosts([1e9, 1e9, 1e7]) as hosts, ExitStack() as stack:
-        start(0, *TOPOKIT, "lighthouse", "--bind", "0.0.0.0:29510")
+        start(0, *TOPOKIT, "lighthouse", "--bind", "0.0.0.0:29510", "--heartbeat-timeout", "30")
         sites = [
             start(0, *TORCHRUN, "good.py", "200"),
             start(1, *TORCHRUN, "bad.py", "200"),

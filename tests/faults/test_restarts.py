@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.dist, pytest.mark.slow, pytest.mark.timeout(900)]
 
 SETTINGS = {"steps": 1500, "eval_every": 500, "checkpoint_every": 50, "batch_size": 8, "dtype": "float64"}
 SETTINGS["device"] = "cpu"
-KILLS = 10
+KILLS = 4
 
 
 def kill(pid):

@@ -10,7 +10,7 @@ from recovery_workers import check_rounds, train_and_note
 
 from topokit import design
 
-pytestmark = [pytest.mark.dist, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.dist, pytest.mark.slow, pytest.mark.timed, pytest.mark.timeout(900)]
 
 RANKS = 8
 SETTINGS = {

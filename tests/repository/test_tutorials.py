@@ -48,6 +48,7 @@ def test_the_comparison_ends_as_the_page_says(tmp_path):
 
 
 @pytest.mark.dist
+@pytest.mark.timed
 def test_the_cluster_is_measured_and_its_plan_learns(tmp_path):
     page = (ROOT / "docs" / "tutorials" / "cluster.md").read_text(encoding="utf-8")
     output = follow(page, tmp_path)

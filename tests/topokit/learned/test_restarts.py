@@ -102,6 +102,7 @@ def test_errors_of_processes_arrive(forked, workers):
 
 @pytest.mark.dist
 @pytest.mark.parametrize(("workers", "seconds"), [(1, 0.3), pytest.param(2, 1.0, marks=pytest.mark.slow)])
+@pytest.mark.timed
 def test_searches_end_on_time(workers, seconds):
     search = Listed(((1.0,), *[(2.0,) * 100] * 5), (0.0, *[0.1] * 5))
     begin = time.monotonic()

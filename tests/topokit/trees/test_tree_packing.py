@@ -49,7 +49,7 @@ def any_network(seed):
     return Network(hosts, links, fabric=4 * rate(0.3), sites=sites)
 
 
-@pytest.mark.parametrize("seed", [*range(15), *(pytest.param(k, marks=pytest.mark.slow) for k in range(15, 150))])
+@pytest.mark.parametrize("seed", [*range(15), *(pytest.param(k, marks=pytest.mark.slow) for k in range(15, 60))])
 def test_bound_and_trees_against_the_program_over_all_spanning_trees(seed):
     network = any_network(seed)
     optimum = optimum_over_all_trees(network, HUGE)

@@ -51,6 +51,7 @@ def test_batch_norm_statistics_and_dropout_go_with_the_token():
 
 @pytest.mark.slow
 @pytest.mark.dist
+@pytest.mark.timed
 def test_idle_ranks_sleep_beyond_the_time_out_and_cost_nothing():
     # One token on four ranks, steps of 0.6 s, a time-out of 2.4: a rank that is not visited for six steps would be long
     # dead if it waited in the network.

@@ -81,6 +81,7 @@ def test_runs_reach_their_accuracy_and_say_how(tmp_path, size, options, averagin
 
 @pytest.mark.slow
 @pytest.mark.dist
+@pytest.mark.timed
 def test_an_interrupted_run_goes_on_and_a_finished_one_says_so(tmp_path):
     config = settings(tmp_path / "run", steps=150, momentum=0.5, lr=0.2, lr_schedule="cosine")
     with mortal_ranks(train_here, 4, RING, config, SOON) as ranks:
@@ -137,6 +138,7 @@ def test_a_lost_rank_is_done_without_and_one_that_is_started_again_catches_up(tm
 
 @pytest.mark.slow
 @pytest.mark.dist
+@pytest.mark.timed
 def test_a_rank_that_was_stopped_catches_up(tmp_path):
     config = settings(tmp_path / "run", steps=420, lost_after=1.0)
     with mortal_ranks(train_here, 4, RING, config, SOON) as ranks:
@@ -155,6 +157,7 @@ def test_a_rank_that_was_stopped_catches_up(tmp_path):
 @pytest.mark.slow
 @pytest.mark.dist
 @pytest.mark.parametrize("by", ["sleep", "burn"])
+@pytest.mark.timed
 def test_a_slow_rank_slows_nobody_down(tmp_path, by):
     for attempt in range(3):  # on a busy machine
         rates = []

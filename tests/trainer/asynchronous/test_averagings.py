@@ -149,6 +149,7 @@ def test_an_error_in_a_thread_can_be_seen(pair):
 
 
 @pytest.mark.slow
+@pytest.mark.timed
 def test_real_nodes_agree_as_fast_as_with_poisson_clocks():
     """On a ring of 8, with one averaging for each node and unit of time in the mean, from random starting points."""
     pace, units, graph, rates = 0.08, 160, nx.cycle_graph(8), {}

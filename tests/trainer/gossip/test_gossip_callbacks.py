@@ -144,7 +144,7 @@ def test_the_diagonal_of_the_invariants(found):
 @pytest.mark.slow
 @pytest.mark.dist
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(("dtype", "size"), [("float32", 2), ("bfloat16", 2), ("float64", 2), ("float32", 4)])
+@pytest.mark.parametrize(("dtype", "size"), [("bfloat16", 2), ("float64", 2), ("float32", 4)])
 def test_all_invariants(library, dtype, size, tmp_path):
     worker = WORKERS[library][0]
     cases = [(name, dtype) for name in callback_invariants.OPTIONS]

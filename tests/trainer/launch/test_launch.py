@@ -72,6 +72,7 @@ def test_a_rank_that_is_killed_is_named_and_the_run_goes_on(schedule, tmp_path, 
 
 @pytest.mark.dist
 @pytest.mark.slow
+@pytest.mark.timed
 def test_a_rank_that_is_stopped_is_named_when_the_others_have_waited_long_enough(schedule, tmp_path):
     with launched(tmp_path / "run", schedule, 4, "--steps", 100000, "--timeout", 3, "--checkpoint-every", 0) as ranks:
         ranks.until(lambda: last_step(ranks.folder) >= 50)

@@ -98,6 +98,7 @@ def test_a_rank_that_does_not_start_is_named():
 
 @pytest.mark.dist
 @pytest.mark.slow
+@pytest.mark.timed
 def test_the_stopped_are_lost_and_come_back_and_the_busy_never_are():
     with mortal_ranks(watch, 4, 2.0, (1, 3)) as ranks:
         ranks.word(*(f"up {rank}" for rank in range(4)))

@@ -180,6 +180,7 @@ def test_the_command_under_torchrun(tmp_path):
 @pytest.mark.slow  # it times real messages, which other programs disturb
 @pytest.mark.dist
 @pytest.mark.namespaces
+@pytest.mark.timed
 def test_hosts_with_links_of_a_known_rate():
     case = Case((200.0,) * 4)
     settings = MeasureSettings(time_limit=6, repeats=3, device="cpu")

@@ -18,6 +18,7 @@ from topokit_trainer.ranks.world import BrokenOffError, PeerLostError, World, is
 
 @pytest.mark.slow  # it waits
 @pytest.mark.dist
+@pytest.mark.timed
 def test_ranks_wait_for_those_that_are_later_than_the_time_out():
     assert LATE > PATIENCE
     seconds = run_ranks(wait_for_the_late, 3)
@@ -69,6 +70,7 @@ def test_a_rank_that_is_only_slow_is_not_taken_for_lost():
 
 @pytest.mark.slow  # it waits
 @pytest.mark.dist
+@pytest.mark.timed
 def test_a_rank_that_hangs_is_named_as_one_that_does_not_answer():
     with mortal_ranks(error_of, 4, sum_with_a_loss, 2, STOP, 0, 0.0, 3.0, timeout=40) as group:
         errors = group.results(0, 1, 3)

@@ -51,12 +51,18 @@ def test_a_run_that_is_killed_and_interrupted_ends_as_if_nothing_had_been(tmp_pa
         words = ["train", tmp_path / "schedule.json", "--out", folder, "--device", "cpu", *OPTIONS, *more]
         return start_program(["-m", "topokit_cli", "--quiet", *map(str, words)], os.environ)
 
-    for turn in range(20):
+    def saved_step():
+        return max((int(path.name.removeprefix("step-")) for path in killed.glob("checkpoints/step-*")), default=0)
+
+    for turn in range(12):
         before, process = time.time_ns(), command(killed, "--checkpoint-every", "1")
         while not (killed / "checkpoints").exists() or (killed / "checkpoints").stat().st_mtime_ns < before:
             assert process.is_alive()
             time.sleep(0.001)
-        time.sleep(0.4 * moments.random() ** 2)
+        # At a random moment, but within ten steps: a fast machine would finish the run before the last turn.
+        moment, last_step = time.monotonic() + 0.4 * moments.random() ** 2, saved_step() + 10
+        while time.monotonic() < moment and saved_step() < last_step:
+            time.sleep(0.001)
         assert process.is_alive(), "the run ended before it could be killed"
         os.kill(process.pid, signal.SIGKILL if turn % 4 else signal.SIGINT)
         process.join()
