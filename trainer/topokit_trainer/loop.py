@@ -156,17 +156,21 @@ class Trainer:
             if config.on_failure == "reweight":
                 require_recoverable(config, self.world)
             self.observers = telemetry.observers(config, on_evaluation)
-            self._set_up(Overrides(data, model, optimizer, scheduler, loss, evaluate))
+            notes = self._set_up(Overrides(data, model, optimizer, scheduler, loss, evaluate))
+        with self.world.agreed():  # a separate block, because algorithms may communicate while they prepare
+            self._prepare(notes)
         with self.world.agreed():
             self._agree()
 
-    def _set_up(self, given: Overrides) -> None:
+    def _set_up(self, given: Overrides) -> list[str]:
+        """Build the nodes and the algorithm, and return the notes for the user."""
         config, world, schedule = self.config, self.world, self.schedule
         # Nothing here may wait for another rank: if this rank fails, `World.agreed` must be able to tell the others.
         self.algorithm = make_algorithm(config)
         self.checkpoints = self._checkpoints()
         saved = self.checkpoints.progress() if self.checkpoints and not config.overwrite else None
         self.progress = saved or Progress()
+        self._resumes = saved is not None
         assembly = assemble(schedule, config, world, given, self.algorithm, self.progress.engine)
         self.data, self.nodes, self.evaluator = assembly.data, assembly.nodes, assembly.evaluator
         self._engine_for, self.given = assembly.engine_for, assembly.given
@@ -176,8 +180,12 @@ class Trainer:
         self.progress.engine = self.nodes.engine.name
         self.algorithm.place(self.nodes, self.progress.step)
         perturb(self.nodes, config)
+        return assembly.notes
+
+    def _prepare(self, notes: list[str]) -> None:
+        """Create the algorithm's state, load the checkpoint, and report all notes."""
+        config, schedule = self.config, self.schedule
         self.algorithm.prepare(self.nodes, self.progress.step)
-        notes = assembly.notes
         # Asynchronous algorithms need an all-gather to count rounds.
         in_rounds = schedule.nodes > 1 and config.algorithm not in ASYNCHRONOUS
         if in_rounds and self.algorithm.local_steps > config.steps and not self.algorithm.rounds(config.steps):
@@ -188,7 +196,7 @@ class Trainer:
                 f"{config.algorithm} does not use the schedule's trees; local-sgd and algorithms with outer steps do"
             )
         notes += self.algorithm.notes()
-        if saved and self.checkpoints:
+        if self._resumes and self.checkpoints:
             revived = self.checkpoints.load(self.nodes)
             notes += notes_on_more_steps(self.checkpoints.planned, config, self.given)
             if revived:
