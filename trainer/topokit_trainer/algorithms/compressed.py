@@ -40,7 +40,6 @@ from topokit_trainer.local.optimizers import NodeOptimizer, StackedOptimizer
 from topokit_trainer.local.stacks import NodeStacks
 from topokit_trainer.nodes import Nodes
 from topokit_trainer.option_values import parse_consensus_step, parse_trigger
-from topokit_trainer.specs import parse_compressor
 
 NAMES = {"choco-sgd": "CHOCO-SGD", "sparq-sgd": "SPARQ-SGD", "squarm-sgd": "SQuARM-SGD"}
 
@@ -74,7 +73,7 @@ class CompressedGossip(Configured):
                 "squarm-sgd needs Nesterov momentum: --momentum (0.9 is usual) or, from Python, an SGD with momentum "
                 "and nesterov=True; the algorithm 'sparq-sgd' accepts any optimizer"
             )
-        if self.config.compress_by == "model" and parse_compressor(self.compressor)[0].name == "low-rank":
+        if self.config.compress_by == "model" and make_compressor(self.compressor)((1,), torch.float32).needs_matrices:
             raise InputError("--compressor low-rank works on the matrices of a model: it needs --compress-by tensor")
         if self.config.consensus_step == "theory" and schedule.period != 1:
             raise InputError(

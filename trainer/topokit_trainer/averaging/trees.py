@@ -30,7 +30,6 @@ from topokit_trainer.averaging.tree_routes import Ascent, TreeRoute, route_of
 from topokit_trainer.compression import Codec, make_compressor
 from topokit_trainer.compression.codec import Key, Piece
 from topokit_trainer.parameters.layout import Fragment
-from topokit_trainer.specs import parse_compressor
 from topokit_trainer.transport.interface import Receive, Send, Transport
 
 Post: TypeAlias = tuple[list[Send], list[Receive]]
@@ -77,12 +76,12 @@ class TreeMean(Averaging):
         self._routes = [route_of(tree, members.world.rank, members.world.size) for tree in trees]
         if members.world.firewalled is not None:
             self._connect()
-        name = parse_compressor(compressor or "identity", "compressor")[0].name
-        self.unit = "tensors" if name == "low-rank" else "numbers"
-        # For rand-k, the broadcast uses the same positions as the reduction. With new positions, each value would need
-        # twice as many exchanges to arrive.
-        self._downward_draw = 0 if name == "rand-k" else 1
-        self._bytes_per_number = bytes_per_number(compressor)
+        sample = self._make((SAMPLE,), torch.float32)
+        self.unit = "tensors" if sample.needs_matrices else "numbers"
+        # If the positions are drawn, the broadcast uses those of the reduction. With new positions, each value would
+        # need twice as many exchanges to arrive.
+        self._downward_draw = 0 if sample.draws_places else 1
+        self._bytes_per_number = sample.size / SAMPLE
         # An all-to-all keeps all links busy in both of its stages, and so gains nothing from smaller pieces.
         all_to_all = len(trees) == members.living and self.stages == 2 and len({tree.share for tree in trees}) == 1
         self._pipelined = self.stages > 0 and not all_to_all and self.unit == "numbers"

@@ -25,11 +25,17 @@ class Compressor(ABC):
         The omega for which E ||x - C(x)||^2 <= (1 - omega) ||x||^2 holds for every x, up to rounding.
     random : bool
         Whether the compressor uses `draws`, the per-row seeds. These seeds are its only source of randomness.
+    draws_places : bool
+        Whether the draws decide which entries are sent.
+    needs_matrices : bool
+        Whether the compressor must be applied to whole parameter tensors, in their own shapes.
     """
 
     size: int
     contraction: float
     random: bool = False
+    draws_places: bool = False
+    needs_matrices: bool = False
 
     def __init__(self, shape: Sequence[int], dtype: torch.dtype) -> None:
         self.shape, self.dtype = torch.Size(shape), dtype

@@ -50,6 +50,8 @@ class LowRank(Compressor):
     optimization, NeurIPS 2019.
     """
 
+    needs_matrices = True
+
     def __init__(self, shape: Sequence[int], dtype: torch.dtype, rank: int, values: CompressorFactory) -> None:
         super().__init__(shape, dtype)
         self.rank, self.matrix = rank, as_matrix(self.shape)

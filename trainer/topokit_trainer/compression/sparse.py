@@ -91,6 +91,7 @@ class RandK(Sparse):
     """Sends k entries, drawn uniformly at random. Receivers draw the same positions, so only the values are sent."""
 
     random = True
+    draws_places = True
 
     def __init__(self, shape: Sequence[int], dtype: torch.dtype, fraction: float, values: CompressorFactory) -> None:
         super().__init__(shape, dtype, fraction, values)

@@ -24,7 +24,7 @@ from topokit_trainer.gossip.sites import SiteExchange
 from topokit_trainer.gossip.update_guard import UpdateGuard
 from topokit_trainer.mixing.consensus import consensus_distance, sampled_columns
 from topokit_trainer.mixing.finite import FiniteOnly
-from topokit_trainer.outer import OuterStep, OuterSteps
+from topokit_trainer.outer import OuterSteps
 from topokit_trainer.outer.saved_settings import step_settings
 from topokit_trainer.parameters.fingerprints import plain_tensors
 from topokit_trainer.parameters.master_weights import UndoneRounds
@@ -151,8 +151,9 @@ class Member:
                 )
             self._started = steps, self._version()
             return
-        along_trees = self._schedule.trees is not None and self._options.outer == OuterStep("average")
-        if self._options.outer is not None and not along_trees:
+        outer = self._options.outer
+        along_trees = self._schedule.trees is not None and outer is not None and outer.is_plain_mean
+        if outer is not None and not along_trees:
             raise InputError(
                 "outer steps work only with mix(), not with start() and finish(); to overlap outer steps with "
                 "computation, use OuterStep(overlap=...)"

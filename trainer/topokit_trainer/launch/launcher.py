@@ -18,7 +18,7 @@ from topokit.errors import InputError, TopokitError
 from topokit.schedule import Schedule
 from topokit_trainer.algorithms import algorithm_for
 from topokit_trainer.asynchronous.worker import check_real_clock, on_real_clock
-from topokit_trainer.config import ASYNCHRONOUS, TrainConfig, arguments_from_config, listed
+from topokit_trainer.config import ASYNCHRONOUS, TrainConfig, arguments_from_config, listed, readers
 from topokit_trainer.launch.command import FAILED, INTERRUPTED, REFUSED
 from topokit_trainer.launch.rank_processes import POLL, Exit, RankProcesses
 from topokit_trainer.ranks.process_group import kind_of_device
@@ -95,13 +95,14 @@ def survival_of(algorithm: str, config: TrainConfig, processes: int, restarts: i
         raise InputError(f"--restarts must be at least 0, got {restarts}")
     if algorithm in ASYNCHRONOUS and config.clock != "simulated":
         return Survival(RESTARTS if restarts is None else restarts)
-    if algorithm == "dsgd" and config.on_failure == "reweight":
+    can_reweight = algorithm in readers("on_failure")
+    if can_reweight and config.on_failure == "reweight":
         if restarts:
             raise InputError(
                 "--restarts only applies to asynchronous runs: a synchronous run continues without its lost ranks"
             )
         return Survival(0, config.lost_after + MARGIN)
-    way = f" with --on-failure {config.on_failure}" if algorithm == "dsgd" else ""
+    way = f" with --on-failure {config.on_failure}" if can_reweight else ""
     way = " with a simulated clock" if algorithm in ASYNCHRONOUS else way
     raise InputError(
         f"--survive needs a run that can continue without a rank: {listed(ASYNCHRONOUS)} with a real clock, or dsgd "

@@ -167,6 +167,10 @@ class Method:
         Which outer gradient is made isotropic: ``"none"``, each node's ``"own"``, or the ``"mean"`` of all nodes.
     halfway : bool
         Whether the mean is made only halfway isotropic, and keeps its norm.
+    isotropic_alone : bool
+        Whether the mean is also made isotropic on a single node.
+    can_mix_momentum : bool
+        Whether the outer momentum can be averaged along with the weights.
     """
 
     optimizer: type[OuterOptimizer]
@@ -175,6 +179,8 @@ class Method:
     averaging: Literal["round", "period", "all-reduce", "gather"] = "round"
     isotropy: Literal["none", "own", "mean"] = "none"
     halfway: bool = False
+    isotropic_alone: bool = True
+    can_mix_momentum: bool = False
 
 
 def momentum_for(nodes: int, earlier_rounds: int, local_steps: int) -> float:
@@ -200,7 +206,7 @@ def momentum_for(nodes: int, earlier_rounds: int, local_steps: int) -> float:
 
 
 METHODS = {  # the defaults of diloco, noloco and gasloc are as published, the others as tuned
-    "gossip-diloco": Method(Nesterov, 1.0, 0.7),
+    "gossip-diloco": Method(Nesterov, 1.0, 0.7, can_mix_momentum=True),
     "diloco": Method(Nesterov, 0.7, 0.9, "all-reduce"),
     "noloco": Method(NoLoCo, 0.7, 0.5),
     "gasloc": Method(GASLoC, 0.7, 0.5),
@@ -208,7 +214,7 @@ METHODS = {  # the defaults of diloco, noloco and gasloc are as published, the o
     "isoloco": Method(Nesterov, 1.7, 0.7, "all-reduce", "mean"),
     "gossip-isoloco": Method(Nesterov, 1.7, 0.7, "period", "mean"),
     "average": Method(Nesterov, 1.0, 0.0, "all-reduce"),
-    "auto": Method(Nesterov, 1.0, None, "all-reduce", "mean", halfway=True),
+    "auto": Method(Nesterov, 1.0, None, "all-reduce", "mean", halfway=True, isotropic_alone=False),
     "sparseloco": Method(Descent, 1.0, 0.0, "gather"),
     "sparse-isoloco": Method(Descent, 1.0, 0.0, "gather", "own"),
 }

@@ -69,7 +69,7 @@ class OuterStep:
             object.__setattr__(self, "lr", self.kind.lr)
         if self.momentum is None:
             object.__setattr__(self, "momentum", self.kind.momentum)
-        if self.mix_momentum and self.method != "gossip-diloco":
+        if self.mix_momentum and not self.kind.can_mix_momentum:
             raise InputError(
                 f"{self.method} does not support mixed momentum; turn mixed momentum off, or use 'gossip-diloco'"
             )
@@ -128,9 +128,15 @@ class OuterStep:
         """Whether the method equalizes the singular values of each matrix of the outer gradient."""
         return self.kind.isotropy != "none"
 
+    @property
+    def is_plain_mean(self) -> bool:
+        """Whether an outer step replaces the whole model by the mean of all models, and does nothing else."""
+        is_mean = self.kind.averaging == "all-reduce" and not self.is_isotropic
+        return is_mean and (self.lr, self.momentum, self.fragments, self.overlap) == (1, 0, 1, 0)
+
     def makes_mean_isotropic(self, nodes: int) -> bool:
         """Return whether the mean outer gradient is made isotropic. On a single node, ``auto`` skips isotropy."""
-        return self.kind.isotropy == "mean" and not (self.method == "auto" and nodes == 1)
+        return self.kind.isotropy == "mean" and (nodes > 1 or self.kind.isotropic_alone)
 
     def check(self, every: int, compressor: str | None = None, schedule: Schedule | None = None) -> None:
         """Raise InputError unless the fragments, the overlap and the compressor work with `every` local steps."""
