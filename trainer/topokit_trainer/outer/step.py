@@ -16,7 +16,7 @@ from topokit_trainer.averaging.interface import Averaging
 from topokit_trainer.averaging.period import PeriodMean
 from topokit_trainer.averaging.tree_routes import shallowest_trees
 from topokit_trainer.averaging.trees import TreeMean
-from topokit_trainer.outer.methods import METHODS, Method, Nesterov, OuterOptimizer, momentum_for
+from topokit_trainer.outer.methods import METHODS, Descent, Method, Nesterov, OuterOptimizer, momentum_for
 from topokit_trainer.specs import parse_dense_compressor, parse_sparsity
 
 
@@ -93,7 +93,12 @@ class OuterStep:
     def optimizer(self, nodes: int, earlier_rounds: int, local_steps: int) -> OuterOptimizer:
         """Return the outer optimizer for one round. Only the momentum of ``auto`` depends on the arguments."""
         momentum = momentum_for(nodes, earlier_rounds, local_steps) if self.momentum is None else self.momentum
-        return self.kind.optimizer(self.rate, momentum)
+        return self.kind.optimizer(self.rate, momentum) if self.has_state else Descent(self.rate, momentum)
+
+    @property
+    def has_state(self) -> bool:
+        """Whether the outer optimizer keeps a tensor. Methods without momentum keep none, unless it is turned on."""
+        return not (self.kind.momentum == 0 and self.momentum == 0)
 
     @property
     def rate(self) -> float:

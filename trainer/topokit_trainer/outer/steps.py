@@ -96,7 +96,7 @@ class OuterSteps:
         self._fragments = layout.fragments([stack.shape[1] for stack in stacks], step.fragments, by_tensor)
         self._blocks = [fragment.blocks(by_tensor, averaging.shares) for fragment in self._fragments]
         self.slow = [self._state_like(stack) for stack in stacks]
-        self.kept = [self._state_like(stack if self._optimizer.has_state else stack[:, :0]) for stack in stacks]
+        self.kept = [self._state_like(stack if step.has_state else stack[:, :0]) for stack in stacks]
         self.errors = [torch.empty_like(stack, dtype=sum_type(stack.dtype)) for stack in stacks if averaging.feedback]
         self.follow(stacks)
 
@@ -361,7 +361,10 @@ class OuterSteps:
         self.wait_for_device()
         self.rounds = state["rounds"]
         for own, saved in zip(self.slow + self.kept + self.errors, state["slow"] + state["kept"] + errors, strict=True):
-            own.copy_(saved)
+            if own.shape[1] and saved.shape[1]:
+                own.copy_(saved)
+            else:  # only one of the two runs has momentum
+                own.zero_()
         exchange = state["under way"]
         if exchange is not None:
             self._load_exchange(exchange if isinstance(exchange, dict) else self._migrated(*exchange))
