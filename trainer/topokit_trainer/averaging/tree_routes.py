@@ -124,8 +124,12 @@ def _as_rows(numbers: IntArray) -> Rows:
     return [int(number) for number in numbers]
 
 
-def shallowest_trees(nodes: int, linked: Callable[[int, int], bool] | None = None) -> tuple[Tree, ...]:
+def shallowest_trees(
+    nodes: int, linked: Callable[[int, int], bool] | None = None, *, central: bool = False
+) -> tuple[Tree, ...]:
     """Return one breadth-first tree rooted at each node, with equal shares. If all pairs are linked, they are stars.
+
+    With `central`, only the trees of least depth are returned. No rounding is involved, so all ranks agree.
 
     Examples
     --------
@@ -136,8 +140,9 @@ def shallowest_trees(nodes: int, linked: Callable[[int, int], bool] | None = Non
         return even_trees(nodes)
     graph = nx.empty_graph(nodes)
     graph.add_edges_from((one, other) for one in range(nodes) for other in range(one) if linked(one, other))
+    roots = sorted(nx.center(graph)) if central else list(range(nodes))
     trees = []
-    for root in range(nodes):
+    for root in roots:
         parents = dict(nx.bfs_predecessors(graph, root))
-        trees.append(Tree(Fraction(1, nodes), tuple(parents.get(node, -1) for node in range(nodes))))
+        trees.append(Tree(Fraction(1, len(roots)), tuple(parents.get(node, -1) for node in range(nodes))))
     return tuple(trees)

@@ -9,19 +9,18 @@ from dataclasses import replace
 from fractions import Fraction
 from functools import cache
 
-import networkx as nx
 from scipy.sparse.csgraph import connected_components
 
 from topokit.designer import design
 from topokit.errors import GraphError, InputError, LinkError
 from topokit.learned import place
-from topokit.matrix import BoolArray
 from topokit.names import as_schedule
 from topokit.network import Network, without_hosts
 from topokit.network.names import node_names, of_nodes
 from topokit.registry import TOPOLOGIES
 from topokit.schedule import Schedule
-from topokit.trees import Tree, even_trees, gather_seconds, pack_trees, tree_seconds
+from topokit.trees import Tree, gather_seconds, pack_trees, tree_seconds
+from topokit_trainer.averaging.tree_routes import shallowest_trees
 from topokit_trainer.elastic.links import Pair, host_name, relayed_pairs, site_of_host, usable_links, with_links
 from topokit_trainer.elastic.quorum import Quorum, Routes
 from topokit_trainer.rounds import schedule_for
@@ -166,7 +165,8 @@ class QuorumSchedules:
     def _designed(self, sites: tuple[str, ...], relayed: frozenset[Pair]) -> tuple[Tree, ...]:
         network = self._described(sites, relayed)
         if network is None:
-            return _shallowest(usable_links(sites, relayed))
+            usable = usable_links(sites, relayed)
+            return shallowest_trees(len(sites), lambda one, other: usable[one, other], central=True)
         place_of = [sites.index(name) for name in _sites_of(network)]
         return tuple(_renumbered(tree, place_of) for tree in pack_trees(network, self.message_bytes).trees)
 
@@ -184,20 +184,6 @@ def _without_window(network: Network) -> Network:
 def routes_as_trees(routes: Routes) -> tuple[Tree, ...]:
     """Convert the trees in `routes` to `Tree` objects."""
     return tuple(Tree(Fraction(share), tuple(parents)) for share, parents in routes.trees)
-
-
-def _shallowest(usable: BoolArray) -> tuple[Tree, ...]:
-    """Return the breadth-first trees of least depth, with equal shares. No rounding is involved, so all sites agree."""
-    nodes = len(usable)
-    if usable.sum() == nodes * (nodes - 1):
-        return even_trees(nodes)
-    graph = nx.from_numpy_array(usable)
-    roots = sorted(nx.center(graph))
-    trees = []
-    for root in roots:
-        parents = dict(nx.bfs_predecessors(graph, root, sort_neighbors=sorted))
-        trees.append(Tree(Fraction(1, len(roots)), tuple(parents.get(node, -1) for node in range(nodes))))
-    return tuple(trees)
 
 
 def _renumbered(tree: Tree, place_of: Sequence[int]) -> Tree:
