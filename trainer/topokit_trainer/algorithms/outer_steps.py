@@ -90,7 +90,7 @@ class OuterGossip(Configured):
         if self.outer.errors:
             nodes.keep("compression error", self.outer.errors)
         nodes.keep("slow weights", self.outer.slow)
-        if self.outer_step.has_state:
+        if self.outer_step.optimizer_class.has_state:
             nodes.keep("outer momentum", self.outer.kept)
         if self.packed is not None:
             self.packed.prepare(nodes, step)

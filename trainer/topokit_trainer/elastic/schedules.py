@@ -166,7 +166,7 @@ class QuorumSchedules:
         network = self._described(sites, relayed)
         if network is None:
             usable = usable_links(sites, relayed)
-            return shallowest_trees(len(sites), lambda one, other: usable[one, other], central=True)
+            return shallowest_trees(len(sites), lambda i, j: usable[i, j] or usable[j, i], central=True)
         place_of = [sites.index(name) for name in _sites_of(network)]
         return tuple(_renumbered(tree, place_of) for tree in pack_trees(network, self.message_bytes).trees)
 

@@ -59,11 +59,14 @@ class OuterOptimizer(ABC):
     ----------
     needs_sent : bool
         Whether `result` needs the message that this node sent.
+    has_state : bool
+        Whether the optimizer has state. If not, `kept` has no columns.
     """
 
     lr: float
     momentum: float
     needs_sent: ClassVar[bool] = False
+    has_state: ClassVar[bool] = True
 
     def reset_(self, slow: Tensor, kept: Tensor) -> None:
         """Reset the optimizer's state `kept` to its initial value, in place."""
@@ -105,6 +108,8 @@ class Nesterov(OuterOptimizer):
 
 class Descent(Nesterov):
     """SGD without momentum. Having no momentum buffer saves the memory of one copy of the model."""
+
+    has_state = False
 
     def descend(self, slow: Tensor, gradient: Tensor, kept: Tensor) -> tuple[Tensor, Tensor]:
         """Return the slow weights after one SGD step, and the unchanged empty state."""

@@ -93,12 +93,13 @@ class OuterStep:
     def optimizer(self, nodes: int, earlier_rounds: int, local_steps: int) -> OuterOptimizer:
         """Return the outer optimizer for one round. Only the momentum of ``auto`` depends on the arguments."""
         momentum = momentum_for(nodes, earlier_rounds, local_steps) if self.momentum is None else self.momentum
-        return self.kind.optimizer(self.rate, momentum) if self.has_state else Descent(self.rate, momentum)
+        return self.optimizer_class(self.rate, momentum)
 
     @property
-    def has_state(self) -> bool:
-        """Whether the outer optimizer keeps a tensor. Methods without momentum keep none, unless it is turned on."""
-        return not (self.kind.momentum == 0 and self.momentum == 0)
+    def optimizer_class(self) -> type[OuterOptimizer]:
+        """The class of the outer optimizer. A method whose momentum is off by default, and stays off, has no buffer."""
+        without_momentum = self.kind.momentum == 0 and self.momentum == 0
+        return Descent if without_momentum and self.kind.optimizer is Nesterov else self.kind.optimizer
 
     @property
     def rate(self) -> float:

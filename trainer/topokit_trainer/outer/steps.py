@@ -96,7 +96,7 @@ class OuterSteps:
         self._fragments = layout.fragments([stack.shape[1] for stack in stacks], step.fragments, by_tensor)
         self._blocks = [fragment.blocks(by_tensor, averaging.shares) for fragment in self._fragments]
         self.slow = [self._state_like(stack) for stack in stacks]
-        self.kept = [self._state_like(stack if step.has_state else stack[:, :0]) for stack in stacks]
+        self.kept = [self._state_like(stack if self._optimizer.has_state else stack[:, :0]) for stack in stacks]
         self.errors = [torch.empty_like(stack, dtype=sum_type(stack.dtype)) for stack in stacks if averaging.feedback]
         self.follow(stacks)
 
