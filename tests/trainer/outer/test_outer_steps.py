@@ -135,16 +135,16 @@ def test_a_loaded_state_drops_the_exchange_under_way():
 @pytest.mark.parametrize(("saved", "resumed"), [(0.5, None), (None, 0.5), (0.5, 0.5)])
 def test_average_has_a_momentum_buffer_only_with_momentum_and_loads_either_state(saved, resumed):
     def after_one_round(momentum):
-        step, stacks = OuterStep("average", momentum=momentum), [torch.ones(1, 6)]
-        engine = RoundEngine(design("complete", 1), World(), Exchange(World()))
-        outer = OuterSteps(step, 1, stacks, step.averaging(engine.schedule, engine, None, None), Layout([]))
+        step, stacks = OuterStep("average", momentum=momentum), [torch.ones(NODES, 6)]
+        averaging = step.averaging(SCHEDULE, RoundEngine(SCHEDULE, Exchange(World())), None, None)
+        outer = OuterSteps(step, 1, stacks, averaging, Layout([]))
         outer.after(1, [stacks[0] - 1])
         return outer
 
     state, outer = after_one_round(saved).state_dict(), after_one_round(resumed)
     outer.load_state_dict(state)
-    assert outer.slow[0].tolist() == [[-0.5 if saved else 0.0] * 6]
-    assert outer.kept[0].tolist() == [[1.0 if saved else 0.0] * 6 if resumed else []]
+    assert outer.slow[0][0].tolist() == pytest.approx([-0.5 if saved else 0.0] * 6)
+    assert outer.kept[0][0].tolist() == ([1.0 if saved else 0.0] * 6 if resumed else [])
 
 
 def test_settings_name_the_step():

@@ -112,6 +112,13 @@ def test_an_error_of_one_rank_ends_all(tmp_path):
     assert set(messages) == {f"rank 1: --data-path {tmp_path / 'nowhere'} is not a folder"}
 
 
+@pytest.mark.dist
+def test_an_error_of_one_rank_is_reported_although_the_algorithm_prepares_with_a_collective(tmp_path):
+    options = {"algorithm": "isoloco", "perturb": 0.1}
+    messages = run_ranks(failing_setup, 2, tmp_path / "nowhere", options)
+    assert set(messages) == {f"rank 1: --data-path {tmp_path / 'nowhere'} is not a folder"}
+
+
 def test_a_launcher_is_not_needed(monkeypatch):
     for name in ("WORLD_SIZE", "RANK", "MASTER_ADDR"):
         monkeypatch.delenv(name, raising=False)
