@@ -84,10 +84,14 @@ def read_graph(path: str | Path, *, directed: bool | None = None) -> Graph:
         raise GraphError(f"{path}: a {suffix} file already specifies whether it is directed; omit the option")
     draft = _Draft(asked=directed, directed=bool(directed))
     try:
-        READERS[suffix](draft, matrix_files.unpacked(read_bytes(path)))
+        data = read_bytes(path)
+    except InputError as error:
+        raise GraphError(str(error)) from None
+    try:
+        READERS[suffix](draft, matrix_files.unpacked(data))
         return draft.finish()
     except InputError as error:
-        raise GraphError(str(error) if str(path) in str(error) else f"{path}: {error}") from None
+        raise GraphError(f"{path}: {error}") from None
 
 
 def relabel(graph: Graph) -> Graph:
