@@ -109,7 +109,7 @@ def test_sites_that_are_named_like_nodes_or_headers_get_a_links_file_that_they_c
     network = Network.load(path)
     assert [host.name for host in network.hosts] == ["_1", "_10", "_2", "_host"]
     schedules = QuorumSchedules("ring", network, SIZE)
-    assert set(schedules.weights(0, "1", dict.fromkeys(sites, 1))) == {"2", "host"}
+    assert set(schedules.all_weights(0, dict.fromkeys(sites, 1))["1"]) == {"2", "host"}
     three = sites[:3]
     assert schedules.network(three, frozenset()).link([0, 0], [1, 2])[0].tolist() == [5e5, 1e7]
     assert schedules.trees(three)[0].parents == (2, 2, -1)

@@ -66,7 +66,7 @@ def test_exact_topologies_stay_exact(topology):
     for size in (2, 3, 6, 7, 8, 19):
         x = dict(zip(map(str, range(size)), np.eye(size), strict=True))
         for number in range(schedule_of(topology, size).period):
-            rows = {site: plans.weights(number, site, dict.fromkeys(x, 3)) for site in x}
+            rows = {site: plans.all_weights(number, dict.fromkeys(x, 3))[site] for site in x}
             x = {site: x[site] + sum(w * (x[peer] - x[site]) for peer, w in row.items()) for site, row in rows.items()}
         np.testing.assert_allclose(list(x.values()), 1 / size, atol=1e-12)
 
@@ -75,14 +75,14 @@ def test_a_slow_link_is_avoided_also_when_a_site_is_gone():
     hosts = tuple(Host(name, (k,)) for k, name in enumerate("edcba"))
     network = Network(hosts, (Link(None, None, 1e9), Link("a", "b", 1e3), Link("b", "a", 1e3)))
     for there in ("abcde", "abde"):
-        assert "b" in QuorumSchedules("ring", None, 1000).weights(0, "a", dict.fromkeys(there, 1))
-        assert "b" not in QuorumSchedules("ring", network, 1000).weights(0, "a", dict.fromkeys(there, 1))
+        assert "b" in QuorumSchedules("ring", None, 1000).all_weights(0, dict.fromkeys(there, 1))["a"]
+        assert "b" not in QuorumSchedules("ring", network, 1000).all_weights(0, dict.fromkeys(there, 1))["a"]
 
 
 def test_sites_stay_in_the_order_of_their_names_where_no_placement_has_all_links():
     star = [Link(*ends, 1e9) for leaf in "bcd" for ends in (("a", leaf), (leaf, "a"))]
     network = Network(tuple(Host(name, (k,)) for k, name in enumerate("abcd")), tuple(star))
-    assert set(QuorumSchedules("ring", network, 1000).weights(0, "a", dict.fromkeys("abcd", 1))) == {"b", "d"}
+    assert set(QuorumSchedules("ring", network, 1000).all_weights(0, dict.fromkeys("abcd", 1))["a"]) == {"b", "d"}
 
 
 LONG_LINK = """host,nodes
@@ -106,7 +106,7 @@ def test_a_links_file_has_the_digest_that_released_checkpoints_store():
 
 def test_the_tcp_window_does_not_change_the_placement_that_released_logs_replay_with():
     schedules = QuorumSchedules("ring", Network.loads(LONG_LINK), 10**9)
-    assert set(schedules.weights(0, "a", dict.fromkeys("abcd", 1))) == {"b", "d"}
+    assert set(schedules.all_weights(0, dict.fromkeys("abcd", 1))["a"]) == {"b", "d"}
 
 
 @pytest.mark.parametrize("topology", ["rign", "ceca-2p"])

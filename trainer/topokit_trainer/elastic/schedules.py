@@ -71,16 +71,12 @@ class QuorumSchedules:
         if self._network is not None:
             self._order(tuple(sorted(_sites_of(self._network))))
 
-    def weights(self, number: int, site: str, steps: Mapping[str, int]) -> dict[str, float]:
-        """Return the mixing weights that `site` gives to its peers in round `number`.
+    def all_weights(self, number: int, steps: Mapping[str, int]) -> dict[str, dict[str, float]]:
+        """Return the mixing weights that each site gives to its peers in round `number`.
 
         Sites that took more local steps count more: site i gives peer j the weight ``W_ij h_j / sum_k W_ik h_k``, where
         W is the round's mixing matrix and h_j is ``steps[j]``, or at least 1.
         """
-        return self.all_weights(number, steps)[site]
-
-    def all_weights(self, number: int, steps: Mapping[str, int]) -> dict[str, dict[str, float]]:
-        """Return the `weights` of each site."""
         if len(steps) == 1:
             return {site: {} for site in steps}
         order = self._order(tuple(sorted(steps)))
