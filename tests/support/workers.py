@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import time
+from dataclasses import replace
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -114,11 +115,11 @@ def search_here(schedule: Schedule, config: TrainConfig) -> list[Any]:
         return search_active(schedule, config, world, model=linear, data=blobs()).candidates
 
 
-def failing_setup(folder: Path) -> str:
+def failing_setup(folder: Path, options: dict | None = None) -> str:
     """Train with data that only rank 1 cannot find; give the message of the error."""
-    config = TrainConfig(steps=1, device="cpu", timeout=20)
+    config = TrainConfig(steps=1, device="cpu", timeout=20, **(options or {}))
     with open_world(config) as world:
-        mine = TrainConfig(steps=1, data="mnist", data_path=folder) if world.rank == 1 else config
+        mine = replace(config, data="mnist", data_path=folder) if world.rank == 1 else config
         with pytest.raises(InputError) as raised:
             Trainer(design("ring", 4), mine, world)
     return str(raised.value)
