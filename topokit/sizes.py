@@ -7,7 +7,7 @@ from typing import NamedTuple
 from topokit.errors import GraphError, InputError
 
 
-class Limit(NamedTuple):
+class SizeLimit(NamedTuple):
     """The largest size of one kind of request.
 
     Examples
@@ -30,20 +30,20 @@ class Limit(NamedTuple):
             raise self.error(f"{self.request} is limited to {self.most:,} {self.unit}, got {round(size):,}{advice}")
 
 
-SCHEDULE = Limit("a schedule", 20_000_000)
+SCHEDULE = SizeLimit("a schedule", 20_000_000)
 # A GraphError, so that rankings and sweeps skip that topology and continue.
-PERIOD = Limit("a period", 250_000_000, "nonzero weights", "use fewer nodes or a sparser topology", GraphError)
-DENSE = Limit("a dense matrix in a file", 25_000_000, "entries", "save it as a sparse matrix (.npz or .mtx)")
-UNPACKED = Limit("a compressed graph or matrix", 2_000_000_000, "bytes when unpacked")
-RANKING = Limit("a ranking of topologies", 300_000, advice="name one topology, such as one-peer-exponential")
-RANKED_PERIOD = Limit("a period in a ranking", 30_000_000, "nonzero weights", error=GraphError)
-PLANS = Limit("a ranking of plans", 300_000, advice="count machines, not GPUs, as nodes")
-SEARCH = Limit("a search", 20_000, advice="at this size, the topology random-regular is nearly optimal")
-PLACEMENT = Limit("a placement", 20_000)
-MATCHA = Limit("MATCHA", 20_000, advice="random-matching has no such limit")
-NETWORK = Limit("a network", 2_000_000)
-LINKS_FILE = Limit("a links file", 1_000_000)
+PERIOD = SizeLimit("a period", 250_000_000, "nonzero weights", "use fewer nodes or a sparser topology", GraphError)
+DENSE = SizeLimit("a dense matrix in a file", 25_000_000, "entries", "save it as a sparse matrix (.npz or .mtx)")
+UNPACKED = SizeLimit("a compressed graph or matrix", 2_000_000_000, "bytes when unpacked")
+RANKING = SizeLimit("a ranking of topologies", 300_000, advice="name one topology, such as one-peer-exponential")
+RANKED_PERIOD = SizeLimit("a period in a ranking", 30_000_000, "nonzero weights", error=GraphError)
+PLANS = SizeLimit("a ranking of plans", 300_000, advice="count machines, not GPUs, as nodes")
+SEARCH = SizeLimit("a search", 20_000, advice="at this size, the topology random-regular is nearly optimal")
+PLACEMENT = SizeLimit("a placement", 20_000)
+MATCHA = SizeLimit("MATCHA", 20_000, advice="random-matching has no such limit")
+NETWORK = SizeLimit("a network", 2_000_000)
+LINKS_FILE = SizeLimit("a links file", 1_000_000)
 # Without a table of hosts, each host's rates are derived from the links between all pairs of hosts.
-PAIRS = Limit("a links file without rates of hosts", 50_000, advice="add a table host,nodes,send,receive")
-ACTIVE_NODES = Limit("the choice of active nodes", 2_000_000)
-SWEEP = Limit("a comparison", 100_000, "combinations of nodes and seeds", "use larger steps or fewer seeds")
+PAIRS = SizeLimit("a links file without rates of hosts", 50_000, advice="add a table host,nodes,send,receive")
+ACTIVE_NODES = SizeLimit("the choice of active nodes", 2_000_000)
+SWEEP = SizeLimit("a comparison", 100_000, "combinations of nodes and seeds", "use larger steps or fewer seeds")

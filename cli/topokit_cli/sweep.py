@@ -41,7 +41,7 @@ class Run:
 
 
 @dataclass(frozen=True)
-class Method:
+class MethodSweep:
     """A set of runs to sweep over, given as the list of values of each option.
 
     It comes from one ``[methods.LABEL]`` table of a settings file, or from the whole command if there are no such
@@ -64,8 +64,8 @@ class Method:
         return len(self.values.get(name, ())) > 1
 
 
-def methods_of(file: Mapping[str, Any], given: Mapping[str, Any]) -> list[Method]:
-    """Merge a settings file with the command-line options, and return one `Method` per ``[methods]`` table.
+def methods_of(file: Mapping[str, Any], given: Mapping[str, Any]) -> list[MethodSweep]:
+    """Merge a settings file with the command-line options, and return one `MethodSweep` per ``[methods]`` table.
 
     The command line overrides a method's table, which overrides the rest of the file. A file without such tables gives
     a single method.
@@ -77,7 +77,7 @@ def methods_of(file: Mapping[str, Any], given: Mapping[str, Any]) -> list[Method
         values = {name: values_of(name, value) for name, value in merged.items()}
         if "data" not in values and _holds_mnist(values.get("data_path", ())):
             values["data"] = ["mnist"]
-        methods.append(Method(label, values, own.keys() - given.keys()))
+        methods.append(MethodSweep(label, values, own.keys() - given.keys()))
     total = sum(prod(map(len, method.values.values())) for method in methods)
     if total > MAX_RUNS:
         raise InputError(f"these options have {total:,} combinations; one command runs at most {MAX_RUNS:,}")
@@ -133,7 +133,7 @@ def _in_pairs(source: str, schedule: Schedule) -> Schedule:
     return design("pairwise", schedule.nodes, graph=graph)
 
 
-def plan(methods: Sequence[Method]) -> list[Run]:
+def plan(methods: Sequence[MethodSweep]) -> list[Run]:
     """Expand the methods into runs, with one run per distinct combination of option values."""
     schedules = Schedules()
     combinations = [(method, options) for method in methods for options in method.combinations()]
@@ -154,7 +154,7 @@ def plan(methods: Sequence[Method]) -> list[Run]:
     return _in_folders(list(runs.values()))
 
 
-Combination = tuple[Method, dict[str, Any]]
+Combination = tuple[MethodSweep, dict[str, Any]]
 
 
 def _distributed(combinations: Sequence[Combination], schedules: Schedules) -> list[Combination]:
@@ -163,7 +163,7 @@ def _distributed(combinations: Sequence[Combination], schedules: Schedules) -> l
     An option that every combination would ignore is kept, so that it raises the same error as in a single run.
     """
 
-    def scope(method: Method, name: str) -> tuple[str | None, str]:
+    def scope(method: MethodSweep, name: str) -> tuple[str | None, str]:
         return (method.label if name in method.own else None), name
 
     ignored = [_ignored(options, schedules) for _, options in combinations]
@@ -223,7 +223,7 @@ def _read_by_algorithm(options: Mapping[str, Any], schedules: Schedules) -> set[
     return set(ALGORITHMS[algorithm].options if algorithm in ALGORITHMS else own_class(algorithm).options)
 
 
-def _row(method: Method, options: Mapping[str, Any]) -> str:
+def _row(method: MethodSweep, options: Mapping[str, Any]) -> str:
     """Name a row of the results table: the method's label (or the schedule and algorithm), then the swept values."""
     named = [name for name in options if method.varies(name) and name not in LAST]
     if method.label:

@@ -123,5 +123,5 @@ def test_the_estimate_of_a_period_is_near_its_nonzero_weights(name):
 def test_the_docs_state_every_limit():
     page = (Path(__file__).parents[2] / "docs" / "limits.md").read_text()
     stated = dict(re.findall(r"(?m)^\| (.+?) \| .* \| ([0-9].*) \|$", page))
-    limits = [limit for limit in vars(sizes).values() if isinstance(limit, sizes.Limit)]
+    limits = [limit for limit in vars(sizes).values() if isinstance(limit, sizes.SizeLimit)]
     assert stated == {limit.request: f"{limit.most:,} {limit.unit}" for limit in limits}

@@ -31,7 +31,7 @@ from topokit.convergence.disagreement import disagreement
 from topokit.designer import design
 from topokit.network import Host, Link, Network
 from topokit.planner import Plan, plan
-from topokit.planner.methods import AUTO, UNPACKED, Method
+from topokit.planner.methods import AUTO, UNPACKED, PlanMethod
 from topokit.planner.steps import CALIBRATION, EXACT, GOSSIP, MOST_STEPS, Effect, Scaling, Task
 
 RESULTS = RESULTS_FOLDER / "plan-results.jsonl"
@@ -217,7 +217,7 @@ def scaling_errors(constants: Sequence[float], counts: tuned_steps.Counts) -> li
             local_steps = UNPACKED if algorithm == "choco-sgd" else options.get("local_steps", 1)
             gossip = algorithm in ("dsgd", "choco-sgd")
             found = apart(topology if gossip else None, nodes, local_steps, "order" in options)
-            share = task.share(nodes) * task.factor(Method(algorithm, options, "round"), nodes, *found)
+            share = task.share(nodes) * task.factor(PlanMethod(algorithm, options, "round"), nodes, *found)
             made.append(
                 log(alone["steps"] * share / counts.steps(name, _designed(topology, nodes), algorithm, options))
             )
@@ -237,7 +237,7 @@ def auto_errors(isotropy_steps: float, counts: tuned_steps.Counts) -> list[float
     for (i, name), (j, nodes) in product(enumerate(tuned_steps.FITTED), enumerate((2, 4, 8))):
         alone = counts.alone(name)
         task = Task("sgd", 0.0, CALIBRATION * alone["noise_ratio"], alone["steps"], isotropy_steps=isotropy_steps)
-        method = Method(AUTO, {"local_steps": (15, 30)[(i + j) % 2]}, "exact")
+        method = PlanMethod(AUTO, {"local_steps": (15, 30)[(i + j) % 2]}, "exact")
         share = task.share(nodes) * task.factor(method, nodes, *apart(None, nodes, method.local_steps, False))
         measured = counts.steps(name, _designed("complete", nodes), AUTO, method.options)
         made.append(log(alone["steps"] * share / measured))

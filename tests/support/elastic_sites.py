@@ -16,7 +16,7 @@ from ranks import start_server
 from torch import nn
 
 from topokit import design
-from topokit_trainer.connections.routes import GATEWAY_RELAY, Dialer, Route
+from topokit_trainer.connections.routes import GATEWAY_RELAY, Dialer, PeerRoute
 from topokit_trainer.elastic import ElasticMixer, schedules
 from topokit_trainer.elastic.lighthouse import coordination
 
@@ -109,7 +109,7 @@ def relayed_shards(folder, invite):
     site, rank = divmod(int(os.environ["RANK"]), 2)
     dist.init_process_group("gloo", init_method=f"file://{folder}/{site}", rank=rank, world_size=2)
     mesh = init_device_mesh("cpu", (2,))
-    route = Route(GATEWAY_RELAY)
+    route = PeerRoute(GATEWAY_RELAY)
     with mock.patch.object(Dialer, "find", lambda dialer, peer: (route, dialer.connect(peer, route))):
         return train("ab"[site], wrap=lambda model: fully_shard(model, mesh=mesh), invite=invite, log=folder)
 

@@ -49,7 +49,7 @@ NUMBER_AND_UNIT = re.compile(r"([0-9.,]*[0-9](?:[eE][+-]?[0-9]+)?)\s*([^\W\d]\S*
 THOUSAND = re.compile(r"([1-9][0-9]{0,2})[.,]([0-9]{3})(?![0-9.,])(.*)")
 
 
-class Column(NamedTuple):
+class LinkColumn(NamedTuple):
     """One column of a table."""
 
     written: str  # the header as it is spelled in the file
@@ -57,7 +57,7 @@ class Column(NamedTuple):
     unit: str  # the default unit for cells without a unit; may be empty
 
 
-def header_of(cells: Sequence[str]) -> tuple[str, list[Column]] | None:
+def header_of(cells: Sequence[str]) -> tuple[str, list[LinkColumn]] | None:
     """Parse a row as a table header. Return the table's name and its columns, or None if the row is not a header."""
     columns = [_column(cell) for cell in cells]
     as_links = [_link_column(column) for column in columns]
@@ -72,30 +72,30 @@ def header_of(cells: Sequence[str]) -> tuple[str, list[Column]] | None:
     return None
 
 
-def _column(cell: str) -> Column:
+def _column(cell: str) -> LinkColumn:
     """Split a header such as ``latency [ms]`` into the column's name and its unit."""
     found = WITH_UNIT.fullmatch(cell)
-    return Column(cell, found[1].strip().lower(), found[2]) if found else Column(cell, cell.lower(), "")
+    return LinkColumn(cell, found[1].strip().lower(), found[2]) if found else LinkColumn(cell, cell.lower(), "")
 
 
-def _link_column(column: Column) -> Column:
+def _link_column(column: LinkColumn) -> LinkColumn:
     """Map a link column to its standard name: ``src_region`` becomes ``from``, ``rtt_ms`` becomes ``rtt`` in ms."""
     if column.name in IN_BITS:
-        return Column(column.written, "bandwidth", column.unit or "bit/s")
+        return LinkColumn(column.written, "bandwidth", column.unit or "bit/s")
     words = re.split(r"[\s_.-]+", column.name if column.unit else column.written)
     unit = column.unit
     if not unit and words[-1].lower() != "min" and looks_like_unit(words[-1]):
         unit = words.pop()
     named = {word.lower() for word in words} - {"", "in"}
     if not named and is_rate(unit):
-        return Column(column.written, "bandwidth", unit)
+        return LinkColumn(column.written, "bandwidth", unit)
     for name, (synonyms, companions) in SYNONYMS.items():
         if named & synonyms and named <= synonyms | companions:
-            return Column(column.written, name, unit)
+            return LinkColumn(column.written, name, unit)
     return column
 
 
-def checked_columns(table: str, columns: Sequence[Column], notes: list[str]) -> list[Column]:
+def checked_columns(table: str, columns: Sequence[LinkColumn], notes: list[str]) -> list[LinkColumn]:
     """Validate the columns of a header, and normalise the spelling of their units.
 
     Unknown or redundant columns get an empty name, so that they are skipped. Remarks for the user are appended to
@@ -116,7 +116,7 @@ def checked_columns(table: str, columns: Sequence[Column], notes: list[str]) -> 
     if skipped:
         notes.append(f"columns that were skipped: {', '.join(skipped)}")
     return [
-        _with_usual_unit(column, notes) if k in used.values() else Column(column.written, "", "")
+        _with_usual_unit(column, notes) if k in used.values() else LinkColumn(column.written, "", "")
         for k, column in enumerate(columns)
     ]
 
@@ -147,7 +147,7 @@ def _meant(table: str, name: str) -> str:
     return DIRECTIONS.get(name, name)
 
 
-def _with_usual_unit(column: Column, notes: list[str]) -> Column:
+def _with_usual_unit(column: LinkColumn, notes: list[str]) -> LinkColumn:
     if column.name not in QUANTITIES or not column.unit:
         return column
     unit = usual_unit(column.unit, notes)
@@ -195,7 +195,7 @@ def usual_unit(unit: str, notes: list[str]) -> str | None:
     raise InputError(f"the unit {unit!r} may mean bits or bytes; write {bits} or {bits.replace('bit', 'B')}")
 
 
-def quantity(column: Column, cell: str, decimal_comma: bool, notes: list[str]) -> str:
+def quantity(column: LinkColumn, cell: str, decimal_comma: bool, notes: list[str]) -> str:
     """Normalise a cell that holds a number: use a decimal point, and the standard spelling of its unit.
 
     A number without a unit gets the unit of its column. Other text is returned unchanged, except for a decimal comma.

@@ -16,7 +16,7 @@ from topokit.network.columns import (
     QUANTITIES,
     REQUIRED,
     SYNONYMS,
-    Column,
+    LinkColumn,
     checked_columns,
     header_of,
     is_rate,
@@ -65,7 +65,7 @@ class _Reader:
         self.tables: dict[str, Rows] = {"host": [], "site": [], "fabric": []}
         self.headers: dict[str, int] = {}  # the line number of each table's header
         self.table = ""
-        self.columns: list[Column] = []
+        self.columns: list[LinkColumn] = []
         self.listed: dict[Any, int] = {}  # the line number of each link, to detect duplicates
         # Times from matrices that do not say whether they are one-way latencies or round trips.
         self.unnamed_times: list[tuple[Measured, float]] = []
@@ -169,7 +169,7 @@ class _Reader:
         transposed = ends == ["to", "from"]  # with "To \ From" in the corner, rows are receivers
         with located(f"line {line}"):
             written = _unit_in(corner)
-            column = Column(corner, "", usual_unit(written, self.notes) or "")
+            column = LinkColumn(corner, "", usual_unit(written, self.notes) or "")
         self.measurements.names = self.measurements.names or names
         self.table = ""
         for below, (beside, *cells) in matrix:

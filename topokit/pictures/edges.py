@@ -8,7 +8,7 @@ import numpy as np
 from scipy.spatial.distance import cdist
 
 from topokit.matrix import BoolArray, FloatArray, IntArray, MixingMatrix
-from topokit.pictures.layouts import Layout
+from topokit.pictures.layouts import GraphLayout
 
 HEAD = 0.8  # width of an arrowhead, as a fraction of its length
 MAX_BENT = 4e5  # edges are not bent if edges times nodes exceeds this, because they are too dense to distinguish
@@ -35,7 +35,7 @@ def edges_of(W: MixingMatrix, copies: int = 1) -> Edges:
     return Edges(pairs[first], W.weight[sent[first]], np.bincount(edge, back) > 0)
 
 
-def curves_of(pairs: IntArray, layout: Layout, point: float, disc: float) -> FloatArray:
+def curves_of(pairs: IntArray, layout: GraphLayout, point: float, disc: float) -> FloatArray:
     """Return a quadratic Bezier curve for each edge, bent to avoid other nodes, shape (m, 3, 2).
 
     Each curve is (start, control point, end). `point` is the length of a typographic point in layout coordinates, and

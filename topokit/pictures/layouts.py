@@ -21,7 +21,7 @@ SPRING_LIMIT = 450  # above this many nodes, a spring layout takes many seconds
 NEAR = 0.5  # minimum distance between nodes, in units of 1/sqrt(n); closer nodes would overlap
 
 
-class Layout(NamedTuple):
+class GraphLayout(NamedTuple):
     """Positions of the nodes."""
 
     name: str
@@ -29,26 +29,28 @@ class Layout(NamedTuple):
     hosts: tuple[IntArray, ...] = ()  # the nodes of each host, if the layout groups nodes by host
 
 
-def lay_out(schedule: Schedule, layout: str = "auto") -> Layout:
+def lay_out(schedule: Schedule, layout: str = "auto") -> GraphLayout:
     """Choose node positions. ``auto`` detects hosts and stars, and otherwise uses a spring layout or a circle."""
     if layout not in LAYOUTS:
         raise InputError(f"there is no layout {layout!r}; expected one of {', '.join(LAYOUTS)}")
     n, edges = schedule.nodes, union_edges(schedule)
     if layout == "auto":
         if (hosts := _hosts(schedule)) is not None:
-            return Layout("hosts", grouped(n, hosts), hosts)
+            return GraphLayout("hosts", grouped(n, hosts), hosts)
         layout = _suiting(schedule, edges)
     graph: nx.Graph[int] = nx.Graph()
     graph.add_edges_from(edges.tolist())  # orders neighbours next to each other, a good start for the spring layout
     graph.add_nodes_from(range(n))
     if layout == "star":
         hub = int(np.bincount(edges.ravel()).argmax())
-        return Layout("star", _normalised(nx.shell_layout(graph, [[hub], [node for node in graph if node != hub]])))
+        return GraphLayout(
+            "star", _normalised(nx.shell_layout(graph, [[hub], [node for node in graph if node != hub]]))
+        )
     if layout != "circle" and n > 2 and len(edges):
         at = _normalised(nx.spectral_layout(graph) if layout == "spectral" else _spring(graph))
         if layout == "spectral" or pdist(at).min() > NEAR / n**0.5:
-            return Layout(layout, at)
-    return Layout("circle", _circle(n))
+            return GraphLayout(layout, at)
+    return GraphLayout("circle", _circle(n))
 
 
 def _suiting(schedule: Schedule, edges: IntArray) -> str:

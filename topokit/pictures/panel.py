@@ -16,7 +16,7 @@ from scipy.spatial import KDTree
 from topokit.matrix import IntArray
 from topokit.pictures.edges import HEAD, Edges, curves_of, heads_of, paths_of
 from topokit.pictures.figures import fitted, inches_of
-from topokit.pictures.layouts import Layout
+from topokit.pictures.layouts import GraphLayout
 from topokit.pictures.style import COLOURS, FAINT, INK, MUTED
 
 EXTENT = 1.16  # half the side of a panel, where nodes are at -1 to 1
@@ -30,7 +30,7 @@ STEPS = (1, 2, 4, 5, 8, 10, 16, 20, 25, 32, 40, 50, 64, 80, 100, 125, 128, 200, 
 class Panel:
     """A square plot area of `side` inches, in which one round is drawn. Each host is shown as a shaded disc."""
 
-    def __init__(self, axes: Axes, layout: Layout, side: float) -> None:
+    def __init__(self, axes: Axes, layout: GraphLayout, side: float) -> None:
         self.axes, self.layout, at = axes, layout, layout.at
         self.point = 2 * EXTENT / (side * 72)  # a typographic point in the coordinates of the layout
         nearest = np.asarray(KDTree(at).query(at, k=2)[0])[:, 1].clip(max=4 * EXTENT) / self.point

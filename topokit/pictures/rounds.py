@@ -24,7 +24,7 @@ from topokit.pictures.figures import (
     require_few,
     require_nodes,
 )
-from topokit.pictures.layouts import Layout, lay_out, union_edges
+from topokit.pictures.layouts import GraphLayout, lay_out, union_edges
 from topokit.pictures.trees import CAPTION, TreePanel, draw_trees, network_layout, tree_panels
 from topokit.schedule import Schedule
 
@@ -40,7 +40,7 @@ MAX_NAMED = 40  # node names are shown only up to this many nodes
 class Drawing:
     """The parts of a schedule to draw: node positions, and the edges of each round."""
 
-    layout: Layout
+    layout: GraphLayout
     rounds: range
     edges: tuple[Edges, ...]
     strongest: float  # absolute weight that gets the widest line

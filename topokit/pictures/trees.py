@@ -10,7 +10,7 @@ from topokit.errors import count
 from topokit.kinds import Tree, Trees
 from topokit.matrix import FloatArray, IntArray
 from topokit.pictures.edges import curves_of, paths_of
-from topokit.pictures.layouts import Layout, grouped, lay_out
+from topokit.pictures.layouts import GraphLayout, grouped, lay_out
 from topokit.pictures.style import COLOURS
 from topokit.schedule import Schedule
 from topokit.trees.certificate import stored_design
@@ -63,7 +63,7 @@ def _panel_of(tree: Tree) -> TreePanel:
     return TreePanel(pairs, np.full(len(pairs), share), np.array([tree.root]), f"{share:.1%}, depth {tree.depth}")
 
 
-def network_layout(schedule: Schedule, layout: str) -> tuple[Layout, IntArray]:
+def network_layout(schedule: Schedule, layout: str) -> tuple[GraphLayout, IntArray]:
     """Return the node positions for a plot of trees, and the network's links to draw in the background.
 
     Nodes are grouped by site or host if the schedule stores its network. No links are returned if the network is
@@ -79,7 +79,7 @@ def network_layout(schedule: Schedule, layout: str) -> tuple[Layout, IntArray]:
     group = np.where(network.site_of >= 0, network.site_of, len(network.sites) + network.host_of)
     groups = tuple(np.flatnonzero(group == k) for k in np.unique(group))
     if layout == "auto" and 1 < len(groups) < network.nodes:
-        return Layout("hosts", grouped(network.nodes, groups), groups), links
+        return GraphLayout("hosts", grouped(network.nodes, groups), groups), links
     return lay_out(schedule, layout), links
 
 

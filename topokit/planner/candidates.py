@@ -24,7 +24,7 @@ from topokit.network import Network
 from topokit.network.names import of_nodes
 from topokit.planner.exchanges import SIGNS, Exchanges
 from topokit.planner.machines import Machines
-from topokit.planner.methods import ALL_REDUCE, METHODS, STATE, UNPACKED, Exchange, Method
+from topokit.planner.methods import ALL_REDUCE, METHODS, STATE, UNPACKED, Exchange, PlanMethod
 from topokit.planner.one_plan import Plan, single_node
 from topokit.planner.steps import Task
 from topokit.planner.timing import all_reduce_step, step_seconds, waiting_factor
@@ -38,7 +38,7 @@ MOST_PAIRS = 2000  # nodes for asynchronous gossip, and for a search for missing
 _designed = lru_cache(maxsize=32)(design)  # the same for every network
 
 
-class Limits(NamedTuple):
+class GossipLimits(NamedTuple):
     """The user's constraints on gossip schedules, and the seed for random ones."""
 
     max_degree: int | None
@@ -71,7 +71,7 @@ class Cluster:
     whole: Network
     work: Workload
     task: Task
-    limits: Limits
+    limits: GossipLimits
     machines: Machines
     team: int = 1
     sharded: bool = False
@@ -139,14 +139,14 @@ class Cluster:
                 yield from self._with_tokens()
                 yield from self._in_pairs()
 
-    def _methods(self, *exchanges: Exchange) -> Iterator[Method]:
+    def _methods(self, *exchanges: Exchange) -> Iterator[PlanMethod]:
         for method in METHODS:
             between_sites = method.exchange not in ("hidden", "signs") and method is not ALL_REDUCE
             if method.exchange in exchanges and (self.team == 1 or between_sites):
                 yield method
 
     def _plan(
-        self, method: Method, schedule: Schedule, messages: float, apart: tuple[float, float], peers: int = 1
+        self, method: PlanMethod, schedule: Schedule, messages: float, apart: tuple[float, float], peers: int = 1
     ) -> Plan:
         """Return a plan, from the seconds of the messages in one exchange and the disagreement of the replicas."""
         work = self.work
@@ -175,7 +175,7 @@ class Cluster:
             firewalled=self.incomplete,
         )
 
-    def _exact_plan(self, method: Method, schedule: Schedule, messages: float) -> Plan:
+    def _exact_plan(self, method: PlanMethod, schedule: Schedule, messages: float) -> Plan:
         # A mean that arrives T steps late leaves nodes as far apart, on average, as 2 T more local steps.
         apart = disagreement(None, self.replicas).at_gradients(method.local_steps + 2 * method.overlap)
         return self._plan(method, schedule, messages, apart)

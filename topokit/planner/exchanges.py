@@ -20,7 +20,7 @@ from topokit.network.capacities import Capacities
 from topokit.network.cost import RoundCost, pair_seconds
 from topokit.network.names import of_nodes
 from topokit.network.tree_cost import cost_of_trees, handling_seconds
-from topokit.planner.methods import Method
+from topokit.planner.methods import PlanMethod
 from topokit.schedule import Schedule
 from topokit.trees.gather import gather_seconds, sparse_message_bytes
 
@@ -120,7 +120,7 @@ class Exchanges:
         size = float(ceil(INT4 * self.size / self.team))
         return _designed("tree-packing", self.replicas, network=self.column, message_bytes=size)
 
-    def along_trees(self, schedule: Schedule, method: Method) -> float:
+    def along_trees(self, schedule: Schedule, method: PlanMethod) -> float:
         """Return the seconds of averaging all fragments of the model along trees, with 4-bit quantization."""
         trees = schedule.trees
         assert trees is not None

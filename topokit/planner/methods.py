@@ -29,7 +29,7 @@ CODEC_SECONDS = 3e-3  # of every compressed exchange, however small the model is
 STEP_PASSES = 20  # assumed: a training step takes at least this many passes, which bounds a pass on a faster device
 
 
-class Method(NamedTuple):
+class PlanMethod(NamedTuple):
     """An algorithm with its options, as in `topokit train`, and the kind of its exchanges."""
 
     algorithm: str
@@ -102,40 +102,40 @@ class Method(NamedTuple):
         return models + STREAMED if self.kept else models
 
 
-def _streamed(method: Method, overlap: int | None = None) -> Method:
+def _streamed(method: PlanMethod, overlap: int | None = None) -> PlanMethod:
     """Return a method with overlapped fragments. The default overlap is the longest that the mixer allows."""
     overlap = overlap or method.local_steps // FRAGMENTS - 1
     return method._replace(options={**method.options, "fragments": FRAGMENTS, "outer_overlap": overlap})
 
 
-def _auto(local_steps: int) -> list[Method]:
+def _auto(local_steps: int) -> list[PlanMethod]:
     """Return ``auto`` without compression, with 4 bits, and with 4 bits and overlapped fragments."""
-    plain = Method(AUTO, {"local_steps": local_steps}, "exact", kept=2)
-    compressed = Method(AUTO, {"local_steps": local_steps, "outer_compressor": "int:4"}, "trees", kept=3)
+    plain = PlanMethod(AUTO, {"local_steps": local_steps}, "exact", kept=2)
+    compressed = PlanMethod(AUTO, {"local_steps": local_steps, "outer_compressor": "int:4"}, "trees", kept=3)
     if local_steps < 30:
         return [plain, compressed]
     # A longer overlap hides more of the exchange, but costs more steps.
     return [plain, compressed, _streamed(compressed, local_steps // 10), _streamed(compressed)]
 
 
-def _sparse(local_steps: int) -> list[Method]:
+def _sparse(local_steps: int) -> list[PlanMethod]:
     """Return sparse outer steps without and with overlapped fragments."""
-    blocking = Method(SPARSE, {"local_steps": local_steps}, "sparse", kept=2)
+    blocking = PlanMethod(SPARSE, {"local_steps": local_steps}, "sparse", kept=2)
     return [blocking, _streamed(blocking)]
 
 
-ALL_REDUCE = Method("allreduce", {}, "exact")
+ALL_REDUCE = PlanMethod("allreduce", {}, "exact")
 # None of these has a setting that needs tuning, apart from the learning rate.
 METHODS = (
     ALL_REDUCE,
-    Method("dsgd", {}, "round"),
-    Method("dsgd", {"order": "awc"}, "hidden", kept=1),
-    *(Method("dsgd", {"local_steps": steps}, "round") for steps in (4, 16, 32)),
-    *(Method("local-sgd", {"local_steps": steps}, "exact", kept=2) for steps in (4, 16, 32)),
-    Method("average", {"local_steps": 4, "outer_compressor": "int:4"}, "trees", kept=3),
+    PlanMethod("dsgd", {}, "round"),
+    PlanMethod("dsgd", {"order": "awc"}, "hidden", kept=1),
+    *(PlanMethod("dsgd", {"local_steps": steps}, "round") for steps in (4, 16, 32)),
+    *(PlanMethod("local-sgd", {"local_steps": steps}, "exact", kept=2) for steps in (4, 16, 32)),
+    PlanMethod("average", {"local_steps": 4, "outer_compressor": "int:4"}, "trees", kept=3),
     *(method for steps in (15, 30, 60, 120, 240, 480) for method in _auto(steps)),
     *(method for steps in (15, 30) for method in _sparse(steps)),
-    Method("teleportation", {}, "tokens", extra=1.3),
-    Method("choco-sgd", {}, "signs", kept=2),
-    Method("async-gossip", {"acid": True}, "pairs", kept=2),
+    PlanMethod("teleportation", {}, "tokens", extra=1.3),
+    PlanMethod("choco-sgd", {}, "signs", kept=2),
+    PlanMethod("async-gossip", {"acid": True}, "pairs", kept=2),
 )

@@ -12,7 +12,7 @@ import numpy as np
 from topokit.compat import old_keywords, plan_keywords
 from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
-from topokit.planner.methods import ALL_REDUCE, WITHOUT_GOSSIP, Method
+from topokit.planner.methods import ALL_REDUCE, WITHOUT_GOSSIP, PlanMethod
 from topokit.planner.scripts import (
     DDP_IMPORT,
     FSDP_IMPORT,
@@ -46,7 +46,7 @@ class Plan:
 
     Attributes
     ----------
-    method : Method
+    method : PlanMethod
         The algorithm with its options.
     schedule : Schedule
         The schedule, with one node per replica.
@@ -72,7 +72,7 @@ class Plan:
         Whether some pairs of the machines cannot connect.
     """
 
-    method: Method = ALL_REDUCE
+    method: PlanMethod = ALL_REDUCE
     schedule: Schedule = field(default=DERIVED, repr=False)
     step_seconds: float = 0.0
     exchange_seconds: float = 0.0
@@ -86,7 +86,7 @@ class Plan:
     firewalled: bool = False
 
     def __post_init__(self) -> None:
-        if not isinstance(self.method, Method):
+        if not isinstance(self.method, PlanMethod):
             raise InputError(f"the method is {self.method!r}; pass all arguments by keyword")
         schedule = single_node() if self.schedule is None else self.schedule
         machines = self.machines or tuple(range(schedule.nodes * self.team))

@@ -18,7 +18,7 @@ from topokit.errors import InputError, LinkError
 from topokit.matrix import FloatArray
 from topokit.network import Network, format_size, parse_seconds, parse_size
 from topokit.network.names import name_of
-from topokit.planner.candidates import MOST_PAIRS, Cluster, Limits, Workload
+from topokit.planner.candidates import MOST_PAIRS, Cluster, GossipLimits, Workload
 from topokit.planner.machines import clique, groupings, in_launch_order, meshes, subsets
 from topokit.planner.methods import PASS_SECONDS, STATE, STEP_PASSES
 from topokit.planner.one_plan import Plan
@@ -134,7 +134,7 @@ def plan(
     machines = tuple(range(nodes))
     if schedules is None:  # the caller's schedules refer to the nodes of the network by their numbers
         machines = in_launch_order(network, machines)
-    whole = Cluster(network, work, task, Limits(max_degree, undirected, seed), machines)
+    whole = Cluster(network, work, task, GossipLimits(max_degree, undirected, seed), machines)
     found = _all_plans(whole, pace, schedules, room)
     fastest = float(work.seconds.min())
     found.sort(key=lambda one: (round(one.rank / fastest, 9), one.exchange_seconds))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from topokit.planner.methods import AUTO, Method
+from topokit.planner.methods import AUTO, PlanMethod
 
 OUTER_NAMES = {AUTO: "auto", "local-sgd": "average"}  # where `outer=` differs from `topokit train --algorithm`
 WITHOUT_MIXER = ("allreduce", "teleportation", "async-gossip")
@@ -15,7 +15,7 @@ ROUTED_GROUP = 'init_process_group("gloo")  # at the start of the script, becaus
 FSDP_IMPORT = "from torch.distributed.fsdp import fully_shard"
 
 
-def mixer_arguments(method: Method, schedule: str, team: int) -> str | None:
+def mixer_arguments(method: PlanMethod, schedule: str, team: int) -> str | None:
     """Return the arguments of `GossipMixer` after the model, as source code; None if the method uses no mixer."""
     if method.algorithm in WITHOUT_MIXER:
         return None
@@ -37,7 +37,7 @@ def _string(text: str) -> str:
     return json.dumps(text, ensure_ascii=False)
 
 
-def _outer(method: Method) -> str:
+def _outer(method: PlanMethod) -> str:
     name = _string(OUTER_NAMES.get(method.algorithm, method.algorithm))
     settings = []
     if "outer_step" in method.options:
@@ -77,7 +77,7 @@ def all_reduce_lines(*, has_group: bool) -> list[str]:
     return [DDP_IMPORT, *group, "model = DistributedDataParallel(model)"]
 
 
-def mixer_lines(method: Method, arguments: str) -> list[str]:
+def mixer_lines(method: PlanMethod, arguments: str) -> list[str]:
     """Return the lines that create the mixer, and the calls that belong in the training loop."""
     names = "GossipMixer, OuterStep" if "outer_step" in method.options or method.fragments > 1 else "GossipMixer"
     lines = [f"from topokit_trainer.gossip import {names}", f"mixer = GossipMixer(model, {arguments})"]
@@ -89,7 +89,7 @@ def mixer_lines(method: Method, arguments: str) -> list[str]:
     return lines
 
 
-def callback_lines(method: Method, arguments: str, replicas: int, team: int) -> list[str]:
+def callback_lines(method: PlanMethod, arguments: str, replicas: int, team: int) -> list[str]:
     """Return the lines for the Trainer of Hugging Face transformers."""
     lines = ["from topokit_trainer.gossip.hugging_face import GossipCallback"]
     if "outer_step" in method.options or method.fragments > 1:

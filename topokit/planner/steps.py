@@ -8,7 +8,7 @@ from __future__ import annotations
 from math import inf, sqrt
 from typing import NamedTuple
 
-from topokit.planner.methods import ISOTROPIC, Method
+from topokit.planner.methods import ISOTROPIC, PlanMethod
 
 MOST_STEPS = 4.0  # times the steps of an all-reduce; predictions beyond that are not trusted
 NOISE_SCALE = 100.0  # batches; the default where it has not been measured
@@ -72,7 +72,7 @@ FEWEST_SPARSE_ROUNDS = 40  # a sparse step sends 3 % of the entries, and falls b
 MOST_OUTER_NODES = 32  # the momentum of `auto` grows with the nodes; beyond this number, its plans are extrapolated
 
 
-def fewest_steps(method: Method) -> int:
+def fewest_steps(method: PlanMethod) -> int:
     """Return the minimum number of steps that a run must have for this method to be considered."""
     if method.local_steps == 1:
         return 0
@@ -99,7 +99,7 @@ class Task(NamedTuple):
         """
         return (1 + self.noise_scale / machines) / (1 + self.noise_scale)
 
-    def factor(self, method: Method, machines: int, noise: float, pull: float) -> float:
+    def factor(self, method: PlanMethod, machines: int, noise: float, pull: float) -> float:
         """Return the steps that a method needs, as a multiple of those of the same machines with an all-reduce.
 
         `noise` and `pull` are the replicas' disagreement from gradient noise and from heterogeneous data.
@@ -115,7 +115,7 @@ class Task(NamedTuple):
             noise *= method.local_steps / (method.local_steps + self.isotropy_steps)
         return from_data + max(long_run, self._short_run(machines, noise)) + self._lag(method, machines)
 
-    def _lag(self, method: Method, machines: int) -> float:
+    def _lag(self, method: PlanMethod, machines: int) -> float:
         """Return the steps by which sparse outer steps lag behind, as a fraction of the steps of an all-reduce."""
         if method.exchange != "sparse" or self.iterations is None:
             return 0.0

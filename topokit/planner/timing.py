@@ -5,7 +5,7 @@ from __future__ import annotations
 from math import log, sqrt
 from statistics import NormalDist
 
-from topokit.planner.methods import Method
+from topokit.planner.methods import PlanMethod
 
 BUCKET = 25 * 2**20  # bytes that DistributedDataParallel reduces at once; the last bucket follows the backward pass
 
@@ -29,7 +29,7 @@ def all_reduce_step(compute: float, exchange: float, size: float) -> float:
     return compute + max(last_bucket, exchange - 2 * compute / 3)
 
 
-def step_seconds(method: Method, compute: float, messages: float, processing: float, size: float) -> float:
+def step_seconds(method: PlanMethod, compute: float, messages: float, processing: float, size: float) -> float:
     """Return the mean seconds per training step, including the exchanges.
 
     `compute` is the time of a local step. `messages` and `processing` are the communication time and the processing
@@ -54,7 +54,7 @@ def expected_maximum(nodes: int) -> float:
     return NormalDist().inv_cdf((nodes - 0.375) / (nodes + 0.25))
 
 
-def waiting_factor(method: Method, jitter: float, nodes: int, peers: int) -> float:
+def waiting_factor(method: PlanMethod, jitter: float, nodes: int, peers: int) -> float:
     """Return the factor by which waiting for stragglers lengthens a step, given the `jitter` of the step times."""
     if method.exchange == "pairs":
         return 1.0

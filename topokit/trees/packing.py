@@ -32,7 +32,7 @@ from topokit.network.tree_cost import (
 )
 from topokit.trees.bounds import latency_bound, narrowest_cut
 from topokit.trees.growth import nearest_trees, trees_around_each_other
-from topokit.trees.program import SOLVED, Pool, Solution, best_shares
+from topokit.trees.program import SOLVED, Solution, TreePool, best_shares
 
 MOST_NODES = 512
 FULL_SEARCH_NODES = 64  # larger networks get less search per node, so the result may be further from the bound
@@ -145,7 +145,7 @@ class _Search:
     def __init__(self, capacities: Capacities, size: float) -> None:
         self.capacities = capacities
         self.size = size
-        self.pool = Pool(capacities, _edge_delays(capacities, size))
+        self.pool = TreePool(capacities, _edge_delays(capacities, size))
         self.candidates: list[_Candidate] = []
         self.effort = min(1.0, FULL_SEARCH_NODES / capacities.nodes)
         # The linear program has a constraint per link, so large networks get fewer rounds of column generation.

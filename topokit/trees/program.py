@@ -84,7 +84,7 @@ def best_shares(parents: IntArray, capacities: Capacities) -> Solution:
     return Solution(parents[shares > 0], shares[shares > 0], loads @ shares, prices)
 
 
-class Pool:
+class TreePool:
     """The state of column generation: the trees found so far, and the dual prices with the best lower bound.
 
     Parameters

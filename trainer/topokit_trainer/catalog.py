@@ -264,7 +264,7 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
     ),
     # Baselines, which average by an all-reduce
     "allreduce": AlgorithmFacts(
-        home="allreduce:AllReduce",
+        home="allreduce:GradientAllReduce",
         summary="the baseline: gradients averaged exactly at every step, by DistributedDataParallel between ranks",
         needs="any schedule: only its number of nodes is used",
         memory="none",

@@ -38,7 +38,7 @@ from topokit_trainer.ranks.recovery import Recovery, require_recoverable
 from topokit_trainer.ranks.signals import stop_request
 from topokit_trainer.ranks.world import World
 from topokit_trainer.record import telemetry
-from topokit_trainer.record.checkpoint import Checkpoints, Progress, notes_on_more_steps
+from topokit_trainer.record.checkpoint import Checkpoints, RunProgress, notes_on_more_steps
 from topokit_trainer.record.code_hashes import require_same_code
 from topokit_trainer.record.evaluation import EvaluationFunction
 from topokit_trainer.record.telemetry import Metrics, Observer, Reporter, RunFolder, RunResult
@@ -169,7 +169,7 @@ class Trainer:
         self.algorithm = make_algorithm(config)
         self.checkpoints = self._checkpoints()
         saved = self.checkpoints.progress() if self.checkpoints and not config.overwrite else None
-        self.progress = saved or Progress()
+        self.progress = saved or RunProgress()
         self._resumes = saved is not None
         assembly = assemble(schedule, config, world, given, self.algorithm, self.progress.engine)
         self.data, self.nodes, self.evaluator = assembly.data, assembly.nodes, assembly.evaluator

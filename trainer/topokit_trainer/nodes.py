@@ -38,7 +38,7 @@ class Losses:
 
 
 @dataclass(frozen=True)
-class State:
+class AlgorithmState:
     """Per-node tensors that an algorithm keeps besides the parameters.
 
     ``rows[k]`` is the slice of each tensor that belongs to the k-th local node.
@@ -76,7 +76,7 @@ class Nodes(RoundEngine):
         # The key of each parameter row in checkpoints: its node number, or its token number in TELEPORTATION.
         self.keys: Sequence[int] = batches.local
         self.draw: Callable[[int], tuple[Any, Tensor]] = batches  # returns a step's batches, one per parameter row
-        self.states: dict[str, State] = {}
+        self.states: dict[str, AlgorithmState] = {}
         self.pace = Pace()
         self.recovery: Recovery | None = None  # if ranks are lost during a round, repeats it without them
         self.lost: tuple[int, ...] = ()
@@ -99,7 +99,7 @@ class Nodes(RoundEngine):
         Each local node owns one row of each tensor, unless `rows` assigns other slices.
         """
         each = [slice(row, row + 1) for row in range(self.stacks.rows)]
-        self.states[name] = State(list(tensors), list(rows or each))
+        self.states[name] = AlgorithmState(list(tensors), list(rows or each))
         return self.states[name].tensors
 
     def keep_zeros(self, name: str, wide: bool = False) -> list[Tensor]:

@@ -6,15 +6,15 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 
-from topokit_trainer.asynchronous.links import Link
+from topokit_trainer.asynchronous.links import PeerLink
 
 
 @pytest.fixture
 def ends():
     """Both ends of a connection; waits end after a second."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        here = Link(socket.create_connection(listener.getsockname(), 1.0))
-        there = Link(listener.accept()[0])
+        here = PeerLink(socket.create_connection(listener.getsockname(), 1.0))
+        there = PeerLink(listener.accept()[0])
     there.connection.settimeout(1.0)
     yield here, there
     here.close()

@@ -22,7 +22,7 @@ from workers import final_parameters
 from topokit.designer import design
 from topokit_trainer.algorithms import algorithm_for
 from topokit_trainer.gossip import OuterStep
-from topokit_trainer.parameters.layout import BLOCK, Entry, Layout
+from topokit_trainer.parameters.layout import BLOCK, Layout, ParameterEntry
 
 WIDTH, TURNS = 200, 3
 
@@ -52,7 +52,9 @@ def test_in_pieces_all_nodes_get_the_same_bits_and_nothing_is_lost(compressor, o
 def test_the_blocks_of_a_large_model_grow_with_the_number_of_trees(by_tensor):
     width = 4096 * BLOCK
     matrix = torch.empty(1024, 1024, device="meta")
-    entries = [Entry(matrix, 0, slice(first, first + BLOCK), matrix, 1, BLOCK) for first in range(0, width, BLOCK)]
+    entries = [
+        ParameterEntry(matrix, 0, slice(first, first + BLOCK), matrix, 1, BLOCK) for first in range(0, width, BLOCK)
+    ]
     (whole,) = Layout(entries).fragments([width], 1, by_tensor)
     for trees, count in ((1, 4096), (8, 512), (100, 256)):
         edges = [(block.columns[0].start, block.columns[0].stop) for block in whole.blocks(by_tensor, trees)]

@@ -90,7 +90,7 @@ def test_a_relay_that_has_left_is_replaced(run, monkeypatch):
 
 def test_a_better_route_is_awaited(monkeypatch):
     monkeypatch.setattr(routes, "GRACE", WAIT)
-    attempts = {routes.Route(way): Future() for way in (routes.DIRECT, routes.SITE_RELAY, routes.GATEWAY_RELAY)}
+    attempts = {routes.PeerRoute(way): Future() for way in (routes.DIRECT, routes.SITE_RELAY, routes.GATEWAY_RELAY)}
     direct, by_site, by_gateway = attempts.values()
     by_gateway.set_result("connection")
     best = in_background(lambda: routes._best_of(attempts))

@@ -9,7 +9,7 @@ from ranks import run_ranks
 
 from topokit_trainer.ranks import free_memory as limits
 from topokit_trainer.transport import shared_memory
-from topokit_trainer.transport.shared_memory import Block, _is_reserved, _length, _new_file, _open_file
+from topokit_trainer.transport.shared_memory import SharedBlock, _is_reserved, _length, _new_file, _open_file
 
 SIZE = 100_000
 
@@ -27,8 +27,8 @@ def test_memory_has_no_name_and_is_found_by_who_sees_its_owner(monkeypatch, tmp_
     assert _is_reserved(file, _length(SIZE))
     assert os.fstat(file).st_nlink == 0, "something would stay behind"
     assert os.fstat(file).st_blocks * 512 >= _length(SIZE), "a write could end the process"
-    own, place = Block(file, SIZE), f"{os.getpid()}/fd/{file}"
-    other = Block(_open_file(place, "topokit-test"), SIZE)
+    own, place = SharedBlock(file, SIZE), f"{os.getpid()}/fd/{file}"
+    other = SharedBlock(_open_file(place, "topokit-test"), SIZE)
     own.slots[1][:] = 7
     assert (other.slots[1] == 7).all()
     with pytest.raises(OSError, match="fd"):  # another container has another process of that number

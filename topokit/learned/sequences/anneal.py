@@ -22,7 +22,7 @@ SHIFTS = 200_000  # number of random shift sequences to try; enough to cover a s
 SMALLEST = 1e-15  # floor for norms, which keeps their logarithms finite
 
 
-def anneal(periods: Exchanges | Permutations, steps: int, deadline: float) -> Iterator[Chains]:
+def anneal(periods: UndirectedPeriods | Permutations, steps: int, deadline: float) -> Iterator[Chains]:
     """Run simulated annealing on a batch of chains, and yield the batch at the start and after every move.
 
     Each chain accepts or rejects its own move by the Metropolis rule.
@@ -39,7 +39,7 @@ def anneal(periods: Exchanges | Permutations, steps: int, deadline: float) -> It
     return local_search(periods.start, periods.moved, accept, steps, deadline)
 
 
-class Exchanges:
+class UndirectedPeriods:
     """The annealing search space of periods with undirected rounds. Weights are fitted by Levenberg-Marquardt steps.
 
     A round is a list of stubs, with one stub per node for each peer that it may have. Stubs 0 and 1, 2 and 3, ... form

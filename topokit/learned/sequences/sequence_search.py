@@ -13,7 +13,7 @@ import numpy as np
 from topokit.errors import ConvergenceError, GraphError
 from topokit.graphs.edge_colouring import decompose
 from topokit.kinds.kind import pair_averages
-from topokit.learned.sequences.anneal import Exchanges, Permutations, anneal
+from topokit.learned.sequences.anneal import Permutations, UndirectedPeriods, anneal
 from topokit.learned.sequences.learned_sequence import BestSequence, LearnedSequence, least_rounds
 from topokit.learned.sequences.period_fit import exact_weights, rounds_of
 from topokit.matrix import BoolArray, FloatArray, IntArray, MixingMatrix
@@ -102,7 +102,7 @@ class SequenceSearch:
             self.found.stopped = "bound"
         return self.found.best
 
-    def _anneal(self, periods: Exchanges | Permutations, *, exact: bool) -> None:
+    def _anneal(self, periods: UndirectedPeriods | Permutations, *, exact: bool) -> None:
         """Run simulated annealing.
 
         If `exact`, try to solve for exact averaging; otherwise record the best contraction.
@@ -115,7 +115,7 @@ class SequenceSearch:
                 if chains["cost"][k] < least - 1e-9:
                     least, best = float(chains["cost"][k]), {name: values[k].copy() for name, values in chains.items()}
                     self.found.say(f"{periods.period} rounds with contraction {math.exp(least):.3g}")
-                if exact and isinstance(periods, Exchanges):
+                if exact and isinstance(periods, UndirectedPeriods):
                     close = np.flatnonzero(chains["cost"] < CLOSE)
                     if any(self._solve(periods, chains["stubs"][k], chains["weights"][k]) for k in close):
                         break
@@ -125,7 +125,7 @@ class SequenceSearch:
         if self.found.cost is None or not self.found.best.solved:
             self._offer_optimised(periods.rounds(best))
 
-    def _solve(self, periods: Exchanges, stubs: IntArray, weights: FloatArray) -> bool:
+    def _solve(self, periods: UndirectedPeriods, stubs: IntArray, weights: FloatArray) -> bool:
         """Try to refine a chain's weights to exact averaging. Each choice of pairs is tried only once.
 
         Return whether the refined sequence is proved exact.
@@ -153,9 +153,9 @@ class SequenceSearch:
         if optimal is not None and optimal.stopped == "interrupt":
             raise KeyboardInterrupt
 
-    def _exchanges(self, period: int) -> Exchanges:
+    def _exchanges(self, period: int) -> UndirectedPeriods:
         rng = np.random.default_rng([self.seed, self.nodes, self.degree, period])
-        return Exchanges(self.allowed, self.degree, period, rng, self.free, self.nonnegative)
+        return UndirectedPeriods(self.allowed, self.degree, period, rng, self.free, self.nonnegative)
 
     def _offer(self, rounds: tuple[MixingMatrix, ...], method: str = "search") -> None:
         self.found.keep(LearnedSequence.of(rounds, self.bound, method))

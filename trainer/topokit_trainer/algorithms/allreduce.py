@@ -98,7 +98,7 @@ def reducible(nodes: Nodes) -> bool:
     return alone and isinstance(nodes.engine, LoopGradients) and not sparse and nodes.world.firewalled is None
 
 
-class AllReduce(Configured):
+class GradientAllReduce(Configured):
     """Synchronous data-parallel SGD. With one node per rank, it uses DistributedDataParallel."""
 
     name = "all-reduce"

@@ -213,7 +213,7 @@ def _product_type(dtype: torch.dtype) -> torch.dtype:
         return torch.float64
 
 
-class Matrices:
+class PowerMatrices:
     """PowerGossip's state for the compressed parameters of one dtype.
 
     Parameters
@@ -306,12 +306,12 @@ class PowerGossip(LocalUpdates):
                 compressed.setdefault(x[slot.stack].dtype, []).append(slot)
         self._whole = {stack: torch.cat(parts).to(nodes.world.device) for stack, parts in enumerate(whole) if parts}
         links = np.sort([ends.owner, ends.neighbour], axis=0).T.tolist()
-        self._matrices: list[Matrices] = []
+        self._matrices: list[PowerMatrices] = []
         for slots in compressed.values():
             first = sum(len(matrices.slots) for matrices in self._matrices)
             numbers = range(first, first + len(slots))
             normal = [[keyed_generator(seed, "power gossip", i, j, k) for k in numbers] for i, j in links]
-            self._matrices.append(Matrices(slots, rank, x[slots[0].stack], normal))
+            self._matrices.append(PowerMatrices(slots, rank, x[slots[0].stack], normal))
         for side, name in ((RIGHT, "right"), (LEFT, "left")):
             nodes.keep(name, [matrices.kept[side] for matrices in self._matrices], ends.of_nodes)
         (self._turns,) = nodes.keep("half steps", [torch.zeros((len(links), 1), dtype=torch.int64)], ends.of_nodes)

@@ -22,7 +22,7 @@ from threading import Condition, Thread
 import numpy as np
 import torch
 
-from topokit_trainer.asynchronous.links import Link
+from topokit_trainer.asynchronous.links import PeerLink
 from topokit_trainer.asynchronous.state import NodeState
 from topokit_trainer.ranks.liveness import Peers
 
@@ -100,7 +100,7 @@ class Gossip:
                 self._engaged = False
                 self._turn.notify_all()
 
-    def _average(self, link: Link, pays: bool) -> None:
+    def _average(self, link: PeerLink, pays: bool) -> None:
         shown = self.state.snapshot()
         seen = link.exchange(shown)
         self.state.average(shown, seen)
@@ -126,9 +126,9 @@ class Gossip:
                     self.peers.probe(rank)
 
     @contextmanager
-    def _ask(self, rank: int, purpose: str) -> Iterator[tuple[bool, Link]]:
+    def _ask(self, rank: int, purpose: str) -> Iterator[tuple[bool, PeerLink]]:
         """Connect to a rank and send a request. Yield whether it accepted, and the link."""
-        with closing(Link(socket.create_connection(self.peers.address_of(rank), ANSWER))) as link:
+        with closing(PeerLink(socket.create_connection(self.peers.address_of(rank), ANSWER))) as link:
             link.send_json({"token": self.peers.token, "rank": self.peers.rank, "purpose": purpose})
             accepted = link.receive_json()["accepted"]
             link.connection.settimeout(SILENCE)
@@ -175,7 +175,7 @@ class Gossip:
             self._begin(self._answer, connection)
 
     def _answer(self, connection: socket.socket) -> None:
-        with suppress(OSError), closing(Link(connection)) as link:
+        with suppress(OSError), closing(PeerLink(connection)) as link:
             question = link.receive_json()
             if question.get("token") != self.peers.token:
                 return

@@ -17,7 +17,7 @@ from topokit_trainer.ranks.raw_bytes import as_bytes
 LONGEST = 4096  # the maximum length of a JSON message, in bytes
 
 
-class Link:
+class PeerLink:
     """One end of a connection. Its methods raise `OSError` if the connection breaks or times out."""
 
     def __init__(self, connection: socket.socket) -> None:

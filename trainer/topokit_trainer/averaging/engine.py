@@ -15,7 +15,7 @@ from topokit.schedule import Schedule
 from topokit.schedule.survivors import Survivors
 from topokit_trainer.mixing.rounds import RoundPlan, RoundPlans
 from topokit_trainer.transport.distributed import RankTransport
-from topokit_trainer.transport.exchange import Exchange, Messages
+from topokit_trainer.transport.exchange import Exchange, PendingMessages
 
 Mix: TypeAlias = Callable[[RoundPlan, Tensor, Tensor | None, Tensor], None]  # the signature of `RoundPlan.mix_`
 
@@ -31,7 +31,7 @@ class RoundUnderWay:
         Whether each row is finite, if the round was started with ``mark=True``.
     """
 
-    def __init__(self, plans: Sequence[RoundPlan], messages: Messages) -> None:
+    def __init__(self, plans: Sequence[RoundPlan], messages: PendingMessages) -> None:
         self.plans, self.start, self.fine = plans, messages.start, messages.fine
         self._messages = messages
         self._received: list[Tensor | None] | None = None

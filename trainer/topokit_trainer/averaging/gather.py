@@ -33,7 +33,7 @@ from topokit_trainer.specs import parse_sparsity
 from topokit_trainer.transport.interface import Receive, Send, Transport
 
 
-class Transfer(NamedTuple):
+class GatherTransfer(NamedTuple):
     """One part (`share`) of the message of node `origin`, which this rank sends to or receives from rank `peer`."""
 
     peer: int
@@ -42,11 +42,11 @@ class Transfer(NamedTuple):
 
 
 @dataclass
-class Stage:
+class GatherStage:
     """The transfers that this rank sends and receives concurrently in one stage of the gather."""
 
-    sends: list[Transfer] = field(default_factory=list)
-    receives: list[Transfer] = field(default_factory=list)
+    sends: list[GatherTransfer] = field(default_factory=list)
+    receives: list[GatherTransfer] = field(default_factory=list)
 
 
 class SparseGather(Averaging):
@@ -127,7 +127,7 @@ class SparseGather(Averaging):
         cuts = self._cuts(table.shape[1])
         lost: set[tuple[int, int]] = set()
 
-        def parts(transfers: list[Transfer]) -> list[tuple[Transfer, Tensor]]:
+        def parts(transfers: list[GatherTransfer]) -> list[tuple[GatherTransfer, Tensor]]:
             views = [(one, table[one.origin, cuts[one.share]]) for one in transfers]
             return [(one, part) for one, part in views if len(part)]
 
@@ -186,23 +186,23 @@ def _floods(nodes: int, trees: Sequence[Tree] | None, linked: Callable[[int, int
     return gather_routes(nodes, trees, pairs)
 
 
-def stages_of(floods: Sequence[Flood], world: World) -> list[Stage]:
+def stages_of(floods: Sequence[Flood], world: World) -> list[GatherStage]:
     """Return the transfers of this rank in each stage of the gather.
 
     Each message is delivered to each rank once, through the rank's node that is nearest to the message's origin. All
     ranks have the same number of stages, and list the transfers between two ranks in the same order.
     """
-    stages: list[Stage] = []
+    stages: list[GatherStage] = []
     for share, flood in enumerate(floods):
         nodes = len(flood.hops)
         per_rank = nodes // world.size
         nearest = flood.hops.reshape(nodes, world.size, per_rank).argmin(axis=2) + per_rank * np.arange(world.size)
         hops = np.take_along_axis(flood.hops, nearest, axis=1)  # nearest and hops have shape (origins, ranks)
         sources = np.take_along_axis(flood.senders, nearest, axis=1) // per_rank
-        stages += [Stage() for _ in range(len(stages), int(hops.max()))]
+        stages += [GatherStage() for _ in range(len(stages), int(hops.max()))]
         for origin, rank in np.argwhere((hops > 0) & (sources == world.rank)).tolist():
-            stages[hops[origin, rank] - 1].sends.append(Transfer(rank, origin, share))
+            stages[hops[origin, rank] - 1].sends.append(GatherTransfer(rank, origin, share))
         for origin in np.flatnonzero(hops[:, world.rank]).tolist():
             source = int(sources[origin, world.rank])
-            stages[hops[origin, world.rank] - 1].receives.append(Transfer(source, origin, share))
+            stages[hops[origin, world.rank] - 1].receives.append(GatherTransfer(source, origin, share))
     return stages

@@ -16,7 +16,7 @@ AHEAD = 1 << 25  # the maximum number of bytes to buffer ahead of the reader
 RETRY_SHARE = 1 / 3  # after this fraction of the time-out without an answer, a new connection is tried
 
 
-class Download:
+class StreamDownload:
     """A byte stream that is downloaded from a peer over one or more connections.
 
     One thread reads the stream with `fill`. Each connection has its own receiving thread.

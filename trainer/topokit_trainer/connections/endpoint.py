@@ -7,7 +7,7 @@ from threading import Lock
 
 from topokit_trainer.connections.addresses import Address
 from topokit_trainer.connections.connection import Connection, dial
-from topokit_trainer.connections.downloads import Download
+from topokit_trainer.connections.downloads import StreamDownload
 from topokit_trainer.connections.invitation import Invitation
 from topokit_trainer.connections.listener import Listener
 from topokit_trainer.connections.meetings import Meetings
@@ -87,13 +87,13 @@ class Endpoint:
         address = (call.host, call.port) if call.host else self._gateway
         self._uploads.serve(dial(address, self._tls, Greeting(purpose="offer", name=call.token), DIAL_SECONDS))
 
-    def download(self, peer: Peer, path: str) -> Download:
+    def download(self, peer: Peer, path: str) -> StreamDownload:
         """Ask a peer for a stream; raise OSError if there is no route to the peer."""
         with self._lock:
             if peer not in self._pools:
                 self._pools[peer] = Pool(peer, self._dialer)
             pool = self._pools[peer]
-        return Download(pool, path, self._timeout)
+        return StreamDownload(pool, path, self._timeout)
 
     def set_peers(self, peers: Collection[Peer]) -> None:
         """Set the peers that are currently in the run. Drop the connections to or through any other peer."""

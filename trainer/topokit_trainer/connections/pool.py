@@ -5,7 +5,7 @@ from __future__ import annotations
 from threading import Lock
 
 from topokit_trainer.connections.connection import Connection
-from topokit_trainer.connections.routes import Dialer, Peer, Route
+from topokit_trainer.connections.routes import Dialer, Peer, PeerRoute
 from topokit_trainer.connections.width import Width
 
 SPARE = 2  # extra idle connections, for small requests that run concurrently with a transfer
@@ -16,13 +16,13 @@ class Pool:
 
     Attributes
     ----------
-    route : Route or None
+    route : PeerRoute or None
         The route that new connections use. None until the first connection is made.
     """
 
     def __init__(self, peer: Peer, dialer: Dialer) -> None:
         self.peer = peer
-        self.route: Route | None = None
+        self.route: PeerRoute | None = None
         self.width = Width()
         self._dialer = dialer
         self._route_works = False

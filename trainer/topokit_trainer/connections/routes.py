@@ -45,7 +45,7 @@ class Peer(NamedTuple):
     address: Address
 
 
-class Route(NamedTuple):
+class PeerRoute(NamedTuple):
     """How to connect to a peer.
 
     Attributes
@@ -81,7 +81,7 @@ class Dialer:
         self._timeout = timeout
         self.relays: Sequence[Peer] = ()  # the most promising first
 
-    def connect(self, peer: Peer, route: Route) -> Connection:
+    def connect(self, peer: Peer, route: PeerRoute) -> Connection:
         """Open a connection to `peer` over `route`."""
         if route.way == DIRECT:
             connection = dial(peer.address, self._tls, Greeting(purpose="fetch", name=peer.name), self._timeout)
@@ -90,7 +90,7 @@ class Dialer:
         connection.await_acceptance(after(self._timeout))
         return connection
 
-    def _meet(self, peer: Peer, route: Route) -> Connection:
+    def _meet(self, peer: Peer, route: PeerRoute) -> Connection:
         assert self._registration is not None
         token = token_hex(16)
         if route.way == GATEWAY_RELAY:
@@ -102,20 +102,20 @@ class Dialer:
             return self._meetings.take(token, self._timeout)
         return dial((host, port), self._tls, Greeting(purpose="ask", name=token), self._timeout)
 
-    def find(self, peer: Peer) -> tuple[Route, Connection]:
+    def find(self, peer: Peer) -> tuple[PeerRoute, Connection]:
         """Find the best working route to a peer, and return it with an open connection.
 
         The direct route gets a short head start. Then all routes are tried concurrently, because a firewall drops
         packets silently, and each failed attempt would take a whole time-out.
         """
-        direct = Route(DIRECT)
+        direct = PeerRoute(DIRECT)
         if self._registration is None:
             return direct, self.connect(peer, direct)
         attempts = {direct: in_background(partial(self.connect, peer, direct))}
         wait(attempts.values(), HEAD_START)
         if not _has_connected(attempts[direct]):
-            relays = [Route(SITE_RELAY, relay) for relay in self.relays if relay.site != peer.site][:MOST_RELAYS]
-            for route in (Route(REVERSED), *relays, Route(GATEWAY_RELAY)):
+            relays = [PeerRoute(SITE_RELAY, relay) for relay in self.relays if relay.site != peer.site][:MOST_RELAYS]
+            for route in (PeerRoute(REVERSED), *relays, PeerRoute(GATEWAY_RELAY)):
                 attempts[route] = in_background(partial(self.connect, peer, route))
         best = _best_of(attempts)
         for route, attempt in attempts.items():
@@ -126,7 +126,7 @@ class Dialer:
         return best, attempts[best].result()
 
 
-def _best_of(attempts: dict[Route, Future[Connection]]) -> Route | None:
+def _best_of(attempts: dict[PeerRoute, Future[Connection]]) -> PeerRoute | None:
     """Return the best route whose attempt connects in time, or None. `attempts` is in order of preference."""
     deadline = math.inf
     while True:

@@ -37,7 +37,7 @@ from topokit_trainer.transport.exchange import CROWDED
 
 
 @dataclass
-class Progress:
+class StepCounts:
     """The numbers of completed optimizer steps and rounds."""
 
     steps: int = 0
@@ -57,7 +57,7 @@ class Member:
         tensors: ModelTensors,
         masters: Masters | None,
         options: Options,
-        progress: Progress,
+        progress: StepCounts,
     ) -> None:
         self._world = world
         self._schedule = schedule

@@ -21,7 +21,7 @@ from torch.distributed.device_mesh import DeviceMesh
 
 from topokit.errors import InputError
 from topokit.names import ScheduleLike
-from topokit_trainer.gossip.member import Member, Progress
+from topokit_trainer.gossip.member import Member, StepCounts
 from topokit_trainer.gossip.memory import Options
 from topokit_trainer.gossip.ranks import ranks_of, schedule_on
 from topokit_trainer.outer import OuterStep
@@ -132,7 +132,7 @@ class GossipMixer:
             outer.check(self.every, compressor, self.schedule)
         self._options = Options(self.every, outer, compressor, consensus_step, broadcast)
 
-        self._progress = Progress()
+        self._progress = StepCounts()
         self._paused = False
         self._averaged = False  # whether the model currently holds the averaged weights
         self._member: Member | None = None  # None with a single rank, where the mixer only counts steps

@@ -23,7 +23,7 @@ from topokit_trainer.parameters.model_tensors import ModelTensors
 from topokit_trainer.ranks.raw_bytes import as_bytes, fingerprint
 from topokit_trainer.ranks.world import World
 from topokit_trainer.transport.distributed import RankTransport
-from topokit_trainer.transport.exchange import Exchange, Messages, Parts
+from topokit_trainer.transport.exchange import Exchange, Parts, PendingMessages
 from topokit_trainer.transport.interface import Arrivals, Receive, Send
 
 OUT_OF_SYNC = (
@@ -45,7 +45,7 @@ class SiteExchange(Exchange):
         self._site: World | None = None
         self._searched = self._warned = False
 
-    def start(self, parts: Parts, *, lockstep: bool = False, keep: bool = False, mark: bool = False) -> Messages:
+    def start(self, parts: Parts, *, lockstep: bool = False, keep: bool = False, mark: bool = False) -> PendingMessages:
         """Start one round of messages, as `Exchange.start` does."""
         site = self._site_that_sends([x for _, several in parts for x in several])
         if site is None:
@@ -126,10 +126,10 @@ class SiteTransport(RankTransport):
         return lambda: _joined(self._site, finish(), [tensor.shape[1] for tensor in tensors])
 
 
-class SiteMessages(Messages):
+class SiteMessages(PendingMessages):
     """The messages of a round in progress, of which each rank of a site receives one shard."""
 
-    def __init__(self, shares: Messages, whole: Sequence[Tensor], site: World, fine: Tensor | None) -> None:
+    def __init__(self, shares: PendingMessages, whole: Sequence[Tensor], site: World, fine: Tensor | None) -> None:
         self.start, self.fine = whole, fine
         self._shares, self._site = shares, site
 

@@ -9,7 +9,7 @@ import numpy as np
 import torch
 
 from topokit.errors import InputError
-from topokit_trainer.algorithms.allreduce import AllReduce
+from topokit_trainer.algorithms.allreduce import GradientAllReduce
 from topokit_trainer.assembly import Overrides, assemble
 from topokit_trainer.ranks.world import World
 from topokit_trainer.record.runs import read_record
@@ -24,7 +24,9 @@ def gradient_spread(folder: Path, batches: int = 16) -> dict[str, float]:
     run = read_record(folder)
     if not run.finished or run.schedule is None or run.given:
         raise InputError(f"{folder} is not a finished run of `topokit train`; pass --sigma and --zeta instead")
-    made = assemble(run.schedule, replace(run.config, gradients="loop"), World(), Overrides(), AllReduce(run.config))
+    made = assemble(
+        run.schedule, replace(run.config, gradients="loop"), World(), Overrides(), GradientAllReduce(run.config)
+    )
     nodes, state = made.nodes, torch.load(folder / "averaged-model.pt", map_location="cpu")
     for model in nodes.stacks.modules:
         model.load_state_dict(state)

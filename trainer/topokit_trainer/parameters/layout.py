@@ -29,7 +29,7 @@ CONVOLUTIONS = (nn.Conv1d, nn.ConvTranspose1d)
 
 
 @dataclass(frozen=True, eq=False)
-class Entry:
+class ParameterEntry:
     """The location of one parameter, or of this rank's shard of it, in the stacks.
 
     Attributes
@@ -64,7 +64,7 @@ class Entry:
         whole = function(shard.full_tensor().unsqueeze(0))[0].contiguous()
         rows[0] = DTensor.from_local(whole, mesh).redistribute(mesh, like.placements).to_local()
 
-    def slices(self) -> Iterator[Entry]:
+    def slices(self) -> Iterator[ParameterEntry]:
         """Yield this entry, split into ranges of rows if it is larger than a block. Matrices are never split."""
         count = ceil(self.size / BLOCK)
         if self.matrices or count <= 1:
@@ -87,10 +87,12 @@ class Roles:
         modules = [] if model is None else model.modules()
         self._convolutions = {p for module in modules if isinstance(module, CONVOLUTIONS) for p in module.parameters()}
 
-    def entry(self, parameter: Any, stack: int, columns: slice, local: Tensor) -> Entry:
-        """Return the `Entry` that describes a parameter's location in the stacks."""
+    def entry(self, parameter: Any, stack: int, columns: slice, local: Tensor) -> ParameterEntry:
+        """Return the `ParameterEntry` that describes a parameter's location in the stacks."""
         ranks = parameter.device_mesh.size() if hasattr(parameter, "placements") else 1
-        return Entry(parameter, stack, columns, local, self._matrices(parameter), ceil(parameter.numel() / ranks))
+        return ParameterEntry(
+            parameter, stack, columns, local, self._matrices(parameter), ceil(parameter.numel() / ranks)
+        )
 
     def _matrices(self, parameter: Any) -> int:
         shape = parameter.shape
@@ -106,7 +108,7 @@ class Roles:
 class Layout:
     """The parameters in a list of stacks, ordered by stack and column."""
 
-    entries: Sequence[Entry]
+    entries: Sequence[ParameterEntry]
 
     @classmethod
     def of_rows(cls, rows: ParameterRows, model: nn.Module | None) -> Layout:
@@ -205,9 +207,9 @@ def _within(first: int, last: int, width: int) -> slice:
     return slice(min(max(first, 0), width), min(max(last, 0), width))
 
 
-def _groups(entries: Sequence[Entry], block: int) -> Iterator[list[Entry]]:
+def _groups(entries: Sequence[ParameterEntry], block: int) -> Iterator[list[ParameterEntry]]:
     """Group consecutive tensors into lists of about `block` elements. A matrix larger than that is not split."""
-    group: list[Entry] = []
+    group: list[ParameterEntry] = []
     size = 0
     for part in (part for entry in entries for part in entry.slices()):
         if size >= block // 2 and size + part.size > block:
@@ -219,7 +221,7 @@ def _groups(entries: Sequence[Entry], block: int) -> Iterator[list[Entry]]:
     yield group
 
 
-def _fragment_of(entries: Sequence[Entry], stacks: int) -> Fragment:
+def _fragment_of(entries: Sequence[ParameterEntry], stacks: int) -> Fragment:
     columns = []
     shifted = []
     for stack in range(stacks):

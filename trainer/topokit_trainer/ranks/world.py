@@ -78,7 +78,7 @@ def name_ranks(ranks: Sequence[int]) -> str:
 
 
 @dataclass
-class Traffic:
+class SentBytes:
     """The bytes that one rank has sent. Collective operations are counted as if they used ring algorithms."""
 
     bytes: float = 0.0
@@ -113,7 +113,7 @@ class World:
     group: dist.ProcessGroup | None = None
     why: str = ""
     firewalled: Reachability | None = None
-    traffic: Traffic = field(default_factory=Traffic, compare=False, repr=False)
+    traffic: SentBytes = field(default_factory=SentBytes, compare=False, repr=False)
 
     def linked(self, one: int, other: int) -> bool:
         """Return whether two ranks can exchange messages directly."""

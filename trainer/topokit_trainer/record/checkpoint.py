@@ -37,7 +37,7 @@ MODEL = "model.safetensors" if find_spec("safetensors") else "model.pt"
 
 
 @dataclass
-class Progress:
+class RunProgress:
     """The progress of a run, saved together with the state of its nodes."""
 
     step: int = 0
@@ -80,7 +80,7 @@ class Checkpoints:
         if self.world.rank == 0:
             sign.unlink(missing_ok=True)
 
-    def save(self, nodes: Nodes, progress: Progress, average: nn.Module) -> None:
+    def save(self, nodes: Nodes, progress: RunProgress, average: nn.Module) -> None:
         """Write a checkpoint; all ranks call this together."""
         target = self.folder / f"step-{progress.step:08d}"
         temporary = self.folder / f".{target.name}.tmp"
@@ -119,7 +119,7 @@ class Checkpoints:
                 shutil.rmtree(old.rename(old.with_name(f".{old.name}.tmp")))
         self.world.barrier()
 
-    def progress(self) -> Progress | None:
+    def progress(self) -> RunProgress | None:
         """Return the progress of the latest checkpoint, or None if there is none."""
         if not (complete := self._complete()):
             return None
@@ -128,7 +128,7 @@ class Checkpoints:
         header = read_header(path / "run.json", VERSION, ("trajectory", "progress", "places"), advice)
         self._newest = path, header, advice
         self.planned = require_same_settings(self.folder.parent, header["trajectory"], self.trajectory)
-        return Progress(**header["progress"])
+        return RunProgress(**header["progress"])
 
     def load(self, nodes: Nodes) -> list[int]:
         """Load the checkpoint that `progress` found, and return the nodes that had been lost before it was saved.

@@ -40,7 +40,7 @@ class Exchange:
         self._room = -1  # the size in bytes of the last request for shared memory
         self._inboxes: dict[tuple[int, torch.Size, torch.dtype], Tensor] = {}
 
-    def start(self, parts: Parts, *, lockstep: bool = False, keep: bool = False, mark: bool = False) -> Messages:
+    def start(self, parts: Parts, *, lockstep: bool = False, keep: bool = False, mark: bool = False) -> PendingMessages:
         """Start all sends and receives of one round, without waiting for them.
 
         Parameters
@@ -49,13 +49,13 @@ class Exchange:
             Pairs of a route and the tensors whose rows follow that route.
         lockstep : bool
             Whether all ranks make this call together, with tensors of the same shapes. This allows the use of shared
-            memory. `Messages.done` must then be called before the next round.
+            memory. `PendingMessages.done` must then be called before the next round.
         keep : bool
-            Whether to copy the current values into `Messages.start`. Without a copy, the tensors must not change until
-            `Messages.wait` returns.
+            Whether to copy the current values into `PendingMessages.start`. Without a copy, the tensors must not
+            change until `PendingMessages.wait` returns.
         mark : bool
-            Whether to set the first value of each non-finite row to NaN. `Messages.fine`, of shape (rows, 1), is then
-            true for the finite rows.
+            Whether to set the first value of each non-finite row to NaN. `PendingMessages.fine`, of shape (rows, 1),
+            is then true for the finite rows.
         """
         routes = [route for route, several in parts for _ in several]
         values = [tensor.detach() for _, several in parts for tensor in several]
@@ -74,7 +74,7 @@ class Exchange:
             size = sum(map(len, route.sends.values())) * tensor.shape[1:].numel() * tensor.element_size()
             self.bytes_sent += size
             self.world.traffic.bytes += size
-        messages = Messages(self, routes, values, shared, fine)
+        messages = PendingMessages(self, routes, values, shared, fine)
         if self.world.crowded:  # another NCCL group must not start before these messages are done
             messages.wait()
         return messages
@@ -106,7 +106,7 @@ class Exchange:
         return kept[:rows]
 
 
-class Messages:
+class PendingMessages:
     """The messages of a round in progress. `wait` returns the received rows of each tensor."""
 
     def __init__(

@@ -13,12 +13,12 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from topokit_trainer.connections.downloads import Download
+from topokit_trainer.connections.downloads import StreamDownload
 from topokit_trainer.connections.endpoint import Endpoint
 from topokit_trainer.connections.routes import Peer
 from topokit_trainer.transport import encoding
 from topokit_trainer.transport.encoding import Encoded, UnexpectedItemError
-from topokit_trainer.transport.meter import READ_SIZE, Meter, Progress
+from topokit_trainer.transport.meter import READ_SIZE, Meter, TransferProgress
 from topokit_trainer.transport.outbox import FOLLOWS, GAP
 
 
@@ -29,7 +29,7 @@ class Source(NamedTuple):
     peer: Peer
     path: str
 
-    def open(self) -> Download:
+    def open(self) -> StreamDownload:
         """Start the download. Raise OSError if the peer cannot be reached."""
         return self.endpoint.download(self.peer, self.path)
 
@@ -86,7 +86,7 @@ class Inflow:
             expected = self._expected.get()
 
 
-def _next_message(download: Download, size: int, meter: Meter) -> Tensor | None:
+def _next_message(download: StreamDownload, size: int, meter: Meter) -> Tensor | None:
     marker = _marker(download)
     if marker == GAP:
         return None
@@ -97,13 +97,13 @@ def _next_message(download: Download, size: int, meter: Meter) -> Tensor | None:
     return message
 
 
-def _marker(download: Download) -> bytes:
+def _marker(download: StreamDownload) -> bytes:
     marker = bytearray(1)
     download.fill(memoryview(marker))
     return bytes(marker)
 
 
-def _fill(download: Download, progress: Progress, buffer: memoryview) -> None:
+def _fill(download: StreamDownload, progress: TransferProgress, buffer: memoryview) -> None:
     for start in range(0, len(buffer), READ_SIZE):
         part = buffer[start : start + READ_SIZE]
         download.fill(part)

@@ -18,7 +18,7 @@ BAR_AFTER = 2.0  # seconds of a transfer before a terminal shows a bar
 LINE_EVERY = 30.0  # seconds between two lines of progress where stderr is not a terminal
 
 
-class Progress:
+class TransferProgress:
     """Tracks the progress of one transfer, and shows it on stderr.
 
     Parameters
@@ -86,7 +86,7 @@ class Meter:
 
     Attributes
     ----------
-    exchange : Progress
+    exchange : TransferProgress
         The combined progress of all messages of the current exchange.
 
     Examples
@@ -107,7 +107,7 @@ class Meter:
         self.exchange = self._progress("exchange with")
 
     @contextmanager
-    def item(self) -> Iterator[Progress]:
+    def item(self) -> Iterator[TransferProgress]:
         """Yield the progress of one download, such as that of a state."""
         with closing(self._progress("download from")) as progress:
             yield progress
@@ -125,8 +125,8 @@ class Meter:
             self._seconds = 0.0
         return taken
 
-    def _progress(self, what: str) -> Progress:
-        return Progress(None if self._peer is None else f"{what} {self._peer}", self._count)
+    def _progress(self, what: str) -> TransferProgress:
+        return TransferProgress(None if self._peer is None else f"{what} {self._peer}", self._count)
 
     def _count(self, size: int, seconds: float) -> None:
         with self._lock:

@@ -46,7 +46,7 @@ BACKOFF = 5e-5, 1e-3  # the initial and the maximum number of seconds between po
 PUT, READ = 0, LINE // 8  # the indices of the two counters, each in its own cache line
 
 
-class Block:
+class SharedBlock:
     """One rank's shared memory: two counters, the data slots, and the file whose lock shows that the rank is alive."""
 
     def __init__(self, file: int, size: int) -> None:
@@ -71,7 +71,7 @@ class SharedMemory:
         The seconds to wait for another rank before raising `PeerLostError`.
     """
 
-    def __init__(self, rank: int, blocks: dict[int, Block], timeout: float) -> None:
+    def __init__(self, rank: int, blocks: dict[int, SharedBlock], timeout: float) -> None:
         self.rank, self.timeout = rank, timeout
         self.peers = frozenset(blocks) - {rank}
         self._blocks, self._own = blocks, blocks[rank]
@@ -102,7 +102,7 @@ class SharedMemory:
             and _is_reserved(files[world.rank], length)
         )
         shared = [peer for peer in near if ready[peer]] if ready[world.rank] else []
-        blocks = {peer: Block(files.pop(peer), size) for peer in shared}
+        blocks = {peer: SharedBlock(files.pop(peer), size) for peer in shared}
         for file in files.values():
             os.close(file)
         return cls(world.rank, blocks, timeout) if len(blocks) > 1 else None
@@ -179,7 +179,7 @@ def _fence() -> None:
         pass
 
 
-def _has_ended(block: Block) -> bool:
+def _has_ended(block: SharedBlock) -> bool:
     try:
         fcntl.lockf(block.file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError:
