@@ -81,7 +81,7 @@ def plan_keywords(
 ) -> None:
     """Construct a `topokit.Plan` from keywords that are now fields of its ``method`` and its ``task``."""
     init(plan, *args, **kwargs)
-    parts = {
+    parts: dict[str, dict[str, Any]] = {
         "method": {"algorithm": algorithm, "options": options},
         "task": {"known_factor": steps, "optimizer": optimizer},
     }
