@@ -271,7 +271,7 @@ def test_options_belong_to_algorithms_and_are_refused_by_others(option):
     for name in ALGORITHMS:
         needed = {given: chosen for given, chosen in NEEDED.get(name, {}).items() if given != option}
         if name in DILOCO_KIND and option == "outer_every":
-            assert settings(algorithm=name, outer_every=value).local_steps == value
+            assert settings(algorithm=name, outer_every=value).canonical().local_steps == value
         elif option in ALGORITHMS[name].options:
             assert getattr(settings(algorithm=name, **{**outer, **needed, option: value}), option) == value
         else:
