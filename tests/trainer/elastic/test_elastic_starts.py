@@ -9,6 +9,7 @@ import torch
 from elastic_threads import EVERY, WAIT, Killed, are_equal, assert_replays, events, run_sites, two_layers, vector
 from numpy.testing import assert_array_equal
 
+from topokit_cli.main import main
 from topokit_trainer.elastic import joining
 
 WIDE = partial(two_layers, 100)
@@ -176,3 +177,22 @@ def test_a_site_that_fetches_a_finished_run_gets_the_saved_model_and_not_the_slo
     own = {"a": {"before": loading(finished.mixer.state_dict())}}
     sites = run_sites("ac", own, steps=EVERY)
     assert_array_equal(sites["c"].last, finished.last)
+
+
+def test_finished_sites_that_start_again_neither_wait_nor_refuse_each_other():
+    """Site b comes to the quorum at which a leaves."""
+    first = run_sites("ab", steps=EVERY, outer="average")
+
+    def load(site):
+        site.mixer.load_state_dict(first[site.name].mixer.state_dict())
+        site.mixer._participant.last_step = EVERY  # as the callbacks set it
+
+    own = {"a": {"after": lambda site: site.run.start("b")}}
+    again = run_sites("a", own, before=load, steps=EVERY, outer="average", min_sites=2)
+    assert_array_equal(again["b"].last, first["b"].last)
+
+
+def test_topokit_sites_finds_the_log_in_the_output_folder_of_a_trainer(tmp_path, capsys):
+    run_sites("a", steps=EVERY, log=tmp_path / "sites")
+    assert main(["sites", str(tmp_path)]) == 0
+    assert "a began the run" in capsys.readouterr().out

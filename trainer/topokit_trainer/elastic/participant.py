@@ -127,6 +127,8 @@ class Participant:
         told = False
         while True:
             quorum = self._meet(closing=closing)
+            if quorum.leader.leaves and not quorum.accepted and self._has_finished():  # it needs no other site
+                continue
             if not self.admission.admits(quorum):
                 continue
             if awaited := self._awaited(quorum):
@@ -146,6 +148,10 @@ class Participant:
             elif self._take_part(quorum) and not (self._replay and self._replay.is_due(0)):
                 return
             closing = False
+
+    def _has_finished(self) -> bool:
+        """Return whether this site's state is at the run's last step."""
+        return 0 < self.last_step <= self._state.position.step
 
     def _awaited(self, quorum: Quorum) -> str:
         """Return what the run is waiting for before it begins or resumes, or an empty string."""
@@ -187,9 +193,8 @@ class Participant:
         members = self.members
         data = {DATA: str(state.position.data)} if state.position.data else {}
         lost = members.incomplete or not all(all(peers.values()) for peers in members.fetched.values())
-        has_finished = 0 < self.last_step <= state.position.step  # no steps are left for which to wait
         changing = {
-            "min_sites": 1 if has_finished else int(self._min_sites),
+            "min_sites": 1 if self._has_finished() else int(self._min_sites),
             "threads": torch.get_num_threads(),
             "settings": data,
             "relayed": self._ranks.relayed(),
