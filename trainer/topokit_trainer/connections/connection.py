@@ -206,6 +206,8 @@ def describe_failure(error: OSError) -> str:
         return "no answer; a firewall may block the port"
     if isinstance(error, ConnectionRefusedError):
         return "connection refused; nothing listens at that port"
+    if isinstance(error, ssl.SSLEOFError):  # as behind a forwarded port at whose end nothing listens
+        return "the peer has closed the connection"
     return error.strerror or str(error)
 
 
