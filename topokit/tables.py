@@ -5,12 +5,34 @@ from __future__ import annotations
 import csv
 import io
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from html import escape
+from itertools import accumulate
+from math import floor, isclose, isfinite, log10
 from typing import TypeGuard
 
-LATEX_ESCAPES = {letter: f"\\{letter}" for letter in "{}&%$#_"}
-LATEX_ESCAPES |= {"\\": r"\textbackslash{}", "^": r"\textasciicircum{}", "~": r"\textasciitilde{}"}
+from topokit.errors import InputError
+
+ESCAPED = {letter: f"\\{letter}" for letter in "{}&%$#_"}
+ESCAPED |= {"\\": r"\textbackslash{}", "^": r"\textasciicircum{}", "~": r"\textasciitilde{}"}
+ESCAPED |= {letter: f"${letter}$" for letter in "<>|"}  # LaTeX's default text font has other glyphs there
+ESCAPED |= {letter: f"{{{letter}}}" for letter in "[*"}  # at the start of a row, they would be options of \\
+LATEX_ESCAPES = str.maketrans(ESCAPED)
+FORMULA = re.compile(r"(\$(?!\s)[^$\n]+(?<![\s\\])\$(?!\d))")
+NOT_MATH = re.compile(r"[%&#]|\^\^|\\(\\|input|include|open|read|write|csname|catcode|[egx]?def|let|begin|end)")
+MAX_DIGITS = 7  # a column of LaTeX whose numbers would need more digits uses powers of ten
+
+
+@dataclass(frozen=True)
+class Mean:
+    """A cell with a mean over seeds. Its `spread` is the standard deviation, or the minimum and the maximum."""
+
+    value: float
+    spread: tuple[float, ...] = ()
+
+    def __str__(self) -> str:
+        return show(self.value) + ("", " ± {:.2g}", " ({:.4g} to {:.4g})")[len(self.spread)].format(*self.spread)
 
 
 def format_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> list[str]:
@@ -60,40 +82,121 @@ def to_csv(columns: Sequence[str], rows: Sequence[Mapping[str, object]]) -> str:
 
 
 def to_latex(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
-    r"""Return a LaTeX table in booktabs style. Cells are escaped, but headings are not: they must be LaTeX.
+    r"""Return a LaTeX table in booktabs style. The numbers of a column have equal decimals.
+
+    Text in cells is escaped, except for ``$...$``. Headings are not escaped: they must be LaTeX.
 
     Examples
     --------
-    >>> print(to_latex(["topology", "$h$"], [["de_bruijn", 1.5e7], ["ring", None]]), end="")
-    \begin{tabular}{lr}
+    >>> print(to_latex(["topology", "gap", "$h$"], [["de_bruijn", 0.71, 1.5e7], ["$C_n$", 0.69972, None]]), end="")
+    \begin{tabular}{lrl}
     \toprule
-    topology & $h$ \\
+    topology & gap & $h$ \\
     \midrule
-    de\_bruijn & $1.5 \times 10^{7}$ \\
-    ring & -- \\
+    de\_bruijn & 0.7100 & 1.50$\times 10^{7}$ \\
+    $C_n$ & 0.6997 & -- \\
     \bottomrule
     \end{tabular}
     """
-    words = [any(isinstance(row[i], str | bool) for row in rows) for i in range(len(headings))]
+    columns = [_latex_column([row[i] for row in rows]) for i in range(len(headings))]
     lines = [
-        rf"\begin{{tabular}}{{{''.join('l' if word else 'r' for word in words)}}}",
+        rf"\begin{{tabular}}{{{''.join(alignment for alignment, _ in columns)}}}",
         r"\toprule",
         " & ".join(headings) + r" \\",
         r"\midrule",
-        *(" & ".join(map(_cell, row)) + r" \\" for row in rows),
+        *(" & ".join(row) + r" \\" for row in zip(*(cells for _, cells in columns), strict=True)),
         r"\bottomrule",
         r"\end{tabular}",
     ]
     return "".join(f"{line}\n" for line in lines)
 
 
-def _cell(value: object) -> str:
-    if value is None:
-        return "--"
-    text = show(value)
-    if is_number(value):
-        return re.sub(r"^(.*)e([+-])0*(\d+)$", lambda m: rf"${m[1]} \times 10^{{{m[2].strip('+')}{m[3]}}}$", text)
-    return "".join(LATEX_ESCAPES.get(letter, letter) for letter in text)
+def _latex_column(values: Sequence[object]) -> tuple[str, list[str]]:
+    """Return the alignment of a column, and its cells."""
+    cells = ["--" if value is None else _latex_text(show(value)) for value in values]
+    numbers = {k: found for k, value in enumerate(values) if (found := _finite(value)) is not None}
+    if not numbers:
+        return "l", cells
+    decimals = _decimals(numbers.values())
+    if decimals is None:
+        return "l", [_scientific(numbers[k]) if k in numbers else cell for k, cell in enumerate(cells)]
+    parts = {k: _fixed(number, decimals) for k, number in numbers.items()}
+    widest = max((spread for _, spread in parts.values()), key=len)
+    for k, (mean, spread) in parts.items():
+        # Blank space in place of a missing or shorter spread keeps the decimal points of the means aligned.
+        blank = "0" * (len(widest) - len(spread)) if spread else widest
+        cells[k] = mean + spread + (rf"\phantom{{{blank}}}" if blank else "")
+    return "r", cells
+
+
+def _finite(value: object) -> Mean | None:
+    """Return a numeric cell as a `Mean`, or None if the cell is not a finite number."""
+    number = Mean(value) if is_number(value) else value
+    return number if isinstance(number, Mean) and all(map(isfinite, (number.value, *number.spread))) else None
+
+
+def _decimals(numbers: Collection[Mean]) -> int | None:
+    """Return the number of decimals for a column, or None if the column needs powers of ten."""
+    exponents = [floor(log10(abs(number.value))) for number in numbers if number.value] or [0]
+    # Four significant digits for the largest number and at least two for the smallest, unless they end earlier.
+    most = max(0, 3 - max(exponents), 1 - min(exponents))
+    every = [value for number in numbers for value in (number.value, *number.spread)]
+    decimals = next((d for d in range(most) if all(isclose(round(value, d), value) for value in every)), most)
+    return decimals if max(0, *exponents) + 1 + decimals <= MAX_DIGITS else None
+
+
+def _fixed(number: Mean, decimals: int, unit: float = 1.0) -> tuple[str, str]:
+    """Return the LaTeX of a mean and of its spread, in multiples of `unit`."""
+    mean, *spread = (f"{value / unit:.{decimals}f}".replace("-", "$-$") for value in (number.value, *number.spread))
+    return mean, ("", r" $\pm$ {}", " ({} to {})")[len(spread)].format(*spread)
+
+
+def _scientific(number: Mean) -> str:
+    exponent = int(f"{number.value:.2e}".partition("e")[2])
+    mean, spread = _fixed(number, 2, 10.0**exponent)
+    if exponent == 0:
+        return mean + spread
+    digits = f"({mean}{spread})" if spread else mean
+    return rf"{digits}$\times 10^{{{exponent}}}$"
+
+
+def _latex_text(text: str) -> str:
+    return "".join(part if is_math else part.translate(LATEX_ESCAPES) for part, is_math in split_math(text))
+
+
+def split_math(text: str) -> list[tuple[str, bool]]:
+    """Split a label into its parts, and return each with whether it is a formula ``$...$``.
+
+    A formula has balanced braces, no space next to its dollar signs, and no digit after it. The rest is plain text.
+
+    Examples
+    --------
+    >>> split_math("ring $C_n$"), split_math("$5 or $6")
+    ([('ring ', False), ('$C_n$', True)], [('$5 or $6', False)])
+    """
+    parts = enumerate(FORMULA.split(text))
+    return [(part, k % 2 == 1 and _is_only_math(part)) for k, part in parts if part]
+
+
+def _is_only_math(formula: str) -> bool:
+    """Return whether a formula stays within its table cell. Names may come from other people's files."""
+    unescaped = re.sub(r"\\[{}%&#]", "", formula)
+    depths = list(accumulate((letter == "{") - (letter == "}") for letter in unescaped))
+    return min(depths) == depths[-1] == 0 and not NOT_MATH.search(unescaped)
+
+
+def find_column(key: str, known: Mapping[str, str]) -> str:
+    """Return the name of the column that `key` selects; `known` maps the names of the columns to their headings.
+
+    An exact match with a name or a heading is tried first, then a prefix, then a substring.
+    """
+    for fits in (str.__eq__, str.startswith, str.__contains__):
+        if matches := [name for name, heading in known.items() if key and (fits(name, key) or fits(heading, key))]:
+            break
+    if len(matches) != 1:
+        problem = "several columns match" if matches else "there is no column"
+        raise InputError(f"{problem} {key!r}; the columns are {', '.join(matches or known)}")
+    return matches[0]
 
 
 def to_html(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> str:

@@ -12,6 +12,7 @@ from topokit.sizes import SWEEP
 from topokit.tables import distinct
 from topokit_cli.network_options import NetworkOptions
 from topokit_cli.options import (
+    CSV,
     FIGURE_WIDTH,
     GRAPH,
     JSON,
@@ -81,7 +82,7 @@ def compare(
     ),
     labels: list[str] = LABELS,
     json: bool = JSON,
-    csv: bool = option(False, "--csv", "Print results as CSV."),
+    csv: bool = CSV,
     eigenvalues: bool = option(
         False, "--eigenvalues", "Add all eigenvalues to the output of --csv, separated by spaces."
     ),
@@ -227,7 +228,9 @@ def _print_csv(table: Comparison, eigenvalues: bool) -> None:
 
 def _print_latex(table: Comparison) -> None:
     out.data(table.to_latex())
-    if len(table.columns) > PAGE:
+    if not table.selected:
+        out.note("only the main columns are shown, so that the table fits a page; select others with --columns")
+    elif len(table.columns) > PAGE:
         out.note(f"{len(table.columns)} columns do not fit on a page: select fewer, such as --columns gap,exact")
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
 from topokit_cli.network_options import NetworkOptions
-from topokit_cli.options import FIGURE_WIDTH, JSON, LATEX, PLOT, argument, option, refuse
+from topokit_cli.options import CSV, FIGURE_WIDTH, JSON, LATEX, PLOT, argument, option, refuse
 from topokit_cli.output import out
 from topokit_cli.sources import check_figure, write_figure
 
@@ -17,7 +17,14 @@ if TYPE_CHECKING:
 
 def compare_runs(
     runs: list[Path] = argument("Run folders, as written by `topokit train --out`.", "RUN..."),
+    columns: str | None = option(
+        None,
+        "--columns",
+        "Show only these columns, such as 'accuracy,worst,MB': headings, their prefixes, or columns of metrics.csv.",
+        "KEY,...",
+    ),
     json: bool = JSON,
+    csv: bool = CSV,
     latex: bool = LATEX,
     labels: list[str] = option(
         [], "--label", "Rename a row with NAME=LABEL, or pass one label per row, in the order of the table.", "TEXT"
@@ -57,15 +64,20 @@ def compare_runs(
 
     if (against != "step" or metrics) and not plot:
         refuse("--metric" if metrics else "--against", "it only applies with --plot")
-    if json and latex:
-        refuse("--latex", "pass only one of --json and --latex")
+    if json + csv + latex > 1:
+        refuse("--latex" if latex else "--csv", "pass only one of --json, --csv and --latex")
+    if json and columns:
+        refuse("--columns", "it does not apply to --json, which prints all metrics of every run")
     _check_prediction(against, step_time, bandwidth or links, latency)
     check_figure(plot)
     found = read(runs, labels)
+    keys = [key.strip() for key in columns.split(",")] if columns else None
     if json:
         out.json([{"run": run.name, "finished": run.finished, **run.rows[-1]} for run in found.records], indent=2)
+    elif csv or latex:
+        out.data(found.to_csv(keys) if csv else found.to_latex(keys))
     else:
-        out.data(found.to_latex() if latex else f"{found}\n")
+        out.table(*found.table(keys))
     for note in found.notes:
         out.note(f"note: {note}")
     if not plot:

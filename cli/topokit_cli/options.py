@@ -45,6 +45,7 @@ NODES = option(None, "--nodes -n", "Number of nodes; required with a topology na
 WEIGHTS = option(None, "--weights", "Edge weights of a named graph; see `topokit list weights`.", "NAME")
 JSON = option(False, "--json", "Print JSON.")
 LATEX = option(False, "--latex", "Print a LaTeX table (needs the booktabs package).")
+CSV = option(False, "--csv", "Print results as CSV.")
 FIGURE_WIDTH = option(
     None, "--figure-width", "Figure width in inches; 3.3 fits one column of a paper.", "INCHES", min=2, max=50
 )

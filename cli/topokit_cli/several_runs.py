@@ -66,7 +66,7 @@ def train_missing(runs: Sequence[Run], train: Callable[[Run], Evaluations]) -> d
     for number, run in enumerate(runs, 1):
         out.note(f"{run.name} ({number} of {len(runs)})")
         try:
-            found[run] = _finished(run) or train(run)
+            found[run] = _train_and_label(run, number, train)
         except typer.Exit as error:  # the ranks have already printed the reason
             if error.exit_code == INTERRUPTED:
                 raise
@@ -74,6 +74,18 @@ def train_missing(runs: Sequence[Run], train: Callable[[Run], Evaluations]) -> d
             _, reason = explain(error) or (1, format_exc())
             out.error(f"{run.name}: {reason}")
     return found
+
+
+def _train_and_label(run: Run, position: int, train: Callable[[Run], Evaluations]) -> Evaluations:
+    """Train a run unless it has finished. Store its method's name in its folder, even if training is interrupted."""
+    from topokit_trainer.record.runs import write_method
+
+    try:
+        return _finished(run) or train(run)
+    finally:
+        folder = run.config.out
+        if folder is not None and (folder / "metrics.jsonl").exists():
+            write_method(folder, run.method, position)
 
 
 def _finished(run: Run) -> Evaluations | None:

@@ -15,7 +15,7 @@ import typer
 from topokit.errors import InputError
 from topokit_cli.command import Command, show_all
 from topokit_cli.failures import BAD_INPUT
-from topokit_cli.options import FIGURE_WIDTH, JSON, argument, option, refuse
+from topokit_cli.options import FIGURE_WIDTH, JSON, LATEX, argument, option, refuse
 from topokit_cli.output import out
 from topokit_cli.several_runs import Evaluations, check_all, train_missing
 from topokit_cli.sources import check_figure, write_figure
@@ -152,7 +152,7 @@ class TrainCommand(Command):
     """The train command, whose ``--help`` hides the rarely used options."""
 
     rare = (
-        *("config_file", "weights", "vary", "survive", "restarts"),
+        *("config_file", "weights", "vary", "survive", "restarts", "latex"),
         *(f.name for f in fields(Curves)),
         *(f.name for f in fields(TrainConfig) if not f.metadata["everyday"]),
     )
@@ -217,6 +217,7 @@ def train(
         False, "--help-all", "Show all options and exit.", heading="Output", callback=show_all, is_eager=True
     ),
     json: bool = JSON,
+    latex: bool = LATEX,
 ) -> None:
     """Train a model with a decentralized algorithm, in one process or several.
 
@@ -243,6 +244,8 @@ def train(
     for name in ("metric", "against", "figure_width"):
         if curves.plot is None and _was_typed(context, name):
             refuse(flag(name), "it only applies with --plot")
+    if json and latex:
+        refuse("--latex", "pass only one of --json and --latex")
     curves.check()
     options = {"nodes": nodes, "weights": weights, **vars(settings)}
     given = {name: value for name, value in options.items() if _was_typed(context, name)}
@@ -250,12 +253,12 @@ def train(
     if not is_settings_file(schedules[0]):
         given["schedule"] = schedules
     runs = plan(methods_of(context.meta.get(FILE, {}), given))
-    if any(run.config.search_active for run in runs) and (len(runs) > 1 or curves.plot):
-        refuse("--search-active", "it needs exactly one schedule and one seed, and does not support --plot")
+    if any(run.config.search_active for run in runs) and (len(runs) > 1 or curves.plot or latex):
+        refuse("--search-active", "it needs exactly one schedule and one seed, and does not support --plot or --latex")
     if len(runs) == 1:
-        _train_one(runs[0], launch, curves, json)
+        _train_one(runs[0], launch, curves, json, latex)
     else:
-        _train_several(runs, launch, curves, json)
+        _train_several(runs, launch, curves, json, latex)
 
 
 def _was_typed(context: typer.Context, name: str) -> bool:
@@ -271,7 +274,7 @@ def _switch(word: str) -> str:
     return name
 
 
-def _train_one(run: Run, launch: Launch, curves: Curves, json: bool) -> None:
+def _train_one(run: Run, launch: Launch, curves: Curves, json: bool, latex: bool) -> None:
     from topokit_trainer.record.runs import Record, Runs
 
     rows = launch.train(run)
@@ -281,12 +284,12 @@ def _train_one(run: Run, launch: Launch, curves: Curves, json: bool) -> None:
     elif run.config.search_active:
         _show_search(rows[-1], folder)
     else:
-        out.text(str(Runs([Record("", run.config, None, rows)], [folder.name if folder else run.source])))
+        _show_table(Runs([Record("", run.config, None, rows)], [folder.name if folder else run.source]), latex)
     if curves.plot is not None:
         curves.draw(Runs([Record(run.name, run.config, run.schedule, rows, method=run.method)]))
 
 
-def _train_several(runs: Sequence[Run], launch: Launch, curves: Curves, json: bool) -> None:
+def _train_several(runs: Sequence[Run], launch: Launch, curves: Curves, json: bool, latex: bool) -> None:
     from topokit_trainer.record.runs import Record, Runs
 
     check_all(runs, launch.check)
@@ -296,12 +299,19 @@ def _train_several(runs: Sequence[Run], launch: Launch, curves: Curves, json: bo
         chosen = {record.name for seeds in table.methods.values() for record in seeds}
         out.json([_described(run) | {"chosen": run.name in chosen} | rows[-1] for run, rows in done.items()], indent=2)
     elif done:
-        out.text(str(table))
+        _show_table(table, latex)
     for note in table.notes:
         out.note(note)
     curves.draw(table)
     if len(done) < len(runs):
         raise typer.Exit(BAD_INPUT)
+
+
+def _show_table(table: Runs, latex: bool) -> None:
+    if latex:
+        out.data(table.to_latex())
+    else:
+        out.text(str(table))
 
 
 def _described(run: Run) -> dict[str, Any]:

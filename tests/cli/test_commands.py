@@ -206,7 +206,7 @@ def test_compare_sweeps_over_sizes_and_seeds(run, tmp_path, monkeypatch):
     assert (tmp_path / "gap.pdf").exists()
     assert json.loads(run(*sweep, "--json").stdout)[0]["gap_per_round"] == float(rows[0]["gap_per_round"])
     lines = run(*sweep, "--latex").stdout.splitlines()
-    assert (lines[0], lines[-1]) == (r"\begin{tabular}{lrll}", r"\end{tabular}")
+    assert (lines[0], lines[-1]) == (r"\begin{tabular}{lrlr}", r"\end{tabular}")
     assert {line.count("&") for line in lines if "&" in line} == {3}
 
 

@@ -90,12 +90,12 @@ def test_names_are_trained_at_the_rate_that_validation_chooses(run, tmp_path):
     assert json.loads(again.stdout)["validation_loss"] == rows[1]["validation_loss"]
     network = ("--against", "predicted", "--bandwidth", "1Gbit/s", "--step-time", "1ms")
     shown = run("compare-runs", "runs", "--latex", "--label", "a_b", "--plot", "p.pdf", *network)
-    assert (shown.status, r"a\_b & 0.1 & 6 &" in shown.stdout) == (0, True)
+    assert (shown.status, r"a\_b & 0.1 & 0." in shown.stdout) == (0, True)
     assert "--sigma" in run("compare", "ring", "-n", 4, "--from-run", "again").stderr
 
 
 def test_labels_go_to_rows_by_name_or_in_order(run):
-    run("train", "star.json", "ring.json", *OPTIONS, "--out", "runs")
+    run("train", "ring.json", "star.json", *OPTIONS, "--out", "runs")
 
     def compare(*labels):
         return run("compare-runs", "runs", *(f"--label={label}" for label in labels))
@@ -142,3 +142,18 @@ def test_mistakes_in_settings_are_named(run, tmp_path):
     assert "the schedule is empty" in run("train", "empty.TOML").stderr
     refused = run("train", "ring.json", "--algorithm", "mine:Mine,beta=0.1,0.3")
     assert "mine:Mine,beta=0.1,mine:Mine,beta=0.3" in refused.stderr
+
+
+def test_compare_runs_has_the_names_and_the_order_of_the_methods(run, tmp_path):
+    methods = '"ring (ours)" = { schedule = "ring.json" }\n"D-SGD, star" = { schedule = "star.json" }\n'
+    (tmp_path / "e.toml").write_text(f"[methods]\n{methods}")
+    trained = run("train", "e.toml", *OPTIONS, "--out", "runs", "--latex").stdout
+    assert [line.split(" & ")[0] for line in trained.splitlines()[4:6]] == ["ring (ours)", "D-SGD, star"]
+    assert run("compare-runs", "runs", "--latex").stdout == trained
+    # A row can also be named by its folders.
+    shown = run("compare-runs", "runs", "--csv", "--columns", "steps", "--label", "D-SGD-star=B").stdout
+    assert shown.splitlines() == ["run,seeds,steps,steps std", "ring (ours),1,6,", "B,1,6,"]
+    assert "there is no column 'los s'" in run("compare-runs", "runs", "--columns", "los s").stderr
+    # Another run in the same folder does not inherit the name.
+    run("train", "ring.json", *OPTIONS, "--out", "runs/D-SGD-star-seed0", "--overwrite")
+    assert "D-SGD, star" not in run("compare-runs", "runs").stdout

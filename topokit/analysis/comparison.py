@@ -166,7 +166,7 @@ def compare(
     rows = _with_transients(rows, chosen, sigma, zeta, left_out)
     if network is not None and size is not None:
         rows += _competitors(schedules, network, size, sigma, zeta, left_out)
-    return Comparison(tuple(rows), _shown_columns(rows, schedules, chosen, swept), tuple(left_out))
+    return Comparison(tuple(rows), _shown_columns(rows, schedules, chosen, swept), tuple(left_out), bool(chosen))
 
 
 def _listed(given: Any, kind: type) -> list[Any]:

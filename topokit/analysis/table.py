@@ -12,7 +12,7 @@ from topokit.analysis.figures import columns as all_columns
 from topokit.analysis.report import Report
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit.tables import format_table, is_number, show, to_csv, to_html, to_latex
+from topokit.tables import Mean, find_column, format_table, is_number, show, to_csv, to_html, to_latex
 
 NAME = Column("name", "schedule", "topology", of_row=True)
 VARIED = (  # the columns that can differ between schedules of the same topology
@@ -21,6 +21,8 @@ VARIED = (  # the columns that can differ between schedules of the same topology
     Column("seed", "seed", "seed", of_row=True),
 )
 EIGENVALUES = Column("eigenvalues", "eigenvalues", "eigenvalues", "_eigenvalues_text")
+# The columns of a LaTeX table if the user selects none. Together, they fit the width of a page.
+MAIN = ("name", "max_degree", "period", "gap_per_round", "exact_averaging", "worst_case_rounds", "seconds_to_shrink")
 
 
 @dataclass(frozen=True)
@@ -48,17 +50,9 @@ class Compared:
 
 def columns_named(keys: Sequence[str]) -> tuple[Column, ...]:
     """Find columns by key or heading. An exact match is tried first, then a prefix, then a substring."""
-    known = (NAME, *all_columns(), *VARIED, EIGENVALUES)
-    found = []
-    for key in keys:
-        for fits in (str.__eq__, str.startswith, str.__contains__):
-            if matches := [column for column in known if key and (fits(column.key, key) or fits(column.heading, key))]:
-                break
-        if len(matches) != 1:
-            problem = "several columns match" if matches else "there is no column"
-            raise InputError(f"{problem} {key!r}; the columns are {', '.join(each.key for each in matches or known)}")
-        found.append(matches[0])
-    return tuple(found)
+    known = {column.key: column for column in (NAME, *all_columns(), *VARIED, EIGENVALUES)}
+    headings = {key: column.heading for key, column in known.items()}
+    return tuple(known[find_column(key, headings)] for key in keys)
 
 
 @dataclass(frozen=True)
@@ -73,11 +67,14 @@ class Comparison:
     left_out : tuple of str
         Notes on what was omitted from the table and why: schedules that do not exist, all-reduces that need a missing
         link, and bounds that are not comparable.
+    selected : bool
+        Whether the columns were selected. If not, `to_latex` shows only the main columns.
     """
 
     compared: tuple[Compared, ...]
     columns: tuple[Column, ...]
     left_out: tuple[str, ...] = ()
+    selected: bool = True
 
     @cached_property
     def rows(self) -> list[dict[str, Cell]]:
@@ -90,7 +87,8 @@ class Comparison:
 
     def to_latex(self) -> str:
         """Return the table in LaTeX, for the package booktabs."""
-        return to_latex(*self._over_seeds(latex=True))
+        columns = [column for column in self.columns if self.selected or column.key in MAIN]
+        return to_latex(*self._over_seeds(columns, latex=True))
 
     def to_pandas(self) -> Any:
         """Return the rows as a pandas DataFrame. Raise `InputError` if pandas is not installed."""
@@ -101,14 +99,14 @@ class Comparison:
         return pandas.DataFrame(self.rows, columns=[column.key for column in self.columns])
 
     def __str__(self) -> str:
-        return "\n".join(format_table(*self._over_seeds()))
+        return "\n".join(format_table(*self._over_seeds(self.columns)))
 
     def _repr_html_(self) -> str:
-        return to_html(*self._over_seeds())
+        return to_html(*self._over_seeds(self.columns))
 
-    def _over_seeds(self, *, latex: bool = False) -> tuple[list[str], list[list[Cell]]]:
+    def _over_seeds(self, shown: Sequence[Column], *, latex: bool = False) -> tuple[list[str], list[list[Cell | Mean]]]:
         """Return the headings and rows of the table, with rows that differ only in their seed merged."""
-        columns = [column for column in self.columns if column.key != "seed"]
+        columns = [column for column in shown if column.key != "seed"]
         groups: dict[Any, list[dict[str, Cell]]] = {}
         for place, compared in enumerate(self.compared):
             row = self.rows[place]
@@ -120,14 +118,14 @@ class Comparison:
         return [column.latex if latex else column.heading for column in columns], table
 
 
-def _summary(cells: Sequence[Cell]) -> Cell:
+def _summary(cells: Sequence[Cell]) -> Cell | Mean:
     """Merge the cells of several seeds into one cell. Numbers are shown as their mean and range."""
     different = sorted({cell for cell in cells if cell is not None}, key=str)
     if len(different) < 2:
         return different[0] if different else None
     if all(map(is_number, different)):
         numbers = [float(cell) for cell in cells if cell is not None]
-        return f"{sum(numbers) / len(numbers):.4g} ({min(numbers):.4g} to {max(numbers):.4g})"
+        return Mean(sum(numbers) / len(numbers), (min(numbers), max(numbers)))
     return " or ".join(map(show, different))
 
 

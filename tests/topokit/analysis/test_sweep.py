@@ -111,8 +111,31 @@ def test_tables_for_people_show_the_mean_and_the_spread():
     spread = f"{np.mean(gaps):.4g} ({min(gaps):.4g} to {max(gaps):.4g})"
     assert str(table).splitlines()[2].split() == ["random-regular", "16", "uniform", *spread.split(), "1"]
     assert f"<td>{spread}</td>" in table._repr_html_()
+    spread = f"{np.mean(gaps):.4f} ({min(gaps):.4f} to {max(gaps):.4f})"
     assert rf"random-regular & 16 & uniform & {spread} & 1 \\" in table.to_latex()
     assert len(table.to_csv().splitlines()) == 1 + 1 + 4
+
+
+def test_latex_shows_the_main_columns_unless_others_are_selected():
+    lines = topokit.compare(["ring", "hypercube"], 16).to_latex().splitlines()
+    assert lines[2] == r"topology & degree & $\tau$ & gap & exact & rounds, worst \\"
+    assert [line.split(" & ")[3] for line in lines[4:6]] == ["0.0507", "0.4000"]
+    assert "contraction" in topokit.compare("ring", 16, columns=["contraction"]).to_latex()
+
+
+@pytest.mark.parametrize(
+    ("label", "latex"),
+    [
+        (r"$G_{\sqrt n}$, 5%", r"$G_{\sqrt n}$, 5\%"),
+        ("$5 or $6", r"\$5 or \$6"),
+        ("[a] <b>", "{[}a] $<$b$>$"),
+        ("$a}$", r"\$a\}\$"),
+        ("$a&b$", r"\$a\&b\$"),
+        (r"$\input x$", r"\$\textbackslash{}input x\$"),
+    ],
+)
+def test_only_formulas_in_labels_are_latex(label, latex):
+    assert topokit.compare({label: "ring"}, 4, columns=["period"]).to_latex().splitlines()[4] == rf"{latex} & 1 \\"
 
 
 def test_pandas_is_asked_for_only_where_it_is_needed(monkeypatch):

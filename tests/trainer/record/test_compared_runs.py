@@ -1,5 +1,7 @@
 """Runs side by side: seeds, the choice of the learning rate, validation data, and the constants of gradients."""
 
+import csv
+from dataclasses import replace
 from itertools import product
 
 import numpy as np
@@ -56,3 +58,41 @@ def test_sigma_and_zeta_are_those_of_the_gradients_of_all_samples(tmp_path):
     variance = of_nodes.var(axis=1, ddof=1).sum(axis=1).mean() * (1 / config.batch_size - 1 / of_nodes.shape[1])
     expected = {"sigma": variance**0.5, "zeta": of_nodes.mean(axis=1).var(axis=0).sum() ** 0.5}
     assert gradient_spread(tmp_path, 200) == pytest.approx(expected, rel=0.05)
+
+
+def two_methods(**more):
+    """Two methods with two seeds each, whose accuracies are 0.7, 0.72 and 0.6997, 0.6997."""
+    records = []
+    for method, algorithm, accuracies in (
+        ("$G_1$ & co", "dsgd", (0.7, 0.72)),
+        ("GT", "gradient-tracking", [0.6997] * 2),
+    ):
+        for seed, accuracy in enumerate(accuracies):
+            row = {"step": 9, "accuracy": accuracy, "bytes_sent_per_node": 2.5e6, "train_loss": 4.8e-9 * (seed + 1)}
+            config = TrainConfig(algorithm=algorithm, seed=seed, steps=20)
+            records.append(Record(f"{algorithm}-seed{seed}", config, design("ring", 4), [row], method=method, **more))
+    return records
+
+
+def test_latex_has_few_columns_with_equal_decimals_and_keeps_mathematics():
+    assert Runs(two_methods()).to_latex().splitlines()[2:6] == [
+        r"run & accuracy & MB sent per node \\",
+        r"\midrule",
+        r"$G_1$ \& co & 0.7100 $\pm$ 0.0141 & 2.5 \\",
+        r"GT & 0.6997\phantom{ $\pm$ 0.0141} & 2.5 \\",
+    ]
+    assert r"GT & (7.20 $\pm$ 3.39)$\times 10^{-9}$ \\" in Runs(two_methods()).to_latex(["train_loss"])
+    assert "& 9 of 20 &" in Runs(two_methods(finished=False)).to_latex()
+
+
+def test_csv_has_means_and_deviations_at_full_precision():
+    first, second = csv.DictReader(Runs(two_methods()).to_csv(["acc", "MB"]).splitlines())
+    assert (first["run"], first["seeds"], first["MB sent per node"]) == ("$G_1$ & co", "2", "2.5")
+    assert float(first["accuracy std"]) == pytest.approx(np.std([0.7, 0.72], ddof=1), rel=1e-12)
+    assert (second["accuracy"], second["accuracy std"]) == ("0.6997", "0")
+
+
+def test_a_seed_that_was_trained_on_its_own_joins_its_method():
+    first, second, *_ = two_methods()
+    methods = Runs([replace(second, method=""), first]).methods
+    assert {name: len(seeds) for name, seeds in methods.items()} == {"$G_1$ & co": 2}

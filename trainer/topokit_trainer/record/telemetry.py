@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from torch import nn
 
 Metrics = dict[str, Any]
+METHOD_FILE = "method.json"  # in each run folder of a sweep: the name and the position of the run's row
 Observer = Callable[[Metrics], None]
 Reporter = Callable[[str], None]
 
@@ -112,6 +113,8 @@ class RunFolder:
         write_run(self.path / "run.toml", config, self.path / "schedule.json", ranks)
         if step < config.steps:
             (self.path / "summary.json").unlink(missing_ok=True)  # the run is being extended or replaced
+        if step == 0:
+            (self.path / METHOD_FILE).unlink(missing_ok=True)  # it named the run that is being replaced
         self.take_over(self.path, step)
 
     def truncate(self, step: float) -> None:
