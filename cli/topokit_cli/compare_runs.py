@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+from math import isfinite
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
@@ -38,6 +40,8 @@ def compare_runs(
         "--against",
         "The x-axis: steps, rounds, megabytes sent per node, measured seconds or predicted seconds.",
     ),
+    xlim: str | None = option(None, "--xlim", "Limits of the x-axis, such as 0:500.", "A:B"),
+    ylim: list[str] = option([], "--ylim", "Limits of the y-axis, such as 0.8:1; pass it once per panel.", "A:B"),
     step_time: str | None = option(
         None, "--step-time", "Compute time per step, such as 10ms.", "TIME", "Predicted seconds"
     ),
@@ -62,8 +66,12 @@ def compare_runs(
     """
     from topokit_trainer.record.runs import compare_runs as read
 
-    if (against != "step" or metrics) and not plot:
-        refuse("--metric" if metrics else "--against", "it only applies with --plot")
+    for_plot = {"--metric": metrics, "--against": against != "step", "--xlim": xlim, "--ylim": ylim}
+    for name, passed in for_plot.items():
+        if passed and not plot:
+            refuse(name, "it only applies with --plot")
+    across = _limits("--xlim", xlim or ":")
+    upward = [_limits("--ylim", text) for text in ylim]
     if json + csv + latex > 1:
         refuse("--latex" if latex else "--csv", "pass only one of --json, --csv and --latex")
     if json and columns:
@@ -90,7 +98,21 @@ def compare_runs(
         network = _network(found, bandwidth, latency, links)
         width = figure_width or 7.2
         figure = plot_runs(found, metrics, against, band=band, network=network, step_time=step_time or 0, width=width)
+    if len(upward) > len(figure.axes):
+        refuse("--ylim", f"pass it at most once per panel; the plot has {len(figure.axes)}")
+    for k, axes in enumerate(figure.axes):
+        axes.set(xlim=across, ylim=upward[k] if k < len(upward) else (None, None))
     write_figure(figure, plot)
+
+
+def _limits(name: str, text: str) -> tuple[float | None, float | None]:
+    """Parse the limits ``A:B`` of an axis. An empty side stays automatic."""
+    with suppress(ValueError):
+        low, high = (float(side) if side else None for side in text.split(":"))
+        given = [side for side in (low, high) if side is not None]
+        if all(map(isfinite, given)) and given == sorted(set(given)):
+            return low, high
+    refuse(name, f"expected A:B with A below B, such as 0.8:1, or 0.8: for one limit; got {text!r}")
 
 
 def _check_prediction(against: str, step_time: str | None, network: str | None, latency: str | None) -> None:

@@ -25,7 +25,8 @@ from torch import nn
 from torch.nn import functional
 
 from topokit.designer import design
-from topokit.pictures.style import new_figure, save_figure, styled
+from topokit.pictures.figures import scale_to
+from topokit.pictures.style import line_styles, new_figure, save_figure, styled
 from topokit.planner import plan
 from topokit_trainer import TrainConfig, Trainer, train
 from topokit_trainer.launch.step_cost import measure_step
@@ -145,16 +146,13 @@ def draw(totals: Mapping[str, Mapping[str, float]], path: Path) -> None:
     with styled():
         figure = new_figure(7, 3.2)
         axes = figure.add_subplot()
-        width = 0.8 / len(names)
-        for k, name in enumerate(names):
-            heights = [total["DDP"] / total[name] for total in totals.values()]
-            offset = (k - (len(names) - 1) / 2) * width
-            axes.bar([place + offset for place in range(len(totals))], heights, width, label=name)
+        for name, style in zip(names, line_styles(len(names)), strict=True):
+            axes.plot([total["DDP"] / total[name] for total in totals.values()], label=name, **style)
         axes.axhline(1, color="0.6", lw=1)
         axes.set_xticks(range(len(totals)), list(totals))
-        axes.set_yscale("log")
+        scale_to(axes.yaxis, axes.dataLim.intervaly.tolist())
         axes.set_ylabel("times sooner at the loss than DDP")
-        axes.legend()
+        figure.legend(loc="outside right upper")
         save_figure(figure, path)
 
 

@@ -120,8 +120,9 @@ def tables(results: Results, seeds: Sequence[int]) -> dict[str, Table]:
 def figure(results: Results, seeds: Sequence[int]) -> Figure:
     drawn = Figure(figsize=(7, 4))
     axes, found = drawn.subplots(), lines(results, seeds)
+    found = {method: done for method, done in found.items() if method.published is not None}
     here = {method.name: Spread.of(done, "accuracy", 100) for method, done in found.items()}
-    published = {method.name: method.published for method in found if method.published is not None}
+    published = {method.name: method.published for method in found}
     axes.plot(list(published.values()), list(published), "o", color=MUTED, label="published")
     for name, spread in here.items():
         axes.plot(spread.values, [name] * len(spread.values), "|", color=COLOURS[0], markersize=9)
@@ -129,5 +130,5 @@ def figure(results: Results, seeds: Sequence[int]) -> Figure:
     axes.plot(means, list(here), "s", color=COLOURS[0], label="here: mean, and each seed")
     axes.invert_yaxis()
     axes.set(xlabel="test accuracy of the averaged model, %", title="Sorted by label, 24 nodes")
-    axes.legend(loc="upper left")
+    drawn.legend(loc="outside lower right", ncols=2)
     return drawn

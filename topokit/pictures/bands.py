@@ -31,7 +31,7 @@ def draw_mean(axes: Axes, x: Sequence[float], samples: Sequence[Sequence[float]]
 
     A curve that overlaps earlier ones gets larger, hollow markers.
     """
-    mean, low, high = np.array([_spread(values, band) for values in samples]).T
+    mean, low, high = np.array([spread_of(values, band) for values in samples]).T
     earlier = (dict(np.asarray(line.get_xydata()).tolist()) for line in axes.lines)
     covered = sum(np.isclose(mean, [y.get(at, np.nan) for at in x], rtol=1e-3, atol=0).mean() > 0.5 for y in earlier)
     style |= {"fillstyle": "none" if covered else "full", "markersize": 4 + 3 * covered}
@@ -39,7 +39,8 @@ def draw_mean(axes: Axes, x: Sequence[float], samples: Sequence[Sequence[float]]
     return axes.plot(x, mean, linewidth=1.2, markevery=max(1, len(x) // 8), **style)[0]
 
 
-def _spread(values: Sequence[float], band: Band) -> tuple[float, float, float]:
+def spread_of(values: Sequence[float], band: Band) -> tuple[float, float, float]:
+    """Return the mean of the values, and the lower and the upper end of their band."""
     mean, count = float(np.mean(values)), len(values)
     if band == "range" or count == 1:
         return mean, np.min(values), np.max(values)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
-from math import ceil
+from math import log
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from topokit.analysis.figures import Column
@@ -12,8 +12,18 @@ from topokit.analysis.table import VARIED, Comparison
 from topokit.errors import InputError
 from topokit.pictures.bands import Band, band_title, draw_mean
 from topokit.pictures.consensus import draw_consensus
-from topokit.pictures.figures import COLUMN, Schedules, add_legend, canvas, fitted, font_size, labelled, topology_styles
-from topokit.pictures.spectra import draw_spectra, spectra_height
+from topokit.pictures.figures import (
+    COLUMN,
+    Schedules,
+    add_legend,
+    canvas,
+    fitted,
+    font_size,
+    labelled,
+    scale_to,
+    topology_styles,
+)
+from topokit.pictures.spectra import draw_spectra, spectra_height, spectra_of
 from topokit.pictures.style import DASHES, new_figure, styled
 from topokit.schedule import Schedule
 from topokit.tables import is_number
@@ -34,17 +44,18 @@ def plot_comparison(
     """
     named = labelled(schedules, nodes)
     narrow = width < COLUMN
-    curves_height = min(4.2, (0.55 if narrow else 0.66) * width)
-    rows_height = spectra_height(named, width)
+    curves_height = min(4.2, 0.66 * width)
+    spectra = spectra_of(named)
+    rows_height = spectra_height(spectra, width)
     with styled(8 if narrow else 10):
         figure = new_figure(width, curves_height + rows_height)
         grid = figure.add_gridspec(2, 1)
         curves = figure.add_subfigure(grid[0]).add_subplot()
-        curves.set_title(fitted(title, width - 0.8, font_size(curves)), size=font_size(curves), pad=3, parse_math=False)
+        curves.set_title(fitted(title, width - 0.8, font_size(curves)), size=font_size(curves), pad=3)
         draw_consensus(curves, named, own=True, seed=seed)
         # A legend below the curves may have made the figure taller.
         grid.set_height_ratios([figure.get_figheight() - rows_height, rows_height])
-        draw_spectra(figure.add_subfigure(grid[1]).add_subplot(), named)
+        draw_spectra(figure.add_subfigure(grid[1]).add_subplot(), spectra)
         return figure
 
 
@@ -140,10 +151,21 @@ def _sweep_styles(comparison: Comparison) -> dict[Line, dict[str, Any]]:
 
 def _scale_sweep(axes: Any, lines: Values) -> None:
     every = [value for values in lines.values() for some in values.values() for value in some]
-    if min(every) > 0 and max(every) > 10 * min(every):
-        axes.set_yscale("log")
+    if min(every) > 0:
+        scale_to(axes.yaxis, every)
     sizes = sorted({n for values in lines.values() for n in values})
-    ticks = sizes[:: ceil(len(sizes) / (3 * axes.bbox.width / axes.figure.dpi))]  # at most three tick labels per inch
+    ticks = _size_ticks(sizes, axes.bbox.width / axes.figure.dpi)
     axes.set_xscale("log", base=2)
     axes.set_xticks(ticks, map(str, ticks))
     axes.set_xticks([], minor=True)
+
+
+def _size_ticks(sizes: list[int], inches: float) -> list[int]:
+    """Return the sizes to label on a logarithmic axis: the first, the last, and at most three per inch."""
+    first, last = sizes[0], sizes[-1]
+    apart = log(last / first) / (3 * inches)
+    ticks = [first]
+    for size in sizes[1:]:
+        if size == last or min(log(size / ticks[-1]), log(last / size)) >= apart:
+            ticks.append(size)
+    return ticks

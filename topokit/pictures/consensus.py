@@ -1,28 +1,48 @@
-"""Consensus curves: the simulated consensus distance per round, with the theoretical rate."""
+"""Consensus curves: the simulated consensus distance per round, with its worst case."""
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
+from itertools import accumulate, cycle, islice
 from math import ceil
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
 from topokit.analysis.report import Report
 from topokit.convergence.averaging import simulate_consensus
+from topokit.convergence.proofs.numerical import product_norm
 from topokit.errors import InputError
 from topokit.matrix import FloatArray
 from topokit.pictures.figures import CAPTIONS, Schedules, add_legend, canvas, font_size, labelled, topology_styles
 from topokit.pictures.style import MUTED
 from topokit.schedule import Schedule
+from topokit.spectral.periods import squared_symbols
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 ROUNDING = 1e-13  # a relative consensus distance below this counts as exact averaging
-PREDICTED: dict[str, Any] = {"linestyle": (0, (4, 3)), "linewidth": 1.2}
+MAX_WORK = 4e9  # limit on the multiplications for the worst case of every round
 RING: dict[str, Any] = {"marker": "o", "fillstyle": "none", "linestyle": "none"}
+
+
+class Bound(NamedTuple):
+    """A kind of predicted curve: its entry in the legend, its dashes, and its sentence in the caption."""
+
+    label: str
+    dashes: tuple[float, ...]
+    caption: str
+
+
+EVERY_ROUND = Bound("worst case", (4, 3), "Dashed: the worst case over all initial values.")
+PERIODS = Bound("worst case, per period", (5, 2, 1, 2), "Dash-dotted: a bound that holds only after whole periods.")
+EXPECTED = Bound(
+    "worst case, expected",
+    (1, 2),
+    "Dotted: for random rounds, a bound on the root of the expected square; a single run may exceed it.",
+)
 
 
 def plot_consensus(
@@ -55,9 +75,10 @@ def plot_consensus(
     Returns
     -------
     matplotlib.figure.Figure
-        Solid lines show the consensus distance relative to its initial value. Dashed lines show the contraction per
-        round to the power t, which is the worst case at the end of each period (for random schedules, the square root
-        of the expected square). A curve that reaches the exact mean ends in a ring on the axis.
+        Solid lines show the consensus distance relative to its initial value. Dashed lines show the worst case after t
+        rounds, ||W(t-1) ... W(0) - J||_2. For large schedules, they show the contraction per round to the power t,
+        which is a bound after whole periods. For random schedules, that power bounds the root of the expected square.
+        The legend tells these apart. A curve that reaches the exact mean ends in a ring on the axis.
     """
     named = labelled(schedules, nodes)
     with canvas(ax, width, min(4.2, 0.66 * width)) as (axes,):
@@ -85,21 +106,26 @@ def draw_consensus(
     lowest = min((float(curve[-1]) for curve in curves if curve[-1] > ROUNDING), default=1e-6)
     floor = float(10 ** np.clip(np.floor(np.log10(lowest)) - 1, -8, -4))
     lines, every = {}, max(1, ceil(horizon / 16))
-    rings, dashed = Counter[int](), False
+    scale = 1 if font_size(axes) > 9 else 0.55
+    rings = Counter[int]()
+    bounds: dict[Bound, None] = {}
+    thin = max(0.5, scale * (1.2 if len(named) <= 3 else 0.7))  # among many curves, bounds stay in the background
     for k, (label, curve, style) in enumerate(zip(named, curves, topology_styles(list(named.values())), strict=True)):
         gone = np.flatnonzero(curve < ROUNDING)
         shown = np.append(curve[: gone[0]], min(floor, curve[gone[0] - 1])) if gone.size else curve
         # Curves may coincide. Later curves are thinner and have markers at other rounds, so earlier ones stay visible.
-        width = max(2.8 - 0.35 * k, 1.2) * (1 if font_size(axes) > 9 else 0.55)
+        width = max(2.8 - 0.35 * k, 1.2) * scale
+        style = style | {"markersize": 4 * scale**0.5}
         (lines[label],) = axes.plot(shown, label=label, linewidth=width, markevery=(k % every, every), **style)
         rate, exact_after = _prediction(measured[label])
         if exact_after is not None:
             size = 8 + 4 * rings[exact_after]  # rings at the same round are drawn concentrically
             axes.plot([exact_after], [floor], markersize=size, clip_on=False, color=style["color"], **RING)
             rings[exact_after] += 1
-        elif rate is not None:
-            axes.plot([0, horizon], [1, max(rate**horizon, 1e-300)], color=style["color"], **PREDICTED)
-            dashed = True
+        elif rate is not None and named[label].mixing != "column-stochastic":
+            bound, heights = _worst_case(named[label], rate, horizon)
+            axes.plot(np.maximum(heights, 1e-300), color=style["color"], dashes=bound.dashes, linewidth=thin)
+            bounds[bound] = None
     axes.set_yscale("log")
     axes.yaxis.set_minor_locator(NullLocator())  # ticks at powers of ten are enough
     axes.set_ylim(floor, 2 * max(1.0, *(min(float(curve.max()), 1e6) for curve in curves)))
@@ -107,10 +133,9 @@ def draw_consensus(
     axes.xaxis.set_major_locator(MaxNLocator(nbins="auto", steps=[1, 2, 5, 10], integer=True))
     axes.set(xlabel="round", ylabel="consensus distance")
     CAPTIONS[axes] = "Simulated consensus distance, relative to its initial value."
-    if dashed:
-        lines.setdefault("worst case", Line2D([], [], color=MUTED, **PREDICTED))
-        random = any(schedule.period is None for schedule in named.values())
-        CAPTIONS[axes] += f" Dashed: the predicted worst case{', in expectation for random rounds' if random else ''}."
+    for bound in bounds:
+        lines.setdefault(bound.label, Line2D([], [], color=MUTED, dashes=bound.dashes, linewidth=1.2 * scale))
+        CAPTIONS[axes] += f" {bound.caption}"
     if rings:
         lines.setdefault("exact", Line2D([], [], color=MUTED, markersize=8, **RING))
         CAPTIONS[axes] += " A ring on the axis marks exact averaging."
@@ -132,6 +157,27 @@ def _distances(schedule: Schedule, horizon: int, seed: int) -> FloatArray:
         distance.append(np.linalg.norm(ratio - mean))
         state = np.asarray(schedule.round(t).to_csr() @ state)
     return np.array(distance)
+
+
+def _worst_case(schedule: Schedule, rate: float, horizon: int) -> tuple[Bound, FloatArray]:
+    """Return the kind of bound and its value after 0 to `horizon` rounds; `rate` is the contraction per round."""
+    powers = rate ** np.arange(horizon + 1.0)
+    if schedule.period is None:
+        return EXPECTED, powers
+    if schedule.copies == 1 and schedule.period == 1 and schedule.claims.symmetric:
+        return EVERY_ROUND, powers
+    if schedule.copies == 1 and (squares := squared_symbols(schedule.rounds)) is not None:
+        products = accumulate(islice(cycle(np.sqrt(squares)), horizon), np.multiply)
+        return EVERY_ROUND, np.array([1, *(moduli.max() for moduli in products)])
+    if horizon * schedule.nodes**3 > MAX_WORK:
+        return EVERY_ROUND if schedule.period == 1 else PERIODS, powers
+    n = schedule.nodes
+    product = np.tile(np.eye(n), (schedule.copies, 1))  # all copies start with the node's value
+    norms = [1.0]
+    for matrix in islice(cycle(schedule.rounds), horizon):
+        product = matrix.to_csr() @ product
+        norms.append(product_norm(product[:n] - 1 / n))
+    return EVERY_ROUND, np.array(norms)
 
 
 def _prediction(measured: Report) -> tuple[float | None, int | None]:

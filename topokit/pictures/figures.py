@@ -18,9 +18,11 @@ from topokit.names import ScheduleLike, as_schedule
 from topokit.pictures.style import COLOURS, line_styles, new_figure, styled
 from topokit.registry import TOPOLOGIES
 from topokit.schedule import Schedule
+from topokit.tables import split_math
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
+    from matplotlib.axis import XAxis, YAxis
 
 MAX_PANELS = 12
 MAX_NODES = 2000
@@ -30,7 +32,7 @@ CAPTIONS: WeakKeyDictionary[Axes, str] = WeakKeyDictionary()
 # Topologies that have a fixed colour, in the order of `COLOURS`.
 COMMON = ("ring", "torus", "exponential", "one-peer-exponential", "hypercube", "base-2", "all-reduce", "random-regular")
 LIGHT = (0, 1, 2, 3, 4, 5)  # indices into COLOURS
-DARK = (7, 8, 9)
+OWN = range(len(COMMON), len(COLOURS))  # the colours of all other topologies, which no common topology takes
 GREY = COMMON.index("all-reduce")
 HANDLE, HANDLE_PAD, COLUMN_GAP = 1.8, 0.5, 1.0  # spacing of a legend below the curves, in units of the font size
 
@@ -50,8 +52,8 @@ def labelled(schedules: Schedules, nodes: int | None = None) -> Mapping[str, Sch
 def topology_styles(schedules: Sequence[Schedule | None]) -> list[dict[str, Any]]:
     """Return a line style for each schedule, based on its topology and not on the order. None means all-reduce.
 
-    A topology has the same colour in all figures. If another line already has that colour, the schedule gets an unused
-    colour, preferably a light one.
+    A topology has the same colour in all figures. Further schedules of that topology get unused colours, preferably
+    light ones. So does an uncommon topology if another uncommon one has taken its colour.
     """
     keys = [_colour_key(schedule) for schedule in schedules]
     # Assign colours to the first schedule of every topology before any second schedule, and to common topologies before
@@ -65,8 +67,7 @@ def topology_styles(schedules: Sequence[Schedule | None]) -> list[dict[str, Any]
     styles = line_styles(max(len(keys), len(COLOURS)))
     places: dict[int, int] = {}
     for _, _, name, k in sorted(turns):
-        preferred = _preferred(name, seen[name] > 1, len(styles))
-        places[k] = next(place for place in preferred if place not in places.values())
+        places[k] = next(place for place in _preferred(name, len(styles)) if place not in places.values())
     return [styles[places[k]] for k in range(len(keys))]
 
 
@@ -80,16 +81,13 @@ def _colour_key(schedule: Schedule | None) -> tuple[str, bool, str, str, int]:
     return name, weights != usual, str(weights), str(schedule.provenance.get("parameters")), schedule.nodes
 
 
-def _preferred(topology: str, repeated: bool, count: int) -> list[int]:
+def _preferred(topology: str, count: int) -> list[int]:
     """Return the indices of the `count` line styles, in the order of a topology's preference."""
     # Grey is the last colour, because it marks the all-reduce and the legend's "worst case".
-    free = [*LIGHT, *DARK, GREY, *range(len(COLOURS), count)]
+    free = [*LIGHT, *range(GREY + 1, len(COLOURS)), GREY, *range(len(COLOURS), count)]
     if topology in COMMON:
         return [COMMON.index(topology), *free]
-    if repeated:  # the colours then distinguish weightings or parameters
-        return free
-    own = crc32(ascii(topology).encode()) % len(COLOURS)
-    return [DARK[1] if own == GREY else own, *free]
+    return [OWN[crc32(ascii(topology).encode()) % len(OWN)], *free]
 
 
 def require_few(count: int, what: str) -> None:
@@ -143,8 +141,6 @@ def add_legend(axes: Any, lines: Mapping[str, Any], own: bool, title: str = "") 
             "borderpad": 0.1,
         }
     legend = (axes.figure if own else axes).legend(lines.values(), labels, title=title, alignment="left", **place)
-    for text in legend.get_texts():
-        text.set_parse_math(False)
     if below:
         with warnings.catch_warnings(action="ignore"):  # matplotlib warns about glyphs that the font lacks
             figure.set_figheight(height + legend.get_window_extent().height / figure.dpi)
@@ -176,14 +172,13 @@ def caption(drawn: Any) -> str:
 
 
 def fitted(text: str, inches: float, size: float, lines: int = 2) -> str:
-    """Wrap text to a width of `inches` at a font size, and truncate it after `lines` lines.
+    """Return a label for matplotlib, wrapped to `inches` at a font size and truncated after `lines` lines.
 
-    Lines break at spaces and punctuation. A word is truncated only if it exceeds 1.5 times the width.
+    Lines break at spaces and punctuation, but not inside a formula. A word is truncated only if it exceeds 1.5 times
+    the width.
     """
     found = [""]
-    for word in re.split(r"(?<=[ :,_/-])(?! )", " ".join(text.split())):
-        while inches_of(word, size) > 1.5 * inches and len(word) > 6:
-            word = word[: len(word) * 9 // 10 - 3] + "..."
+    for word in _words(text, 1.5 * inches, size):
         if not found[-1] or inches_of((found[-1] + word).rstrip(), size) <= inches:
             found[-1] += word
         elif len(found) < lines:
@@ -194,11 +189,52 @@ def fitted(text: str, inches: float, size: float, lines: int = 2) -> str:
     return "\n".join(line.rstrip() for line in found)
 
 
+def _words(text: str, inches: float, size: float) -> Iterator[str]:
+    """Yield the formulas and the words of a label, in matplotlib's notation. Words are truncated to `inches`."""
+    for part, is_math in split_math(" ".join(text.split())):
+        if is_math and (formula := _mathtext(part)):
+            yield formula
+            continue
+        for word in re.split(r"(?<=[ :,_/-])(?! )", part):
+            while inches_of(word.replace("$", r"\$"), size) > inches and len(word) > 6:
+                word = word[: len(word) * 9 // 10 - 3] + "..."
+            yield word.replace("$", r"\$")
+
+
+def _mathtext(formula: str) -> str | None:
+    """Translate a formula from LaTeX to matplotlib's notation. Return None if matplotlib cannot typeset it."""
+    from matplotlib.mathtext import MathTextParser
+
+    # Unlike LaTeX, matplotlib needs braces around the argument of these commands.
+    formula = re.sub(r"(\\(?:sqrt|overline|math[a-z]+)) +(\\[a-zA-Z]+|\w)", r"\1{\2}", formula)
+    try:
+        MathTextParser("path").parse(formula)
+    except ValueError:
+        return None
+    return formula
+
+
 def inches_of(text: str, size: float) -> float:
-    """Return the width in inches of a line of text, at a font size in points."""
+    """Return the width in inches of a line of text in matplotlib's notation, at a font size in points."""
+    from matplotlib.cbook import is_math_text
     from matplotlib.font_manager import FontProperties
     from matplotlib.textpath import text_to_path
 
     font = FontProperties(family="DejaVu Sans", size=size)
     with warnings.catch_warnings(action="ignore"):  # matplotlib warns about glyphs that the font lacks
-        return float(text_to_path.get_text_width_height_descent(text, font, ismath=False)[0]) / 72
+        return float(text_to_path.get_text_width_height_descent(text, font, ismath=is_math_text(text))[0]) / 72
+
+
+def scale_to(axis: XAxis | YAxis, values: Sequence[float]) -> None:
+    """Make an axis logarithmic if the positive `values` span more than a factor of ten."""
+    from matplotlib.ticker import LogLocator, NullFormatter
+
+    positive = [value for value in values if value > 0]
+    span = max(positive) / min(positive) if positive else 1
+    if span <= 10:
+        return
+    getattr(axis.axes, f"set_{axis.axis_name}scale")("log", nonpositive="mask")
+    axis.set_minor_formatter(NullFormatter())
+    if span < 100:  # there may be only one power of ten to label
+        axis.set_major_locator(LogLocator(subs=(1, 2, 5)))
+        axis.set_major_formatter("{x:g}")

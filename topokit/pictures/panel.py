@@ -98,7 +98,7 @@ class Panel:
         look: dict[str, Any] = {"facecolors": faces, "edgecolors": "white", "linewidths": 0.8 if disc > 6 else 0.3}
         look |= {"units": "xy", "offsets": at, "transOffset": axes.transData, "zorder": 3}
         axes.add_collection(EllipseCollection(disc * point, disc * point, 0, **look))
-        text: dict[str, Any] = {"ha": "center", "zorder": 4, "parse_math": False}
+        text: dict[str, Any] = {"ha": "center", "zorder": 4}
         if names is not None:
             size = min(4 + disc / 4, 8)
             text |= {"fontsize": size, "color": INK, "path_effects": [withStroke(linewidth=2, foreground="white")]}

@@ -97,7 +97,7 @@ def plot_graph(
             _draw_round(axes, named[label], drawings[label], position, side)
             if position == 0:
                 room = side if flat or ax is not None else columns * side
-                axes.set_title(fitted(label, room - 0.15, font_size(axes) + 1), pad=2, parse_math=False)
+                axes.set_title(fitted(label, room - 0.15, font_size(axes) + 1), pad=2)
         if ax is None and any(drawing.active for drawing in drawings.values()):
             _explain_teleportation(panels[0])
     CAPTIONS[panels[0]] = _caption(list(drawings.values()))

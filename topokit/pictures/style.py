@@ -17,14 +17,14 @@ from topokit.files import write_bytes
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-# Okabe and Ito's palette without its yellow, which is too pale for lines on white, plus three darker colours.
-# Colour-blind readers can distinguish the darker colours as easily as those of the palette.
+# Okabe and Ito's palette without its yellow, which is too pale for lines on white, plus five darker colours.
 COLOURS = (
     "#0072B2", "#D55E00", "#009E73", "#CC79A7", "#56B4E9", "#E69F00", "#5B5B5B", "#332288", "#800000", "#222222",
+    "#8A8A1F", "#AA3399",
 )  # fmt: skip
 INK, MUTED, FAINT = "#222222", "#6E6E6E", "#DDDDDD"
 # Each line also has its own marker, for colour-blind readers and for greyscale print.
-MARKERS = ("o", "s", "^", "D", "v", "P", "X", "*", "<", ">")
+MARKERS = ("o", "s", "^", "D", "v", "P", "X", "*", "<", ">", "p", "d")
 DASHES = ("-", (0, (4, 1.5)), (0, (1, 1)), (0, (5, 1.5, 1, 1.5)))
 
 UNDATED: dict[str, Any] = {"png": {"Software": None}, "svg": {"Date": None}, "pdf": {"CreationDate": None}}
@@ -87,7 +87,7 @@ def new_figure(width: float, height: float) -> Figure:
 
 def line_styles(count: int) -> list[dict[str, Any]]:
     """Return matplotlib keyword arguments for `count` distinguishable lines."""
-    # The markers shift whenever the colours repeat, which gives 100 distinct styles.
+    # The markers shift whenever the colours repeat, which gives 144 distinct styles.
     return [
         {"color": COLOURS[k % len(COLOURS)], "marker": MARKERS[(k + k // len(COLOURS)) % len(MARKERS)]}
         for k in range(count)

@@ -17,7 +17,7 @@ from topokit.designer import design, design_graph, design_matrix
 from topokit.errors import InputError
 from topokit.pictures import PLOTS, caption, plot_comparison, plot_consensus, plot_graph, plot_spectra
 from topokit.pictures.comparison import short_labels
-from topokit.pictures.figures import topology_styles
+from topokit.pictures.figures import COMMON, topology_styles
 from topokit.pictures.style import COLOURS, check_suffix, save_figure
 
 MAGIC = {".png": b"\x89PNG", ".svg": b"<?xml", ".pdf": b"%PDF"}
@@ -58,7 +58,7 @@ def test_a_topology_has_its_colour_in_any_order_and_company():
     def colours(*names):
         return {line.get_label(): line.get_color() for line in plot_consensus(schedules(*names)).axes[0].lines}
 
-    one, other = colours("star", "ring", "base-2"), colours("base-2", "torus", "ring", "star")
+    one, other = colours("star", "ring", "base-2"), colours(*COMMON[:6], "random-regular", "star")
     assert all(one[name] == other[name] for name in ("star", "ring", "base-2"))
 
 
@@ -83,6 +83,44 @@ def test_predictions_are_dashed_and_exact_averages_end_in_a_ring_on_the_axis(nam
     assert ("for random rounds" in caption(figure)) == (name == "random-matching")
 
 
+@pytest.mark.parametrize(
+    "schedule",
+    [
+        design("one-peer-exponential", 6),
+        design("one-peer-exponential", 100),
+        topokit.Schedule.cyclic([design(name, 7).rounds[0] for name in ("star", "ring")]),
+    ],
+)
+def test_the_worst_case_bounds_every_round_and_agrees_with_the_report(schedule):
+    simulated, worst = (line.get_ydata() for line in plot_consensus(schedule, rounds=40).axes[0].lines)
+    product, norms = np.eye(schedule.nodes), []
+    for t in range(41):
+        norms.append(np.linalg.norm(product - 1 / schedule.nodes, 2))
+        product = schedule.round(t).to_dense() @ product
+    np.testing.assert_allclose(worst, norms, atol=1e-12)
+    assert (simulated <= worst[: len(simulated)] + 1e-12).all()
+    assert np.argmax(worst <= 1e-3) == topokit.analyze(schedule).worst_case_rounds
+
+
+def test_a_bound_that_holds_only_after_whole_periods_says_so():
+    large = topokit.Schedule.cyclic([design(name, 300).rounds[0] for name in ("star", "ring")])
+    figure = plot_consensus(large, rounds=200)
+    assert figure.legends[0].get_texts()[-1].get_text() == "worst case, per period"
+    assert "only after whole periods" in caption(figure)
+
+
+def test_a_sweep_labels_its_first_and_last_size():
+    figure = topokit.plot_sweep(topokit.compare("ring", [8, 12, 16, 24, 32, 48, 64, 96, 250, 256]), width=3.3)
+    assert [label.get_text() for label in figure.axes[0].get_xticklabels()] == ["8", "16", "32", "64", "256"]
+
+
+def test_the_slem_of_a_period_is_written_per_round():
+    schedule = design("one-peer-exponential", 12)
+    texts = [text.get_text() for text in plot_spectra(schedule).axes[0].texts]
+    assert f"{np.abs(expected_eigenvalues(schedule)).max() ** (1 / 4):.4g}" in texts
+    assert "SLEM\nper round" in texts
+
+
 def rows(figure):
     """Give the ticks of each row, (place, length), and the dots, (real part, height, area)."""
     (axes,) = figure.axes
@@ -94,7 +132,7 @@ def rows(figure):
         else:
             at = collection.get_offsets()
             row, values = at[:, 1].mean(), np.column_stack((at, collection.get_sizes()))
-        found[round(-row)] = values[values[:, 0].argsort()]
+        found[-row] = values[values[:, 0].argsort()]
     return [found[k] for k in sorted(found)]
 
 
@@ -125,7 +163,7 @@ def test_complex_eigenvalues_are_dots_in_a_flat_unit_disc(name, nodes):
     figure = plot_spectra(schedule)
     disc, inner = figure.axes[0].patches
     (dots,) = rows(figure)
-    found = dots[:, 0] + 1j * dots[:, 1] / (disc.height / 2)
+    found = dots[:, 0] + 1j * (dots[:, 1] - disc.center[1]) / (disc.height / 2)
     expected = expected_eigenvalues(schedule)
     # Each of one is near one of the other.
     assert np.abs(found[:, None] - expected[None, :]).min(axis=1).max() < 1e-7
@@ -203,14 +241,19 @@ def test_more_than_a_figure_can_hold_is_refused():
             draw({})
 
 
-def test_names_in_any_letters_are_drawn_as_they_are(tmp_path):
-    odd = {"$x_1$ & <b>": design("ring", 5), "\u7bc0\u70b9": design("star", 5)}
+def test_names_in_any_letters_are_drawn_as_they_are_and_formulas_are_typeset(tmp_path):
+    drawn = {
+        r"$G_{\sqrt n}$ & <b>": r"$G_{\sqrt{n}}$ & <b>",
+        "\u7bc0\u70b9": "\u7bc0\u70b9",
+        r"$\no$ $5": r"\$\no\$ \$5",
+    }
+    odd = dict.fromkeys(drawn, design("ring", 5))
     for name, draw in PLOTS.items():
         figure = draw(odd)
         save_figure(figure, tmp_path / f"{name}.png")
         texts = [text.get_text() for axes in figure.axes for text in axes.findobj(Text)]
         texts += [text.get_text() for legend in figure.legends for text in legend.get_texts()]
-        assert set(odd) <= set(texts)
+        assert set(drawn.values()) <= set(texts)
 
 
 def test_without_matplotlib_it_says_what_to_install(monkeypatch):
@@ -248,7 +291,7 @@ def test_pictures_go_into_the_axes_of_the_caller():
 
 
 @pytest.mark.parametrize(("name", "nodes"), [("karate-club", 34), ("ring", 8), ("star", 8), ("base-2", 8)])
-def test_schedules_of_one_topology_get_light_colours_in_any_order(name, nodes):
+def test_further_schedules_of_one_topology_get_light_colours_in_any_order(name, nodes):
     if name == "base-2":
         several = [design(name, nodes + k) for k in range(4)]
     else:
@@ -256,7 +299,9 @@ def test_schedules_of_one_topology_get_light_colours_in_any_order(name, nodes):
         several = [design(name, nodes, weights=rule) for rule in rules]
     colours = [style["color"] for style in topology_styles(several)]
     assert len(set(colours)) == 4
-    assert set(colours) <= set(COLOURS[:6])
+    own = topology_styles([design(name, nodes)])[0]["color"]
+    assert own in colours
+    assert set(colours) - {own} <= set(COLOURS[:6])
     assert [style["color"] for style in topology_styles(several[::-1])] == colours[::-1]
 
 
@@ -269,13 +314,13 @@ def test_both_ends_of_an_optimal_spectrum_are_marked_as_the_slem():
     assert np.abs(places[~marked]).max() < np.abs(places[marked]).min()
 
 
-def test_six_schedules_fit_half_a_column():
+def test_six_schedules_fit_two_thirds_of_a_column():
     names = ("ring", "torus", "exponential", "one-peer-exponential", "base-2", "random-matching")
     title, named = short_labels({f"{name}-24": design(name, 24) for name in names})
     assert (title, tuple(named)) == ("24 nodes", names)
     figure = plot_comparison(named, width=3.3, title=title)
     figure.draw_without_rendering()
-    assert figure.get_figheight() < 4.7
+    assert figure.get_figheight() < 6
     assert all(figure.bbox_inches.padded(0.01).contains(*corner) for corner in figure.get_tightbbox().corners())
     entries = figure.subfigs[0].legends[0].get_texts()
     assert len({round(text.get_window_extent().x0) for text in entries}) == 2

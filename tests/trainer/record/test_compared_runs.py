@@ -28,7 +28,10 @@ def test_seeds_are_one_line_at_the_rate_that_validation_and_not_the_test_prefers
     assert runs.notes[0] == "ring-dsgd: lr 2 chosen by validation loss (1: 1, 2: 0.5); also try a higher lr"
     lines = plot_runs(runs, "loss").axes[0].lines
     assert [line.get_ydata()[0] for line in lines] == [3] * 4
-    assert lines[0].get_color() == lines[1].get_color() != lines[2].get_color() == lines[3].get_color()
+    styles = {line.get_label(): (line.get_color(), line.get_marker(), line.get_linestyle()) for line in lines}
+    assert len({colour for colour, _, _ in styles.values()}) == 4
+    for line in plot_runs(Runs(records[::-1]), "loss").axes[0].lines:
+        assert styles[line.get_label()] == (line.get_color(), line.get_marker(), line.get_linestyle())
     assert len(Runs(records[:1] * 2).methods) == 2, "a repeated seed is no second sample"
 
 
@@ -96,3 +99,27 @@ def test_a_seed_that_was_trained_on_its_own_joins_its_method():
     first, second, *_ = two_methods()
     methods = Runs([replace(second, method=""), first]).methods
     assert {name: len(seeds) for name, seeds in methods.items()} == {"$G_1$ & co": 2}
+
+
+def curve(name, **metrics):
+    rows = [
+        dict(zip(metrics, values, strict=True), step=10 * k)
+        for k, values in enumerate(zip(*metrics.values(), strict=True))
+    ]
+    return Record(name, TrainConfig(), design(name, 4), rows)
+
+
+def test_axes_fit_neither_the_untrained_model_nor_suppressed_messages():
+    dense = curve("ring", accuracy=[0.1, 0.9, 0.92, 0.94], bytes_sent_per_node=[0, 1e7, 2e7, 3e7])
+    triggered = curve("star", accuracy=[0.1, 0.5, 0.91, 0.93], bytes_sent_per_node=[0, 6, 1e4, 2e4])
+    [axes] = plot_runs(Runs([dense, triggered]), "accuracy", "bytes").axes
+    assert 0.88 < axes.get_ylim()[0] < 0.9 < 0.94 < axes.get_ylim()[1] < 0.96
+    assert 1e-3 < axes.get_xlim()[0] < 1e-2 < 30 < axes.get_xlim()[1]
+
+
+@pytest.mark.parametrize("distances", [[0, 3, 0.6], [0, 3, 0.2]])
+def test_an_axis_of_about_one_decade_has_plain_numbers(distances):
+    figure = plot_runs(Runs([curve("ring", consensus_distance=distances)]), "consensus_distance")
+    figure.draw_without_rendering()
+    labels = [label.get_text() for label in figure.axes[0].get_yticklabels(which="both")]
+    assert {0.5, 1, 2} <= {float(label) for label in labels if label}

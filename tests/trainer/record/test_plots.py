@@ -127,3 +127,22 @@ def test_runs_with_gaps_are_drawn_also_over_bytes(runs, tmp_path):
     drawn = texts(tmp_path / "both.svg")
     assert {"diverged", "megabytes sent per node"} <= set(drawn)
     assert "step" not in drawn
+
+
+def test_a_run_without_contractions_has_no_empty_panel(runs, tmp_path):
+    rows = [json.loads(line) for line in (runs / "ring" / "metrics.jsonl").read_text().splitlines()]
+    kept = [{key: value for key, value in row.items() if not key.startswith("contraction")} for row in rows]
+    (tmp_path / "metrics.jsonl").write_text("".join(json.dumps(row) + "\n" for row in kept))
+    assert main(["compare-runs", str(tmp_path), "--plot", str(tmp_path / "plot.svg")]) == 0
+    drawn = texts(tmp_path / "plot.svg")
+    assert (drawn.count("step"), "measured" in drawn) == (3, False)
+
+
+def test_the_limits_of_the_axes_can_be_set(runs, tmp_path, monkeypatch):
+    drawn = []
+    monkeypatch.setattr("topokit.pictures.save_figure", lambda figure, path: drawn.append(figure))
+    command = ["compare-runs", str(runs), "--plot", str(tmp_path / "a.png"), "--metric", "accuracy", "--metric", "loss"]
+    assert main([*command, "--xlim", "2:5", "--ylim", "0.8:1", "--ylim", ":7"]) == 0
+    accuracy, loss = drawn[0].axes
+    assert (accuracy.get_ylim(), loss.get_ylim()[1], loss.get_xlim()) == ((0.8, 1), 7, (2, 5))
+    assert [main([*command, "--ylim", bad]) for bad in ("1:0", "1", "nan:")] == [2] * 3

@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from topokit.errors import InputError
+from topokit.matrix import FloatArray
 from topokit.network import Network, allreduce_seconds, bytes_per_node, parse_seconds, round_seconds
-from topokit.pictures.bands import Band, band_title, draw_mean
-from topokit.pictures.figures import CAPTIONS, WIDE, add_legend, canvas, topology_styles
+from topokit.pictures.bands import Band, band_title, draw_mean, spread_of
+from topokit.pictures.figures import CAPTIONS, WIDE, add_legend, canvas, fitted, scale_to, topology_styles
 from topokit.pictures.style import DASHES, line_styles, save_figure, styled
 from topokit.trees import gather_seconds
 from topokit_trainer.config import ASYNCHRONOUS
@@ -30,6 +31,7 @@ ACROSS = {
     "seconds": "seconds",
     "predicted": "predicted seconds",
 }
+BASELINES = ("dsgd", "allreduce")
 GATHERING = ("sparseloco", "sparse-isoloco")
 ALL_REDUCING = ("allreduce", "local-sgd", "diloco", "isoloco", "outer-auto", "average")
 
@@ -47,7 +49,7 @@ def plot_details(name: str, rows: Sequence[Metrics]) -> Figure:
     """Plot the metrics of one run against its steps."""
     from matplotlib.figure import Figure
 
-    figure, quality, steps = Figure(figsize=(11, 7)), quality_of(rows), column(rows, "step")
+    quality, steps = quality_of(rows), column(rows, "step")
     panels = {
         ("Loss", "cross entropy"): {"loss": "averaged model, test", "train_loss": "nodes, training"},
         (f"Test {quality}", quality): {
@@ -62,17 +64,22 @@ def plot_details(name: str, rows: Sequence[Metrics]) -> Figure:
             "contraction_bound": "predicted worst case",
         },
     }
-    for axes, ((title, height), curves) in zip(figure.subplots(2, 2).flat, panels.items(), strict=True):
+    recorded = {key for row in rows for key, value in row.items() if value is not None} | {"loss"}
+    panels = {words: curves for words, curves in panels.items() if recorded & curves.keys()}
+    down, across = (2, 2) if len(panels) == 4 else (1, len(panels))
+    figure = Figure(figsize=(11, 3.5 * down))
+    for k, ((title, height), curves) in enumerate(panels.items(), 1):
+        axes = figure.add_subplot(down, across, k, title=title, xlabel="step", ylabel=height)
         for (key, text), style in zip(curves.items(), line_styles(len(curves)), strict=True):
-            heights = np.array(column(rows, key))
-            if key == "consensus_distance" and (heights > 0).any():
-                axes.set_yscale("log", nonpositive="mask")
-            axes.plot(steps, heights, label=text, **style)
-        axes.set(title=title, xlabel="step", ylabel=height)
-        if len(curves) > 1:
+            if key in recorded:
+                axes.plot(steps, column(rows, key), label=text, **style)
+        if "consensus_distance" in curves:
+            scale_to(axes.yaxis, column(rows, "consensus_distance"))
+        else:
             axes.legend()
-    figure.axes[3].set_ylim(0, 1.05)
-    figure.suptitle(name, x=0.01, ha="left", parse_math=False)
+        if "contraction" in curves:
+            axes.set_ylim(0, 1.05)
+    figure.suptitle(fitted(name, 10, 12), x=0.01, ha="left")
     return figure
 
 
@@ -87,7 +94,9 @@ def plot_runs(
     width: float = 7.2,
     ax: Any = None,
 ) -> Any:
-    """Plot training runs, with one line per method: the mean over its seeds, coloured by topology.
+    """Plot training runs, with one line per method: the mean over its seeds.
+
+    Each method has its own colour. The axes fit the evaluations after step 0.
 
     Parameters
     ----------
@@ -122,17 +131,20 @@ def plot_runs(
     columns = min(len(keys), 2 if wide else 1)
     height = min(2.8, 0.62 * width) * math.ceil(len(keys) / columns)
     lines = {}
+    points: dict[str, list[tuple[float, ...]]] = {key: [] for key in keys}  # (x, mean, low, high)
     with canvas(ax, width, height, len(keys), columns) as panels:
+        # What the caller has already drawn in these axes stays in view.
+        earlier = [[(x, y, y, y) for x, y in axes.dataLim.get_points()] for axes in panels]
         for (name, seeds), label, style in zip(runs.methods.items(), _labels(runs), _styles(runs), strict=True):
             rows = _at_common_steps(seeds)
             x = np.mean([_places(seeds[0], some, against, network, step_time) for some in rows], axis=0).tolist()
             for axes, key in zip(panels, keys, strict=True):
                 y = np.array([column(some, key) for some in rows])
                 lines[label] = draw_mean(axes, x, y.T.tolist(), band, label=name, **style)
-                if key == "consensus_distance" and (y > 0).any():
-                    axes.set_yscale("log", nonpositive="mask")
-        for axes, key in zip(panels, keys, strict=True):
-            _describe_axes(axes, key, against, last)
+                points[key] += [(x[i], *spread_of(y[:, i].tolist(), band)) for i in _under_way(rows[0], x)]
+        for axes, key, before in zip(panels, keys, earlier, strict=True):
+            _fit_axes(axes, key, against, last, np.reshape(points[key] + before, (-1, 4)))
+            axes.set(xlabel=ACROSS[against], ylabel=_axis_label(key, last))
         add_legend(panels[0], lines, ax is None, title)
     if against == "predicted":
         CAPTIONS[panels[0]] = "Seconds are predicted as computation plus communication, without overlap."
@@ -162,20 +174,18 @@ def _labels(runs: Runs) -> list[str]:
 
 
 def _styles(runs: Runs) -> list[dict[str, Any]]:
-    """Return the line style of each method: the colour of its topology, and a marker and dashes of its own."""
+    """Return the line style of each method, which does not depend on the order or the labels of the methods.
+
+    The baseline on each topology has that topology's colour, and other methods get unused colours.
+    """
     firsts = [seeds[0] for seeds in runs.methods.values()]
+    ranks = [(run.config.algorithm not in BASELINES, run.config.acid, Path(run.name).name) for run in firsts]
+    order = sorted(range(len(firsts)), key=ranks.__getitem__)
     # All-reduce runs count as their own topology: their schedule only sets the number of nodes.
-    along = ["" if run.config.algorithm in ALL_REDUCING else run.topology for run in firsts]
-    schedules = [None if run.config.algorithm in ALL_REDUCING else run.schedule for run in firsts]
-    # On a single topology, colours tell the methods apart.
-    groups: Sequence[object] = along if len(set(along)) > 1 else range(len(along))
-    coloured = dict(zip(groups, schedules, strict=True))
-    colours = dict(zip(coloured, topology_styles(list(coloured.values())), strict=True))
-    markers = line_styles(len(groups))
-    return [
-        colours[group] | {"marker": markers[k]["marker"], "linestyle": DASHES[k % len(DASHES)]}
-        for k, group in enumerate(groups)
-    ]
+    styles = topology_styles(
+        [None if firsts[k].config.algorithm in ALL_REDUCING else firsts[k].schedule for k in order]
+    )
+    return [styles[place] | {"linestyle": DASHES[place % len(DASHES)]} for place in map(order.index, range(len(order)))]
 
 
 def _at_common_steps(seeds: Sequence[Record]) -> list[list[Metrics]]:
@@ -191,13 +201,39 @@ def _at_common_steps(seeds: Sequence[Record]) -> list[list[Metrics]]:
     return found
 
 
-def _describe_axes(axes: Any, key: str, against: str, last: Sequence[Metrics]) -> None:
+def _under_way(rows: Sequence[Metrics], x: Sequence[float]) -> list[int]:
+    """Return the indices of the evaluations that the axes must show.
+
+    The untrained model would squeeze all curves into a corner. On a logarithmic axis of bytes, so would evaluations
+    before which an event trigger has suppressed almost all messages.
+    """
+    steps = column(rows, "step")
+    later = [i for i, step in enumerate(steps) if step > 0 and x[i] >= 0.01 * x[-1] * step / steps[-1]]
+    return later if len(later) > 1 else list(range(len(steps)))
+
+
+def _fit_axes(axes: Any, key: str, against: str, last: Sequence[Metrics], points: FloatArray) -> None:
+    """Choose the scales and limits of a panel. Each row of `points` is an x, a mean, and the ends of its band."""
+    points = points[np.isfinite(points).all(axis=1)]
+    if not points.size:
+        return
+    x, heights = points[:, 0], points[:, 1:]
     sent = column(last, "bytes_sent_per_node")
-    if against == "bytes" and max(sent) > 10 * min(sent) > 0:
-        axes.set_xscale("log", nonpositive="mask")
-        axes.tick_params(which="minor", labelbottom=False)
-    words = re.sub(r"node_(.*)_(.*)", r"test \1, \2 node", key).replace("_", " ")
-    axes.set(xlabel=ACROSS[against], ylabel=f"test {key}" if key in ("loss", quality_of(last)) else words)
+    if against == "bytes" and max(sent) > 10 * min(sent) > 0 and x.max() > 0:
+        scale_to(axes.xaxis, x.tolist())
+        axes.dataLim.intervalx = x[x > 0].min(), x.max()
+    if key == "consensus_distance":
+        scale_to(axes.yaxis, heights[:, 0].tolist())
+    if axes.get_yscale() == "log":
+        heights = heights[heights > 0]
+    axes.dataLim.intervaly = heights.min(), heights.max()
+    axes.autoscale_view()
+
+
+def _axis_label(key: str, last: Sequence[Metrics]) -> str:
+    if key in ("loss", quality_of(last)):
+        return f"test {key}"
+    return re.sub(r"node_(.*)_(.*)", r"test \1, \2 node", key).replace("_", " ")
 
 
 def _places(run: Record, rows: Sequence[Metrics], against: str, network: Network | None, step_time: str | float) -> Any:
