@@ -101,6 +101,10 @@ def test_three_rows_of_three_numbers_are_a_matrix_or_edges_or_a_question(folder)
     assert sorted(read("0,1,0.25\n1,2,0.25\n2,3,0.25\n").edges) == [(0, 1), (1, 2), (2, 3)]
     with pytest.raises(InputError, match=r"a 3 x 3 matrix or three edges; for edges, add the header .* for a matrix"):
         read("0,1,0\n0,0,1\n1,0,0\n")
+    with pytest.raises(InputError, match="line 2: the weight 'NaN' is not a finite number"):
+        read("0.6,0.2,0.2\nNaN,0.8,0\n0.2,0,0.8\n")
+    with pytest.raises(InputError, match="line 1: the weight 'NaN' is not a finite number"):
+        read("NaN,0.3,0.1\n0.3,0.7,0\n0.1,0,0.9\n")
     with pytest.raises(InputError, match="must be square, but there are 2 rows of 3 numbers"):
         read("0.6,0.2,0.2\n0.2,0.8,0\n")
 
@@ -231,11 +235,20 @@ def test_pickles_ambiguous_archives_and_huge_matrices_are_refused(folder):
             as_schedule(name)
 
 
+def test_a_matlab_file_that_crashes_scipy_is_refused(folder):
+    scipy_io.savemat("w.mat", {"W": ONE_WAY})
+    content = bytearray((folder / "w.mat").read_bytes())
+    content[-ONE_WAY.nbytes - 8] = 0  # the type of the entries
+    (folder / "w.mat").write_bytes(content)
+    with pytest.raises(InputError, match="MATLAB file"):
+        as_schedule("w.mat")
+
+
 def test_damaged_files_are_mixing_matrices_or_refused_in_one_sentence(folder):
     random = np.random.default_rng(0)
     for file in write_all(folder):
         content = file.read_bytes()
-        for _ in range(25):
+        for _ in range(1 if file.suffix == ".mat" else 25):  # each MATLAB file starts a process
             start = random.integers(len(content))
             noise = bytes(random.choice(list(b"019-,;/. \ne\0\xff"), random.integers(3)).tolist())
             file.write_bytes(content[:start] + noise + content[start + random.choice([len(noise), 1, 10**6]) :])

@@ -271,7 +271,8 @@ def _is_matrix(table: Table) -> bool:
     if not rows or any(SOURCE_NAMES & {cell.lower() for cell in cells} for _, cells in above):
         return False
     ends = [read_number(cell) for cell in {cell for _, cells in rows for cell in cells[:2]}]
-    if any(0 < end < 1 for end in ends if end is not None) and None not in ends:  # weights, not names of nodes
+    numbers = [end for end in ends if end is not None]
+    if any(0 < end < 1 for end in numbers) and 2 * len(numbers) > len(ends):  # weights, not names of nodes
         return True
     if len(rows) < 3 or any(len(cells) != len(rows) for _, cells in rows):
         return False

@@ -5,6 +5,8 @@ from __future__ import annotations
 import gzip
 import io
 import re
+import subprocess
+import sys
 import zipfile
 import zlib
 from collections.abc import Callable, Sequence
@@ -24,6 +26,7 @@ from topokit.sizes import DENSE, PERIOD, SCHEDULE, UNPACKED
 DECIMAL_COMMA = re.compile(r"[-+]?(?![1-9][0-9]{0,2},[0-9]{3}$)[0-9]*,[0-9]+(?:[eE][-+]?[0-9]+)?")  # not "1,000"
 FRACTION = re.compile(r"[-+]?[0-9]+/[0-9]+")
 TITLES = 3  # the most lines that are skipped above a matrix
+TRY_MAT = "import io, sys, scipy.io; scipy.io.loadmat(io.BytesIO(sys.stdin.buffer.read()))"
 TEXT = (".csv", ".tsv", ".txt", ".dat")
 
 
@@ -102,7 +105,8 @@ def named_rows(rows: list[Row]) -> list[Row]:
         below = rows[first + 1 :]
         if all(len(cells) == len(header) + 1 for _, cells in below):  # R writes no cell above the rows' names
             header = ["", *header]
-        if len(named := matrix_rows([(line, header), *below])) == len(below):
+        weights = any(0 < (read_number(cell) or 0) < 1 for cell in header)  # a first row of numbers has no names
+        if not weights and len(named := matrix_rows([(line, header), *below])) == len(below):
             return named
         if len(rows[first][1]) > 1:  # only titles may be above the header
             break
@@ -116,6 +120,8 @@ def table_matrices(table: Table) -> Matrices:
     above, rows = split_header(table.rows)
     if not rows:
         raise InputError("the file has no row of numbers")
+    if all(read_number(cells[0]) is None for _, cells in rows):
+        raise InputError(f"line {rows[0][0]}: the rows have names, so the line above must name the columns the same")
     size = len(rows[0][1])
     for line, cells in rows:
         if len(cells) != size:
@@ -229,6 +235,12 @@ def _mat(file: io.BytesIO) -> dict[str, Any]:
     for _, shape, kind in whosmat(file):
         if kind != "sparse":
             DENSE.check(prod(shape))
+    # Some damaged files crash SciPy's reader, so another process tries first. An exception recurs below.
+    trial = subprocess.run(
+        [sys.executable, "-P", "-c", TRY_MAT], input=file.getvalue(), capture_output=True, check=False
+    )
+    if trial.returncode not in (0, 1):
+        raise InputError("the MATLAB file is damaged")
     arrays = {}
     for name, value in loadmat(file).items():
         if name.startswith("__"):
