@@ -343,7 +343,10 @@ def _family(
 
 def _is_adjacency(item: Any) -> bool:
     """Return whether an item is a sparse matrix that is not a mixing matrix, and therefore a graph."""
-    return bool(sparse.issparse(item) and (mixing_of(rounds_of(item)) is None or (item.tocoo().data == 1).all()))
+    if not sparse.issparse(item):
+        return False
+    (W,) = rounds_of(item)
+    return mixing_of([W]) is None or bool((W.weight == 1).all())
 
 
 def _finished(schedule: Schedule) -> Schedule:

@@ -227,7 +227,7 @@ def _mtx(file: io.BytesIO) -> dict[str, Any]:
     return {"": mmread(io.BytesIO(text.encode()))}
 
 
-def _mat(file: io.BytesIO) -> dict[str, Any]:
+def _mat(file: Any) -> dict[str, Any]:
     from scipy.io import loadmat, whosmat
 
     if file.getvalue().startswith((b"MATLAB 7.3", b"# Created by Octave")):
@@ -241,7 +241,7 @@ def _mat(file: io.BytesIO) -> dict[str, Any]:
     )
     if trial.returncode not in (0, 1):
         raise InputError("the MATLAB file is damaged")
-    arrays = {}
+    arrays: dict[str, Any] = {}
     for name, value in loadmat(file).items():
         if name.startswith("__"):
             continue

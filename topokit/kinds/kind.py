@@ -13,7 +13,7 @@ from typing import Any, ClassVar, Literal, Protocol, TypeAlias
 import numpy as np
 
 from topokit.errors import ScheduleError
-from topokit.matrix import INT64_MAX, IntArray, MatrixLike, MixingMatrix
+from topokit.matrix import INT64_MAX, IntArray, MixingMatrix
 from topokit.matrix.traffic import MessageList, Traffic, messages_of_matrix, traffic
 
 Mixing = Literal["doubly-stochastic", "column-stochastic", "row-stochastic", "push-pull"]
@@ -195,7 +195,7 @@ def is_matrix(what: Any) -> bool:
     return not isinstance(what, Iterable) or getattr(what, "ndim", 3) != 3
 
 
-def rounds_of(rounds: Iterable[MatrixLike] | MatrixLike, what: str = "") -> tuple[MixingMatrix, ...]:
+def rounds_of(rounds: Any, what: str = "") -> tuple[MixingMatrix, ...]:
     """Validate and return rounds of equal size; a single matrix is one round. `what` is the prefix of errors."""
     listed: Any = [rounds] if is_matrix(rounds) else rounds
     found = tuple(map(MixingMatrix.from_matrix, listed))

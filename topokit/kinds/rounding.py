@@ -152,7 +152,7 @@ def _with_exact_sums(W: MixingMatrix, mixing: Mixing) -> MixingMatrix | None:
 
 def _doubly_stochastic(W: Any) -> Any:
     """Make each node send as much weight as it receives, and fill the rows up with self weights."""
-    sent = sparse.csr_array(W - sparse.diags_array(W.diagonal()))
+    sent: Any = sparse.csr_array(W - sparse.diags_array(W.diagonal()))
     one_way = ((sent != 0) != (sent.T != 0)).nnz
     symmetric = not one_way and abs(sent - sent.T).max() < 3 * ENTRY_ERROR
     sent = (sent + sent.T) / 2 if symmetric else _balanced(sent)
