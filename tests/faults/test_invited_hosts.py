@@ -38,6 +38,15 @@ print("weights", hashlib.sha256(model.weight.detach().numpy()).hexdigest())
 TORCHRUN = ["-m", "torch.distributed.run", "--master-addr=127.0.0.1", "--nproc-per-node=2"]
 
 
+def read_until(process, last_line):
+    said = ""
+    for line in iter(process.stdout.readline, ""):
+        if line == last_line:
+            return said
+        said += line
+    raise AssertionError(f"the site ended early:\n{said}")
+
+
 @pytest.mark.slow
 @pytest.mark.namespaces
 @pytest.mark.timeout(900)
@@ -67,7 +76,7 @@ def test_sites_behind_nat_train_together(tmp_path, relay):
             start(2, "train.py", TOPOKIT_SITE="b", TOPOKIT_INVITE=invitation),
             start(3, "train.py", TOPOKIT_SITE="c", TOPOKIT_INVITE="invitation"),
         ]
-        before = "".join(iter(lambda: sites[1].stdout.readline().replace("halfway\n", ""), ""))
+        before = read_until(sites[1], "halfway\n")
         if relay:  # otherwise the restart could cut a relayed message, and the weights would depend on the moment
             lighthouse.kill()
             lighthouse.wait()
