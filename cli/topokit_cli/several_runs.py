@@ -34,7 +34,7 @@ def check_all(runs: Sequence[Run], check: Callable[[Run], None]) -> None:
         raise InputError("\n".join([*lines, f"none of the {len(runs)} runs was started"]))
 
 
-def _settled(run: Run) -> TrainConfig:
+def settled(run: Run) -> TrainConfig:
     """Return the run's configuration as it is stored in its folder, with ``auto`` resolved to an algorithm."""
     from topokit_trainer.algorithms import with_algorithm
 
@@ -54,7 +54,7 @@ def _check_folder(run: Run) -> None:
         require_same_code(folder, run.config)
         before = read_record(folder)
         then = before.config.trajectory() | {"schedule": before.topology}
-        require_same_settings(folder, then, _settled(run).trajectory() | {"schedule": run.schedule.content_hash})
+        require_same_settings(folder, then, settled(run).trajectory() | {"schedule": run.schedule.content_hash})
 
 
 def train_missing(runs: Sequence[Run], train: Callable[[Run], Evaluations]) -> dict[Run, Evaluations]:
@@ -96,7 +96,7 @@ def _finished(run: Run) -> Evaluations | None:
     if folder is None or run.config.overwrite or not (folder / "summary.json").exists():
         return None
     then = read_record(folder)
-    same = then.topology == run.schedule.content_hash and then.config.trajectory() == _settled(run).trajectory()
+    same = then.topology == run.schedule.content_hash and then.config.trajectory() == settled(run).trajectory()
     if same:
         out.note(f"skipped: {folder} already holds its results")
     return then.rows if same else None

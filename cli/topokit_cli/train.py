@@ -17,7 +17,7 @@ from topokit_cli.command import Command, show_all
 from topokit_cli.failures import BAD_INPUT
 from topokit_cli.options import FIGURE_WIDTH, JSON, LATEX, argument, option, refuse
 from topokit_cli.output import out
-from topokit_cli.several_runs import Evaluations, check_all, train_missing
+from topokit_cli.several_runs import Evaluations, check_all, settled, train_missing
 from topokit_cli.sources import check_figure, write_figure
 from topokit_cli.sweep import Run, methods_of, plan
 from topokit_trainer.config import CHOICES, TYPES, TrainConfig, help_of
@@ -294,7 +294,7 @@ def _train_several(runs: Sequence[Run], launch: Launch, curves: Curves, json: bo
 
     check_all(runs, launch.check)
     done = train_missing(runs, launch.train)
-    table = Runs([Record(run.name, run.config, run.schedule, rows, method=run.method) for run, rows in done.items()])
+    table = Runs([Record(run.name, settled(run), run.schedule, rows, method=run.method) for run, rows in done.items()])
     if json:
         chosen = {record.name for seeds in table.methods.values() for record in seeds}
         out.json([_described(run) | {"chosen": run.name in chosen} | rows[-1] for run, rows in done.items()], indent=2)

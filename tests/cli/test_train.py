@@ -9,6 +9,7 @@ from breaking import without_time
 from quick_commands import leave_unpainted
 
 from topokit.designer import design
+from topokit.pictures import plot_consensus
 from topokit.schedule import Schedule
 from topokit_trainer.record.telemetry import read_metrics
 
@@ -157,3 +158,17 @@ def test_compare_runs_has_the_names_and_the_order_of_the_methods(run, tmp_path):
     # Another run in the same folder does not inherit the name.
     run("train", "ring.json", *OPTIONS, "--out", "runs/D-SGD-star-seed0", "--overwrite")
     assert "D-SGD, star" not in run("compare-runs", "runs").stdout
+
+
+def test_train_and_compare_runs_give_the_baseline_the_same_style(run, tmp_path, monkeypatch):
+    drawn = []
+    monkeypatch.setattr("topokit.pictures.save_figure", lambda figure, path: drawn.append(figure))
+    (tmp_path / "e.toml").write_text(
+        'schedule = "ring.json"\n[methods]\nA = { algorithm = "gradient-tracking" }\nB = {}\n'
+    )
+    plot = ("--plot", "a.png", "--metric", "loss")
+    run("train", "e.toml", *OPTIONS, "--out", "runs", *plot)
+    run("compare-runs", "runs", *plot)
+    trained, compared = ([(line.get_color(), line.get_marker()) for line in figure.axes[0].lines] for figure in drawn)
+    assert trained == compared
+    assert trained[0][0] != trained[1][0] == plot_consensus(design("ring", 4)).axes[0].lines[0].get_color()
