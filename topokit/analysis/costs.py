@@ -288,7 +288,11 @@ class Costs(Rates):
         return self._attempt("the effective resistance", effective_resistances, adjacency_of_edges(nodes, edges))
 
     @cached_property
-    @figure("A2CiD2")
+    @figure("A2CiD2", say=lambda found: f"with edges weighted by their rates, {found.sentence()}")
     def acid(self) -> AcidConstants | None:
-        """The graph's constants chi1 and chi2, and the resulting parameters of the asynchronous algorithm A²CiD²."""
+        """The constants chi1 and chi2, and the resulting parameters of the asynchronous algorithm A²CiD².
+
+        They belong to the Laplacian in which each edge is weighted by its rate of averaging: chi1 is the inverse of its
+        second smallest eigenvalue, and chi2 is half the largest effective resistance of an edge.
+        """
         return self._attempt("the constants of A2CiD2", acid_constants_of, self._rule) if self._one_graph else None

@@ -270,3 +270,12 @@ def test_a_figure_is_added_by_a_property_and_a_field(request, monkeypatch):
     table = compare("ring", 9, columns=["diameter"])
     assert table.to_csv().splitlines() == ["name,diameter", "ring-9,4"]
     assert "$D$" in table.to_latex()
+
+
+@pytest.mark.parametrize(("name", "degree"), [("ring", 2), ("torus", 4)])
+def test_chi_belongs_to_edges_weighted_by_their_rates(name, degree):
+    report = analyze(design(name, 16))
+    assert report.acid.chi1 == pytest.approx(degree / report.fiedler_value)
+    # All edges are alike, so by Foster's theorem each has the resistance (n - 1) / edges at unit weights.
+    assert report.acid.chi2 == pytest.approx(degree * 15 / (8 * degree) / 2)
+    assert dict(report.lines())["A2CiD2"].startswith("with edges weighted by their rates")
