@@ -14,7 +14,7 @@ from topokit.errors import InputError
 from topokit.network import Host, Link, Network, Site
 from topokit.planner import candidates, plan
 from topokit.planner.exchanges import Exchanges
-from topokit.planner.methods import ALL_REDUCE, Method
+from topokit.planner.methods import ALL_REDUCE, PlanMethod
 from topokit.planner.steps import PESSIMISTIC, PUBLISHED
 from topokit.planner.timing import waiting_factor
 from topokit.trees import even_trees, tree_seconds
@@ -263,7 +263,7 @@ def test_waiting_for_random_step_times_agrees_with_a_simulation(local_steps):
         clock = np.maximum(clock + seconds, np.roll(clock + seconds, 2 ** (number % 4)))
     options = {"local_steps": local_steps}
     exact = waiting_factor(ALL_REDUCE._replace(options=options), jitter, nodes, 1)
-    gossip = waiting_factor(Method("dsgd", options, "round"), jitter, nodes, 1)
+    gossip = waiting_factor(PlanMethod("dsgd", options, "round"), jitter, nodes, 1)
     assert exact == pytest.approx(work.max(axis=1).mean() / local_steps, rel=0.01)
     assert gossip == pytest.approx(clock.max() / rounds / local_steps, rel=0.05)
 
