@@ -34,7 +34,7 @@ from topokit_trainer.connections.downloads import AHEAD
 from topokit_trainer.elastic import joining, participant, repair
 from topokit_trainer.elastic.quorum import Quorum, read_log
 from topokit_trainer.gossip import OuterStep
-from topokit_trainer.outer import steps as outer_steps
+from topokit_trainer.outer import slow_weights as outer_steps
 from topokit_trainer.outer.methods import METHODS
 from topokit_trainer.transport.encoding import PIECE
 from topokit_trainer.transport.outbox import Outbox

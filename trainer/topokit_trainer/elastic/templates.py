@@ -12,7 +12,7 @@ from topokit_trainer.elastic.state import RunState
 from topokit_trainer.parameters.rows import ALIGNMENT, real_values
 from topokit_trainer.transport.encoding import AtMost
 
-EXCHANGE_COPIES = 4  # an exchange in progress has at most this many copies of the rows; see `outer.slow_weights.Message`
+EXCHANGE_COPIES = 4  # an exchange in progress has at most this many copies of the rows; see `slow_weights.Message`
 MESSAGE_GROWTH = 4  # bounds the size of a message relative to its float32 values; top-k also sends indices
 
 

@@ -8,7 +8,7 @@ from torch import Tensor, nn
 from torch.nn.functional import scaled_dot_product_attention
 
 
-class TransformerBlock(nn.Module):
+class Block(nn.Module):
     """Causal self-attention followed by an MLP, each with pre-normalization and a residual connection."""
 
     def __init__(self, width: int, heads: int) -> None:
@@ -35,7 +35,7 @@ class GPT(nn.Module):
     def __init__(self, vocabulary: int, context: int, layers: int = 3, heads: int = 4, width: int = 64) -> None:
         super().__init__()
         self.tokens, self.positions = nn.Embedding(vocabulary, width), nn.Embedding(context, width)
-        self.blocks = nn.Sequential(*(TransformerBlock(width, heads) for _ in range(layers)))
+        self.blocks = nn.Sequential(*(Block(width, heads) for _ in range(layers)))
         self.norm = nn.LayerNorm(width)
         self.head = nn.Linear(width, vocabulary, bias=False)
         self.head.weight = self.tokens.weight
