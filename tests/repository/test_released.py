@@ -37,6 +37,7 @@ BY_METHOD = {"outer_momentum=0.5": "outer_momentum=None", "outer_lr=1.0": "outer
 def broken(before, now):
     """What someone who calls by the old signature would miss."""
     before = [BY_METHOD.get(word, word) for word in before]
+    before = [word.replace("=Method(", "=PlanMethod(") for word in before]  # the same default; its class is not public
     split = [[word.partition("=") for word in words] for words in (before, now)]
     old, new = ({name: default for name, _, default in words} for words in split)
     places = {name: place for place, (name, _, _) in enumerate(split[1])}
