@@ -22,7 +22,7 @@ from topokit.trees import Tree
 from topokit.trees.gather import gather_routes, gather_uploads
 from topokit_trainer.averaging.engine import RoundEngine
 from topokit_trainer.averaging.gather import SparseGather
-from topokit_trainer.averaging.interface import Block
+from topokit_trainer.averaging.interface import ExchangeBlock
 from topokit_trainer.compression import make_compressor
 from topokit_trainer.gossip import GossipMixer, OuterStep
 from topokit_trainer.outer import OuterSteps
@@ -130,7 +130,9 @@ def test_a_message_that_is_lost_in_part_is_left_out_by_the_nodes_behind_the_loss
     runs = []
     for rank in range(4):
         wires = Wires(rank, 4, queues, cut=(1, 2))
-        block = Block(0, 0, shape, [torch.float64], 1, [values[rank : rank + 1]], [torch.zeros_like(values[:1])])
+        block = ExchangeBlock(
+            0, 0, shape, [torch.float64], 1, [values[rank : rank + 1]], [torch.zeros_like(values[:1])]
+        )
         runs.append(SparseGather(wires, [path, star], None).run(wires, block, 0))
     for _ in range(4):
         for run in runs:

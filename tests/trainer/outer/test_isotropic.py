@@ -17,7 +17,7 @@ from topokit.designer import design
 from topokit.errors import InputError
 from topokit_trainer import TrainConfig
 from topokit_trainer.averaging.engine import RoundEngine
-from topokit_trainer.averaging.interface import Block
+from topokit_trainer.averaging.interface import ExchangeBlock
 from topokit_trainer.gossip import OuterStep
 from topokit_trainer.local.optimizers import configured_optimizer
 from topokit_trainer.outer.isotropy import isotropic, polar_by_eigenvalues, polar_by_newton_schulz
@@ -69,7 +69,7 @@ NODES = {"one-peer-exponential": 16, "one-peer-hypercube": 8, "hyper-cuboid": 12
 
 def take_mean(averaging, turn, values, errors, layout):
     shape = Fragment([slice(0, x.shape[1]) for x in values], layout, layout.size)
-    block = Block(turn, 0, shape, [x.dtype for x in values], 1, values, errors)
+    block = ExchangeBlock(turn, 0, shape, [x.dtype for x in values], 1, values, errors)
     for _ in averaging.run(averaging.members.transport(values), block, 0):
         pass
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import torch
 from torch import Tensor
 
-from topokit_trainer.averaging.interface import Averaging, Block, Membership
+from topokit_trainer.averaging.interface import Averaging, ExchangeBlock, Membership
 from topokit_trainer.mixing.consensus import sum_type
 from topokit_trainer.transport.distributed import RankTransport, ring_bytes
 from topokit_trainer.transport.interface import Transport
@@ -27,7 +27,7 @@ class AllReduce(Averaging):
         super().__init__(members)
         self.exact = exact
 
-    def run(self, transport: Transport, block: Block, piece: int) -> Iterator[None]:
+    def run(self, transport: Transport, block: ExchangeBlock, piece: int) -> Iterator[None]:
         """Sum the values of this rank's nodes, all-reduce the sum, and give every node the mean over all nodes."""
         assert isinstance(transport, RankTransport), "only a process group has an all-reduce"
         nodes = self.members.living

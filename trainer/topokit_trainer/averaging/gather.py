@@ -26,7 +26,7 @@ from torch import Tensor
 
 from topokit.kinds.trees import Tree
 from topokit.trees.gather import Flood, gather_routes
-from topokit_trainer.averaging.interface import Averaging, Block, Membership, Results
+from topokit_trainer.averaging.interface import Averaging, ExchangeBlock, Membership, Results
 from topokit_trainer.compression.sparse_codec import SparseCodec
 from topokit_trainer.ranks.world import World
 from topokit_trainer.specs import parse_sparsity
@@ -94,12 +94,12 @@ class SparseGather(Averaging):
             for peer in sorted({one.peer for stage in self._stages for one in stage.sends + stage.receives}):
                 world.connect(peer)
 
-    def receives(self, block: Block, piece: int) -> list[list[Receive]]:
+    def receives(self, block: ExchangeBlock, piece: int) -> list[list[Receive]]:
         """Return, for each stage, the sender's rank and the size in bytes of every message that this rank receives."""
         sizes = [cut.stop - cut.start for cut in self._cuts(self._codec(block).size)]
         return [[(one.peer, sizes[one.share]) for one in stage.receives if sizes[one.share]] for stage in self._stages]
 
-    def run(self, transport: Transport, block: Block, piece: int) -> Iterator[None]:
+    def run(self, transport: Transport, block: ExchangeBlock, piece: int) -> Iterator[None]:
         """Add the values to the error buffers, compress those buffers, all-gather the messages, and average them."""
         codec = self._codec(block)
         nodes = self.members.living
@@ -115,7 +115,7 @@ class SparseGather(Averaging):
             self.results[block.number, piece] = messages
         self._average(block, codec, messages)
 
-    def _codec(self, block: Block) -> SparseCodec:
+    def _codec(self, block: ExchangeBlock) -> SparseCodec:
         return SparseCodec(block.shape.layout.pieces(block.dtypes), self._sparsity.density, self._sparsity.bits)
 
     def _cuts(self, size: int) -> list[slice]:
@@ -146,7 +146,7 @@ class SparseGather(Averaging):
                     part.copy_(data)
         return {origin for origin, _ in lost}
 
-    def _average(self, block: Block, codec: SparseCodec, messages: Sequence[Tensor | None]) -> None:
+    def _average(self, block: ExchangeBlock, codec: SparseCodec, messages: Sequence[Tensor | None]) -> None:
         """Replace each local node's values by the mean, and subtract the entries it sent from its error buffer."""
         totals = [x[0].zero_() for x in block.values]
         divisors = [torch.zeros_like(total) for total in totals]
@@ -170,7 +170,7 @@ class RecordedGather(SparseGather):
     A site uses this class to catch up with an elastic run.
     """
 
-    def run(self, transport: Transport, block: Block, piece: int) -> Iterator[None]:
+    def run(self, transport: Transport, block: ExchangeBlock, piece: int) -> Iterator[None]:
         """Average the recorded messages. The caller resets the error buffer afterwards."""
         assert self.results is not None
         messages = [None if message is None else message.cpu() for message in self.results[block.number, piece]]

@@ -9,7 +9,7 @@ from typing import TypeAlias
 import torch
 from torch import Tensor
 
-from topokit_trainer.averaging.interface import Averaging, Block, Membership
+from topokit_trainer.averaging.interface import Averaging, ExchangeBlock, Membership
 from topokit_trainer.averaging.replicas import Replicas
 from topokit_trainer.mixing.rounds import RoundPlan, Route
 from topokit_trainer.transport.exchange import selected_rows
@@ -36,7 +36,7 @@ class GossipRound(Averaging):
         self._plans = plans
         self._half = half
 
-    def run(self, transport: Transport, block: Block, piece: int) -> Iterator[None]:
+    def run(self, transport: Transport, block: ExchangeBlock, piece: int) -> Iterator[None]:
         """Send this block of the model to the neighbours, and mix it with the blocks received from them."""
         plan = self._plans(block.turn)
         sent = [x.to(torch.bfloat16) if self._half else x for x in block.values]
@@ -60,7 +60,7 @@ class CompressedGossipRound(Averaging):
         super().__init__(members)
         self._ready = ready
 
-    def run(self, transport: Transport, block: Block, piece: int) -> Iterator[None]:
+    def run(self, transport: Transport, block: ExchangeBlock, piece: int) -> Iterator[None]:
         """Update the block's public estimates, and move the values towards the estimates of the neighbours."""
         replicas, consensus_step = self._ready()
         part = replicas.part(block.shape, block.number)

@@ -45,7 +45,7 @@ class Membership(Protocol):
 
 
 @dataclass
-class Block:
+class ExchangeBlock:
     """A few megabytes of the model during one exchange, with one row per local node.
 
     Attributes
@@ -84,7 +84,7 @@ class Averaging(ABC):
         Whether all nodes get bit-identical results. If so, outer steps average outer gradients. Otherwise they average
         weights.
     feedback : bool
-        Whether the method uses error feedback, and so needs `Block.errors`.
+        Whether the method uses error feedback, and so needs `ExchangeBlock.errors`.
     unit : str
         ``"numbers"`` if a block may end anywhere, ``"tensors"`` if it must end at a tensor boundary.
     stages : int
@@ -103,14 +103,14 @@ class Averaging(ABC):
         self.members = members
 
     @abstractmethod
-    def run(self, transport: Transport, block: Block, piece: int) -> Iterator[None]:
+    def run(self, transport: Transport, block: ExchangeBlock, piece: int) -> Iterator[None]:
         """Average one piece of a block in place. This generator yields after starting the messages of each stage."""
 
     def pieces(self, block: Fragment, fragment: Fragment) -> int:
         """Return the number of pieces into which `block`, a part of `fragment`, is split for pipelining."""
         return 1
 
-    def receives(self, block: Block, piece: int) -> Sequence[Sequence[Receive]] | None:
+    def receives(self, block: ExchangeBlock, piece: int) -> Sequence[Sequence[Receive]] | None:
         """Return the messages that `run` will receive in each stage, so that their receives can be posted early.
 
         Return None if posting them early does not help.

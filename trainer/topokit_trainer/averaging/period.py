@@ -24,7 +24,7 @@ from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
 from topokit.schedule import Schedule
 from topokit_trainer.averaging.gossip import start_rows
-from topokit_trainer.averaging.interface import Averaging, Block, Membership
+from topokit_trainer.averaging.interface import Averaging, ExchangeBlock, Membership
 from topokit_trainer.compression import Codec, make_compressor
 from topokit_trainer.mixing.rounds import RoundPlans
 from topokit_trainer.transport.exchange import with_received
@@ -81,7 +81,7 @@ class PeriodMean(Averaging):
         matrices, self._scales = zip(*(_in_integers(schedule.round(t)) for t in range(self.stages)), strict=True)
         self._plans = RoundPlans(matrices.__getitem__, self.stages, members.world)
 
-    def run(self, transport: Transport, block: Block, piece: int) -> Iterator[None]:
+    def run(self, transport: Transport, block: ExchangeBlock, piece: int) -> Iterator[None]:
         """Run the rounds of the period in order."""
         values = block.values
         rows = len(values[0])

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 from torch import Tensor
 
-from topokit_trainer.averaging.interface import Averaging, Block
+from topokit_trainer.averaging.interface import Averaging, ExchangeBlock
 from topokit_trainer.parameters.layout import Fragment, Layout
 from topokit_trainer.transport.distributed import RankTransport
 from topokit_trainer.transport.interface import Transport
@@ -33,12 +33,12 @@ class Pipeline:
         self,
         averaging: Averaging,
         transport: Transport,
-        blocks: Sequence[Block],
+        blocks: Sequence[ExchangeBlock],
         overlap: int = 0,
-        before: Callable[[Block], None] = lambda _: None,
-        after: Callable[[Block], None] = lambda _: None,
+        before: Callable[[ExchangeBlock], None] = lambda _: None,
+        after: Callable[[ExchangeBlock], None] = lambda _: None,
     ) -> None:
-        def run(block: Block, piece: int) -> Iterator[None]:
+        def run(block: ExchangeBlock, piece: int) -> Iterator[None]:
             if piece == 0:
                 before(block)
             yield from averaging.run(transport, block, piece)
@@ -70,7 +70,7 @@ def average_(averaging: Averaging, stacks: Sequence[Tensor]) -> None:
     whole = Fragment([slice(0, stack.shape[1]) for stack in stacks], Layout([]), size)
     dtypes = [stack.dtype for stack in stacks]
     blocks = [
-        Block(0, number, shape, dtypes, averaging.pieces(shape, whole), shape.of(stacks))
+        ExchangeBlock(0, number, shape, dtypes, averaging.pieces(shape, whole), shape.of(stacks))
         for number, shape in enumerate(whole.blocks(by_tensor=False, trees=averaging.shares))
     ]
     Pipeline(averaging, averaging.members.transport(stacks), blocks).advance(1.0)

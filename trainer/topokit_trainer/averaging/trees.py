@@ -25,7 +25,7 @@ from torch import Tensor
 
 from topokit.kinds.trees import Tree
 from topokit.network.tree_cost import coupled_lag, piece_count
-from topokit_trainer.averaging.interface import LEAST_LAG, Averaging, Block, Membership, Results
+from topokit_trainer.averaging.interface import LEAST_LAG, Averaging, ExchangeBlock, Membership, Results
 from topokit_trainer.averaging.tree_routes import Ascent, TreeRoute, route_of
 from topokit_trainer.compression import Codec, make_compressor
 from topokit_trainer.compression.codec import Key, Piece
@@ -113,7 +113,7 @@ class TreeMean(Averaging):
         coupled = coupled_lag(pieces, len(self.trees), self.stages // 2)
         return min(usual, coupled or max(LEAST_LAG, pieces // self.stages))
 
-    def receives(self, block: Block, piece: int) -> list[list[Receive]]:
+    def receives(self, block: ExchangeBlock, piece: int) -> list[list[Receive]]:
         """Return, for each stage, the sender's rank and the size of every message received for a piece."""
         stages: list[list[Receive]] = [[] for _ in range(self.stages)]
         for route, _, codec in self._cuts(block, piece):
@@ -121,7 +121,7 @@ class TreeMean(Averaging):
                 stage += receives
         return stages
 
-    def run(self, transport: Transport, block: Block, piece: int) -> Iterator[None]:
+    def run(self, transport: Transport, block: ExchangeBlock, piece: int) -> Iterator[None]:
         """Average one piece by a reduction and a broadcast, along all trees concurrently."""
         for x, error in self._columns(block, piece):
             if self.weight != 1:
@@ -144,13 +144,13 @@ class TreeMean(Averaging):
         if self.results is not None:
             self.results[block.number, piece] = [share.message for share in shares]
 
-    def _columns(self, block: Block, piece: int) -> Iterator[tuple[Tensor, Tensor | None]]:
+    def _columns(self, block: ExchangeBlock, piece: int) -> Iterator[tuple[Tensor, Tensor | None]]:
         """Yield, for each stack, the values and the compression errors in the columns of one pipeline piece."""
         for x, error in zip_longest(block.values, block.errors):
             columns = _piece_of(x.shape[1], piece, block.pieces)
             yield x[:, columns], None if error is None else error[:, columns]
 
-    def _shares(self, block: Block, piece: int) -> list[Share]:
+    def _shares(self, block: ExchangeBlock, piece: int) -> list[Share]:
         keys = (block.turn, 0), (block.turn, self._downward_draw)
         shares = []
         for route, columns, codec in self._cuts(block, piece):
@@ -159,7 +159,7 @@ class TreeMean(Averaging):
             shares.append(Share(route, values, errors, codec, keys, self.members.living))
         return shares
 
-    def _cuts(self, block: Block, piece: int) -> list[Cut]:
+    def _cuts(self, block: ExchangeBlock, piece: int) -> list[Cut]:
         """Divide a piece's columns among the trees. With low-rank compression, each whole block uses one tree instead.
 
         The trees then take turns, from block to block and from exchange to exchange.
@@ -175,7 +175,7 @@ class TreeMean(Averaging):
             self._known_cuts[key] = self._cuts_by_share(widths, block, piece, seed)
         return self._known_cuts[key]
 
-    def _cuts_by_share(self, widths: Sequence[int], block: Block, piece: int, seed: int) -> list[Cut]:
+    def _cuts_by_share(self, widths: Sequence[int], block: ExchangeBlock, piece: int, seed: int) -> list[Cut]:
         by_stack = [self._by_share(_piece_of(width, piece, block.pieces)) for width in widths]
         cuts = []
         for route, *columns in zip(self._routes, *by_stack, strict=True):
@@ -214,7 +214,7 @@ class RecordedTreeMean(TreeMean):
     A site uses this class to catch up with an elastic run.
     """
 
-    def run(self, transport: Transport, block: Block, piece: int) -> Iterator[None]:
+    def run(self, transport: Transport, block: ExchangeBlock, piece: int) -> Iterator[None]:
         """Replace the values of one piece of a block by the means decoded from the roots' recorded messages."""
         assert self.results is not None
         for share, message in zip(self._shares(block, piece), self.results[block.number, piece], strict=True):

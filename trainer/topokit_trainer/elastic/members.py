@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from topokit_trainer.averaging.interface import Averaging, Block
+from topokit_trainer.averaging.interface import Averaging, ExchangeBlock
 from topokit_trainer.elastic.quorum import Quorum
 from topokit_trainer.elastic.replay import Replay
 from topokit_trainer.elastic.site import SiteRanks
@@ -159,7 +159,7 @@ class QuorumGossip(Averaging):
         self._sources = {members.sites.index(peer): weight for peer, weight in weights[members.site].items()}
         self._targets = [node for node, site in enumerate(members.sites) if members.site in weights[site]]
 
-    def run(self, transport: Transport, block: Block, piece: int) -> Iterator[None]:
+    def run(self, transport: Transport, block: ExchangeBlock, piece: int) -> Iterator[None]:
         """Send the block to this site's neighbors, and average it with the blocks that they send."""
         values = [x for x in block.values if x.numel()]
         sent = [x.to(torch.bfloat16) if self._half else x for x in values]

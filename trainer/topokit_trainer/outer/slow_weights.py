@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from topokit.errors import InputError
-from topokit_trainer.averaging.interface import Averaging, Block
+from topokit_trainer.averaging.interface import Averaging, ExchangeBlock
 from topokit_trainer.averaging.pipeline import Pipeline
 from topokit_trainer.mixing.consensus import sum_type
 from topokit_trainer.mixing.finite import finite_rows
@@ -249,11 +249,12 @@ class OuterSteps:
         dtypes = [x.dtype for x in self.slow]
         shapes = self._blocks[index]
         blocks = [
-            Block(turn, k, shape, dtypes, self.averaging.pieces(shape, fragment)) for k, shape in enumerate(shapes)
+            ExchangeBlock(turn, k, shape, dtypes, self.averaging.pieces(shape, fragment))
+            for k, shape in enumerate(shapes)
         ]
         messages = [Message() for _ in shapes]
 
-        def prepare(block: Block) -> None:
+        def prepare(block: ExchangeBlock) -> None:
             selection = Selection(fragment, block.shape)
             message = messages[block.number]
             if overlap:
@@ -262,7 +263,7 @@ class OuterSteps:
             block.values = [*message.values, *message.momentum]
             block.errors = selection(self.errors)
 
-        def apply(block: Block) -> None:
+        def apply(block: ExchangeBlock) -> None:
             block.values = []
             self._apply(Selection(fragment, block.shape), messages[block.number], stacks)
 
