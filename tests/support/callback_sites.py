@@ -20,6 +20,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from topokit.errors import InputError
 from topokit_trainer.elastic import joining, schedules
+from topokit_trainer.elastic.admission import lack_descriptions
 from topokit_trainer.elastic.quorum import Quorum, SiteReport
 
 SAMPLES = 400
@@ -44,23 +45,28 @@ class Lighthouse:
         self._entries = list(entries)
         self.number = self._entries.pop(0) if site == "b" else 0
         self._is_expected = False
+        self._again = ""  # sites that differ meet again for their descriptions, which counts as the same quorum
 
     def quorum(self, report):
-        self._store.set(f"{self.number} {self._site}", report.model_dump_json())
+        self._store.set(f"{self.number} {self._site}{self._again}", report.model_dump_json())
         reports = [report]
         if self._site == "b":
             reports.append(self._read("a"))
         elif self._entries and self.number >= self._entries[0]:
             other = self._read("b")
             reports += [other] if other else []
-            if other is None or other.leaves or other.replica in Quorum(reports).refused:
+            is_gone = other is None or other.leaves or other.replica in Quorum(reports).refused
+            if is_gone and not lack_descriptions(reports):
                 self._entries.pop(0)
+        self._again = " again" if lack_descriptions(reports) else ""
+        if self._again:
+            return reports
         self.number += 1
         self._is_expected = not report.leaves and report.replica not in Quorum(reports).refused
         return reports
 
     def _read(self, site):
-        text = self._store.get(f"{self.number} {site}")
+        text = self._store.get(f"{self.number} {site}{self._again}")
         return SiteReport.model_validate_json(text) if text else None
 
     def close(self):

@@ -127,7 +127,8 @@ def test_a_wrong_site_that_waits_first_does_not_refuse_those_that_come_one_by_on
         "b waits for more sites to decide which is right: the lr of the optimizer is 0.05 on b, and 10 on a" in printed
     )
     assert "a was refused: its lr" in printed
-    assert any(re.search("a (was|had been) refused: its lr", event) for event in events(tmp_path))
+    for log in tmp_path.glob("*.jsonl"):
+        assert len([event for event in events(log) if re.search("a (was|had been) refused: its lr", event)]) == 1
 
 
 def test_two_sites_that_disagree_both_stop_and_the_log_folder_says_why(tmp_path, monkeypatch, capsys):

@@ -15,7 +15,7 @@ from topokit_trainer.agreement import Description
 from topokit_trainer.elastic.batches import OTHER_DATA
 from topokit_trainer.elastic.log import LogFile
 from topokit_trainer.elastic.messages import print_message
-from topokit_trainer.elastic.quorum import DATA, NAME_TAKEN, Quorum, SiteReport, printable
+from topokit_trainer.elastic.quorum import DATA, NAME_TAKEN, Entry, Quorum, SiteReport, printable
 
 TIE_SECONDS = 30.0  # how long sites that disagree in equal numbers wait for another site to break the tie
 PAUSE = 0.2  # seconds between the quorums of sites that disagree
@@ -61,7 +61,7 @@ class Admission:
         gives_up = self._tied_since is not None and time.monotonic() - self._tied_since >= TIE_SECONDS
         report = report.model_copy(update={"described": self._digest, "gives_up": gives_up})
         reports = self._ask(report)
-        while _lack_descriptions(reports):
+        while lack_descriptions(reports):
             is_first = report.replica == min(r.replica for r in reports if r.described == self._digest)
             reports = self._ask(report.model_copy(update={"description": self._description if is_first else None}))
         return reports
@@ -94,9 +94,12 @@ class Admission:
         self._tell([f"{site} was refused: {reason}" for site, reason in reasons.values()])
         self._unlogged |= reasons
 
-    def take_events(self) -> list[tuple[str, str]]:
-        """Return the refusals since the last line of the log, as events for the next line."""
+    def take_events(self, history: Sequence[str]) -> list[tuple[str, str]]:
+        """Return the refusals since the last line of `history`, as events for the next line."""
         events = [(site, f"had been refused: {reason}") for site, reason in self._unlogged.values()]
+        if events and history:  # a site that has just joined has the line of its donor, which may have seen them too
+            logged = Entry.model_validate_json(history[-1]).events
+            events = [event for event in events if event not in logged]
         self._unlogged = {}
         return events
 
@@ -109,6 +112,7 @@ class Admission:
                 print_message(text)
 
 
-def _lack_descriptions(reports: Sequence[SiteReport]) -> bool:
+def lack_descriptions(reports: Sequence[SiteReport]) -> bool:
+    """Return whether the sites have to meet again, because they differ and have not all been described."""
     digests = {report.described for report in reports if report.described}
     return len(digests) > 1 and digests != {report.described for report in reports if report.description}

@@ -395,7 +395,7 @@ class Participant:
 
     def _record(self, quorum: Quorum) -> None:
         state = self._state
-        events = self.admission.take_events() + quorum.events(list(state.shares.dealt))
+        events = self.admission.take_events(state.history) + quorum.events(list(state.shares.dealt))
         position = state.position
         entry = Entry(
             time=time.time(), round=position.rounds, step=position.step, events=events, reports=quorum.reports

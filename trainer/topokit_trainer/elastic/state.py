@@ -358,6 +358,14 @@ class RunState:
                 "the checkpoint was saved without its frozen parameters, and this model's frozen parameters differ; "
                 "first load the pretrained weights that the run began with"
             )
+        # Checkpoints up to topokit 0.2 have no description, which would show another quantized base model.
+        codes = {p.data_ptr() for p in self._frozen.values() if getattr(p, "quant_state", None) is not None}
+        whole = [(x, value) for x, value in pairs if isinstance(value, Tensor) and codes and x.data_ptr() in codes]
+        if any(digest(tensor) != digest(value) for tensor, value in whole):
+            raise InputError(
+                "the checkpoint has other quantized weights than this model, and not their scales; first load the "
+                "pretrained weights that the run began with"
+            )
         for tensor, value in pairs:
             if isinstance(value, Tensor):
                 tensor.copy_(value)
