@@ -33,8 +33,6 @@ from topokit_trainer.gossip.mixer import GossipMixer
 from topokit_trainer.torch_private import set_ddp_group
 
 SITE_FILE = "elastic_state.pt"  # the file in a checkpoint's folder that holds the state of an elastic run
-# These methods of TRL gather only metrics. Others, such as those of KTO and GRPO, gather values that enter the loss.
-GATHER_ONLY_METRICS = {"SFTTrainer.compute_loss", "DPOTrainer.compute_loss", "RewardTrainer.compute_loss"}
 
 
 class GossipCallback(TrainerCallback):
@@ -159,6 +157,7 @@ class _OnFixedRanks:
         self._beside = beside
         self._has_mesh = callback.options.get("mesh") is not None
         self._has_own_metrics = False  # whether each rank has computed TRL's metrics alone
+        self._gathers_only_metrics = private_names.gathers_only_metrics(self._trainer)
         self._has_warned = False
         private_names.after_wrapping_model(patches, self._trainer, self._configure_ddp)
 
@@ -216,7 +215,7 @@ class _OnFixedRanks:
             return training_step(*arguments, **keywords)
 
     def _gather(self, gather: Callable[[Any], Any], tensor: Any) -> Any:
-        if not _gathers_only_metrics(self._trainer):
+        if not self._gathers_only_metrics:
             return self._wait_for_all(gather, tensor)
         # Pretend that all ranks have this rank's values. The mean of such a sum over the ranks is the true sum.
         self._has_own_metrics = True
@@ -424,13 +423,6 @@ def _correct_backend() -> None:
     """On GPUs, Accelerate assumes NCCL even if the process group uses gloo, and then fails to gather logits."""
     if dist.is_initialized() and "nccl" not in dist.get_backend_config() and PartialState().backend == "nccl":
         PartialState().backend = "gloo"
-
-
-def _gathers_only_metrics(trainer: Trainer) -> bool:
-    """Return whether the training step is one of TRL's that use gathered values only for the log."""
-    methods = (trainer.compute_loss, type(trainer).training_step)
-    is_unchanged = all(getattr(each, "__module__", "").startswith(("trl.", "transformers.")) for each in methods)
-    return is_unchanged and trainer.compute_loss.__qualname__ in GATHER_ONLY_METRICS and not trainer.compute_loss_func
 
 
 def _has_unshared_disks(args: TrainingArguments) -> bool:

@@ -58,6 +58,8 @@ class Library:
 TRANSFORMERS = Library("transformers", "4.50", "5.27")
 TRL = Library("trl", "1.20", "1.20")
 LIGHTNING = Library("lightning", "2.5", "2.6")
+# These methods of TRL gather only metrics. Others, such as those of KTO and GRPO, gather values that enter the loss.
+GATHER_ONLY_METRICS = {"SFTTrainer.compute_loss", "DPOTrainer.compute_loss", "RewardTrainer.compute_loss"}
 
 
 def replace_attribute(patches: ExitStack, owner: Any, name: str, value: Any) -> None:
@@ -109,6 +111,16 @@ def skip_in_mean_loss(trainer: Any, steps: int) -> None:
     TRANSFORMERS.add(trainer, "_globalstep_last_logged", steps)
     if TRANSFORMERS.has(trainer, "_initial_global_step"):
         TRANSFORMERS.add(trainer, "_initial_global_step", steps)
+
+
+def gathers_only_metrics(trainer: Any) -> bool:
+    """Return whether the training step is one of TRL's that use gathered values only for the log."""
+    methods = (trainer.compute_loss, type(trainer).training_step)
+    if not all(getattr(each, "__module__", "").startswith(("trl.", "transformers.")) for each in methods):
+        return False
+    if trainer.compute_loss.__qualname__ not in GATHER_ONLY_METRICS or trainer.compute_loss_func:
+        return False
+    return Version(version(TRL.name)) >= Version(TRL.oldest)  # older versions keep their metrics elsewhere
 
 
 def unlogged_metrics(trainer: Any) -> dict[str, list[float]]:
