@@ -142,3 +142,11 @@ def test_ranks_search_together(tmp_path):
         assert [c.active for c in found] == [c.active for c in alone.candidates]
         for here, there in zip(alone.candidates, found, strict=True):
             assert there.loss == pytest.approx(here.loss, rel=1e-10)
+
+
+def test_a_name_in_a_schedule_file_imports_nothing(tmp_path, monkeypatch):
+    (tmp_path / "never_imported.py").write_text("raise SystemExit('imported')\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    provenance = {"topology": "never_imported:ring", "weights": "uniform", "parameters": {}}
+    with pytest.raises(InputError, match="unknown topology"):
+        plan_search(Schedule.cyclic(design("ring", 4).rounds, provenance=provenance))

@@ -44,7 +44,7 @@ def require_same_code(out: Path, config: TrainConfig) -> None:
         return
     if changed := [name for name, now in code_hashes(config).items() if then.get(name, now) != now]:
         raise InputError(
-            f"{' and '.join(changed)} changed since the run in {out} was made; pass a different --out or --overwrite, "
+            f"the code of {' and '.join(changed)} changed since the run in {out}; pass another --out or --overwrite, "
             f'or remove "{KEY}" from {file} if the change does not affect the results'
         )
 
