@@ -170,7 +170,7 @@ def after(seconds: float) -> float:
 def hosts_of(address: Address) -> list[str]:
     """Return the numeric hosts that the name in `address` stands for, in the system's order of preference."""
     found = socket.getaddrinfo(*address, type=socket.SOCK_STREAM)
-    return list(dict.fromkeys(socket.getnameinfo(entry[4], socket.NI_NUMERICHOST)[0] for entry in found))  # type: ignore[arg-type]
+    return list(dict.fromkeys(socket.getnameinfo(entry[4], socket.NI_NUMERICHOST)[0] for entry in found))
 
 
 def _connect(address: Address, timeout: float) -> socket.socket:
