@@ -80,6 +80,19 @@ def test_a_site_that_waits_for_the_lighthouse_says_why(run, monkeypatch, capfd, 
     assert capfd.readouterr().out.count(why) == 1
 
 
+def test_heartbeats_without_an_answer_are_described_as_a_stall(run, monkeypatch):
+    """As on a path that drops large packets, where the first quorum's answer blocks the connection."""
+    client = mock.Mock(**{"heartbeat.side_effect": TimeoutError})
+    monkeypatch.setattr(coordination(), "LighthouseClient", lambda *_: client)
+    monkeypatch.setattr(lighthouse, "PATIENCE", 0)
+    monkeypatch.setattr(lighthouse, "GRACE", WAIT)
+    with closing(Lighthouse(joined_address(run.plain_lighthouse), "a", 0.5)) as site:
+        while client.heartbeat.call_count < 2:
+            time.sleep(0.01)
+        with pytest.raises(TopokitError, match=r"the connection opens and then stalls; .* lower MTU"):
+            site.quorum(SiteReport(site="a", replica="a"))
+
+
 def test_a_site_that_could_not_send_heartbeats_says_so(run, monkeypatch):
     said = []
     monkeypatch.setattr(lighthouse, "print_message", said.append)

@@ -15,7 +15,7 @@ from pydantic import ValidationError
 
 from topokit.errors import InputError, TopokitError, how_to_install
 from topokit_trainer.connections.addresses import joined_address, split_address
-from topokit_trainer.connections.connection import describe_failure, dial, speaks_tls
+from topokit_trainer.connections.connection import StallError, describe_failure, dial, speaks_tls
 from topokit_trainer.connections.registration import Registration
 from topokit_trainer.connections.tunnel import Tunnel
 from topokit_trainer.elastic.messages import print_message
@@ -75,6 +75,13 @@ class Outage:
         self.told.add(why)
 
 
+def _describe(error: RuntimeError | OSError, *, connected: bool) -> str:
+    """Return why a heartbeat failed. torchft raises TimeoutError if it gets no answer, and otherwise RuntimeError."""
+    if isinstance(error, RuntimeError):
+        return "the connection broke"
+    return describe_failure(StallError() if connected and isinstance(error, TimeoutError) else error)
+
+
 class Lighthouse:
     """A site's client of the lighthouse. It sends heartbeats, and reconnects whenever a heartbeat fails.
 
@@ -117,7 +124,7 @@ class Lighthouse:
                 self._client.heartbeat(self._replica, timeout)
                 self._heard = time.monotonic()
             except (RuntimeError, OSError) as error:
-                self._failure = describe_failure(error) if isinstance(error, OSError) else "a heartbeat got no answer"
+                self._failure = _describe(error, connected=self._client is not None or was_connected)
                 self._disconnect()
             self._closed.wait(HEARTBEAT)
             seconds = time.monotonic() - began
