@@ -54,7 +54,7 @@ class QuorumSchedules:
     """
 
     def __init__(self, topology: str, network: Network | None, message_bytes: int, gathers: bool = False) -> None:
-        TOPOLOGIES.read(topology)
+        TOPOLOGIES.read(topology)  # only registered names: text from an invitation must never import a module
         if network is not None and len(network.hosts) != network.nodes:
             raise InputError("the links file has a host with several nodes; each site must be one host with one node")
         self._topology = topology
