@@ -120,7 +120,7 @@ def gathers_only_metrics(trainer: Any) -> bool:
         return False
     if trainer.compute_loss.__qualname__ not in GATHER_ONLY_METRICS or trainer.compute_loss_func:
         return False
-    return Version(version(TRL.name)) >= Version(TRL.oldest)  # older versions keep their metrics elsewhere
+    return bool(Version(version(TRL.name)) >= Version(TRL.oldest))  # older versions keep their metrics elsewhere
 
 
 def unlogged_metrics(trainer: Any) -> dict[str, list[float]]:
