@@ -145,7 +145,7 @@ def draw_spectra(axes: Axes, spectra: Spectra) -> None:
         axes.text(1.02, y - (0.25 if narrow else 0.33), remark, fontsize=small, color=MUTED, **end)
     reach = 1.03 * max([1.0, *(spectrum.radius for spectrum in shown)])
     heading = "SLEM\nper round" if any(spectrum.period > 1 for spectrum in shown) else "SLEM"
-    axes.text(1.02, 0, heading, fontsize=size, color=MUTED, linespacing=1, **end | {"va": "bottom"})
+    axes.text(1.02, 0, heading, fontsize=size, color=MUTED, linespacing=1, va="bottom", transform=end["transform"])
     axes.set(xlim=(-reach, reach), ylim=(-heights.sum(), 0))
     axes.set_xticks([-1, -0.5, 0, 0.5, 1], ["-1", "-0.5", "0", "0.5", "1"])
     labels = [fitted(label, max(width / 3.5, size / 9), size, 2 if narrow else 3) for label in spectra]
