@@ -81,7 +81,7 @@ def by_equations(batches, rounds, missed=()):
 def fall_behind(mixer):
     """Site b loses its second round, as if it had missed a quorum."""
     if (mixer.site, mixer.step) == ("b", 5):
-        mixer._participant.head = "another"
+        mixer._group.participant.head = "another"
         mixer._state.history = []
 
 

@@ -19,7 +19,7 @@ from torch import nn
 from topokit_trainer.elastic import ElasticMixer, schedules
 from topokit_trainer.elastic.quorum import Quorum, SiteReport, read_log
 from topokit_trainer.elastic.replay import REPLAY
-from topokit_trainer.parameters import loaded_weights
+from topokit_trainer.mixer import loaded_weights
 
 EVERY = 4
 LR = 0.05
@@ -193,7 +193,7 @@ def run_sites(names, own=None, failing="", replayed=None, **common):
     """Train, and return the sites by name; those in `failing` must raise an error, which is returned instead."""
     run = Run(own or {}, common, replayed)
     with ExitStack() as stack:
-        stack.enter_context(mock.patch("topokit_trainer.elastic.mixer.Lighthouse", return_value=run.meeting))
+        stack.enter_context(mock.patch("topokit_trainer.elastic.group.Lighthouse", return_value=run.meeting))
         stack.enter_context(mock.patch.object(schedules, "PREPARED", 4))
         stack.enter_context(without_optimizer_hook())
         run.start(names)
@@ -236,7 +236,7 @@ class _CutOff:
 
 def cut_stream(site, peer, after):
     """Break the next stream from a site to a peer after some messages."""
-    outbox = site.mixer._ranks.outbox
+    outbox = site.mixer._group.ranks.outbox
     send = outbox.send
     sent = []
 
@@ -250,7 +250,7 @@ def cut_stream(site, peer, after):
 
 def on_send(mixer, number, action):
     """Call a function when a site has sent some more messages."""
-    outbox = mixer._ranks.outbox
+    outbox = mixer._group.ranks.outbox
     send = outbox.send
     sent = []
 

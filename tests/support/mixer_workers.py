@@ -149,9 +149,9 @@ def train(case: Case, kind: str = "cpu") -> dict[str, Any]:
     size = dist.get_world_size() if mesh is None else mesh.size()
     schedule = designed(case.topology, size) if isinstance(case.topology, str) else case.topology
     mixer = GossipMixer(given, schedule, mesh=mesh, **(case.options or {}))
-    mixer._member.exchange._searched = not case.shares
+    mixer._group.exchange._searched = not case.shares
     if case.model == "messages":
-        mixer._member.exchange.timeout = None
+        mixer._group.exchange.timeout = None
     if case.model == "DDP, not called":
         forward = model
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -283,7 +283,7 @@ def while_others_compute(shared: bool) -> int:
     x = nn.Parameter(torch.full((2_000_000,), float(rank())))
     mixer = GossipMixer([x], "complete", broadcast=False)
     if not shared:
-        mixer._member.exchange.timeout = None
+        mixer._group.exchange.timeout = None
     store = dist.distributed_c10d._get_default_store()
     for first in range(2):
         mixer.start()
@@ -313,10 +313,10 @@ def beside_other_groups(kind: str) -> tuple[list[str], bool]:
     """Overlap a round where NCCL has others to carry; give the warning, and whether messages are under way."""
     x = nn.Parameter(torch.ones(3, device=kind))
     mixer = GossipMixer([x], "ring", broadcast=False)
-    mixer._member.exchange.timeout = None  # GPUs share no memory
+    mixer._group.exchange.timeout = None  # GPUs share no memory
     with mock.patch.object(World, "crowded", new=True):
         told = said(mixer.start)
-        under_way = bool(mixer._member.under_way._messages._transfers._works)
+        under_way = bool(mixer._group.under_way._messages._transfers._works)
         mixer.finish()
     return told, under_way
 
@@ -325,7 +325,7 @@ def watched() -> tuple[bool, bool]:
     """Whether the watchdog is there with the mixer, and after it."""
     mixer = GossipMixer(Model(), "ring")
     mixer.mix()
-    thread = mixer._member.coordinator._watchdog
+    thread = mixer._group.coordinator._watchdog
     before = thread.is_alive()
     del mixer
     gc.collect()
@@ -351,7 +351,7 @@ def gossip_again() -> np.ndarray:
     if not again:
         if rank() == 0:
             mixer.averaged().__enter__()
-        mixer._member.coordinator._store.wait(["arrived 1 0"])
+        mixer._group.coordinator._store.wait(["arrived 1 0"])
         outside.set("waits", "")
         time.sleep(60)
     with mixer.averaged():
@@ -365,7 +365,7 @@ def gossip_in_containers(blind: list[int]) -> tuple[np.ndarray, frozenset[int]]:
     x = own_vector()
     mixer = GossipMixer([x], "complete", broadcast=False)
     mixer.mix()
-    shared = mixer._member.exchange._shared
+    shared = mixer._group.exchange._shared
     return x.detach().numpy().copy(), frozenset() if shared is None else shared.peers
 
 
@@ -393,7 +393,7 @@ def _mistake(how: str) -> None:
         there = SimpleNamespace(device=torch.device("cuda:1"))
         with (
             mock.patch("torch.cuda.current_device", return_value=0),
-            mock.patch("topokit_trainer.gossip.ranks.local_part", return_value=there),
+            mock.patch("topokit_trainer.parameters.model_tensors.local_part", return_value=there),
         ):
             GossipMixer(model, "complete")
     if how == "sharded over all":

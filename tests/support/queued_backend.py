@@ -109,7 +109,7 @@ def mixer_on(kind: str):
 
 def _mixer(kind: str) -> GossipMixer:
     mixer = GossipMixer([nn.Parameter(torch.ones(3, device=kind))], "ring")
-    mixer._member.exchange.timeout = None  # GPUs share no memory
+    mixer._group.exchange.timeout = None  # GPUs share no memory
     return mixer
 
 

@@ -14,6 +14,7 @@ from topokit.network.parts import End, Link
 from topokit.sizes import LINKS_FILE
 
 Pair = tuple[End, End]
+MIRRORED = "each pair is listed once: its values are used in both directions"
 
 
 @dataclass
@@ -98,7 +99,7 @@ class Measurements:
                 "each pair is listed once, and a row applies to one direction; add rows for the reverse directions"
             )
             return
-        self.notes.append("each pair is listed once: its values are used in both directions")
+        self.notes.append(MIRRORED)
         for pair in listed:
             there = self.pairs[pair]
             back = self.pairs.setdefault(pair[::-1], Measured(there.line))

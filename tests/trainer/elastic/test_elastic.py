@@ -62,9 +62,9 @@ def test_a_slow_site_a_joiner_and_a_lost_message(lighthouse, tmp_path):
     def hook(mixer):
         fall_behind(mixer)
         if (mixer.site, mixer.step) == ("d", 8):
-            mixer._ranks.outbox.send = lambda *_: mixer._ranks.outbox.end()
+            mixer._group.ranks.outbox.send = lambda *_: mixer._group.ranks.outbox.end()
         if (mixer.site, mixer.step) == ("d", 12):
-            del mixer._ranks.outbox.send
+            del mixer._group.ranks.outbox.send
 
     own = {"a": {}, "b": {}, "c": {"seconds": 1e-9}, "d": {}}
     found = together(own, steps=16, hook=hook, lighthouse=lighthouse(4), log=tmp_path)

@@ -30,7 +30,7 @@ def test_the_log_has_losses_seconds_and_bytes(tmp_path):
     assert first[0].quorum_seconds == 0  # the wait for the run to begin does not count
     # Each site gets a third of the row from each peer, once to sum it and once as a mean: four rows in all.
     assert [sorted(report.received) for report in second] == [["b", "c"], ["a", "c"], ["a", "b"]]
-    (row,) = sites["a"].mixer._state.stacks()
+    (row,) = sites["a"].mixer._state.replica.stacks()
     assert sum(transfer.size for report in second for transfer in report.received.values()) == 4 * row.nbytes
     for line in (tmp_path / "a.jsonl").read_text().splitlines():
         json.loads(line, parse_constant=pytest.fail)

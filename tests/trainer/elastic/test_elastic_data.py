@@ -202,7 +202,7 @@ def test_each_sample_counts_once_while_sites_come_and_go(batches):
 def fall_behind(site):
     """Site b loses its second round, as if it had missed a quorum."""
     if site.at("b", 5):
-        site.mixer._participant.head = "another"
+        site.mixer._group.participant.head = "another"
         site.mixer._state.history = []
 
 

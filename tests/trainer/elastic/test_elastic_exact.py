@@ -416,11 +416,11 @@ def test_sparse_messages_avoid_a_slow_link_and_give_the_same_bits(tmp_path, monk
 def test_sites_with_different_trees_get_no_messages_instead_of_waiting(tmp_path):
     def hook(site):
         if site.at("b", 3):
-            averagings = site.mixer._participant._averagings
+            averagings = site.mixer._group.participant._averagings
             trees = averagings._trees
             averagings._trees = lambda members: trees(members)[::-1]
         if site.at("b", 4):
-            del site.mixer._participant._averagings._trees
+            del site.mixer._group.participant._averagings._trees
 
     sites = run_sites("ab", outer="diloco", hook=hook, log=tmp_path)
     assert {"round 2: a got no message from b", "round 2: b got no message from a"} < set(events(tmp_path))

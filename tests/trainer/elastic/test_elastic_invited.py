@@ -65,8 +65,8 @@ def test_a_relayed_run_follows_its_equations_among_strangers_and_shows_nothing(r
 
     def visit(mixer):
         if mixer.step == 5:
-            greeting = Greeting(purpose="fetch", name=f"{mixer._participant.identity.replica}/0")
-            request = framed(greeting, Request(transfer="1", path=f"/{mixer._ranks.outbox.digest}/model"))
+            greeting = Greeting(purpose="fetch", name=f"{mixer._group.participant.identity.replica}/0")
+            request = framed(greeting, Request(transfer="1", path=f"/{mixer._group.ranks.outbox.digest}/model"))
             for address in (ports[mixer.site], run.invitation.address):
                 assert len(answer_to(address, request)) <= 7  # an alert of TLS
                 assert answer_to(address, request, other_run) == b""

@@ -49,7 +49,7 @@ def test_a_new_checkpoint_is_refused_with_other_links():
 
 def test_a_released_log_replays_with_the_released_placement(stored, monkeypatch):
     def neighbors_of_a():
-        schedules = mixer_with(EACH_PAIR_ONCE)._participant._averagings.schedules
+        schedules = mixer_with(EACH_PAIR_ONCE)._group.participant._averagings.schedules
         return set(schedules.all_weights(0, dict.fromkeys("abcd", 1))["a"])
 
     assert neighbors_of_a() == {"c", "d"}

@@ -33,7 +33,7 @@ def test_the_state_for_a_joiner_does_not_grow_with_the_run(three_recent_lines, m
         return value
 
     def hook(joins_at, site):
-        site.mixer._queue.use(100)  # batches, whose numbers a site keeps until a peer has their result
+        site.mixer._group.queue.use(100)  # batches, whose numbers a site keeps until a peer has their result
         if site.at("a", joins_at):
             site.run.start("b")
 

@@ -2,10 +2,10 @@
 
 from tqdm.auto import tqdm
 
-from topokit_trainer.elastic.messages import print_message
+from topokit_trainer.messages import logger
 
 
 def test_a_message_does_not_stick_to_a_progress_bar(capsys):
     with tqdm(total=60):
-        print_message("lima waits for 3 sites")
+        logger.info("lima waits for 3 sites")
     assert "lima waits for 3 sites" in capsys.readouterr().err.splitlines()

@@ -75,15 +75,22 @@ class CompressedRounds:
         wide: bool = False,
     ) -> None:
         require_channels(schedule, "compressed gossip")
-        make, world = make_compressor(compressor, "compressor"), engine.world
-        start = [stack[0].to(sum_type(stack.dtype)) if wide else stack[0] for stack in rows.gather()]
-        pieces = [Piece(slot.stack, slot.columns, slot.place.shape, start[slot.stack].dtype) for slot in rows.slots]
-        codec = Codec(pieces, make, seed=0)
-        self._replicas = Replicas(ChannelPlans(schedule, world), codec, engine, start, triggered=False)
+        self._make = make_compressor(compressor, "compressor")
+        self._plans = ChannelPlans(schedule, engine.world)
+        self._engine = engine
+        self._wide = wide
+        self.restart(rows)
         self._in_sync = in_sync
-        if consensus_step is None and world.rank == 0:
-            consensus_step = tuned_step(schedule, codec, make, 0)
-        self.gamma = float(world.first(consensus_step))
+        if consensus_step is None and engine.world.rank == 0:
+            consensus_step = tuned_step(schedule, self._replicas.codec, self._make, 0)
+        self.gamma = float(engine.world.first(consensus_step))
+
+    def restart(self, rows: ParameterRows) -> None:
+        """Start new public estimates at the values of `rows`. The ranks exchange them before the next round."""
+        start = [stack[0].to(sum_type(stack.dtype)) if self._wide else stack[0] for stack in rows.gather()]
+        pieces = [Piece(slot.stack, slot.columns, slot.place.shape, start[slot.stack].dtype) for slot in rows.slots]
+        self._replicas = Replicas(self._plans, Codec(pieces, self._make, seed=0), self._engine, start, triggered=False)
+        self._in_sync = False
 
     def mix(self, stacks: Sequence[Tensor], round_number: int) -> Tensor:
         """Run one round of compressed gossip in place, and return whether the model was finite before the round.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from abc import ABC, abstractmethod
 from typing import Any, Generic, TypeVar
 
@@ -10,19 +9,20 @@ import torch.distributed as dist
 
 from topokit_trainer.elastic.mixer import ElasticMixer
 from topokit_trainer.gossip.mixer import GossipMixer
-from topokit_trainer.rounds import Round
+from topokit_trainer.messages import warn
+from topokit_trainer.mixer.core import Round
 
-Mixer = TypeVar("Mixer", GossipMixer, ElasticMixer)
+Front = TypeVar("Front", GossipMixer, ElasticMixer)
 
 
-class Driver(ABC, Generic[Mixer]):
+class Driver(ABC, Generic[Front]):
     """Holds a mixer during one training run, and knows nothing of the trainer's library.
 
     All ranks call each method together, except for `traffic` and `show_own`.
     """
 
-    def __init__(self, mixer: Mixer) -> None:
-        self.mixer: Mixer = mixer
+    def __init__(self, mixer: Front) -> None:
+        self.mixer: Front = mixer
         self._unlogged_wait = 0.0
         self._logged_bytes = 0
 
@@ -74,4 +74,4 @@ def is_first_rank() -> bool:
 def warn_on_first_rank(message: str) -> None:
     """Give a `RuntimeWarning` on rank 0 only."""
     if is_first_rank():
-        warnings.warn(message, RuntimeWarning, stacklevel=3)
+        warn(message)

@@ -14,9 +14,9 @@ from topokit.schedule import Schedule
 from topokit_trainer.callbacks.driver import Driver, is_first_rank, warn_on_first_rank
 from topokit_trainer.callbacks.options import site_options
 from topokit_trainer.elastic.loaders import source_of
-from topokit_trainer.elastic.messages import print_message
 from topokit_trainer.elastic.mixer import ElasticMixer
 from topokit_trainer.elastic.quorum import LOG_FOLDER
+from topokit_trainer.messages import logger
 
 REPEATS = 2  # one equal hash is no proof, because all batches of an unknown class have the same hash
 
@@ -216,4 +216,4 @@ class ElasticSite(Driver[ElasticMixer]):
 
     def _tell(self, message: str) -> None:
         if is_first_rank():
-            print_message(f"{self.mixer.site} {message}")
+            logger.info(f"{self.mixer.site} {message}")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 import weakref
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
@@ -27,8 +26,9 @@ from topokit_trainer.callbacks.fixed_ranks import FixedRanks, from_all_ranks, ra
 from topokit_trainer.callbacks.options import check_options, joins_run
 from topokit_trainer.callbacks.private_names import LIGHTNING, DefaultGroupBarrier, LightningCounters
 from topokit_trainer.elastic.mixer import ElasticMixer
-from topokit_trainer.elastic.state import PeriodicScheduler
+from topokit_trainer.elastic.schedulers import PeriodicScheduler
 from topokit_trainer.gossip.mixer import GossipMixer
+from topokit_trainer.messages import warn
 from topokit_trainer.ranks.routed_group import reachability_of
 
 SITE_KEY = "topokit_elastic"  # the checkpoint key that holds the state of an elastic run
@@ -309,11 +309,9 @@ class _OnFixedRanks(_Fit):
         if self.driver.shows_average:
             return _with_copies(state_dict())
         if not self._all_ranks_save():
-            warnings.warn(
+            warn(
                 "the ranks have not stopped together, so the checkpoint has the model of rank 0 instead of the "
-                "average; that model lacks the updates that the other ranks had not yet sent",
-                RuntimeWarning,
-                stacklevel=2,
+                "average; that model lacks the updates that the other ranks had not yet sent"
             )
             return _with_copies(state_dict())
         self.mix_if_stepped(self._trainer)  # an earlier callback may save before on_train_batch_end has mixed

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import warnings
 from collections.abc import Mapping
 from difflib import get_close_matches
 from inspect import signature
@@ -14,6 +13,7 @@ from topokit_trainer.elastic.arguments import only_joins
 from topokit_trainer.elastic.mixer import ElasticMixer
 from topokit_trainer.elastic.replay import REPLAY
 from topokit_trainer.gossip.mixer import GossipMixer
+from topokit_trainer.messages import warn
 
 FROM_THE_TRAINER = {"model", "schedule", "topology", "state"}
 ELASTIC_OPTIONS = {*signature(ElasticMixer).parameters, "own_data"} - FROM_THE_TRAINER
@@ -44,11 +44,9 @@ def fixed_rank_options(options: Mapping[str, Any]) -> dict[str, Any]:
             "that `topokit lighthouse --invite HOST` prints"
         )
     if os.environ.get("TORCHFT_LIGHTHOUSE"):
-        warnings.warn(
+        warn(
             "the callback ignores TORCHFT_LIGHTHOUSE, and joins no elastic run; to join one, pass lighthouse= or set "
-            "TOPOKIT_INVITE",
-            RuntimeWarning,
-            stacklevel=3,
+            "TOPOKIT_INVITE"
         )
     return {name: value for name, value in options.items() if name in FIXED_RANK_OPTIONS}
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import time
-import warnings
 from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
@@ -25,6 +24,7 @@ from topokit_trainer.connections.endpoint import Endpoint
 from topokit_trainer.connections.invitation import VARIABLE, Invitation
 from topokit_trainer.connections.uploads import Pieces
 from topokit_trainer.elastic.lighthouse import HEARTBEAT, PATIENCE, PROBE_SECONDS, Outage, host_and_port
+from topokit_trainer.messages import warn
 from topokit_trainer.ranks.interfaces import own_host
 
 NOT_ENCRYPTED = (
@@ -91,7 +91,7 @@ class Access:
             public = (self.public[0], _shifted(self.public[1], rank))
             host = interfaces_for(public[0])
         if self.invitation is None and not rank and not is_local(host):
-            warnings.warn(NOT_ENCRYPTED, RuntimeWarning, stacklevel=6)
+            warn(NOT_ENCRYPTED)
         try:
             return Endpoint(name, (host, port), answer, timeout, self.invitation, public)
         except OSError as error:

@@ -11,6 +11,7 @@ from typing import Any, Literal, TypeAlias
 from torch import Tensor
 
 from topokit.errors import InputError
+from topokit_trainer.elastic.loaders import hash_of
 from topokit_trainer.elastic.quorum import Transfer
 from topokit_trainer.elastic.site import SiteRanks
 from topokit_trainer.transport.meter import Meter
@@ -31,7 +32,7 @@ class Activity:
     """
 
     def __init__(self, ranks: SiteRanks, meters: Mapping[str, Meter]) -> None:
-        self.first_batch = ""
+        self._first_batch = ""
         self._ranks = ranks
         self._meters = meters
         self._phase: Phase = "steps"
@@ -50,6 +51,10 @@ class Activity:
             found = f"a {loss.dtype} tensor of shape {list(loss.shape)}" if isinstance(loss, Tensor) else repr(loss)
             raise InputError(f"the loss must be a real number or a tensor with one element; got {found:.80}")
         self._losses += 1
+
+    def add_batch(self, batch: Any) -> None:
+        """Record the hash of `batch`, if it is the round's first."""
+        self._first_batch = self._first_batch or hash_of(batch)
 
     @contextmanager
     def during(self, phase: Phase) -> Iterator[None]:
@@ -79,8 +84,8 @@ class Activity:
         self._seconds = dict.fromkeys(PHASES, 0.0)
         self._loss_sum = 0.0
         self._losses = 0
-        first_batch = self.first_batch
-        self.first_batch = ""
+        first_batch = self._first_batch
+        self._first_batch = ""
         return {
             "first_batch": first_batch,
             "loss": float(f"{sum(loss_sums) / sum(counts):.6g}") if sum(counts) else None,

@@ -11,11 +11,11 @@ from collections.abc import Callable, Sequence
 from hashlib import sha256
 
 from topokit.errors import InputError
-from topokit_trainer.agreement import Description
 from topokit_trainer.elastic.batches import OTHER_DATA
 from topokit_trainer.elastic.log import LogFile
-from topokit_trainer.elastic.messages import print_message
 from topokit_trainer.elastic.quorum import DATA, NAME_TAKEN, Entry, Quorum, SiteReport, printable
+from topokit_trainer.messages import logger
+from topokit_trainer.mixer.agreement import Description
 
 TIE_SECONDS = 30.0  # how long sites that disagree in equal numbers wait for another site to break the tie
 PAUSE = 0.2  # seconds between the quorums of sites that disagree
@@ -109,7 +109,7 @@ class Admission:
             text = "\n".join(map(printable, lines))
             self._log.note(text)
             if self._announce:
-                print_message(text)
+                logger.info(text)
 
 
 def lack_descriptions(reports: Sequence[SiteReport]) -> bool:

@@ -6,7 +6,6 @@ import os
 import re
 import socket
 from collections.abc import Sequence
-from numbers import Integral
 from typing import Any
 
 import torch.distributed as dist
@@ -17,14 +16,10 @@ from topokit_trainer.elastic.quorum import NAME
 from topokit_trainer.transport import encoding
 
 
-def check_arguments(
-    model: Any, topology: Any, state: Sequence[Any], every: Any, seconds: float | None, timeout: float
-) -> None:
+def check_arguments(model: Any, topology: Any, state: Sequence[Any], seconds: float | None, timeout: float) -> None:
     """Raise InputError if an argument cannot be used."""
     if not isinstance(model, nn.Module) or not isinstance(topology, str):
         raise InputError("ElasticMixer needs a model and the name of a topology, such as 'one-peer-exponential'")
-    if not isinstance(every, Integral) or int(every) < 1:
-        raise InputError(f"every is {every!r}; it must be a number of steps, at least 1")
     if not (timeout >= 0.5 and (seconds is None or seconds > 0)):
         raise InputError(
             f"timeout must be at least 0.5, and the argument 'seconds' must be above 0; got {timeout} and {seconds}"

@@ -18,7 +18,9 @@ from topokit_trainer.elastic.joining import trees_as_lists, trees_of_lists
 from topokit_trainer.elastic.links import relayed_pairs
 from topokit_trainer.elastic.members import QuorumGossip, QuorumMembers
 from topokit_trainer.elastic.schedules import QuorumSchedules
+from topokit_trainer.mixer.settings import Settings
 from topokit_trainer.outer import OuterStep
+from topokit_trainer.parameters.model_tensors import ModelTensors
 from topokit_trainer.specs import parse_sparsity
 from topokit_trainer.transport.encoding import AtMost
 
@@ -28,37 +30,40 @@ class QuorumAveragings:
 
     Parameters
     ----------
-    numbers : int
-        The number of parameters in one fragment of the model.
+    tensors : ModelTensors
+        The model, whose size determines the trees.
+    always_gossips : bool
+        Whether to gossip even with a method that needs the exact mean, in order to replay a run that did so.
     """
 
     def __init__(
-        self, topology: str, step: OuterStep, compressor: str | None, network: Network | None, numbers: int
+        self, topology: str, settings: Settings, network: Network | None, tensors: ModelTensors, *, always_gossips: bool
     ) -> None:
-        self.compressor = compressor
-        self._step = step
-        along_trees = topology.partition(":")[0] == TREE_PACKING
-        self._exact = along_trees or step.kind.averaging != "round" or step.packs_weights(compressor)
-        size = _message_bytes(step, compressor, numbers)
-        name = "complete" if step.all_reduces else topology
-        self.schedules = QuorumSchedules(name, network, max(size, 1), step.is_sparse)
-        if not self._exact:
+        assert settings.outer is not None
+        self._step = settings.outer
+        self._compressor = settings.compressor
+        way = self._step.way_of_averaging(self._compressor, along_trees=topology.partition(":")[0] == TREE_PACKING)
+        self._gossips = way == "round" or always_gossips
+        numbers = sum(parameter.numel() for parameter in tensors.parameters if parameter.requires_grad)
+        size = _message_bytes(self._step, self._compressor, numbers // self._step.fragments)
+        name = "complete" if self._step.all_reduces else topology
+        self.schedules = QuorumSchedules(name, network, max(size, 1), self._step.is_sparse)
+        if self._gossips:
             self.schedules.prepare_gossip()
 
     def of(self, members: QuorumMembers, round_number: int) -> Averaging:
         """Return the `Averaging` for round `round_number`. The first round is number 1."""
         steps = {site: report.steps for site, report in members.quorum.current.items()}
-        # In topokit 0.1, diloco was gossip on the complete graph, so logs of that version replay with gossip.
-        if not self._exact or members.quorum.leader.protocol == 1:
+        if self._gossips:
             turn = (round_number - 1) // self._step.fragments
-            return QuorumGossip(members, self.schedules.all_weights(turn, steps), half=self.compressor == "bf16")
+            return QuorumGossip(members, self.schedules.all_weights(turn, steps), half=self._compressor == "bf16")
         trees = self._trees(members)
         members.channel = sha256(repr(trees).encode()).hexdigest()[:16]
         if self._step.is_sparse:
-            gather = SparseGather(members, trees, self.compressor)
+            gather = SparseGather(members, trees, self._compressor)
             gather.weights = [max(steps[site], 1) / max(1, *steps.values()) for site in members.sites]
             return gather
-        mean = TreeMean(members, trees, self.compressor)
+        mean = TreeMean(members, trees, self._compressor)
         mean.weight = len(steps) * max(steps[members.site], 1) / sum(max(count, 1) for count in steps.values())
         return mean
 

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Iterator
+from numbers import Integral
 
 from torch import Tensor
 
-from topokit.errors import InputError
+from topokit.errors import InputError, count
 from topokit_trainer.elastic.shares import Shares, samples_of
 from topokit_trainer.elastic.site import SiteRanks
 from topokit_trainer.elastic.state import RunState
+from topokit_trainer.messages import warn
 
 MOST_PREFETCHED = 1024  # steps; a loop that prefetches more is assumed never to call mix()
 ADVICE = (
@@ -22,12 +23,19 @@ OTHER_DATA = f"use the same dataset and batch size on all sites (the gradient ac
 
 
 class BatchQueue:
-    """The queue of this site's batch numbers. `draw` reserves a batch, and `use` marks batches as trained on."""
+    """The queue of this site's batch numbers. `draw` reserves a batch, and `use` marks batches as trained on.
+
+    Attributes
+    ----------
+    sampler : IndexBatches or None
+        The consumer of the queue, if `indices` has started it. It must hear of each step and round.
+    """
 
     def __init__(self, state: RunState, site: str, ranks: SiteRanks) -> None:
         self.state = state
         self.site = site
         self.ranks = ranks
+        self.sampler: IndexBatches | None = None
 
     @property
     def shares(self) -> Shares:
@@ -47,6 +55,20 @@ class BatchQueue:
             )
         self.state.position.data = data
         self.state.prefetched.clear()
+        self.sampler = None
+
+    def indices(self, samples: int, batch_size: int, accumulation: int, steps: int) -> Iterator[list[int]]:
+        """Restart the queue, and return this rank's sample indices for each batch; see `ElasticMixer.batches`."""
+        if samples < 1 or batch_size < 1 or batch_size % self.ranks.size:
+            raise InputError(
+                "batches() needs at least 1 sample, and a positive multiple of the site's "
+                f"{count(self.ranks.size, 'rank')} as batch size; got {samples} and {batch_size}"
+            )
+        if not isinstance(accumulation, Integral) or accumulation < 1:
+            raise InputError(f"accumulation is {accumulation!r}; it must be a number of batches per step, at least 1")
+        self.restart([samples, batch_size])
+        self.sampler = IndexBatches(self, accumulation, steps)
+        return self.sampler.indices(samples, batch_size)
 
     def draw(self) -> int:
         """Reserve the next batch of this site's queue, and return its number."""
@@ -113,15 +135,13 @@ class IndexBatches:
             state.prefetched.clear()
             for _ in range(outdated):
                 self._queue.draw()
-            warnings.warn(
+            warn(
                 f"{self._queue.site} has rejoined the run, and its DataLoader still holds {outdated} prefetched "
                 "batches. These batches are trained on twice, and the same number of other batches is skipped; use "
-                "mixer.loader() to avoid that",
-                RuntimeWarning,
-                stacklevel=4,
+                "mixer.loader() to avoid that"
             )
         if state.prefetched and state.position.step >= self._steps:
-            self._final_model = [x.clone() for x in (*state.stacks(), *state.buffers())]
+            self._final_model = [x.clone() for x in state.replica.values()]
 
     def undo_surplus_step(self) -> bool:
         """Restore the final model if the latest step came after the end of the run. Return whether it was restored.
@@ -130,7 +150,7 @@ class IndexBatches:
         """
         if self._final_model is None or not self._state.prefetched:
             return False
-        self._state.put(self._final_model)
+        self._state.replica.put(self._final_model)
         del self._state.prefetched[-self._accumulation :]
         return True
 

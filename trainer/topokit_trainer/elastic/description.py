@@ -2,37 +2,29 @@
 
 from __future__ import annotations
 
-import re
-import warnings
-from ast import literal_eval
 from collections.abc import Mapping
 from hashlib import sha256
 from inspect import signature
 from typing import Any
 
-from torch import nn
 from torch.optim import Optimizer, lr_scheduler
 
-from topokit.errors import InputError, count
+from topokit.errors import InputError
 from topokit.network import Network
-from topokit_trainer.agreement import Description, first_difference, plain
 from topokit_trainer.elastic.site import SiteRanks
 from topokit_trainer.elastic.state import RunState
-from topokit_trainer.outer import OuterStep
-from topokit_trainer.outer.saved_settings import outer_settings, step_settings
-from topokit_trainer.parameters.description import describe_model, fingerprint_of_all
+from topokit_trainer.mixer.agreement import Description, first_difference, plain
+from topokit_trainer.mixer.description import describe_model, fingerprint_of_all
+from topokit_trainer.mixer.settings import Settings, check_resumed
 
-LINKS = "links file"
 # Arguments of optimizers and schedulers that choose an implementation, or that hold state.
 NOT_COMPARED = frozenset({"foreach", "fused", "capturable", "differentiable", "train_mode", "last_epoch", "verbose"})
 
 
-def mixer_settings(
-    topology: str, every: int, outer: OuterStep, compressor: str | None, network: Network | None
-) -> dict[str, Any]:
-    """Return the settings of a mixer that must be equal on all sites of a run, and in its checkpoints."""
+def mixer_settings(topology: str, settings: Settings, network: Network | None) -> dict[str, Any]:
+    """Return the settings of a mixer that must be equal on all sites of a run, and that its checkpoints record."""
     links = _digest_of_links(network) if network else "none"
-    return {"topology": topology, **step_settings(every, outer, compressor), LINKS: links}
+    return {"topology": topology, **settings.values(), "links file": links}
 
 
 def _digest_of_links(network: Network) -> str:
@@ -50,7 +42,9 @@ def _hashed(text: str) -> str:
 def describe_checkpoint(state: RunState, ranks: SiteRanks, settings: Mapping[str, Any]) -> Description:
     """Describe what a checkpoint must have in common with the site that loads it."""
     kinds = [type(one).__name__ for one in state.objects]
-    return describe_model(state.tensors).with_settings({"number of shards": ranks.shards, **settings, "state": kinds})
+    return describe_model(state.replica.tensors).with_settings(
+        {"number of shards": ranks.shards, **settings, "state": kinds}
+    )
 
 
 def describe_site(base: Description, state: RunState, ranks: SiteRanks) -> Description:
@@ -58,8 +52,8 @@ def describe_site(base: Description, state: RunState, ranks: SiteRanks) -> Descr
 
     All ranks of the site call this together.
     """
-    still_frozen = set(state.still_frozen())
-    named = state.tensors.named_parameters().items()
+    still_frozen = set(state.replica.still_frozen())
+    named = state.replica.tensors.named_parameters().items()
     frozen = {name: p for name, p in named if p in still_frozen and name not in base.quantized}
     own = {name: fingerprint_of_all([parameter]) for name, parameter in frozen.items() if ranks.talks}
     shards = ranks.gather(own)[: ranks.shards]
@@ -72,7 +66,7 @@ def _training_settings(state: RunState) -> dict[str, Any]:
     others = [_inner(one, "scheduler") for one in state.objects]
     # Other schedulers may keep their state under the names of their arguments.
     schedulers = [one for one in others if type(one).__module__ == lr_scheduler.__name__]
-    settings = {}
+    settings: dict[str, Any] = {}
     for number, optimizer in enumerate(optimizers):
         name = f"optimizer {number}" if number else "optimizer"
         settings |= _optimizer_settings(name, optimizer, has_trained=bool(state.position.step or optimizer.state))
@@ -117,46 +111,10 @@ def _scheduler_settings(name: str, scheduler: Any) -> dict[str, Any]:
     return {name: type(scheduler).__name__} | {f"{key} of the {name}": value for key, value in compared.items()}
 
 
-def require_fitting_checkpoint(checkpoint: Mapping[str, Any], own: Description, model: nn.Module) -> None:
-    """Raise `InputError` if a checkpoint does not fit `own`, the result of `describe_checkpoint`."""
-    if "description" in checkpoint:
-        saved = Description.model_validate(checkpoint["description"])
-    else:
-        saved = _description_of_0_2(checkpoint["settings"], own)
-        own = own.with_settings({"model": _model_as_in_0_2(model, own)})
-    if found := first_difference(saved, own):
+def require_fitting_checkpoint(saved: Description, own: Description) -> None:
+    """Compare two results of `describe_checkpoint`. Raise `InputError` if a difference cannot be resumed."""
+    if found := first_difference(saved.model_copy(update={"settings": {}}), own):
         raise InputError(
-            f"the checkpoint's {found.subject} is {found.here}, and this mixer's is {found.there}; use the same model "
-            "and settings"
+            f"the checkpoint's {found.subject} is {found.here}, and this mixer's is {found.there}; use the same model"
         )
-
-
-def _description_of_0_2(texts: Mapping[str, str], own: Description) -> Description:
-    """Convert the settings that checkpoints up to topokit 0.2 have as text. They have only a hash of the tensors."""
-    settings: dict[str, Any] = {name: texts[name] for name in ("model", "topology", LINKS)}
-    settings["number of local steps"] = int(texts["number of local steps"])
-    settings["compressor"] = None if texts.get("compressor", "none") == "none" else texts["compressor"]
-    settings["state"] = literal_eval(texts["state"])
-    # NumPy 2 writes its numbers as np.float64(0.7).
-    settings |= outer_settings(literal_eval(re.sub(r"np\.\w+\((.*?)\)", r"\1", texts["outer step"])))
-    links = {settings[LINKS], own.settings[LINKS]}
-    is_from_0_1 = "compressor" not in texts
-    if is_from_0_1 and len(links) > 1 and "none" not in links:
-        # The digest covers the parsed network, and 0.1 did not copy missing values from the reverse direction.
-        warnings.warn(
-            "topokit 0.1 saved this checkpoint with different links. Either the links file has changed, or it "
-            "lists a pair in one direction only, and its values now apply to both directions. The run resumes "
-            "with the current links",
-            RuntimeWarning,
-            stacklevel=4,
-        )
-        del settings[LINKS]
-    return Description(tensors=own.tensors).with_settings(settings)
-
-
-def _model_as_in_0_2(model: nn.Module, own: Description) -> str:
-    size = sum(parameter.numel() for parameter in model.parameters())
-    layout = _hashed(repr([(x.shape, x.dtype, x.requires_grad) for x in (*model.parameters(), *model.buffers())]))
-    shards = own.settings["number of shards"]
-    assert isinstance(shards, int)
-    return f"{size} parameters in {count(shards, 'shard')} (layout {layout})"
+    check_resumed(saved.settings, own.settings)

@@ -14,7 +14,6 @@ A frozen parameter is downloaded only if its fingerprint differs between the joi
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Sequence
 from concurrent.futures import FIRST_COMPLETED, wait
 from fractions import Fraction
@@ -29,10 +28,10 @@ from topokit_trainer.averaging.gather import RecordedGather, SparseGather
 from topokit_trainer.averaging.trees import RecordedTreeMean, TreeMean
 from topokit_trainer.connections.connection import in_background
 from topokit_trainer.elastic.members import QuorumMembers
-from topokit_trainer.elastic.messages import print_message
 from topokit_trainer.elastic.quorum import RECENT_LINES, Download, Entry, Quorum, SiteReport, first_number, quorum_of
 from topokit_trainer.elastic.state import RunState
 from topokit_trainer.elastic.templates import Templates
+from topokit_trainer.messages import logger, warn
 from topokit_trainer.ranks.world import World
 from topokit_trainer.transport import encoding
 from topokit_trainer.transport.encoding import AtMost, Encoded
@@ -53,14 +52,14 @@ def offer_state(members: QuorumMembers, state: RunState) -> None:
     items = {_snapshot_item(quorum, site) for site in joiners if quorum.download_of(site) is None}
     try:
         if items:
-            members.ranks.publish("frozen", state.frozen_fingerprints())
+            members.ranks.publish("frozen", state.replica.frozen_fingerprints())
         for item in items:
             members.ranks.publish(item, _snapshot(state, members.site, with_weights=item != WITHOUT_WEIGHTS))
         if any(quorum.download_of(site) is not None for site in joiners):
             members.ranks.publish("update", _update(state, members.site))
     except TypeError as error:  # only the joiner fails; this site continues to train
         reason = f"the state of {members.site} cannot be sent: {error}"
-        templates = Templates(state, state.unfrozen)
+        templates = Templates(state, state.replica.unfrozen)
         for item in items:
             members.ranks.publish(item, dict.fromkeys(templates.snapshot()) | {"error": reason})
         members.ranks.publish("update", dict.fromkeys(templates.update()) | {"error": reason})
@@ -120,8 +119,8 @@ def _snapshot(state: RunState, donor: str, *, with_weights: bool) -> dict[str, A
     saved["outer"]["errors"] = None  # if the joiner copied the donor's compression errors, both would send them
     if not state.position.rounds:  # the outer optimizer has not stepped yet
         saved["outer"]["kept"] = None
-    if state.has_slow_weights():
-        saved["model"][: len(state.rows.stacks)] = [None] * len(state.rows.stacks)
+    if state.replica.has_slow_weights():
+        saved["model"][: len(state.replica.rows.stacks)] = [None] * len(state.replica.rows.stacks)
     if not with_weights:
         saved["outer"]["slow"] = None
     return saved
@@ -131,8 +130,8 @@ def _update(state: RunState, donor: str) -> dict[str, Any]:
     state.outer.wait_for_device()
     return _books(state, donor) | {
         "state": _without_large([one.state_dict() for one in state.objects]),
-        "buffers": state.buffers(),
-        "extra": state.extra_states(),
+        "buffers": state.replica.buffers(),
+        "extra": state.replica.extra_states(),
         "slow": None if state.outer.averaging.exact else state.outer.slow,
     }
 
@@ -179,18 +178,16 @@ def _tell_of_lost_rounds(site: str, own: Sequence[str], downloaded: Sequence[str
     last = Entry.model_validate_json(own[-1])
     comparable = own[max(first_number(downloaded) - first_number(own), 0) :]
     if not comparable:
-        print_message(f"{site} replaces its state of step {last.step}, which is too old to be compared with the run's")
+        logger.info(f"{site} replaces its state of step {last.step}, which is too old to be compared with the run's")
         return
     digests = {quorum_of(line).digest for line in downloaded}
     common = [Entry.model_validate_json(line) for line in comparable if quorum_of(line).digest in digests]
     if not common or common[-1].round < last.round:
         first = f"from step {common[-1].step + 1} " if common else ""
-        warnings.warn(
+        warn(
             f"the other sites went on from an older state, so the run lacks what {site} has trained {first}up to step "
             f"{last.step}; {site} now takes their model. To keep those steps instead, stop all sites, and resume from "
-            f"{site}'s checkpoint of that time, with join_only=True and no checkpoint on the other sites",
-            RuntimeWarning,
-            stacklevel=2,
+            f"{site}'s checkpoint of that time, with join_only=True and no checkpoint on the other sites"
         )
 
 
@@ -198,23 +195,18 @@ class Joining:
     """A joining site's download of the training state from another site, its donor.
 
     This object also collects the results of the rounds that the run completes during the download, to catch up later.
-
-    Parameters
-    ----------
-    compressor : str or None
-        The run's compressor.
     """
 
-    def __init__(self, members: QuorumMembers, state: RunState, compressor: str | None) -> None:
+    def __init__(self, members: QuorumMembers, state: RunState) -> None:
         self.donor = members.quorum.donors[members.site]
         self._state = state
-        self._compressor = compressor
+        self._compressor = state.replica.settings.compressor
         self._ranks = members.ranks
         self._meter = members.meter(self.donor)
         self._unfrozen = members.quorum.unfrozen
         self._head = members.quorum.digest  # the digest of the last quorum that this site attended
         self._results: list[dict[str, Any]] = []
-        self._own_frozen = state.frozen_fingerprints()
+        self._own_frozen = state.replica.frozen_fingerprints()
         self._templates = Templates(state, self._unfrozen)
         self._item = _snapshot_item(members.quorum, members.site)
         self._frozen: dict[int, Tensor] = {}
@@ -234,7 +226,7 @@ class Joining:
         indices = [index for index, (theirs, own) in enumerate(pairs) if theirs and theirs != own]
         if indices:
             path = "/frozen/" + ",".join(map(str, indices))
-            frozen = fetch(source(donor, path), self._meter, self._state.frozen_tensors(indices))
+            frozen = fetch(source(donor, path), self._meter, self._state.replica.frozen_tensors(indices))
             if frozen is None:
                 return None
             self._frozen = dict(zip(indices, encoding.decode(frozen, {}), strict=True))
@@ -281,7 +273,7 @@ class Joining:
         members.note("state", self.donor, snapshot is not None and update is not None)
         if snapshot is None or update is None:
             address = members.quorum.current[self.donor].addresses[0]
-            print_message(f"{members.site} got no state from {self.donor} at {address}")
+            logger.info(f"{members.site} got no state from {self.donor} at {address}")
             return False
         for value in (snapshot, update):
             if "error" in value:
@@ -291,7 +283,7 @@ class Joining:
         own_history = self._state.history
         self._load_snapshot(snapshot)
         if late:
-            self._catch_up(members, update)
+            self._state.catch_up((_recorded(result, members, self._compressor) for result in self._results), update)
         if not self._ranks.rank:
             _tell_of_lost_rounds(members.site, own_history, snapshot["history"])
         return True
@@ -300,8 +292,8 @@ class Joining:
     def _load_snapshot(self, snapshot: dict[str, Any]) -> None:
         state = self._state
         for index, value in self._ranks.shared(self._frozen).items():
-            state.frozen_tensors([index])[0].copy_(value)
-        state.unfreeze(snapshot["unfrozen"])
+            state.replica.frozen_tensors([index])[0].copy_(value)
+        state.replica.unfreeze(snapshot["unfrozen"])
         outer = snapshot["outer"]
         outer["errors"] = [error.zero_() for error in state.outer.errors]
         if outer["slow"] is None:
@@ -313,26 +305,6 @@ class Joining:
             if snapshot["model"][number] is None:
                 snapshot["model"][number] = slow
         state.load(snapshot)
-
-    @torch.no_grad()
-    def _catch_up(self, members: QuorumMembers, update: dict[str, Any]) -> None:
-        state = self._state
-        outer = state.outer
-        stacks = state.stacks()
-        outer.finish(stacks)
-        for number, result in enumerate(self._results, state.position.rounds + 1):
-            outer.averaging = _recorded(result, members, self._compressor)
-            outer.after(number * outer.pace, stacks)
-            outer.finish(stacks)
-        for error in outer.errors:
-            error.zero_()
-        if update["slow"] is not None:  # this resets the outer momentum, which belongs to the older weights
-            outer.follow(update["slow"])
-        outer.wait_for_device()
-        state.put([*outer.slow, *update["buffers"]])
-        state.load_extra_states(update["extra"])
-        state.load_books(update)
-        outer.rounds = state.position.rounds
 
 
 class _Bystander:

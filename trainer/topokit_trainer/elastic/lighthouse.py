@@ -18,8 +18,8 @@ from topokit_trainer.connections.addresses import joined_address, split_address
 from topokit_trainer.connections.connection import StallError, describe_failure, dial, speaks_tls
 from topokit_trainer.connections.registration import Registration
 from topokit_trainer.connections.tunnel import Tunnel
-from topokit_trainer.elastic.messages import print_message
 from topokit_trainer.elastic.quorum import SiteReport
+from topokit_trainer.messages import logger
 
 HEARTBEAT = 0.1  # seconds between heartbeats
 # Seconds to wait after reconnecting. Otherwise a restarted lighthouse would form a quorum of only the first site.
@@ -71,7 +71,7 @@ class Outage:
             command = "topokit lighthouse --invite HOST" if self._invited else "topokit lighthouse"
             raise TopokitError(f"no lighthouse answers at {self._address}{why}; start one there: {command}")
         if self._site is not None and why not in self.told:
-            print_message(f"{self._site} waits for the lighthouse at {self._address}{why}")
+            logger.info(f"{self._site} waits for the lighthouse at {self._address}{why}")
         self.told.add(why)
 
 
@@ -129,7 +129,7 @@ class Lighthouse:
             self._closed.wait(HEARTBEAT)
             seconds = time.monotonic() - began
             if was_connected and seconds > self._timeout + 1:  # longer than a heartbeat that times out
-                print_message(PAUSED.format(seconds=seconds))
+                logger.info(PAUSED.format(seconds=seconds))
 
     def _disconnect(self) -> None:
         self._failed = time.monotonic()
@@ -187,7 +187,7 @@ class Lighthouse:
             except (ValidationError, TypeError):
                 if member.replica_id not in self._ignored:
                     self._ignored.add(member.replica_id)
-                    print_message(f"ignoring {member.replica_id!r:.80}, whose report is not topokit's")
+                    logger.info(f"ignoring {member.replica_id!r:.80}, whose report is not topokit's")
         return reports
 
     def close(self) -> None:

@@ -77,6 +77,18 @@ class QuorumMembers:
         """Record, for the next report, whether the item `what` arrived from `peer`."""
         self.fetched.setdefault(what, {})[peer] = arrived
 
+    def restore_losses(self, fetched: dict[str, dict[str, bool]], lost_at: dict[str, int]) -> None:
+        """Take over the record of a round that was interrupted by a checkpoint."""
+        self.fetched = fetched
+        self.lost_at = lost_at
+
+    def of_next(self, quorum: Quorum) -> QuorumMembers:
+        """Close these connections, and return those of the next quorum, which keep the meters."""
+        self.close()
+        members = QuorumMembers(quorum, self.site, self.ranks, self.world.device, self._replay)
+        members.meters = self.meters
+        return members
+
     def transport(self, state: Sequence[Tensor]) -> Transport:
         """Return the transport of this quorum's exchange."""
         self.ranks.outbox.channel = self.channel

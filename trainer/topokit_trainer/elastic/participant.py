@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from dataclasses import asdict
 from hashlib import sha256
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from topokit_trainer.connections.addresses import Address
 from topokit_trainer.elastic import joining
 from topokit_trainer.elastic.activity import Activity
 from topokit_trainer.elastic.admission import Admission
@@ -22,8 +22,7 @@ from topokit_trainer.elastic.averagings import QuorumAveragings
 from topokit_trainer.elastic.joining import Joining
 from topokit_trainer.elastic.lighthouse import HEARTBEAT
 from topokit_trainer.elastic.log import LogFile
-from topokit_trainer.elastic.members import QuorumGossip, QuorumMembers
-from topokit_trainer.elastic.messages import print_message
+from topokit_trainer.elastic.members import QuorumMembers
 from topokit_trainer.elastic.quorum import DATA, FINISHED, Entry, Quorum, Routes, SiteReport
 from topokit_trainer.elastic.repair import repair, segment_fingerprints
 from topokit_trainer.elastic.replay import Replay
@@ -32,7 +31,7 @@ from topokit_trainer.elastic.site import SiteRanks
 from topokit_trainer.elastic.site_means import PublishedModel, average_unfrozen
 from topokit_trainer.elastic.state import RunState
 from topokit_trainer.elastic.update_guard import SiteGuard
-from topokit_trainer.explosions import UpdateHistory
+from topokit_trainer.messages import logger
 from topokit_trainer.ranks.raw_bytes import fingerprint
 
 
@@ -62,10 +61,6 @@ class Participant:
         The model that this site published after the last round.
     began : float
         The ``time.monotonic`` value at which the last round began.
-    last_step : int
-        The step at which the run ends, or 0 if that is unknown.
-    stale : bool
-        Whether the slow weights or the outer momentum may differ from those of the other sites.
     guard : SiteGuard
         Discards local steps that have exploded or are not finite.
     """
@@ -91,9 +86,8 @@ class Participant:
         self.admission = Admission(identity, ask, log, announce=announce)
         self.head = identity.replica
         self.began = time.monotonic()
-        self.stale = False
+        self._stale = False  # whether the slow weights or the outer momentum may differ from those of other sites
         self.guard = SiteGuard(identity.site, state, members.ranks)
-        self.last_step = 0
         self._site = identity.site
         self._ranks: SiteRanks = members.ranks
         self._state = state
@@ -109,6 +103,10 @@ class Participant:
         self._recorded_mean: joining.Recordable | None = None  # set while slow joiners need this round's result
 
     # Quorums
+
+    def listen_at(self, addresses: list[Address]) -> None:
+        """Set the addresses of this site's ranks, for its reports."""
+        self.identity.addresses = addresses
 
     def round(self, *, closing: bool = False) -> None:
         """Take part in the next round. Return when this site has the run's state and can take local steps.
@@ -127,14 +125,14 @@ class Participant:
         told = False
         while True:
             quorum = self._meet(closing=closing)
-            if quorum.leader.leaves and not quorum.accepted and self._has_finished():  # it needs no other site
+            if quorum.leader.leaves and not quorum.accepted and self._state.has_finished:  # it needs no other site
                 continue
             if not self.admission.admits(quorum):
                 continue
             if awaited := self._awaited(quorum):
                 self.admission.tell_refusals(quorum)
                 if not told and not self._ranks.rank:
-                    print_message(f"{self._site} waits for {awaited}")
+                    logger.info(f"{self._site} waits for {awaited}")
                 told = True
                 time.sleep(HEARTBEAT)
             elif quorum.resuming == set(quorum.accepted):
@@ -148,10 +146,6 @@ class Participant:
             elif self._take_part(quorum) and not (self._replay and self._replay.is_due(0)):
                 return
             closing = False
-
-    def _has_finished(self) -> bool:
-        """Return whether this site's state is at the run's last step."""
-        return 0 < self.last_step <= self._state.position.step
 
     def _awaited(self, quorum: Quorum) -> str:
         """Return what the run is waiting for before it begins or resumes, or an empty string."""
@@ -181,7 +175,7 @@ class Participant:
         if not resumes:
             self.finish_exchange()
         self._ranks.outbox.end()
-        self.guard.inspect(self.model.buffers if self._live else None)
+        self.guard.inspect(has_trained=self._live)
         report = self._report(leaves, closing, resumes)
         with self.activity.during("quorum"):
             if self._replay:
@@ -194,7 +188,7 @@ class Participant:
         data = {DATA: str(state.position.data)} if state.position.data else {}
         lost = members.incomplete or not all(all(peers.values()) for peers in members.fetched.values())
         changing = {
-            "min_sites": 1 if self._has_finished() else int(self._min_sites),
+            "min_sites": 1 if self._state.has_finished else int(self._min_sites),
             "threads": torch.get_num_threads(),
             "settings": data,
             "relayed": self._ranks.relayed(),
@@ -209,10 +203,10 @@ class Participant:
             "prefetched_batches": max(self._ranks.gather(len(state.prefetched))),
             "fetched": members.fetched,
             "lost_at": members.lost_at,
-            "fingerprint": short_digest(self._ranks.gather([fingerprint(x) for x in state.stacks()])),
+            "fingerprint": short_digest(self._ranks.gather([fingerprint(x) for x in state.replica.stacks()])),
             "segments": segment_fingerprints(state.outer, self._ranks) if state.outer.averaging.exact else "",
-            "stale": self.stale or lost,
-            "unfrozen": state.trained_since_start(),
+            "stale": self._stale or lost,
+            "unfrozen": state.replica.trained_since_start(),
             "download": None if self._joining is None else self._joining.progress(),
             "closing": closing,
             "resumes": resumes,
@@ -239,7 +233,7 @@ class Participant:
             "head": self.head,
             "fetched": self.members.fetched,
             "lost at": self.members.lost_at,
-            "updates": asdict(self.guard.history),
+            "updates": self.guard.state_dict(),
             "random": [torch.get_rng_state(), *on_gpu] if training else None,
         }
 
@@ -247,33 +241,31 @@ class Participant:
         """Load a checkpoint. If another site saved it, this site takes over that site's share of the data."""
         state = self._state
         state.load(checkpoint)
-        self.stale = True
+        self._stale = True
         saver = checkpoint["site"]
         if saver == self._site:
             self.head = checkpoint["head"]
-            self.guard.history = UpdateHistory(**checkpoint.get("updates", {}))
+            self.guard.load_state_dict(checkpoint["updates"])
         else:
             state.shares.swap(self._site, saver)
         renamed = {self._site: saver}
-        self.members.fetched = {what: _renamed(peers, renamed) for what, peers in checkpoint["fetched"].items()}
-        self.members.lost_at = _renamed(checkpoint.get("lost at", {}), renamed)
-        is_own = (saver, checkpoint.get("rank")) == (self._site, self._ranks.rank)
+        fetched = {what: _renamed(peers, renamed) for what, peers in checkpoint["fetched"].items()}
+        self.members.restore_losses(fetched, _renamed(checkpoint["lost at"], renamed))
+        is_own = (saver, checkpoint["rank"]) == (self._site, self._ranks.rank)
         has_steps_left = state.position.local_steps < state.outer.pace
         self._random_states = checkpoint["random"] if is_own and has_steps_left else None
-        if "rank" not in checkpoint:  # topokit 0.1 exchanged weights, not outer gradients, with every method
-            averaging = state.outer.averaging
-            state.outer.averaging = QuorumGossip(self.members, {self._site: {}}, half=False)
-            self.finish_exchange()
-            state.outer.averaging = averaging
+
+    def follow(self, stacks: list[Tensor]) -> None:
+        """Make weights that the script has loaded the slow weights, so that the change is no outer gradient."""
+        self._state.outer.follow(stacks)
+        self._stale = True
 
     def _resume(self, quorum: Quorum) -> None:
         """Resume the local steps that a checkpoint interrupted, without running a round first."""
         earlier = self.members
         self._begin(quorum, f"{quorum.digest}-resumed")  # the next quorum may have the same digest
-        self.members.fetched = earlier.fetched
-        self.members.lost_at = earlier.lost_at
-        self._live = True
-        self.model = PublishedModel(self.members, self._state)
+        self.members.restore_losses(earlier.fetched, earlier.lost_at)
+        self._publish_model()
         assert self._random_states is not None
         on_cpu, *on_gpu = self._random_states
         self._random_states = None
@@ -286,11 +278,13 @@ class Participant:
     def _begin(self, quorum: Quorum, name: str) -> None:
         self.began = time.monotonic()
         self.admission.adopt(quorum)
-        earlier = self.members
-        earlier.close()
-        self.members = QuorumMembers(quorum, self._site, self._ranks, earlier.world.device, self._replay)
-        self.members.meters = earlier.meters
+        self.members = self.members.of_next(quorum)
         self._ranks.begin(name, quorum.accepted.values())
+
+    def _publish_model(self) -> None:
+        self._live = True
+        self.guard.remember_buffers()
+        self.model = PublishedModel(self.members, self._state.replica)
 
     def _take_part(self, quorum: Quorum) -> bool:
         """Run the round of a quorum, and return whether this site has the run's state afterwards."""
@@ -304,8 +298,7 @@ class Participant:
         elif not self._join(quorum):
             return False
         self.head = quorum.digest
-        self._live = True
-        self.model = PublishedModel(self.members, self._state)
+        self._publish_model()
         joining.offer_state(self.members, self._state)
         position = self._state.position
         # Dropout must differ between sites, and must not depend on steps that were lost.
@@ -314,33 +307,26 @@ class Participant:
 
     def _average(self, quorum: Quorum) -> None:
         state = self._state
-        position = state.position
-        self.guard.follow(quorum, self.model.buffers if self._live else None)
-        state.advance_schedulers(quorum.steps - position.local_steps)
-        position.earlier_steps += quorum.steps
-        position.local_steps = 0
-        position.used_batches = 0
-        if state.outer.averaging.exact and quorum.leader.protocol > 1:
-            repair(self.members, state.outer, state.stacks())
-            state.write_back()
-        self.stale = False
-        average_unfrozen(self.members, state)
+        self.guard.follow(quorum)
+        state.end_local_steps(quorum.steps)
+        if state.outer.averaging.exact:
+            repair(self.members, state.outer, state.replica.stacks())
+            state.replica.write_back()
+        self._stale = False
+        average_unfrozen(self.members, state.replica)
         if quorum.steps:
-            position.rounds += 1
             self._begin_exchange()
-        if quorum.closing or position.step == self.last_step:
+        if quorum.closing or state.position.step == state.last_step:
             self.finish_exchange()
         self._record(quorum)
         state.shares.deal(quorum)
 
     def _begin_exchange(self) -> None:
-        state = self._state
-        averaging = self._averagings.of(self.members, state.position.rounds)
+        averaging = self._averagings.of(self.members, self._state.position.rounds + 1)
         if isinstance(averaging, joining.Recordable) and joining.has_followers(self.members):
             averaging.results = {}
             self._recorded_mean = averaging
-        state.outer.averaging = averaging
-        state.outer.after(state.position.rounds * state.outer.pace, state.stacks())
+        self._state.begin_exchange(averaging)
         self._after_advance()
 
     def advance_exchange(self) -> None:
@@ -348,19 +334,19 @@ class Participant:
         state = self._state
         if state.outer.under_way and state.position.local_steps:
             with self.activity.during("exchange"):
-                state.outer.advance(state.position.local_steps, state.stacks())
+                state.outer.advance(state.position.local_steps, state.replica.stacks())
                 self._after_advance()
 
     def finish_exchange(self) -> None:
         """Complete the exchange that is in progress, if there is one."""
         if self._state.outer.under_way:
-            self._state.outer.finish(self._state.stacks())
+            self._state.outer.finish(self._state.replica.stacks())
             self._after_advance()
 
     def _after_advance(self) -> None:
         if self._state.outer.under_way:
             return
-        self._state.write_back()
+        self._state.replica.write_back()
         self.members.end_exchange()
         if self._recorded_mean is not None:
             joining.offer_result(self.members, self._recorded_mean)
@@ -373,7 +359,7 @@ class Participant:
             self.identity.join_only = True
         late = quorum.download_of(self._site) is not None
         if not late:
-            self._joining = Joining(self.members, self._state, self._averagings.compressor)
+            self._joining = Joining(self.members, self._state)
         download = self._joining
         if download is None or (late and not download.follow(self.members)):
             self._joining = None
@@ -388,25 +374,19 @@ class Participant:
             return False
         if quorum.starting:  # the download must not use up the `seconds` of the first round
             self.began = time.monotonic()
-        self.stale = late  # the donor's state may have been repaired during the download
+        self._stale = late  # the donor's state may have been repaired during the download
         self._log.write(self._state.history, anew=True)
         self._tell(Entry.model_validate_json(self._state.history[-1]))
         return True
 
     def _record(self, quorum: Quorum) -> None:
-        state = self._state
-        events = self.admission.take_events(state.history) + quorum.events(list(state.shares.dealt))
-        position = state.position
-        entry = Entry(
-            time=time.time(), round=position.rounds, step=position.step, events=events, reports=quorum.reports
-        )
-        state.history.append(entry.model_dump_json(exclude_defaults=True) + "\n")
-        self._log.write(state.history)
+        entry = self._state.record(quorum, self.admission.take_events(self._state.history))
+        self._log.write(self._state.history)
         self._tell(entry)
 
     def _tell(self, entry: Entry) -> None:
         if self._announce and entry.events:
-            print_message("\n".join(entry.sentences()))
+            logger.info("\n".join(entry.sentences()))
 
 
 def _renamed(by_site: dict[str, Any], names: dict[str, str]) -> dict[str, Any]:

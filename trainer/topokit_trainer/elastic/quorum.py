@@ -15,8 +15,8 @@ from pydantic import BaseModel, ConfigDict, Field, FiniteFloat, ValidationError
 
 from topokit.errors import InputError
 from topokit.files import read_bytes
-from topokit_trainer.agreement import Description, Difference, copied_parameters, first_difference, listed
-from topokit_trainer.explosions import Update, explosion
+from topokit_trainer.mixer.agreement import Description, Difference, copied_parameters, first_difference, listed
+from topokit_trainer.mixer.explosions import Update, explosion
 
 FINISHED = "finished"
 PROTOCOL = 4  # sites with different protocol versions cannot exchange messages

@@ -21,7 +21,6 @@ from tempfile import TemporaryDirectory
 import torch.distributed as dist
 
 from topokit.errors import CheckError, InputError, TopokitError
-from topokit.network import Network
 from topokit_trainer.elastic.quorum import FINISHED, Entry, Quorum, SiteReport, read_log
 
 REPLAY = "TOPOKIT_REPLAY"  # an environment variable: the folder with the log and the sites' rendezvous store
@@ -51,15 +50,10 @@ class Replay:
         ends = (self._site, FINISHED, self._quorums[self._last].digest)
         return next((r for r in quorum.reports if (r.site, r.leaves, r.head) == ends), None)
 
-    def has_used(self, network: Network | None) -> bool:
-        """Return whether the recorded run placed its sites according to `network`.
-
-        If a links file lists each pair once, topokit 0.1 had no reverse links, and so found no placement.
-        """
-        if network is None:
-            return False
-        lists_pairs_once = any("used in both directions" in note for note in network.notes)
-        return not (lists_pairs_once and self._quorums[0].leader.protocol == 1)
+    @property
+    def protocol(self) -> int:
+        """The protocol of the recorded run."""
+        return self._quorums[0].leader.protocol
 
     def is_due(self, steps: int) -> bool:
         """Return whether, in the recorded run, this site's next regular round came after `steps` local steps."""

@@ -23,7 +23,7 @@ from topokit.trees import Tree, gather_seconds, pack_trees, tree_seconds
 from topokit_trainer.averaging.tree_routes import shallowest_trees
 from topokit_trainer.elastic.links import Pair, host_name, relayed_pairs, site_of_host, usable_links, with_links
 from topokit_trainer.elastic.quorum import Quorum, Routes
-from topokit_trainer.rounds import schedule_for
+from topokit_trainer.mixer.settings import schedule_for
 
 PREPARED = 16  # schedules for up to this many sites are designed in advance
 ASSUMED_LATENCY = 0.02  # seconds, used without a links file; it keeps trees shallow, which suits high-latency links

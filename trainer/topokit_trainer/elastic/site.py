@@ -100,6 +100,10 @@ class SiteRanks:
             dist.all_gather_object(values, value, self._group)
         return values
 
+    def total(self, number: float) -> float:
+        """Return the sum of a number over the shards of the site's model. Ranks that hold one shard count as one."""
+        return sum(self.gather(number)) * self.shards / self.size
+
     def first(self, value: T) -> T:
         """Broadcast a small picklable value from rank 0 of this site, and return it."""
         values = [value]

@@ -9,9 +9,9 @@ import torch
 from torch import Tensor
 
 from topokit_trainer.elastic.members import QuorumMembers
-from topokit_trainer.elastic.messages import print_message
+from topokit_trainer.elastic.replica import SiteReplica
 from topokit_trainer.elastic.site import SiteRanks
-from topokit_trainer.elastic.state import RunState
+from topokit_trainer.messages import logger
 from topokit_trainer.mixing.consensus import sum_type
 from topokit_trainer.ranks.raw_bytes import fingerprint
 from topokit_trainer.transport.encoding import AtMost
@@ -20,21 +20,21 @@ from topokit_trainer.transport.encoding import AtMost
 class PublishedModel:
     """Publishes this site's model after a round, so that any site can compute the averaged model on its own."""
 
-    def __init__(self, members: QuorumMembers, state: RunState) -> None:
+    def __init__(self, members: QuorumMembers, replica: SiteReplica) -> None:
         self._members = members
-        outer = state.outer
+        outer = replica.outer
         outer.wait_for_device()
-        stacks = state.stacks()
+        stacks = replica.stacks()
         # Without fragments and overlap the model equals the slow weights, which are constant until the next round.
         is_slow = outer.step.fragments == 1 and not outer.step.overlap
         if is_slow and not members.quorum.steps:  # the checkpoint of a finished run has the averaged model instead
-            is_slow = state.has_slow_weights()
+            is_slow = replica.has_slow_weights()
         rows = [
             slow if is_slow and slow.dtype == stack.dtype else stack.to("cpu", copy=True)
             for stack, slow in zip(stacks, outer.slow, strict=True)
         ]
-        self.buffers = [buffer.to("cpu", copy=True) for buffer in state.buffers()]
-        self._parts = {"model": rows, "buffers": self.buffers}
+        buffers = [buffer.to("cpu", copy=True) for buffer in replica.buffers()]
+        self._parts = {"model": rows, "buffers": buffers}
         self._fingerprints = {what: _site_fingerprint(members.ranks, part) for what, part in self._parts.items()}
         for what, part in self._parts.items():
             members.ranks.publish(what, part, borrowed=True)
@@ -55,7 +55,7 @@ class PublishedModel:
     def _fetch(self, site: str) -> list[Tensor] | None:
         tensors = self._fetch_parts(site)
         if tensors is None and not self._members.ranks.rank:
-            print_message(f"{self._members.site} got no model from {site}, and averages the other sites' models")
+            logger.info(f"{self._members.site} got no model from {site}, and averages the other sites' models")
         return tensors
 
     def _fetch_parts(self, site: str) -> list[Tensor] | None:
@@ -73,20 +73,20 @@ class PublishedModel:
 
 
 @torch.no_grad()
-def average_unfrozen(members: QuorumMembers, state: RunState) -> None:
+def average_unfrozen(members: QuorumMembers, replica: SiteReplica) -> None:
     """Average the layers that any site has unfrozen since the last quorum, and include them in outer steps."""
-    new = [index for index in members.quorum.unfrozen if index not in state.unfrozen]
+    new = [index for index in members.quorum.unfrozen if index not in replica.unfrozen]
     if not new:
         return
-    own = [state.values_of(index) for index in new]
+    own = [replica.values_of(index) for index in new]
     members.ranks.publish("layers", own)
     left_out = members.quorum.exploded()
     sound = [site for site in members.sites if site not in left_out]
     everyone = (own if site == members.site else members.fetch("layers", site, own) for site in sound)
     for tensor, mean in zip(own, _mean(members.ranks, own, everyone, checked=len(own)), strict=True):
         tensor.copy_(mean)
-    state.unfreeze(members.quorum.unfrozen)
-    state.write_back()
+    replica.unfreeze(members.quorum.unfrozen)
+    replica.write_back()
 
 
 def _mean(

@@ -21,13 +21,13 @@ class Templates:
 
     def __init__(self, state: RunState, unfrozen: list[int]) -> None:
         self._objects = [None] * len(state.objects)
-        self._buffers = state.buffers()
-        values = [real_values(parameter) for parameter in state.averaged_parameters(unfrozen)]
+        self._buffers = state.replica.buffers()
+        values = [real_values(parameter) for parameter in state.replica.mixed_parameters(unfrozen)]
         self._row_bytes = sum(x.numel() * max(x.element_size(), 4) + 2 * ALIGNMENT for x in values)
-        self._model: Any = [*state.stacks(), *self._buffers]
+        self._model: Any = [*state.replica.stacks(), *self._buffers]
         self._slow: Any = list(state.outer.slow)
         self._kept: Any = list(state.outer.kept)
-        if unfrozen != state.unfrozen:  # the rows get their new shapes only when the snapshot is loaded
+        if unfrozen != state.replica.unfrozen:  # the rows get their new shapes only when the snapshot is loaded
             self._model = AtMost(self._row_bytes + sum(buffer.nbytes for buffer in self._buffers))
             self._slow = self._kept = AtMost(self._row_bytes)
 

@@ -1,30 +1,23 @@
-"""Keep a site's local steps out of a round if they are not finite or have exploded; `explosions` has the rule.
+"""Keep a site's local steps out of a round if they are not finite or have exploded.
 
 The norm of the update is part of the site's report, so all sites, and a replay, come to the same verdict.
 """
 
 from __future__ import annotations
 
-import warnings
-from collections.abc import Sequence
-from math import sqrt
-
-from torch import Tensor
+from torch.optim import Optimizer
 
 from topokit.errors import TopokitError
 from topokit_trainer.elastic.quorum import Quorum
 from topokit_trainer.elastic.site import SiteRanks
 from topokit_trainer.elastic.state import RunState
-from topokit_trainer.explosions import Update, UpdateHistory
-from topokit_trainer.mixing.finite import finite_rows
+from topokit_trainer.mixer.explosions import Update
+from topokit_trainer.mixer.guard import Guard
+from topokit_trainer.mixing.finite import REPEATED
 
-MOST_DISCARDED = 10  # a site leaves when it discards this many rounds in a row
 
-
-class SiteGuard:
-    """Returns a site to its last outer step when its update would spoil the run. All its ranks call each method.
-
-    The argument `buffers` is the model's buffers after the last round, or None if the site has not trained yet.
+class SiteGuard(Guard):
+    """A `Guard` that follows the quorum's verdict. Unlike a fixed rank, a site whose updates stay bad can leave.
 
     Attributes
     ----------
@@ -35,59 +28,38 @@ class SiteGuard:
     """
 
     def __init__(self, site: str, state: RunState, ranks: SiteRanks) -> None:
-        self.history = UpdateHistory()
+        super().__init__(state.replica, ranks.total, [one for one in state.objects if isinstance(one, Optimizer)])
         self.update: Update | None = None
         self.discarded = False
         self._site = site
         self._state = state
-        self._ranks = ranks
-        self._in_a_row = 0
 
-    def inspect(self, buffers: Sequence[Tensor] | None) -> None:
+    def inspect(self, *, has_trained: bool) -> None:
         """Before a quorum, discard the local steps if a parameter is NaN or Inf, and measure the update."""
-        state = self._state
-        stacks = state.stacks()
-        self.discarded = False
+        position = self._state.position
+        stacks = self._replica.stacks()
+        self.discarded = not self.are_finite(stacks)
         self.update = None
-        if not self._are_finite(stacks):
-            problem = f"the parameters of {self._site} are not finite at step {state.position.step}"
+        if self.discarded:
+            problem = f"the parameters of {self._site} are not finite at step {position.step}"
             self._require_patience(problem)
-            state.outer.wait_for_device()
-            if buffers is None or not self._are_finite(state.outer.slow):
+            self._outer.wait_for_device()
+            if not has_trained or not self.are_finite(self._outer.slow):
                 raise TopokitError(f"{problem}, and there are no earlier finite parameters to restore")
-            self._discard(problem, buffers)
-        elif steps := state.position.local_steps:
-            norm = self._norm(state.outer.squared_update(stacks))
-            self.update = self.history.describe(norm, steps, lambda: self._norm(state.outer.squared_weights()))
+            self.discard(problem)
+        elif position.local_steps:
+            self.update = self.measure(stacks, position.local_steps)
             if self.update.is_suspect:
-                self._require_patience(f"the update of {self._site} has exploded at step {state.position.step}")
+                self._require_patience(f"the update of {self._site} has exploded at step {position.step}")
 
-    def follow(self, quorum: Quorum, buffers: Sequence[Tensor] | None) -> None:
+    def follow(self, quorum: Quorum) -> None:
         """Before the exchange, discard the local steps if the quorum finds that they have exploded."""
         if why := quorum.exploded().get(self._site):
-            self._discard(f"{self._site} is left out at step {self._state.position.step}: {why}", buffers)
+            self.discard(f"{self._site} is left out at step {self._state.position.step}: {why}")
+            self.discarded = True
         elif self.update is not None:
-            self.history.accept(self.update)
-            self._in_a_row = 0
+            self.accept(self.update)
 
     def _require_patience(self, problem: str) -> None:
-        if self._in_a_row + 1 >= MOST_DISCARDED:
-            raise TopokitError(f"{problem}, for the {MOST_DISCARDED}th round in a row; lower the learning rate")
-
-    def _discard(self, problem: str, buffers: Sequence[Tensor] | None) -> None:
-        state = self._state
-        self.discarded = True
-        self._in_a_row += 1
-        state.outer.wait_for_device()
-        # Buffers, such as running statistics, are spoilt together with the parameters.
-        state.put([*state.outer.slow, *(state.buffers() if buffers is None else buffers)])
-        state.reset_optimizers()
-        message = f"{problem}; the site returns to its last outer step, and its optimizer is reset"
-        warnings.warn(message, RuntimeWarning, stacklevel=8)
-
-    def _are_finite(self, stacks: list[Tensor]) -> bool:
-        return all(self._ranks.gather(bool(finite_rows(stacks).all())))
-
-    def _norm(self, square: float) -> float:
-        """Return the norm over all shards of the site's model."""
-        return sqrt(sum(self._ranks.gather(square)[: self._ranks.shards]))
+        if self.streak + 1 >= REPEATED:
+            raise TopokitError(f"{problem}, for the {REPEATED}th round in a row; lower the learning rate")

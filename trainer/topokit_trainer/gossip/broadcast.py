@@ -10,8 +10,8 @@ import numpy as np
 from torch import Tensor
 
 from topokit.errors import InputError
+from topokit_trainer.mixer.description import form_of
 from topokit_trainer.mixing.rounds import Route
-from topokit_trainer.parameters.description import form_of
 from topokit_trainer.parameters.fingerprints import differing, digests
 from topokit_trainer.ranks.raw_bytes import as_bytes
 from topokit_trainer.ranks.world import World

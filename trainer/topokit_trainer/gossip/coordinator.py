@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import json
 import time
-import warnings
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -26,6 +25,7 @@ from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 from topokit.errors import InputError, TopokitError
 from topokit_trainer import torch_private
 from topokit_trainer.local.timing import Span
+from topokit_trainer.messages import warn
 from topokit_trainer.ranks.world import PeerLostError, World, collective, name_ranks
 
 STALL = 1.0  # seconds that a GPU waits for a message before the watchdog checks whether the peer has ended
@@ -327,12 +327,10 @@ def _check_arrivals(arrivals: Sequence[Arrival]) -> None:
             raise InputError(_done_alone(what, rank, arrivals[rank].came, others[0]))
     steps = [each.came for each in arrivals]
     if len(set(steps)) > 1 and JOIN not in reasons:
-        warnings.warn(
+        warn(
             f"ranks have run different numbers of steps ({_by_steps(steps)}); the ranks with fewer steps have taken "
             "part in the last rounds without training; if ranks can have different numbers of batches, wrap the "
-            "training loop in `with mixer.join():`",
-            RuntimeWarning,
-            stacklevel=6,
+            "training loop in `with mixer.join():`"
         )
 
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Sequence
 
 from torch import nn
 
+from topokit_trainer.messages import warn
 from topokit_trainer.parameters.fingerprints import digest
 from topokit_trainer.parameters.rows import sample_of
 
@@ -68,4 +68,4 @@ class EqualSteps:
             return
         self._collect = None
         if len(set(everyone)) == 1:
-            warnings.warn(EQUAL, RuntimeWarning, stacklevel=8)
+            warn(EQUAL)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import sys
-import warnings
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -13,16 +11,17 @@ from torch import Tensor
 import topokit
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit_trainer.agreement import Description, first_difference, listed
 from topokit_trainer.gossip.broadcast import copy_from_first, find_differing
-from topokit_trainer.parameters.description import (
+from topokit_trainer.messages import logger, warn
+from topokit_trainer.mixer.agreement import Description, first_difference, listed
+from topokit_trainer.mixer.description import (
     adapter_settings,
     quantized_fingerprints,
     quantized_forms,
     trained_form_of,
 )
+from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.parameters.fingerprints import digests, plain_tensors
-from topokit_trainer.parameters.model_tensors import ModelTensors
 from topokit_trainer.parameters.rows import ParameterRows
 from topokit_trainer.ranks.raw_bytes import fingerprint
 from topokit_trainer.ranks.world import World
@@ -39,8 +38,7 @@ class Overwritten(NamedTuple):
 
         That happens if each rank loads its model before the mixer is created.
         """
-        # States from older versions have no fingerprint of the weights.
-        belonged = state.get("weights", self.before) == self.before
+        belonged = state["weights"] in (None, self.before)
         if state["rounds"] and belonged and fingerprint_of(rows) == self.after:
             raise InputError(
                 "the model that was loaded was replaced by that of rank 0 when the mixer was created; create the mixer "
@@ -53,10 +51,10 @@ def fingerprint_of(rows: ParameterRows) -> str:
     return "".join(fingerprint(stack).hex() for stack in rows.gather())
 
 
-def verify_across_ranks(
-    world: World, schedule: Schedule, rows: ParameterRows, settings: dict[str, Any], tensors: ModelTensors
-) -> None:
+def verify_across_ranks(world: World, schedule: Schedule, replica: Replica, settings: dict[str, Any]) -> None:
     """Raise `InputError` if the ranks have different schedules, settings, mixed parameters or quantized weights."""
+    tensors = replica.tensors
+    rows = replica.rows
     names = {parameter: name for name, parameter in tensors.named_parameters().items()}
     forms = {f"mixed parameter {names[slot.parameter]}": trained_form_of(slot.place) for slot in rows.slots}
     own = Description(tensors=forms).with_settings(settings | adapter_settings(tensors.owner))
@@ -95,11 +93,13 @@ def _require_agreement(everyone: Sequence[Description]) -> None:
 
 
 @torch.no_grad()
-def broadcast_model(world: World, rows: ParameterRows, model: ModelTensors) -> Overwritten | None:
+def broadcast_model(world: World, replica: Replica) -> Overwritten | None:
     """Overwrite the parameter rows, the frozen parameters and the buffers with the values of rank 0.
 
     If this rank's rows changed, return their fingerprints from before and after. Otherwise return None.
     """
+    rows = replica.rows
+    model = replica.tensors
     before = fingerprint_of(rows)
     names = {parameter: name for name, parameter in model.named_parameters().items()}
     frozen = [(names[parameter], part) for parameter in model.frozen for part in plain_tensors([parameter])]
@@ -110,18 +110,18 @@ def broadcast_model(world: World, rows: ParameterRows, model: ModelTensors) -> O
     replaced = [name for index, (name, _) in enumerate(frozen) if world.rank in receivers.get(index, ())]
     if replaced:  # an adapter's file does not show which base model it was trained on
         which = listed(list(dict.fromkeys(replaced)))
-        print(f"rank {world.rank} gets the frozen {which} of rank 0, because its own differ", file=sys.stderr)
+        logger.info(f"rank {world.rank} gets the frozen {which} of rank 0, because its own differ")
+    if model.model is None:
+        _warn_of_unequal_buffers(world, model.buffers_left_out())
     after = fingerprint_of(rows)
     return None if after == before else Overwritten(before, after)
 
 
-def warn_of_unequal_buffers(world: World, buffers: Sequence[Tensor]) -> None:
+def _warn_of_unequal_buffers(world: World, buffers: Sequence[Tensor]) -> None:
     """Warn if `buffers`, which are not broadcast, differ between ranks."""
     everyone = world.gather(digests(plain_tensors(x for x in buffers if x.layout == torch.strided)))
     if world.rank == 0 and any(theirs != everyone[0] for theirs in everyone):
-        warnings.warn(
+        warn(
             "the ranks' models have different buffers, which stay different, because the mixer was given only "
-            "parameters; GossipMixer(model, ...) copies the buffers of rank 0 to all ranks",
-            RuntimeWarning,
-            stacklevel=4,
+            "parameters; GossipMixer(model, ...) copies the buffers of rank 0 to all ranks"
         )

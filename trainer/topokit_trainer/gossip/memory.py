@@ -1,152 +1,183 @@
-"""The state that a `GossipMixer` keeps between rounds: the slow weights, and CHOCO-SGD's public estimates."""
+"""Keep the slow weights and CHOCO-SGD's public estimates consistent across fixed ranks."""
 
 from __future__ import annotations
 
-import warnings
-from dataclasses import dataclass
+from hashlib import sha256
 from typing import Any
 
 from torch import Tensor
 
+from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.averaging.compressed import CompressedRounds
 from topokit_trainer.averaging.engine import RoundEngine
+from topokit_trainer.compat import formats
+from topokit_trainer.messages import warn
+from topokit_trainer.mixer.replica import Replica
+from topokit_trainer.mixer.settings import check_resumed
 from topokit_trainer.mixing.consensus import sum_type
-from topokit_trainer.outer import OuterStep, OuterSteps
 from topokit_trainer.parameters.fingerprints import digests
-from topokit_trainer.parameters.layout import Layout
-from topokit_trainer.parameters.loaded_weights import LoadedWeights
-from topokit_trainer.parameters.model_tensors import ModelTensors
-from topokit_trainer.parameters.rows import ParameterRows
 from topokit_trainer.ranks.world import name_ranks
 
 
-@dataclass(frozen=True)
-class Options:
-    """The arguments of `GossipMixer` that say how it mixes."""
-
-    every: int
-    outer: OuterStep | None
-    compressor: str | None
-    consensus_step: float | None
-    broadcast: bool
-
-    @property
-    def need_memory(self) -> bool:
-        """Whether the mixer must keep state between rounds, as outer steps and compression do."""
-        return self.outer is not None or self.compressor is not None
-
-    @property
-    def steps_per_round(self) -> int:
-        """The number of optimizer steps between two rounds."""
-        return self.every if self.outer is None else self.every // self.outer.fragments
-
-
 class Memory:
-    """The state of a mixer's outer steps and compression. It is reset when new weights are loaded into the model.
+    """Starts, resets and extends a replica's outer steps and public estimates, together with the other ranks.
+
+    Parameters
+    ----------
+    in_sync : bool
+        Whether all ranks are known to have the same weights.
 
     Attributes
     ----------
-    is_shared : bool
-        Whether the state must be consistent across ranks, so that all ranks have to reset it together.
     is_new : bool
         Whether no step has been taken since the mixer was created, or since its state was loaded.
     """
 
     def __init__(
-        self,
-        schedule: Schedule,
-        engine: RoundEngine,
-        tensors: ModelTensors,
-        rows: ParameterRows,
-        options: Options,
+        self, schedule: Schedule, engine: RoundEngine, replica: Replica, consensus_step: float | None, *, in_sync: bool
     ) -> None:
-        self._world = engine.world
         self.compressed: CompressedRounds | None = None
-        self.outer: OuterSteps | None = None
-        self._common_start = False  # whether all ranks need the same slow weights
-        stacks = rows.gather()
-        outer = options.outer
-        compressor = options.compressor
-        in_sync = options.broadcast or _all_equal(self._world.gather(digests(stacks)))
+        self.is_new = True
+        self._schedule = schedule
+        self._engine = engine
+        self._world = engine.world
+        self._replica = replica
+        if not replica.settings.needs_state:
+            return
+        outer = replica.settings.outer
+        compressor = replica.settings.compressor
+        in_sync = in_sync or _all_equal(self._world.gather(digests(replica.rows.gather())))
         if compressor is not None and (outer is None or outer.packs_weights(compressor, schedule)):
             self.compressed = CompressedRounds(
-                schedule, engine, rows, compressor, options.consensus_step, in_sync=in_sync, wide=outer is not None
+                schedule, engine, replica.rows, compressor, consensus_step, in_sync=in_sync, wide=outer is not None
             )
-        if outer is not None:
-            packed = None if self.compressed is None else self.compressed.ready
-            averaging = outer.averaging(schedule, engine, compressor, packed)
-            self._common_start = averaging.exact
-            layout = Layout.of_rows(rows, tensors.model)
-            self.outer = OuterSteps(outer, options.every, self._slow_weights(stacks, in_sync), averaging, layout)
-        self.is_shared = self._common_start or self.compressed is not None
-        self.is_new = True
-        self.loaded = LoadedWeights(rows, tensors.owner)
-        self._rows = rows
+        self._start_outer_steps(in_sync)
+        replica.watch_loads()
 
-    def _slow_weights(self, stacks: list[Tensor], in_sync: bool) -> list[Tensor]:
-        if in_sync or not self._common_start:
-            return stacks
+    def _start_outer_steps(self, in_sync: bool) -> None:
+        settings = self._replica.settings
+        if settings.outer is not None:
+            packed = None if self.compressed is None else self.compressed.ready
+            averaging = settings.outer.averaging(self._schedule, self._engine, settings.compressor, packed)
+            stacks = self._replica.rows.gather()
+            self._replica.start_outer_steps(
+                averaging, self._mean(stacks) if averaging.exact and not in_sync else stacks
+            )
+
+    def _mean(self, stacks: list[Tensor]) -> list[Tensor]:
+        """Return the mean over the ranks. With an exact mean of outer gradients, all need the same slow weights."""
         return [self._world.sum(x.to(sum_type(x.dtype)) / self._world.size) for x in stacks]
+
+    def extend(self, *, in_sync: bool) -> None:
+        """Add state for newly unfrozen layers. Unless `in_sync` is set, this is a collective operation."""
+        if self.compressed is not None:
+            self.compressed.restart(self._replica.rows)
+        self._start_outer_steps(in_sync)
+
+    # Loaded weights
+
+    @property
+    def _is_shared(self) -> bool:
+        """Whether the state must be consistent across ranks, so that all ranks have to reset it together."""
+        outer = self._replica.outer
+        return self.compressed is not None or (outer is not None and outer.averaging.exact)
+
+    def has_shared_load(self) -> bool:
+        """Return whether weights were loaded that `follow` can use only together with all other ranks."""
+        loaded = self._replica.loaded
+        return loaded is not None and self._is_shared and loaded.peek() is not None
 
     def follow(self) -> None:
         """Reset the state to any weights that were loaded since the last call. Call this after every step.
 
-        If `is_shared` is true, this is a collective operation in the first step, and whenever weights were loaded.
+        If the state is shared, this is a collective operation in the first step, and whenever weights were loaded.
         """
-        stacks = self.loaded.take()
+        assert self._replica.loaded is not None
+        stacks = self._replica.loaded.take()
         in_sync = False
-        if self.is_shared and (self.is_new or stacks is not None):
+        if self._is_shared and (self.is_new or stacks is not None):
             everyone = self._world.gather(None if stacks is None else digests(stacks))
             in_sync = _all_equal(everyone)
             missing = [rank for rank, own in enumerate(everyone) if own is None]
             if stacks is None and not in_sync:
-                stacks = self._rows.gather()
+                stacks = self._replica.rows.gather()
             if missing and not in_sync and self._world.rank == 0:
-                warnings.warn(
+                warn(
                     f"weights were loaded after the mixer was created, but not on {name_ranks(missing)}; the loaded "
                     "weights will be averaged with the old weights there. Load the weights on all ranks, or on rank 0 "
-                    "before the mixer is created",
-                    RuntimeWarning,
-                    stacklevel=5,
+                    "before the mixer is created"
                 )
         self.is_new = False
         if stacks is not None:
-            self._restart(stacks, in_sync)
+            self._reset(stacks, in_sync)
 
-    def _restart(self, stacks: list[Tensor], in_sync: bool) -> None:
-        if self.outer is not None:
+    def _reset(self, stacks: list[Tensor], in_sync: bool) -> None:
+        outer = self._replica.outer
+        if outer is not None:
             # Finish the exchange and discard its result, so that it counts as a round, as on the other ranks.
-            if self.outer.under_way:
-                self.outer.finish([stack.clone() for stack in stacks])
-            self.outer.follow(self._slow_weights(stacks, in_sync))
+            if outer.under_way:
+                outer.finish([stack.clone() for stack in stacks])
+            outer.follow(self._mean(stacks) if outer.averaging.exact and not in_sync else stacks)
         if self.compressed is not None:
             self.compressed.follow(stacks, in_sync=in_sync)
 
+    # Checkpoints
+
     def state_dict(self) -> dict[str, Any]:
         """Return this object's entries of `GossipMixer.state_dict`."""
-        self.loaded.compare_with_start()
-        loaded = self.loaded.peek()
+        replica = self._replica
+        if replica.loaded is None:
+            return {}
+        replica.loaded.compare_with_start()
+        loaded = replica.loaded.peek()
         return {
+            "parameters": self._layout(),
             "compressed": None if self.compressed is None else self.compressed.state_dict(),
-            "outer": None if self.outer is None else self.outer.state_dict(),
+            "outer": None if replica.outer is None else replica.outer.state_dict(),
             "loaded": None if loaded is None else [stack.to("cpu", copy=True) for stack in loaded],
         }
 
+    def _layout(self) -> str:
+        slots = self._replica.rows.slots
+        places = [(slot.stack, slot.columns.start, slot.place.shape, slot.place.stride()) for slot in slots]
+        layout = sha256(repr(places).encode()).hexdigest()[:8]
+        return f"{sum(slot.place.numel() for slot in slots)} values in {len(places)} tensors, layout {layout}"
+
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the state from a mixer's state dict. The model may be loaded before or after this call."""
+        replica = self._replica
+        self._require_same_kind(state)
+        replica.wait_for_messages()
+        if replica.unfreeze(state["unfrozen"]):
+            self.extend(in_sync=True)  # the saved tensors replace the new ones
+        if replica.loaded is None:
+            return
+        if state["parameters"] is not None:
+            check_resumed({"model": state["parameters"]}, {"model": self._layout()})
         self.is_new = True
-        if self.outer is not None:
-            self.outer.load_state_dict(state["outer"])
+        if replica.outer is not None:
+            replica.outer.load_state_dict(formats.current_outer_state(state["outer"], replica.outer))
             # Compressors such as sign also change the padding between parameters. The model's state dict lacks the
             # padding, so restore it here, or it would count as an outer gradient.
-            self._rows.fill_gaps(self.outer.slow)
+            replica.rows.fill_gaps(replica.outer.slow)
         if self.compressed is not None:
             self.compressed.load_state_dict(state["compressed"])
         if state["steps"]:
-            self.loaded.resume(state.get("loaded"))
+            replica.loaded.resume(state["loaded"])
         else:  # a state from step 0 has no training history, so it can be combined with any weights
-            self.loaded.restart()
+            replica.loaded.restart()
+
+    def _require_same_kind(self, state: dict[str, Any]) -> None:
+        """Check that a state has the same parts as this mixer, even if it records no settings."""
+        if (state["compressed"] is None) != (self.compressed is None):
+            raise InputError(
+                "the state was saved with another compressor; use the compressor that the run was started with"
+            )
+        if (state["outer"] is None) != (self._replica.outer is None):
+            raise InputError(
+                "the state was saved with other outer steps; use the outer step settings that the run was started with"
+            )
 
 
 def _all_equal(values: list[Any]) -> bool:

@@ -6,35 +6,28 @@ so schedulers, clipping, hooks, gradient scaling, compilation and state dicts wo
 
 from __future__ import annotations
 
-import warnings
-from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, contextmanager
-from math import inf
-from numbers import Real
-from pathlib import Path
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 
 from topokit.errors import InputError
 from topokit.names import ScheduleLike
-from topokit_trainer.gossip.member import Member, StepCounts
-from topokit_trainer.gossip.memory import Options
+from topokit_trainer.gossip.group import FixedGroup, GossipGroup
 from topokit_trainer.gossip.ranks import ranks_of, schedule_on
+from topokit_trainer.mixer.core import Mixer, Round
+from topokit_trainer.mixer.master_weights import MasterWeights
+from topokit_trainer.mixer.replica import Replica
+from topokit_trainer.mixer.settings import Settings, positive
 from topokit_trainer.outer import OuterStep
-from topokit_trainer.outer.saved_settings import check_settings, settings_of
-from topokit_trainer.parameters.master_weights import MasterWeights, masters_of
 from topokit_trainer.parameters.model_tensors import ModelTensors
-from topokit_trainer.parameters.state_dicts import full_state_dict, write_state_dict
-from topokit_trainer.rounds import LOCAL_STEPS, Round
-
-__all__ = ["LOCAL_STEPS", "GossipMixer", "Round"]
 
 
-class GossipMixer:
+class GossipMixer(Mixer[FixedGroup]):
     """Averages the parameters of this rank with those of its peers, one round of a schedule at a time.
 
     Call `mix` after ``optimizer.step()``: x+ = W (x - eta u(x)). To overlap communication with computation, call
@@ -110,44 +103,21 @@ class GossipMixer:
         consensus_step: float | None = None,
         master_weights: MasterWeights | None = None,
     ) -> None:
-        if every is None:
-            every = 1 if outer is None else LOCAL_STEPS
-        self.every = _positive("every", every, "steps")
-        if isinstance(outer, str):
-            outer = OuterStep(outer)
-        if outer is not None:
-            outer.check(self.every)
-
-        self._tensors = ModelTensors(model)
-        self.model = self._tensors.model
-        masters = masters_of(master_weights, self._tensors.given)
-        self._world = ranks_of(mesh, self._tensors.parameters)
-        self.rank = self._world.rank
-        self.size = self._world.size
-        self.schedule = schedule_on(self._world, schedule)
-        if outer is None and self.schedule is not None and self.schedule.trees is not None:
-            # With this outer step, the trees carry weight changes, which can be compressed.
-            outer = OuterStep("average")
-        if outer is not None:
-            outer.check(self.every, compressor, self.schedule)
-        self._options = Options(self.every, outer, compressor, consensus_step, broadcast)
-
-        self._progress = StepCounts()
+        settings = Settings.of(every, outer, compressor)
+        tensors = ModelTensors(model)
+        world = ranks_of(mesh, tensors.device)
+        self.model = tensors.model
+        self.rank = world.rank
+        self.size = world.size
+        self.schedule = schedule_on(world, schedule)
         self._paused = False
-        self._averaged = False  # whether the model currently holds the averaged weights
-        self._member: Member | None = None  # None with a single rank, where the mixer only counts steps
-        if self.schedule is not None:
-            self._member = Member(self._world, self.schedule, self._tensors, masters, self._options, self._progress)
-
-    @property
-    def rounds(self) -> int:
-        """The number of completed rounds."""
-        return self._progress.rounds
-
-    @property
-    def bytes_sent(self) -> int:
-        """All bytes that this rank has sent to its peers: for initialization, rounds, averaging and measurements."""
-        return round(self._world.traffic.bytes)
+        if self.schedule is None:
+            replica = Replica(tensors, master_weights, settings)
+            group = FixedGroup(world, None, replica)
+        else:
+            replica = Replica(tensors, master_weights, settings.on(self.schedule))
+            group = GossipGroup(world, self.schedule, replica, broadcast=broadcast, consensus_step=consensus_step)
+        super().__init__(replica, group)
 
     # Rounds
 
@@ -167,8 +137,7 @@ class GossipMixer:
         """
         if self.under_way:
             raise InputError("a round is in progress, and needs finish(); use mix() alone, or start() with finish()")
-        member = self._member_for_step()
-        return Round(self.rounds) if member is None else member.mix(measure)
+        return self._step(self._group.count_step, self._group.run_round, measure)
 
     @torch.no_grad()
     def start(self) -> None:
@@ -181,11 +150,9 @@ class GossipMixer:
         InputError
             If the optimizer has stepped since the last call, and `finish` was not called.
         """
-        if self._paused:
-            return
-        self._require_own()
-        if self._member is not None:
-            self._member.start()
+        if not self._paused:
+            self._require_ready()
+            self._group.start()
 
     @torch.no_grad()
     def finish(self, *, measure: bool = False) -> Round:
@@ -193,8 +160,16 @@ class GossipMixer:
 
         The arguments, the return value and the exceptions are the same as for `mix`.
         """
-        member = self._member_for_step()
-        return Round(self.rounds) if member is None else member.finish(measure)
+        return self._step(self._group.count_started_step, self._group.finish_round, measure)
+
+    def _step(self, count_step: Callable[[], bool], run_round: Callable[[], None], measure: bool) -> Round:
+        rounds = self.rounds
+        if self._paused:
+            return Round(rounds)
+        done = self._take_step(count_step, run_round)
+        if measure and self.size > 1 and done.number != rounds:
+            return replace(done, consensus_distance=self.consensus_distance())
+        return done
 
     @contextmanager
     def paused(self) -> Iterator[None]:
@@ -206,31 +181,10 @@ class GossipMixer:
         finally:
             self._paused = before
 
-    def _member_for_step(self) -> Member | None:
-        """Return the `Member` that handles this step, or None if the mixer is paused or there is only one rank.
-
-        With only one rank, this method counts the step itself.
-        """
-        if self._paused:
-            return None
-        self._require_own()
-        if self._member is None:
-            self._tensors.accept_unfrozen()
-            self._progress.steps += 1
-            if self._progress.steps % self.every == 0:
-                self._progress.rounds += 1
-        return self._member
-
     @property
     def under_way(self) -> bool:
         """Whether there is a round that `start` has begun and `finish` has not ended."""
-        return self._member is not None and self._member.under_way is not None
-
-    def _require_own(self) -> None:
-        if self._averaged:
-            raise InputError(
-                "inside averaged() the model is the mean of all ranks; leave the 'with' block before the next round"
-            )
+        return self._group.under_way is not None
 
     def consensus_distance(self, *, sample: int | None = None) -> float:
         """Measure the root mean square distance of the ranks' parameters from their mean; all ranks call this together.
@@ -247,71 +201,7 @@ class GossipMixer:
         >>> GossipMixer(nn.Linear(4, 2), "ring").consensus_distance(sample=4096)
         0.0
         """
-        if sample is not None:
-            sample = _positive("sample", sample, "values")
-        return 0.0 if self._member is None else self._member.consensus_distance(sample)
-
-    # The averaged model
-
-    @contextmanager
-    def averaged(self) -> Iterator[None]:
-        """Replace the model by the mean of all ranks' models inside the block, and restore it afterwards.
-
-        All ranks must enter the block. A rank that has taken fewer steps first takes part in up to ten missed rounds,
-        with a warning; see `join`. Floating-point buffers, such as BatchNorm's statistics, are averaged too. Other
-        buffers are copied from rank 0.
-
-        Raises
-        ------
-        InputError
-            If a rank is more than ten rounds behind, or has exited.
-
-        Examples
-        --------
-        >>> model = nn.Linear(4, 2)
-        >>> with GossipMixer(model, "ring").averaged():
-        ...     outputs = model(torch.ones(1, 4))
-        """
-        self._require_own()
-        with ExitStack() as stack:
-            if self._member is not None:
-                self._require_rest("you request the averaged model")
-                if not self.rounds and 0 < self._progress.steps < self.every:
-                    warnings.warn(
-                        f"the ranks have not gossiped yet: a round needs {self.every} calls of mix(), one after each "
-                        f"optimizer step, and so far there were {self._progress.steps}",
-                        RuntimeWarning,
-                        stacklevel=3,
-                    )
-                stack.enter_context(self._member.averaged())
-            self._averaged = True
-            try:
-                yield
-            finally:
-                self._averaged = False
-
-    def average_state_dict(self, *, frozen: bool = True) -> dict[str, Any]:
-        """Return the state dict of the averaged model, on the CPU; all ranks call this together.
-
-        FSDP shards are gathered. With ``frozen=False``, parameters that were never trained are left out; load
-        the result with ``strict=False``.
-        """
-        if self.model is None:
-            raise InputError(
-                "the mixer was given parameters, not a model, so it cannot build a state dict; call "
-                "model.state_dict() inside `with mixer.averaged():`, and copy or save the result there"
-            )
-        with self.averaged():
-            return full_state_dict(self.model, without=() if frozen else self._tensors.frozen_names())
-
-    def save_average(self, path: str | Path, *, frozen: bool = True) -> None:
-        """Save `average_state_dict` to a file: as safetensors if the suffix is ``.safetensors``, else with torch.save.
-
-        All ranks must call this, and rank 0 writes the file.
-        """
-        state = self.average_state_dict(frozen=frozen)
-        if not dist.is_initialized() or dist.get_rank() == 0:  # only global rank 0 writes, even if the model is sharded
-            write_state_dict(path, state)
+        return self._group.consensus_distance(None if sample is None else positive("sample", sample, "values"))
 
     @contextmanager
     def join(self) -> Iterator[None]:
@@ -325,115 +215,25 @@ class GossipMixer:
         ...     pass  # a loop over this rank's data
         """
         yield
-        if self._member is not None:
-            self._member.shadow_others()
-
-    def _require_rest(self, what: str) -> None:
-        if self.under_way:
-            raise InputError(f"a round is in progress; call finish() before {what}")
-
-    # Checkpoints
+        self._group.shadow_others()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the mixer's state, which is needed to resume along with the model and optimizer.
 
         Each rank must save its own state.
         """
-        self._require_rest("the state is saved")
-        state = {
-            "version": 1,
-            "schedule": None if self.schedule is None else self.schedule.content_hash,
-            "name": None if self.schedule is None else self.schedule.name,
-            "settings": self._settings(),
-            "steps": self._progress.steps,
-            "rounds": self.rounds,
-            "compressed": None,
-            "outer": None,
-        }
-        return state if self._member is None else state | self._member.state_dict()
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the mixer's state. Load the model's weights after creating the mixer, before or after this call.
-
-        This warns if ``every``, the outer learning rate, the outer momentum or the overlap differs from the saved run.
-
-        Raises
-        ------
-        InputError
-            If the state is not a mixer's, or was saved with another schedule, outer step or compressor.
-        """
-        if not {"schedule", "steps", "rounds", "compressed"} <= state.keys():
-            raise InputError("the state does not come from GossipMixer.state_dict()")
-        self._require_schedule(state)
-        check_settings(state.get("settings"), self._settings())
-        self._require_memory(state)
-        if self._member is not None:
-            self._member.load_state_dict(state)
-        self._progress.steps = state["steps"]
-        self._progress.rounds = state["rounds"]
+        return self._group.state_dict()
 
     # For trainer callbacks
 
-    def skip_to(self, steps: int) -> None:
-        """Set the step and round counters as if `steps` steps had been taken. The weights are not changed."""
-        if not steps:
-            return
-        state = self.state_dict()
-        state["steps"] = steps
-        state["rounds"] = steps // self._options.steps_per_round
-        if state["outer"] is not None:
-            state["outer"]["rounds"] = state["rounds"]
-        self.load_state_dict(state)
-
     def ignore_loads(self, ignore: bool) -> None:
         """Set whether weights that are loaded into the model are temporary, and must not reset the outer steps."""
-        if self._member is not None and self._member.memory is not None:
-            self._member.memory.loaded.suspended = ignore
+        self._replica.ignore_loads(ignore)
 
     def wait_for_messages(self) -> None:
         """Wait until the messages of an overlapped outer step have arrived, without applying the step."""
-        if self._member is not None and self._member.memory is not None and self._member.memory.outer is not None:
-            self._member.memory.outer.wait_for_messages()
+        self._replica.wait_for_messages()
 
     def count_bytes(self, sent: int) -> None:
         """Add to `bytes_sent` the bytes that this rank has sent by other means, such as for a checkpoint."""
-        self._world.traffic.bytes += sent
-
-    def _settings(self) -> dict[str, Any]:
-        rows = self._member.rows if self._member is not None and self._options.need_memory else None
-        return settings_of(self.every, self._options.outer, self._options.compressor, rows)
-
-    def _require_schedule(self, state: dict[str, Any]) -> None:
-        saved = state["schedule"]
-        if self.schedule is None:
-            fits = saved is None
-            own = "none (None)"
-        else:
-            fits = saved is not None and self.schedule.has_hash(saved)
-            own = f"{self.schedule.name} ({self.schedule.content_hash})"
-        if not fits:
-            raise InputError(
-                f"the state was saved with the schedule {state.get('name')} ({saved}), but this mixer has {own}; use "
-                "the schedule that the run was started with, or begin with a new mixer"
-            )
-
-    def _require_memory(self, state: dict[str, Any]) -> None:
-        """Check that the state and this mixer agree on whether compression and outer steps are used.
-
-        States from older versions store no settings, so they allow no closer check.
-        """
-        memory = None if self._member is None else self._member.memory
-        if (state["compressed"] is None) != (memory is None or memory.compressed is None):
-            raise InputError(
-                "the state was saved with another compressor; use the compressor that the run was started with"
-            )
-        if (state.get("outer") is None) != (memory is None or memory.outer is None):
-            raise InputError(
-                "the state was saved with other outer steps; use the outer step settings that the run was started with"
-            )
-
-
-def _positive(name: str, value: int, unit: str) -> int:
-    if not isinstance(value, Real) or not 1 <= value < inf or int(value) != value:
-        raise InputError(f"{name} is {value!r}; it must be a number of {unit}, at least 1")
-    return int(value)
+        self._group.world.traffic.bytes += sent

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -16,13 +17,13 @@ from topokit.names import ScheduleLike, is_name
 from topokit.schedule import Schedule
 from topokit.topologies.tree_packing import TREE_PACKING
 from topokit_trainer.averaging.tree_routes import shallowest_trees
+from topokit_trainer.mixer.settings import schedule_for
 from topokit_trainer.mixing.rounds import off_diagonal
-from topokit_trainer.parameters.rows import local_part, mixing_device
+from topokit_trainer.parameters.rows import mixing_device
 from topokit_trainer.ranks.default_group import backends_of, count_ranks, make_group
 from topokit_trainer.ranks.error_file import record_errors
 from topokit_trainer.ranks.routed_group import reachability_of
 from topokit_trainer.ranks.world import World
-from topokit_trainer.rounds import schedule_for
 
 TIMEOUTS = {"cpu": 1800.0, "cuda": 600.0}  # PyTorch's default time-outs for gloo and NCCL, in seconds
 
@@ -72,12 +73,12 @@ def init_process_group(backend: str = "auto", *, timeout: float | None = None) -
     make_group(device, backend, timeout or TIMEOUTS[device.type])
 
 
-def ranks_of(mesh: DeviceMesh | None, parameters: Sequence[nn.Parameter]) -> World:
+def ranks_of(mesh: DeviceMesh | None, place: torch.device) -> World:
     """Return the `World` of the ranks that gossip: those of the one-dimensional `mesh`, or by default all ranks.
 
-    The default process group is created if necessary. Without a launcher, the world has a single rank.
+    `place` is the model's device. The default process group is created if necessary. Without a launcher, the world has
+    a single rank.
     """
-    place = local_part(parameters[0]).device if parameters else torch.device("cpu")
     device = mixing_device(place)
     if mesh is None and not dist.is_initialized():
         if count_ranks() == 1:
@@ -122,6 +123,17 @@ def require_whole(world: World, parameters: Sequence[nn.Parameter]) -> None:
                     "the model is sharded over the ranks that gossip; shard the model along one axis of a DeviceMesh, "
                     "and pass another axis to the mixer: mesh=mesh[NAME]"
                 )
+
+
+def sum_over_shards(parameters: Sequence[nn.Parameter], device: torch.device, number: float) -> float:
+    """Return the sum of `number` over the ranks that hold the shards of a model. All of them call this together."""
+    sharded: Any = next((parameter for parameter in parameters if hasattr(parameter, "placements")), None)
+    for axis, placement in enumerate(getattr(sharded, "placements", ())):
+        if not placement.is_replicate():
+            total = torch.tensor(number, dtype=torch.float64, device=device)
+            dist.all_reduce(total, group=sharded.device_mesh.get_group(axis))
+            number = float(total)
+    return number
 
 
 def schedule_on(world: World, schedule: ScheduleLike) -> Schedule | None:

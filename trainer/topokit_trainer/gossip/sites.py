@@ -7,7 +7,6 @@ all-gathers the shards over its internal links. A model therefore crosses betwee
 from __future__ import annotations
 
 import gc
-import warnings
 from collections.abc import Callable, Iterable, Sequence
 from math import ceil
 from typing import Any
@@ -18,6 +17,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from topokit_trainer.gossip.ranks import world_of
+from topokit_trainer.messages import warn
 from topokit_trainer.mixing.finite import mark_
 from topokit_trainer.parameters.model_tensors import ModelTensors
 from topokit_trainer.ranks.raw_bytes import as_bytes, fingerprint
@@ -74,7 +74,7 @@ class SiteExchange(Exchange):
         same = all(theirs == mine for theirs in site.gather(mine))
         if not same and site.rank == 0 and not self._warned:
             self._warned = True
-            warnings.warn(OUT_OF_SYNC, RuntimeWarning, stacklevel=5)
+            warn(OUT_OF_SYNC)
         sites = self.world.sum(torch.tensor(float(same), device=self.world.device))
         return site if int(sites) == self.world.size else None
 

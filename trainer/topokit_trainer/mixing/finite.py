@@ -8,17 +8,18 @@ recovers in a later round.
 
 from __future__ import annotations
 
-import warnings
 from collections import deque
 from collections.abc import Sequence
 
 import torch
 from torch import Tensor
 
+from topokit_trainer.messages import warn
 from topokit_trainer.mixing.operators import cpu_kernels
 from topokit_trainer.mixing.rounds import RoundPlan
 
 REPEATED = 10  # warn a second time after this many consecutive rounds with non-finite parameters
+CLEAR_OPTIMIZER = "call optimizer.state.clear() whenever mix() or finish() returns a Round with replaced=True"
 
 
 def finite_rows(stacks: Sequence[Tensor]) -> Tensor:
@@ -110,12 +111,10 @@ class FiniteOnly:
                     if again
                     else "the state of this rank's optimizer may be"
                 )
-                warnings.warn(
+                warn(
                     f"the parameters of rank {self.rank} are not finite in round {number} of gossip{again}; peers "
-                    f"ignore them, and the mixer replaces them with finite values; {state} corrupted too: call "
-                    "optimizer.state.clear() whenever mix() or finish() returns a Round with replaced=True",
-                    RuntimeWarning,
-                    stacklevel=5,
+                    f"ignore them, and the mixer replaces them with finite values; {state} corrupted too: "
+                    f"{CLEAR_OPTIMIZER}"
                 )
 
     def mix_(self, plan: RoundPlan, target: Tensor, received: Tensor | None, start: Tensor) -> None:

@@ -76,6 +76,8 @@ class OuterSteps:
         The slow weights and the outer optimizer's state, in float32 or wider.
     errors : list of Tensor
         The accumulated compression error. Empty without error feedback.
+    fragments : list of Fragment
+        The parts of the rows that are exchanged in rotation.
     rounds : int
         The number of completed exchanges.
     """
@@ -93,8 +95,8 @@ class OuterSteps:
         self._devices = [stack.device for stack in stacks]
         self._under_way: UnderWay | None = None
         by_tensor = step.is_isotropic or averaging.unit == "tensors"
-        self._fragments = layout.fragments([stack.shape[1] for stack in stacks], step.fragments, by_tensor)
-        self._blocks = [fragment.blocks(by_tensor, averaging.shares) for fragment in self._fragments]
+        self.fragments = layout.fragments([stack.shape[1] for stack in stacks], step.fragments, by_tensor)
+        self._blocks = [fragment.blocks(by_tensor, averaging.shares) for fragment in self.fragments]
         self.slow = [self._state_like(stack) for stack in stacks]
         self.kept = [self._state_like(stack if self._optimizer.has_state else stack[:, :0]) for stack in stacks]
         self.errors = [torch.empty_like(stack, dtype=sum_type(stack.dtype)) for stack in stacks if averaging.feedback]
@@ -236,12 +238,12 @@ class OuterSteps:
         if self._under_way is not None:
             fragment = self._under_way.fragment
             for shape, message in zip(self._blocks[fragment], self._under_way.messages, strict=True):
-                yield Selection(self._fragments[fragment], shape), message
+                yield Selection(self.fragments[fragment], shape), message
 
     @torch.no_grad()
     def _begin(self, steps: int, stacks: Sequence[Tensor], overlap: int) -> None:
         turn, index = self._turn_and_fragment(steps)
-        fragment = self._fragments[index]
+        fragment = self.fragments[index]
         self._choose_optimizer(self.averaging.members.living, turn)
         self.wait_for_device()
         state = [x for tensors in (stacks, self.slow, self.kept, self.errors) for x in fragment.of(tensors)]
@@ -342,7 +344,7 @@ class OuterSteps:
         """Join the blocks to a whole fragment, so that a state does not depend on the size of blocks."""
         if self._under_way is None:
             return None
-        fragment = self._fragments[self._under_way.fragment]
+        fragment = self.fragments[self._under_way.fragment]
         saved: dict[str, Any] = {"steps": self._under_way.steps, "fragment": self._under_way.fragment}
         saved["nodes"] = self._nodes
         for name, used in vars(self._under_way.messages[0]).items():
@@ -355,7 +357,7 @@ class OuterSteps:
     @torch.no_grad()
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore a saved state. An exchange in progress first completes its communication, and is then discarded."""
-        errors = state.get("errors", [])
+        errors = state["errors"]
         if len(errors) != len(self.errors):
             raise InputError("the state was saved with another compressor; use the compressor of the saved run")
         self._drop_exchange()
@@ -366,9 +368,8 @@ class OuterSteps:
                 own.copy_(saved)
             else:  # only one of the two runs has momentum
                 own.zero_()
-        exchange = state["under way"]
-        if exchange is not None:
-            self._load_exchange(exchange if isinstance(exchange, dict) else self._migrated(*exchange))
+        if state["under way"] is not None:
+            self._load_exchange(state["under way"])
 
     def _load_exchange(self, saved: dict[str, Any]) -> None:
         turn, _ = self._turn_and_fragment(saved["steps"])
@@ -380,20 +381,6 @@ class OuterSteps:
                 tensors += [x.to(to, copy=True) for x, to in zip(shape.of(saved[name]), self._devices, strict=False)]
             messages.append(message)
         self._under_way = UnderWay(saved["steps"], saved["fragment"], messages, None)
-
-    def _migrated(
-        self, steps: int, fragment: int, sent: list[Tensor], before: list[Tensor], changes: list[Tensor]
-    ) -> dict[str, Any]:
-        """Convert the exchange of version 0.1, which stored what was sent and what averaging changes in it."""
-        kept = self._fragments[fragment].of(self.kept)
-        return {
-            "steps": steps,
-            "fragment": fragment,
-            "values": [x + change for x, change in zip(sent, changes, strict=False)],
-            "momentum": [x.to(change.device) + change for x, change in zip(kept, changes[len(sent) :], strict=False)],
-            "sent": sent if self._optimizer.needs_sent else [],
-            "before": before,
-        }
 
 
 @dataclass(frozen=True)

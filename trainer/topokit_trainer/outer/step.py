@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Literal, TypeAlias
 
 from torch import Tensor
 
@@ -18,6 +19,8 @@ from topokit_trainer.averaging.tree_routes import shallowest_trees
 from topokit_trainer.averaging.trees import TreeMean
 from topokit_trainer.outer.methods import METHODS, Descent, Method, Nesterov, OuterOptimizer, momentum_for
 from topokit_trainer.specs import parse_dense_compressor, parse_sparsity
+
+Way: TypeAlias = Literal["round", "compressed round", "period", "all-reduce", "trees", "gather"]
 
 
 @dataclass(frozen=True)
@@ -146,6 +149,13 @@ class OuterStep:
 
     def check(self, every: int, compressor: str | None = None, schedule: Schedule | None = None) -> None:
         """Raise InputError unless the fragments, the overlap and the compressor work with `every` local steps."""
+        self.check_pace(every)
+        self.check_compressor(compressor)
+        if self.packs_weights(compressor, schedule):
+            self.require_whole()
+
+    def check_pace(self, every: int) -> None:
+        """Raise InputError unless the fragments and the overlap fit into `every` local steps."""
         if self.fragments < 1 or every % self.fragments:
             raise InputError(f"the number of fragments must divide the {every} local steps, got {self.fragments}")
         if not 0 <= self.overlap < every // self.fragments:
@@ -153,9 +163,6 @@ class OuterStep:
                 f"the overlap must be 0 to {every // self.fragments - 1} local steps, so that each exchange ends "
                 f"before the next one begins; got {self.overlap}"
             )
-        self.check_compressor(compressor)
-        if self.packs_weights(compressor, schedule):
-            self.require_whole()
 
     def check_compressor(self, compressor: str | None) -> None:
         """Refuse the sparse compressor with a dense method, and any other compressor with a sparse method."""
@@ -172,10 +179,22 @@ class OuterStep:
                 "compressor 'bf16', a schedule of trees, or the outer step 'diloco'"
             )
 
+    def way_of_averaging(self, compressor: str | None, *, along_trees: bool) -> Way:
+        """Return how nodes average with this compressor, on a schedule of trees or of rounds."""
+        if self.is_sparse:
+            return "gather"
+        if along_trees:
+            return "trees"
+        if self.kind.averaging == "period":
+            return "period"
+        if self.all_reduces:
+            return "all-reduce" if compressor is None else "trees"
+        return "round" if compressor in (None, "bf16") else "compressed round"
+
     def packs_weights(self, compressor: str | None, schedule: Schedule | None = None) -> bool:
         """Return whether nodes compress the difference from the weights that their neighbours know (CHOCO-SGD)."""
         along_trees = schedule is not None and schedule.trees is not None
-        return compressor not in (None, "bf16") and self.kind.averaging == "round" and not along_trees
+        return self.way_of_averaging(compressor, along_trees=along_trees) == "compressed round"
 
     def averaging(
         self, schedule: Schedule, engine: RoundEngine, compressor: str | None, packed: CompressedRound | None
@@ -186,14 +205,13 @@ class OuterStep:
     def means(self, schedule: Schedule, engine: RoundEngine, compressor: str | None) -> Averaging | None:
         """Return the averaging that gives all nodes the mean outer gradient, or None if the method averages weights."""
         linked = None if engine.world.firewalled is None else engine.linked
-        if self.is_sparse:
-            return SparseGather(engine, schedule.trees, compressor, linked)
-        if schedule.trees is not None:
-            return TreeMean(engine, schedule.trees, compressor)
-        if self.kind.averaging == "period":
-            return PeriodMean(engine, schedule, compressor)
-        if self.all_reduces and compressor is not None:
-            return TreeMean(engine, shallowest_trees(engine.living, linked), compressor)
+        match self.way_of_averaging(compressor, along_trees=schedule.trees is not None):
+            case "gather":
+                return SparseGather(engine, schedule.trees, compressor, linked)
+            case "trees":
+                return TreeMean(engine, schedule.trees or shallowest_trees(engine.living, linked), compressor)
+            case "period":
+                return PeriodMean(engine, schedule, compressor)
         return AllReduce(engine, exact=True) if self.averages_gradients else None
 
     def rounds_on(self, engine: RoundEngine, compressor: str | None, packed: CompressedRound | None) -> Averaging:

@@ -7,10 +7,12 @@ from inspect import getgeneratorlocals, isgenerator
 from itertools import chain, zip_longest
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 from topokit.errors import InputError
 from topokit_trainer import torch_private
+from topokit_trainer.parameters.rows import local_part
 
 # What DDP, torch.compile and activation checkpointing insert into the names of a model's tensors.
 WRAPPERS = frozenset({"module", "_orig_mod", "_checkpoint_wrapped_module"})
@@ -30,7 +32,9 @@ class ModelTensors:
     parameters : list of nn.Parameter
         The synchronized parameters, both trainable and frozen, without duplicates.
     frozen : list of nn.Parameter
-        The synchronized parameters that have not been trained so far.
+        The synchronized parameters that were frozen when this object was created.
+    device : torch.device
+        The device of the first synchronized parameter.
 
     Examples
     --------
@@ -49,6 +53,7 @@ class ModelTensors:
         self.given = _parameters_of(given)
         self.parameters: list[nn.Parameter] = self._common(self.given)
         self.frozen = [parameter for parameter in self.parameters if not parameter.requires_grad]
+        self.device = local_part(self.parameters[0]).device if self.parameters else torch.device("cpu")
 
     def _common(self, tensors: Iterable[Any]) -> list[Any]:
         own = set() if self.owner is None else _ignored_tensors(self.owner)
@@ -78,21 +83,6 @@ class ModelTensors:
         if self.model is not None or self.owner is None:
             return []
         return self._common(self.owner.buffers())
-
-    def unfrozen(self) -> list[nn.Parameter]:
-        """Return the parameters in `frozen` that require gradients now."""
-        return [parameter for parameter in self.frozen if parameter.requires_grad]
-
-    def accept_unfrozen(self) -> None:
-        """Update `frozen` by removing the parameters that now require gradients."""
-        self.frozen = [parameter for parameter in self.frozen if not parameter.requires_grad]
-
-    def frozen_names(self) -> set[str]:
-        """Return the keys in the model's state dict of the parameters that have never been trained."""
-        assert self.model is not None
-        frozen = {parameter for parameter in self.frozen if not parameter.requires_grad}
-        state = self.model.state_dict(keep_vars=True)
-        return {name for name, value in state.items() if isinstance(value, Tensor) and value in frozen}
 
     def reshard(self) -> None:
         """Make FSDP2 drop its gathered parameters; call this whenever the shards are changed.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import warnings
 from collections.abc import Collection
 from copy import deepcopy
 from importlib.util import find_spec
@@ -14,6 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from topokit.files import replacing
+from topokit_trainer.messages import warn
 
 WRAPPERS = re.compile(r"^module\.|_orig_mod\.")  # what DDP and torch.compile add to the keys of a state dict
 
@@ -44,11 +44,7 @@ def write_state_dict(path: str | Path, state: dict[str, Any]) -> None:
     safe = Path(path).suffix == ".safetensors"
     obstacle = _obstacle_to_safetensors(state) if safe else None
     if obstacle is not None:
-        warnings.warn(
-            f"{path} {obstacle}; the model is saved to {path}.pt instead, which torch.load can read",
-            RuntimeWarning,
-            stacklevel=3,
-        )
+        warn(f"{path} {obstacle}; the model is saved to {path}.pt instead, which torch.load can read")
         path = f"{path}.pt"
         safe = False
     with replacing(path) as file:

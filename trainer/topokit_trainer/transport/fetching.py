@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from concurrent.futures import Future
 from contextlib import closing
 from functools import partial
@@ -16,6 +15,7 @@ from torch import Tensor
 from topokit_trainer.connections.downloads import StreamDownload
 from topokit_trainer.connections.endpoint import Endpoint
 from topokit_trainer.connections.routes import Peer
+from topokit_trainer.messages import logger
 from topokit_trainer.transport import encoding
 from topokit_trainer.transport.encoding import Encoded, UnexpectedItemError
 from topokit_trainer.transport.meter import READ_SIZE, Meter, TransferProgress
@@ -43,7 +43,7 @@ def fetch(source: Source, meter: Meter | None = None, like: Any = None) -> Encod
             with (meter or Meter()).item() as progress:
                 return encoding.read(partial(_fill, download, progress), progress.expect, like)
     except UnexpectedItemError as error:
-        print(f"refused a download from {source.peer.site}: {error}", file=sys.stderr)
+        logger.warning(f"refused a download from {source.peer.site}: {error}")
         return None
     except (OSError, ValueError):
         return None
@@ -80,7 +80,7 @@ class Inflow:
         except OSError:
             pass  # the log records lost messages
         except Exception as error:  # such as a lack of memory or of threads; the pending futures must fail too
-            print(f"cannot receive from {source.peer.site}: {error!r}", file=sys.stderr)
+            logger.warning(f"cannot receive from {source.peer.site}: {error!r}")
         while expected is not None:
             expected[1].set_exception(OSError("the stream broke off"))
             expected = self._expected.get()

@@ -13,6 +13,8 @@ from typing import Any
 
 from tqdm import tqdm
 
+from topokit_trainer.messages import logger
+
 READ_SIZE = 1 << 18  # bytes to read at a time, so that a progress bar moves on a slow link
 BAR_AFTER = 2.0  # seconds of a transfer before a terminal shows a bar
 LINE_EVERY = 30.0  # seconds between two lines of progress where stderr is not a terminal
@@ -65,7 +67,7 @@ class TransferProgress:
             line = tqdm.format_meter(
                 self._done, self._total or 0, self._seconds, ncols=0, prefix=label, unit="B", unit_scale=True
             )
-            tqdm.write(line, file=sys.stderr)
+            logger.info(line)
 
     def close(self) -> None:
         """Remove the bar. Bytes that arrive later are still counted."""

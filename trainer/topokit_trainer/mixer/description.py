@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from topokit_trainer.agreement import Description
+from topokit_trainer.mixer.agreement import Description
 from topokit_trainer.parameters.fingerprints import digests, plain_tensors
 from topokit_trainer.parameters.model_tensors import ModelTensors, unwrapped
 from topokit_trainer.parameters.rows import local_part

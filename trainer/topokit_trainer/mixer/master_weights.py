@@ -6,7 +6,6 @@ Such an optimizer undoes every gossip round, unless its master copies are mixed 
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TypeAlias
 
@@ -14,6 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from topokit.errors import InputError
+from topokit_trainer.messages import warn
 from topokit_trainer.parameters.rows import Masters, sample_of
 
 MasterWeights: TypeAlias = Iterable[Tensor] | Mapping[nn.Parameter, Tensor] | Masters
@@ -127,10 +127,8 @@ class UndoneRounds:
     def _warn(self) -> None:
         self._parameters = []
         self._before = None
-        warnings.warn(
+        warn(
             "an optimizer step has undone a round of gossip: the parameters are back at their values from before "
             "the round. If the optimizer keeps its own copies of the parameters, such as float32 master weights, pass "
-            "the copies to the mixer as master_weights=...",
-            RuntimeWarning,
-            stacklevel=8,
+            "the copies to the mixer as master_weights=..."
         )

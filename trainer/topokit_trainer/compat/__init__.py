@@ -1,0 +1,1 @@
+"""What keeps released versions working: `formats` converts their files, and ``modules/`` has their import paths."""

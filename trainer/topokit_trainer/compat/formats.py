@@ -1,0 +1,179 @@
+"""Convert what released versions have stored to today's form, once, when it is read.
+
+======  ================================================================================================================
+0.1.0   `GossipMixer` states of version 1; elastic checkpoints without a rank; logs of protocol 1
+0.2.0   `GossipMixer` states of version 1; elastic checkpoints with settings as text; logs of protocols 2 and 3
+======  ================================================================================================================
+
+A field that an old log lacks has a default in `SiteReport`.
+"""
+
+from __future__ import annotations
+
+import re
+from ast import literal_eval
+from collections.abc import Iterator, Mapping
+from hashlib import sha256
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from topokit.errors import InputError, count
+from topokit.network import Network
+from topokit.network.measurements import MIRRORED
+from topokit_trainer.averaging.interface import Averaging
+from topokit_trainer.messages import warn
+from topokit_trainer.mixer.agreement import Description
+from topokit_trainer.mixer.replica import Replica
+from topokit_trainer.mixer.settings import EVERY, check_resumed, outer_values
+from topokit_trainer.outer import OuterSteps
+from topokit_trainer.parameters.fingerprints import digest, plain_tensors
+
+LINKS = "links file"
+SETTINGS_OF_VERSION_1 = {
+    "every": EVERY,
+    "outer": "outer step",
+    "fragments": "outer fragments",
+    "overlap": "outer overlap",
+    "mix_momentum": "outer mix_momentum",
+}
+
+
+def current_gossip_state(state: dict[str, Any]) -> dict[str, Any]:
+    """Convert the state of a `GossipMixer`, except for the entry ``"outer"``; see `current_outer_state`."""
+    if state.get("version", 1) > 1:
+        return state
+    settings = {SETTINGS_OF_VERSION_1.get(name, name): value for name, value in state.get("settings", {}).items()}
+    missing: dict[str, Any] = {
+        "name": None,
+        "outer": None,
+        "loaded": None,
+        "weights": None,
+        "updates": {},
+        "unfrozen": [],
+    }
+    return missing | state | {"parameters": settings.pop("parameters", None), "settings": settings}
+
+
+def current_outer_state(state: dict[str, Any], outer: OuterSteps) -> dict[str, Any]:
+    """Convert a state of `outer`. An exchange of 0.1 consists of what was sent, and of what averaging changes in it."""
+    state = {"errors": []} | state
+    if not isinstance(state["under way"], tuple | list):
+        return state
+    steps, fragment, sent, before, changes = state["under way"]
+    kept = outer.fragments[fragment].of(state["kept"])
+    exchange = {
+        "steps": steps,
+        "fragment": fragment,
+        "values": [x + change for x, change in zip(sent, changes, strict=False)],
+        "momentum": [x.to(change.device) + change for x, change in zip(kept, changes[len(sent) :], strict=False)],
+        "sent": sent,
+        "before": before,
+    }
+    return state | {"under way": exchange}
+
+
+def recorded_averaging(protocol: int, network: Network | None) -> tuple[Network | None, bool]:
+    """Return the links by which a recorded run has placed its sites, and whether it has gossiped with every method.
+
+    With protocol 1, diloco was gossip on the complete graph. A links file that lists each pair once had no reverse
+    links, so no placement was found.
+    """
+    if protocol > 1:
+        return network, False
+    return None if network is None or MIRRORED in network.notes else network, True
+
+
+def current_elastic_checkpoint(checkpoint: dict[str, Any], replica: Replica, own: Description) -> dict[str, Any]:
+    """Convert a checkpoint for the site that has `replica` and the description `own`.
+
+    Raise `InputError` if the checkpoint does not fit, because its tensors cannot be converted then.
+    """
+    if "description" in checkpoint:
+        return checkpoint
+    assert replica.tensors.model is not None
+    assert replica.outer is not None
+    settings = _settings_of_texts(checkpoint["settings"], own)
+    check_resumed(settings, own.settings | {"model": _model_as_text(replica.tensors.model, own)})
+    missing: dict[str, Any] = {"rank": None, "unfrozen": [], "extra": {}, "lost at": {}, "updates": {}}
+    current = missing | checkpoint | {"description": own.model_dump()}
+    current["outer"] = current_outer_state(checkpoint["outer"], replica.outer)
+    current["frozen"] = [x for x in checkpoint["frozen"] if isinstance(x, str) or x.numel()]  # 0.1 saved empty ones too
+    _, _, local_steps, _, _, *used_batches = checkpoint["position"]
+    if not used_batches:  # each step had one batch
+        current["position"] = [*checkpoint["position"], local_steps]
+    _require_same_codes(current["frozen"], replica)
+    _move_unsaved_buffers(current, replica)
+    if "rank" not in checkpoint and current["outer"]["under way"] is not None:
+        _finish_exchange_of_weights(current, replica.outer)
+    return current
+
+
+def _settings_of_texts(texts: Mapping[str, str], own: Description) -> dict[str, Any]:
+    settings: dict[str, Any] = {name: texts[name] for name in ("model", "topology", LINKS)}
+    settings[EVERY] = int(texts["number of local steps"])
+    settings["compressor"] = None if texts.get("compressor", "none") == "none" else texts["compressor"]
+    settings["state"] = literal_eval(texts["state"])
+    # NumPy 2 writes its numbers as np.float64(0.7).
+    settings |= outer_values(literal_eval(re.sub(r"np\.\w+\((.*?)\)", r"\1", texts["outer step"])))
+    links = {settings[LINKS], own.settings[LINKS]}
+    is_from_0_1 = "compressor" not in texts
+    if is_from_0_1 and len(links) > 1 and "none" not in links:
+        # The digest covers the parsed network, and 0.1 did not copy missing values from the reverse direction.
+        warn(
+            "topokit 0.1 saved this checkpoint with different links. Either the links file has changed, or it "
+            "lists a pair in one direction only, and its values now apply to both directions. The run resumes "
+            "with the current links"
+        )
+        del settings[LINKS]
+    return settings
+
+
+def _model_as_text(model: nn.Module, own: Description) -> str:
+    size = sum(parameter.numel() for parameter in model.parameters())
+    forms = [(x.shape, x.dtype, x.requires_grad) for x in (*model.parameters(), *model.buffers())]
+    shards = own.settings["number of shards"]
+    assert isinstance(shards, int)
+    return f"{size} parameters in {count(shards, 'shard')} (layout {sha256(repr(forms).encode()).hexdigest()[:16]})"
+
+
+def _require_same_codes(frozen: list[Any], replica: Replica) -> None:
+    """Refuse the 4-bit codes of another base model, because the checkpoint has neither their scales nor a hash."""
+    tensors = [(parameter, tensor) for parameter in replica.frozen.values() for tensor in plain_tensors([parameter])]
+    for (parameter, tensor), saved in zip(tensors, frozen, strict=True):
+        is_quantized = getattr(parameter, "quant_state", None) is not None
+        if is_quantized and isinstance(saved, Tensor) and digest(saved) != digest(tensor):
+            raise InputError(
+                "the checkpoint has other quantized weights than this model, and not their scales; first load the "
+                "pretrained weights that the run began with"
+            )
+
+
+def _move_unsaved_buffers(checkpoint: dict[str, Any], replica: Replica) -> None:
+    """Move the buffers that the model's state dict lacks from the entry ``"model"`` to ``"extra"``."""
+    stacks = len(checkpoint["outer"]["slow"])
+    values = dict(zip(replica.tensors.buffers(), checkpoint["model"][stacks:], strict=True))
+    saved = [values[buffer] for buffer in replica.tensors.named_buffers(saved=True).values()]
+    unsaved = {name: values[buffer] for name, buffer in replica.tensors.named_buffers(saved=False).items()}
+    checkpoint["model"] = [*checkpoint["model"][:stacks], *saved]
+    checkpoint["extra"] = checkpoint["extra"] | unsaved
+
+
+class _OfWeights(Averaging):
+    """Stands for a finished averaging of weights, as opposed to outer gradients."""
+
+    def run(self, *_: Any) -> Iterator[None]:
+        yield
+
+
+@torch.no_grad()
+def _finish_exchange_of_weights(checkpoint: dict[str, Any], like: OuterSteps) -> None:
+    """Apply the checkpoint's exchange in progress, because 0.1 exchanged weights with every method."""
+    stacks = [x.clone() for x in checkpoint["model"][: len(like.slow)]]
+    every = like.pace * like.step.fragments
+    outer = OuterSteps(like.step, every, stacks, _OfWeights(like.averaging.members), like.layout)
+    outer.load_state_dict(checkpoint["outer"])
+    outer.finish(stacks)
+    checkpoint["outer"] = outer.state_dict()
+    checkpoint["model"][: len(stacks)] = stacks

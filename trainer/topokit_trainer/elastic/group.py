@@ -1,0 +1,295 @@
+"""The `Group` of `ElasticMixer`: the sites of each quorum. The module `participant` implements the protocol."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+from uuid import uuid4
+
+import torch.distributed as dist
+from torch import Tensor
+
+from topokit.errors import InputError
+from topokit.network import Network
+from topokit_trainer.compat import formats
+from topokit_trainer.elastic.access import Access
+from topokit_trainer.elastic.averagings import QuorumAveragings
+from topokit_trainer.elastic.batches import BatchQueue
+from topokit_trainer.elastic.description import (
+    describe_checkpoint,
+    describe_site,
+    mixer_settings,
+    require_fitting_checkpoint,
+)
+from topokit_trainer.elastic.lighthouse import PATIENCE, Lighthouse
+from topokit_trainer.elastic.log import LogFile
+from topokit_trainer.elastic.members import QuorumMembers
+from topokit_trainer.elastic.participant import Participant
+from topokit_trainer.elastic.quorum import PROTOCOL, Quorum, SiteReport
+from topokit_trainer.elastic.replay import Replay
+from topokit_trainer.elastic.replica import SiteReplica
+from topokit_trainer.elastic.site import SiteRanks
+from topokit_trainer.elastic.state import RunState
+from topokit_trainer.messages import logger
+from topokit_trainer.mixer.agreement import Description
+from topokit_trainer.mixer.group import Group
+from topokit_trainer.mixer.master_weights import MasterWeights
+from topokit_trainer.mixer.settings import Settings
+from topokit_trainer.parameters.model_tensors import ModelTensors
+from topokit_trainer.parameters.rows import mixing_device
+
+
+@dataclass(frozen=True)
+class SiteOptions:
+    """The arguments of `ElasticMixer` that only sites have, resolved. `replayed` is the folder of a replay."""
+
+    name: str
+    topology: str
+    network: Network | None
+    access: Access
+    replayed: Path | None
+    log: Path | None
+    min_sites: int
+    join_only: bool
+    seconds: float | None
+    timeout: float
+
+
+class SiteGroup(Group):
+    """Connects a site, decides when its local steps end, and has its `Participant` run the rounds.
+
+    Parameters
+    ----------
+    objects : sequence
+        The user's ``state``, such as the optimizer and the scheduler.
+    """
+
+    def __init__(
+        self,
+        tensors: ModelTensors,
+        master_weights: MasterWeights | None,
+        settings: Settings,
+        objects: Sequence[Any],
+        options: SiteOptions,
+    ) -> None:
+        self.has_joined = False
+        self.ranks = SiteRanks(tensors.parameters, PATIENCE if options.replayed else options.timeout)
+        self.site = self.ranks.first(options.name)
+        self._options = options
+        self._address = options.access.lighthouse
+        self._replay = Replay(options.replayed, self.site) if options.replayed else None
+        self._lighthouse: Lighthouse | None = None
+        self._settings = mixer_settings(options.topology, settings, options.network)
+        self._trainer_settings: Mapping[str, Any] = {}
+        self._described: Description | None = None  # set on joining, because it hashes all quantized weights
+
+        identity = self._identity()
+        averagings = self._averagings(tensors, settings)
+        alone = QuorumMembers(Quorum([identity]), self.site, self.ranks, mixing_device(tensors.device), None)
+        self._replica = SiteReplica(tensors, master_weights, settings, averagings.of(alone, 1))
+        self.state = RunState(self._replica, objects)
+        self.queue = BatchQueue(self.state, self.site, self.ranks)
+        self.participant = Participant(
+            identity,
+            alone,
+            self.state,
+            averagings,
+            self._ask,
+            replay=self._replay,
+            log=LogFile(options.log / f"{self.site}.jsonl" if options.log and not self.ranks.rank else None),
+            min_sites=options.min_sites,
+            announce=bool(self._address) and not self.ranks.rank,
+        )
+
+    def _identity(self) -> SiteReport:
+        return SiteReport(
+            site=self.site,
+            replica=self.ranks.first(f"{self.site}:{uuid4().hex[:8]}"),
+            protocol=PROTOCOL,
+            grouped=dist.is_initialized(),
+            join_only=self._options.join_only,
+        )
+
+    def _averagings(self, tensors: ModelTensors, settings: Settings) -> QuorumAveragings:
+        network = self._options.network
+        always_gossips = False
+        if self._replay:
+            network, always_gossips = formats.recorded_averaging(self._replay.protocol, network)
+        return QuorumAveragings(self._options.topology, settings, network, tensors, always_gossips=always_gossips)
+
+    @property
+    def rounds(self) -> int:
+        """The number of rounds of the run, including those before this site joined."""
+        return self.state.position.rounds
+
+    @property
+    def bytes_sent(self) -> int:
+        """All bytes that this rank has sent to other sites: messages, states for joiners, and averaged models."""
+        return self.ranks.endpoint.bytes_sent if hasattr(self.ranks, "endpoint") else 0
+
+    # Joining and leaving
+
+    def declare(self, settings: Mapping[str, Any]) -> None:
+        """Set the settings of a trainer, which are compared between sites, but not with a checkpoint."""
+        self._trainer_settings = dict(settings)
+
+    def join(self) -> None:
+        """Join the run at its next round, or begin a new run if there is none."""
+        if not self._address and not self._replay and not self.ranks.rank:
+            logger.info(f"{self.site} trains alone: neither TOPOKIT_INVITE nor TORCHFT_LIGHTHOUSE is set")
+        state = self.state
+        participant = self.participant
+        if not state.history:  # weights may have been loaded since the mixer was created
+            state.outer.follow(self._replica.stacks())
+        self._described = describe_checkpoint(state, self.ranks, self._settings)
+        if self._address:
+            described = self._described.with_settings(self._trainer_settings)
+            participant.admission.describe(describe_site(described, state, self.ranks))
+        with ExitStack() as stack:
+            connected = self.ranks.connected(self._options.access, participant.identity, self._replica.frozen_tensors)
+            participant.listen_at(stack.enter_context(connected))
+            stack.callback(self._disconnect)
+            participant.round()
+            self._open = stack.pop_all()
+        self._replica.watch_loads()
+        self._exchanged_before = self.exchanged  # each connection counts its bytes from 0
+        self.has_joined = True
+
+    def leave(self, error: BaseException | None) -> None:
+        """Leave the run at the next quorum. Peers receive this site's last steps, or the `error`."""
+        self.has_joined = False
+        with self._open:
+            if error is None:
+                self.share_last_steps()
+                self.participant.leave()
+                if self.queue.sampler is not None:
+                    self.queue.sampler.require_mixed()
+            elif isinstance(error, Exception) and self._address:  # no collectives: other ranks may be blocked in one
+                reason = f"{type(error).__name__}: {error}"[:300]
+                logger.info(f"{self.site} leaves at the next quorum: {reason}")
+                self.ranks.outbox.end()
+                replica = self.participant.identity.replica
+                report = SiteReport(site=self.site, replica=replica, protocol=PROTOCOL, leaves=reason)
+                self.participant.admission.ask(report)
+
+    def _ask(self, report: SiteReport) -> list[SiteReport]:
+        if self._address and self._lighthouse is None:
+            registration = self.ranks.endpoint.registration
+            self._lighthouse = Lighthouse(self._address, report.replica, self.ranks.timeout, registration)
+        return self._lighthouse.quorum(report) if self._lighthouse else [report]
+
+    def _disconnect(self) -> None:
+        self.participant.members.close()
+        if self._lighthouse is not None:
+            self._lighthouse.close()
+            self._lighthouse = None
+
+    # Steps and rounds
+
+    def count_step(self) -> bool:
+        """Count a step, and return whether this site's local steps have ended."""
+        self._step_began = time.monotonic()
+        sampler = self.queue.sampler
+        if sampler is not None:
+            if sampler.undo_surplus_step():
+                return False
+            sampler.end_step()
+        self._follow_loaded()
+        self.state.count_step()
+        return self._is_due() or self.state.position.step == self.state.last_step
+
+    def _is_due(self) -> bool:
+        steps = self.state.position.local_steps
+        if steps == self.state.outer.pace:
+            return True
+        if self._replay:
+            return self._replay.is_due(steps)
+        seconds = self._options.seconds
+        return seconds is not None and self.ranks.first(time.monotonic() - self.participant.began >= seconds)
+
+    def run_round(self, *, closing: bool = False) -> None:
+        """Take part in the next quorum and its round; see `Participant.round`."""
+        self.participant.round(closing=closing)
+        self.replaced = self.participant.guard.discarded
+        self._take_loaded()  # a download has loaded the run's own weights
+        if self.queue.sampler is not None:
+            self.queue.sampler.after_round()
+
+    def end_step(self) -> None:
+        """Continue an exchange that overlaps the local steps."""
+        self.participant.advance_exchange()
+        self.waited += time.monotonic() - self._step_began
+        self.exchanged = self._exchanged_before + self.bytes_sent
+
+    def share_last_steps(self) -> None:
+        """Run an early round if this site has steps that its peers lack. Do nothing if there are no peers."""
+        steps = self.state.position.local_steps
+        needed = self._replay.closes(steps) if self._replay else steps > 0 and len(self.state.shares.dealt) > 1
+        if needed:
+            self._follow_loaded()
+            self.run_round(closing=True)
+
+    def _take_loaded(self) -> list[Tensor] | None:
+        assert self._replica.loaded is not None
+        return self._replica.loaded.take()
+
+    def _follow_loaded(self) -> None:
+        stacks = self._take_loaded()
+        if stacks is not None:
+            self.participant.follow(stacks)
+
+    # The averaged model
+
+    def mean_values(self) -> list[Tensor]:
+        """Return the mean of this site's `SiteReplica.values`, and of the other sites' after the last round."""
+        self._replica.wait_for_messages()  # a peer may need this site's messages before it can publish its model
+        return self.participant.model.mean(self._replica.values())
+
+    @contextmanager
+    def mean(self) -> Iterator[None]:
+        """Put `mean_values` into the model inside the context."""
+        own = [x.clone() for x in self._replica.values()]
+        try:
+            self._replica.put(self.mean_values())
+            yield
+        finally:
+            self._replica.put(own)
+
+    # Checkpoints
+
+    def skip_to(self, steps: int) -> None:
+        """Set the step at which the run starts if this site begins it. Call this before joining."""
+        self.state.begin_at(steps)
+
+    def _description(self) -> Description:
+        return self._described or describe_checkpoint(self.state, self.ranks, self._settings)
+
+    def state_dict(self, *, frozen: bool, holds_average: bool) -> dict[str, Any]:
+        """Return a checkpoint; see `ElasticMixer.state_dict`."""
+        is_training = self.has_joined and not holds_average
+        loaded = self._replica.loaded
+        if is_training and loaded is not None and loaded.peek() is not None:
+            self._follow_loaded()
+        checkpoint = {
+            **self.state.saved(),
+            **self.participant.saved(training=is_training),
+            "frozen": self._replica.saved_frozen(whole=frozen),
+            "description": self._description().model_dump(),
+        }
+        copy: dict[str, Any] = self.ranks.copy_of(checkpoint)
+        return copy
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Load a checkpoint of any site of the run."""
+        if self.has_joined or "history" not in state:
+            raise InputError("load the state_dict() of an ElasticMixer with the same model and settings, before 'with'")
+        own = self._description()
+        state = formats.current_elastic_checkpoint(state, self._replica, own)
+        require_fitting_checkpoint(Description.model_validate(state["description"]), own)
+        if not self._replay:
+            self._replica.load_frozen(state["frozen"])
+            self.participant.load(state)

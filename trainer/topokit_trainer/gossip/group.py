@@ -1,0 +1,454 @@
+"""The `Group` of `GossipMixer`: the fixed ranks of a process group, or a single rank without peers."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from topokit.errors import InputError
+from topokit.schedule import Schedule
+from topokit_trainer.averaging.engine import RoundEngine, RoundUnderWay
+from topokit_trainer.compat import formats
+from topokit_trainer.gossip import initial_sync
+from topokit_trainer.gossip.averaged import averaged
+from topokit_trainer.gossip.coordinator import AVERAGE, JOIN, LOAD, UNFREEZE, Coordinator
+from topokit_trainer.gossip.equal_steps import EqualSteps
+from topokit_trainer.gossip.memory import Memory
+from topokit_trainer.gossip.ranks import TIMEOUTS, require_links, require_whole, sum_over_shards
+from topokit_trainer.gossip.sites import SiteExchange
+from topokit_trainer.messages import warn
+from topokit_trainer.mixer.explosions import Update, explosion
+from topokit_trainer.mixer.group import Group
+from topokit_trainer.mixer.guard import Guard
+from topokit_trainer.mixer.replica import Replica
+from topokit_trainer.mixer.settings import check_resumed
+from topokit_trainer.mixing.consensus import consensus_distance, sampled_columns
+from topokit_trainer.mixing.finite import FiniteOnly
+from topokit_trainer.outer import OuterSteps
+from topokit_trainer.parameters.fingerprints import plain_tensors
+from topokit_trainer.ranks.world import World
+from topokit_trainer.torch_private import version_of
+from topokit_trainer.transport.exchange import CROWDED
+
+
+class FixedGroup(Group):
+    """Counts the steps and rounds of a fixed rank. That is all for a rank without peers, even with outer steps.
+
+    Attributes
+    ----------
+    under_way : RoundUnderWay, OuterSteps or None
+        The round that `start` has begun, and `finish_round` has not ended.
+    """
+
+    under_way: RoundUnderWay | OuterSteps | None = None
+
+    def __init__(self, world: World, schedule: Schedule | None, replica: Replica) -> None:
+        self.world = world
+        self._schedule = schedule
+        self._replica = replica
+        self._settings = replica.settings
+        self._steps = 0
+        self._rounds = 0
+
+    @property
+    def rounds(self) -> int:
+        """The number of completed rounds."""
+        return self._rounds
+
+    @property
+    def bytes_sent(self) -> int:
+        """All bytes that this rank has sent to its peers."""
+        return round(self.world.traffic.bytes)
+
+    def count_step(self) -> bool:
+        """Count an optimizer step, and the round that would follow it."""
+        self._replica.unfreeze(self._replica.trained_since_start())
+        self._steps += 1
+        if self._steps % self._settings.every == 0:
+            self._rounds += 1
+        return False
+
+    def run_round(self) -> None:
+        """Do nothing, as no round is ever due."""
+
+    def start(self) -> None:
+        """Do nothing, as there are no peers."""
+
+    def count_started_step(self) -> bool:
+        """Count an optimizer step that follows `start`, and return whether `finish_round` is due."""
+        return self.count_step()
+
+    def finish_round(self) -> None:
+        """Do nothing, as no round is ever due."""
+
+    def consensus_distance(self, sample: int | None) -> float:
+        """Return the distance of the only model from the mean."""
+        return 0.0
+
+    def mean(self) -> AbstractContextManager[None]:
+        """Return a context that changes nothing."""
+        return nullcontext()
+
+    def shadow_others(self) -> None:
+        """Do nothing, as there are no peers."""
+
+    # Checkpoints
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the counters, and what a mixer must have in common with this one to load them."""
+        return {
+            "version": 2,
+            "schedule": None if self._schedule is None else self._schedule.content_hash,
+            "name": None if self._schedule is None else self._schedule.name,
+            "settings": self._settings.values(),
+            "steps": self._steps,
+            "rounds": self._rounds,
+            "unfrozen": self._replica.unfrozen,
+            "compressed": None,
+            "outer": None,
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Resume from the result of `state_dict`."""
+        if not {"schedule", "steps", "rounds", "compressed"} <= state.keys():
+            raise InputError("the state does not come from GossipMixer.state_dict()")
+        state = formats.current_gossip_state(state)
+        self._require_schedule(state)
+        check_resumed(state["settings"], self._settings.values())
+        self._load_tensors(state)
+        self._steps = state["steps"]
+        self._rounds = state["rounds"]
+
+    def _load_tensors(self, state: dict[str, Any]) -> None:
+        self._replica.unfreeze(state["unfrozen"])
+
+    def _require_schedule(self, state: dict[str, Any]) -> None:
+        saved = state["schedule"]
+        if self._schedule is None:
+            fits = saved is None
+            own = "none (None)"
+        else:
+            fits = saved is not None and self._schedule.has_hash(saved)
+            own = f"{self._schedule.name} ({self._schedule.content_hash})"
+        if not fits:
+            raise InputError(
+                f"the state was saved with the schedule {state['name']} ({saved}), but this mixer has {own}; use "
+                "the schedule that the run was started with, or begin with a new mixer"
+            )
+
+    def skip_to(self, steps: int) -> None:
+        """Set the step and round counters as if `steps` steps had been taken."""
+        state = self.state_dict()
+        state["steps"] = steps
+        state["rounds"] = steps // self._settings.steps_per_round
+        if state["outer"] is not None:
+            state["outer"]["rounds"] = state["rounds"]
+        self.load_state_dict(state)
+
+
+class GossipGroup(FixedGroup):
+    """One of several ranks that gossip. `GossipMixer` documents the arguments."""
+
+    _schedule: Schedule
+
+    def __init__(
+        self, world: World, schedule: Schedule, replica: Replica, *, broadcast: bool, consensus_step: float | None
+    ) -> None:
+        super().__init__(world, schedule, replica)
+        tensors = replica.tensors
+        outer = self._settings.outer
+        require_whole(world, tensors.parameters)
+        initial_sync.verify_across_ranks(world, schedule, replica, self._settings.values() | {"broadcast": broadcast})
+        if outer is None or not outer.all_reduces or schedule.trees is not None:
+            require_links(world, schedule)  # outer steps that all-reduce do not use the schedule's links
+        self.coordinator = Coordinator(world)
+        weakref.finalize(self, self.coordinator.close)
+        self._overwritten = initial_sync.broadcast_model(world, replica) if broadcast else None
+
+        self.exchange = SiteExchange(world, TIMEOUTS["cpu"], tensors)
+        self._engine = RoundEngine(schedule, self.exchange)
+        self._memory = Memory(schedule, self._engine, replica, consensus_step, in_sync=broadcast)
+        self._guard = Guard(replica, partial(sum_over_shards, tensors.parameters, world.device))
+        self._finite = FiniteOnly(world.rank)
+        collect = self.coordinator.collect if world.rank == 0 else None
+        self._equal_steps = EqualSteps(replica.mixed_parameters(), self.coordinator.publish, collect)
+        self._started = (-1, -1)  # the step count and a parameter's version counter at the last call of `start`
+
+    # Rounds after a step
+
+    def count_step(self) -> bool:
+        """Follow changes to the model, count an optimizer step, and return whether a round is due."""
+        self._follow_model()
+        return self._count_unchanged_step()
+
+    def _count_unchanged_step(self) -> bool:
+        self._count()
+        outer = self._replica.outer
+        return self._steps % self._settings.every == 0 if outer is None else outer.is_due(self._steps)
+
+    def _count(self) -> None:
+        self._steps += 1
+        self.coordinator.begin(self._steps)
+        self._equal_steps.after_step()
+
+    def end_step(self) -> None:
+        """Sample the parameters, to check whether the next step leaves all ranks equal."""
+        self._equal_steps.before_step()
+
+    def run_round(self) -> None:
+        """Run a round of plain or compressed gossip, or begin, advance or end an outer step."""
+        stacks = self._replica.stacks()
+        number = self._rounds + 1
+        outer = self._replica.outer
+        if outer is not None:
+            self._discard_bad_update(stacks, begins=self._steps % outer.pace == 0)
+            with self.coordinator.waiting(number):
+                outer.after(self._steps, stacks)
+        elif self._memory.compressed is not None:
+            with self.coordinator.waiting(number):
+                self._finite.note(self._memory.compressed.mix(stacks, self._rounds), number)
+            self.replaced = self._finite.replaced
+        else:
+            self._finish_gossip(self._start_gossip(stacks, keep=False), stacks)
+        self._end_round()
+
+    def _start_gossip(self, stacks: list[Tensor], *, keep: bool) -> RoundUnderWay:
+        with self.coordinator.waiting(self._rounds + 1):
+            under_way = self._engine.start((self._engine.plans(self._rounds), stacks), keep=keep, mark=True)
+        self._finite.begin(under_way.fine, self._rounds + 1)
+        return under_way
+
+    def _finish_gossip(self, under_way: RoundUnderWay, stacks: list[Tensor]) -> None:
+        with self.coordinator.waiting(self._rounds + 1):
+            under_way.wait()
+        with under_way:
+            under_way.add_to(stacks, self._finite.mix_)
+        self.replaced = self._finite.replaced
+
+    def _end_round(self) -> None:
+        self._replica.write_back()
+        self.waited += self.coordinator.waited()
+        outer = self._replica.outer
+        if outer is None or outer.rounds > self._rounds:  # otherwise an overlapped exchange is still in progress
+            self._rounds += 1
+            self.exchanged = self.exchange.bytes_sent
+
+    # Rounds that overlap a step
+
+    def start(self) -> None:
+        """Start the next round, unless a round is already in progress."""
+        if self.under_way is None:
+            self._require_overlappable()
+            self._follow_model()
+            self._start_round()
+        elif self._started[0] == self._steps and self._started[1] != self._version():
+            raise InputError(
+                "the optimizer has stepped while a round was in progress; call finish() before optimizer.step()"
+            )
+        self._started = self._steps, self._version()
+
+    def _version(self) -> int:
+        return version_of(self._replica.rows.slots[0].parameter)
+
+    def _require_overlappable(self) -> None:
+        outer = self._settings.outer
+        along_trees = self._schedule.trees is not None and outer is not None and outer.is_plain_mean
+        if outer is not None and not along_trees:
+            raise InputError(
+                "outer steps work only with mix(), not with start() and finish(); to overlap outer steps with "
+                "computation, use OuterStep(overlap=...)"
+            )
+        if self._settings.compressor is not None and not along_trees:
+            raise InputError(
+                "compression works only with mix(); either remove compressor=, or replace start() and finish() with "
+                "mix()"
+            )
+        if self.world.crowded:
+            warn(CROWDED)
+
+    def _start_round(self) -> None:
+        every = self._settings.every
+        # Announce the round's last step, so that ranks that have left their loops take part in the round.
+        self.coordinator.begin(self._steps // every * every + every)
+        stacks = self._replica.stacks()
+        outer = self._replica.outer
+        if outer is None:
+            self.under_way = self._start_gossip(stacks, keep=True)
+            return
+        self._discard_bad_update(stacks, begins=True)
+        with self.coordinator.waiting(self._rounds + 1):
+            outer.begin(stacks)
+        self.under_way = outer
+
+    def count_started_step(self) -> bool:
+        """Count an optimizer step that follows `start`, and return whether it is the round's last step."""
+        self._count()
+        return self._steps % self._settings.every == 0
+
+    def finish_round(self) -> None:
+        """Apply the result of the round in progress."""
+        under_way = self.under_way
+        if under_way is None:
+            raise InputError("no round is in progress; call start() before the forward pass, or use mix() alone")
+        stacks = self._replica.stacks()
+        self.under_way = None
+        if isinstance(under_way, OuterSteps):
+            with self.coordinator.waiting(self._rounds + 1):
+                under_way.finish(stacks)
+        else:
+            self._finish_gossip(under_way, stacks)
+        if self.replaced:
+            for parameter in self._replica.tensors.parameters:
+                if parameter.grad is not None:  # it was computed from the parameters that were just replaced
+                    parameter.grad.zero_()
+        self._end_round()
+
+    # Bad updates
+
+    def _discard_bad_update(self, stacks: list[Tensor], *, begins: bool) -> None:
+        """Return to the last outer step if the update is not finite, or has exploded when an exchange `begins`."""
+        rank = self.world.rank
+        number = self._rounds + 1
+        self.replaced = not self._guard.are_finite(stacks)
+        if self.replaced:
+            self._guard.discard(f"the parameters of rank {rank} are not finite in round {number} of gossip")
+        if not begins:
+            return
+        update, why = self._judge_update(stacks)
+        if why:
+            self._guard.discard(f"rank {rank} is left out of round {number} of gossip: {why}")
+            self.replaced = True
+        else:
+            self._guard.accept(update)
+            self._guard.remember_buffers()
+
+    def _judge_update(self, stacks: list[Tensor]) -> tuple[Update, str]:
+        """Return this rank's update, and how it has exploded, if it has. All ranks must call this equally often.
+
+        Every rank writes its norms to the launcher's store, but only a rank whose update is suspect waits for others.
+        """
+        update = self._guard.measure(stacks, self._settings.steps_per_round)
+        self.coordinator.share(update)
+        if not update.is_suspect:
+            return update, ""
+        with self.coordinator.waiting(self._rounds + 1):
+            others = self.coordinator.shared_by_others(TIMEOUTS["cpu"])
+        return update, explosion(update, [Update(*numbers) for numbers in others])
+
+    # Changes to the model
+
+    def _follow_model(self) -> None:
+        """Reset the state to any weights that were loaded since the last step, and add newly unfrozen layers."""
+        if not self._memory.is_new and self._memory.has_shared_load():
+            self._join(LOAD)
+        self._follow_loaded()
+        trained = self._replica.trained_since_start()
+        if trained == self._replica.unfrozen:
+            return
+        self._join(UNFREEZE)
+        outer = self._replica.outer
+        if outer is not None and outer.under_way:  # its blocks belong to the old rows
+            with self.coordinator.waiting(self._rounds + 1):
+                outer.finish(self._replica.stacks())
+            self._end_round()
+        self._replica.unfreeze(trained)
+        initial_sync.verify_across_ranks(self.world, self._schedule, self._replica, {})
+        self._memory.extend(in_sync=False)
+
+    def _follow_loaded(self) -> None:
+        if not self._settings.needs_state:
+            return
+        if self._memory.is_new:
+            # Run this collective first, because ranks that have left their loops have already started it.
+            self.coordinator.require_same_step()
+            self._guard.remember_buffers()
+        self._memory.follow()
+        if self._replica.outer is not None:
+            self._rounds = self._replica.outer.rounds
+
+    # Collective operations
+
+    def consensus_distance(self, sample: int | None) -> float:
+        """Return the consensus distance, estimated from `sample` values, or computed exactly if that is None."""
+        self.coordinator.measure(sample)
+        stacks = self._replica.rows.gather()
+        if sample is not None:
+            stacks = sampled_columns(stacks, sample, seed=self._rounds)
+        weight = torch.tensor([1 / self.world.size], dtype=torch.float64)
+        with self.coordinator.waiting(self._rounds):
+            return consensus_distance(stacks, weight, self.world)
+
+    @contextmanager
+    def mean(self) -> Iterator[None]:
+        """Wait for all ranks, and replace this rank's weights by the mean over all ranks inside the context."""
+        if self.under_way is not None:
+            raise InputError("a round is in progress; call finish() before you request the averaged model")
+        if not self._rounds and 0 < self._steps < self._settings.every:
+            warn(
+                f"the ranks have not gossiped yet: a round needs {self._settings.every} calls of mix(), one after "
+                f"each optimizer step, and so far there were {self._steps}"
+            )
+        self._replica.tensors.require_same()
+        self._join(AVERAGE)
+        with self._mean_of_all():
+            yield
+
+    @contextmanager
+    def _mean_of_all(self) -> Iterator[None]:
+        rows = self._replica.rows
+        tensors = self._replica.tensors
+        why = "" if self._replica.outer is None else self._judge_update(rows.gather())[1]
+        if why:
+            warn(f"rank {self.world.rank} is left out of the averaged model: {why}")
+        try:
+            with averaged(rows, plain_tensors(tensors.buffers()), self.world, left_out=bool(why)):
+                tensors.reshard()
+                yield
+        finally:
+            tensors.reshard()
+
+    def shadow_others(self) -> None:
+        """Keep taking part in the other ranks' rounds and averages, without training, until all their loops end."""
+        while self.under_way is not None:
+            self._shadow(self.count_started_step, self.finish_round)
+        while self._join(JOIN):
+            with self._mean_of_all():
+                pass
+
+    def _join(self, what: str) -> bool:
+        return self.coordinator.join(what, self._rounds, self._shadow_step, self.consensus_distance)
+
+    def _shadow_step(self) -> int:
+        """Take part in one step's communication without training; return the number of completed rounds."""
+        if self._memory.is_new or not self._memory.has_shared_load():  # a shared load needs all ranks
+            self._follow_loaded()
+        self._shadow(self._count_unchanged_step, self.run_round)
+        return self._rounds
+
+    @torch.no_grad()
+    def _shadow(self, count_step: Callable[[], bool], run_round: Callable[[], None]) -> None:
+        if count_step():
+            run_round()
+        self.end_step()
+
+    # Checkpoints
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return this rank's state."""
+        if self.under_way is not None:
+            raise InputError("a round is in progress; call finish() before the state is saved")
+        own = {"weights": initial_sync.fingerprint_of(self._replica.rows), "updates": self._guard.state_dict()}
+        return super().state_dict() | own | self._memory.state_dict()
+
+    def _load_tensors(self, state: dict[str, Any]) -> None:
+        if self._overwritten is not None:
+            self._overwritten.require_not_lost(self._replica.rows, state)
+        self._memory.load_state_dict(state)
+        self._guard.load_state_dict(state["updates"])
+        self.coordinator.resume(state["steps"])

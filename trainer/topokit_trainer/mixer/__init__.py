@@ -1,0 +1,13 @@
+"""The core of `GossipMixer`, `ElasticMixer` and the callbacks.
+
+==================================  ====================================================================================
+`core`                              `Mixer`: takes a step, and provides the averaged model
+`settings`                          `Settings`: how to mix; validated and compared in one place
+`replica`                           `Replica`: the model's side, with its rows, outer state and unfrozen layers
+`group`                             `Group`: the interface of those who mix; `gossip` and `elastic` implement it
+`guard`, `explosions`               discarding an update that is not finite or has exploded
+`agreement`, `description`          comparing the models and settings of sites or ranks
+`loaded_weights`, `master_weights`  weights that are loaded into the model, or that the optimizer keeps
+`schedule_free`                     the optimizers that cannot be mixed
+==================================  ====================================================================================
+"""

@@ -1,0 +1,177 @@
+"""`Mixer`, which takes the steps and provides the averaged model, for fixed ranks and for elastic sites alike."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Generic, TypeVar
+
+import torch.distributed as dist
+
+from topokit.errors import InputError
+from topokit_trainer.mixer.group import Group
+from topokit_trainer.mixer.master_weights import UndoneRounds
+from topokit_trainer.mixer.replica import Replica
+from topokit_trainer.parameters.state_dicts import full_state_dict, write_state_dict
+
+G = TypeVar("G", bound=Group)
+
+
+@dataclass(frozen=True)
+class Round:
+    """The result of one call of a mixer.
+
+    Attributes
+    ----------
+    number : int
+        The number of completed rounds.
+    waited : float
+        Seconds spent waiting for peers. With NCCL the GPU waits instead of the host, so this is the GPU's waiting time
+        in the rounds that it has finished since the last call.
+    bytes_sent : int
+        Bytes that this rank has sent to all its peers.
+    consensus_distance : float or None
+        Root mean square distance of the ranks' parameters from their mean after the round, if it was requested.
+    replaced : bool
+        Whether this rank's parameters were replaced, because they had NaN or Inf values or their update had exploded.
+        The optimizer's state should then be cleared.
+    """
+
+    number: int
+    waited: float = 0.0
+    bytes_sent: int = 0
+    consensus_distance: float | None = None
+    replaced: bool = field(default=False, repr=False)
+
+
+class Mixer(Generic[G]):
+    """The base class of `GossipMixer` and `ElasticMixer`, which choose the settings and the group."""
+
+    def __init__(self, replica: Replica, group: G) -> None:
+        self.every = replica.settings.every
+        self._replica = replica
+        self._group = group
+        self._undone = UndoneRounds(replica.mixed_parameters(), every_step=replica.settings.steps_per_round == 1)
+        self._holds_average = False
+        self._reported_wait = group.waited
+        self._reported_bytes = group.exchanged
+
+    @property
+    def rounds(self) -> int:
+        """The number of completed rounds. In an elastic run, it includes the rounds before this site joined."""
+        return self._group.rounds
+
+    @property
+    def bytes_sent(self) -> int:
+        """All bytes that this rank has sent to its peers: for the start, rounds, averaged models and measurements."""
+        return self._group.bytes_sent
+
+    def _take_step(self, count_step: Callable[[], bool], run_round: Callable[[], None]) -> Round:
+        """Count an optimizer step, and run a round if `count_step` finds that one is due."""
+        self._require_ready()
+        is_due = count_step()
+        self._undone.after_step()
+        if is_due:
+            self._watch_round(run_round)
+        self._group.end_step()
+        waited = self._group.waited - self._reported_wait
+        sent = self._group.exchanged - self._reported_bytes
+        self._reported_wait = self._group.waited
+        self._reported_bytes = self._group.exchanged
+        return Round(self.rounds, waited, sent, replaced=is_due and self._group.replaced)
+
+    def _watch_round(self, run_round: Callable[[], None]) -> None:
+        rounds = self.rounds
+        self._undone.before_round()
+        run_round()
+        if self.rounds != rounds:
+            self._undone.after_round()
+
+    def _require_ready(self) -> None:
+        if self._holds_average:
+            raise InputError("inside averaged() the model is the mean of all models; leave the 'with' block first")
+
+    @contextmanager
+    def averaged(self) -> Iterator[None]:
+        """Replace the model by the mean of all models inside the block, and restore it afterwards.
+
+        Floating-point buffers, such as BatchNorm's statistics, are averaged too.
+
+        All fixed ranks must enter the block. A rank that has taken fewer steps first takes part in up to ten missed
+        rounds, with a warning; see `GossipMixer.join`. Other buffers are copied from rank 0.
+
+        A site of an elastic run can enter the block alone. It gets the mean of its own weights and the other sites'
+        weights of the last round.
+
+        Raises
+        ------
+        InputError
+            If a fixed rank is more than ten rounds behind, or has exited.
+
+        Examples
+        --------
+        >>> import torch
+        >>> from topokit_trainer.gossip import GossipMixer
+        >>> model = torch.nn.Linear(4, 2)
+        >>> with GossipMixer(model, "ring").averaged():
+        ...     outputs = model(torch.ones(1, 4))
+        """
+        self._require_ready()
+        with self._group.mean():
+            self._holds_average = True
+            self._replica.ignore_loads(True)
+            try:
+                yield
+            finally:
+                self._holds_average = False
+                self._replica.ignore_loads(False)
+
+    def average_state_dict(self, *, frozen: bool = True) -> dict[str, Any]:
+        """Return the state dict of the averaged model, on the CPU; all ranks call this together.
+
+        FSDP shards are gathered. With ``frozen=False``, parameters that were never trained are left out; load the
+        result with ``strict=False``. A site that has run steps since the last round first runs a round with the other
+        sites, so that the result has the steps of all sites.
+        """
+        model = self._replica.tensors.model
+        if model is None:
+            raise InputError(
+                "the mixer was given parameters, not a model, so it cannot build a state dict; call "
+                "model.state_dict() inside `with mixer.averaged():`, and copy or save the result there"
+            )
+        self._require_ready()
+        self._group.share_last_steps()
+        with self.averaged():
+            return full_state_dict(model, without=() if frozen else self._replica.frozen_names())
+
+    def save_average(self, path: str | Path, *, frozen: bool = True) -> None:
+        """Save `average_state_dict` to a file: as safetensors if the suffix is ``.safetensors``, else with torch.save.
+
+        All ranks must call this, and rank 0 writes the file.
+        """
+        state = self.average_state_dict(frozen=frozen)
+        if not dist.is_initialized() or dist.get_rank() == 0:  # only global rank 0 writes, even if the model is sharded
+            write_state_dict(path, state)
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the result of ``state_dict``.
+
+        On fixed ranks, load the model's weights after creating the mixer, before or after this call. An elastic site
+        can load the checkpoint of any site of the run, before the ``with`` block.
+
+        This warns if ``every``, the outer learning rate, the outer momentum or the overlap differs from the saved run.
+
+        Raises
+        ------
+        InputError
+            If the state is not from this kind of mixer, or was saved with another model, schedule, outer step or
+            compressor.
+        """
+        self._group.load_state_dict(state)
+
+    def skip_to(self, steps: int) -> None:
+        """Count on from step `steps`, for a run that resumes without the mixer's state. No weights are changed."""
+        if steps:
+            self._group.skip_to(steps)

@@ -1,0 +1,59 @@
+"""The interface between a mixer and those with whom it mixes: fixed ranks, or the sites of an elastic run."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from contextlib import AbstractContextManager
+from typing import Any
+
+
+class Group(ABC):
+    """Decides when a round is due, and communicates. `Mixer` checks that the methods are called in a valid order.
+
+    Attributes
+    ----------
+    waited, exchanged : float, int
+        The seconds spent waiting for peers and the bytes sent to them, over all rounds so far.
+    replaced : bool
+        Whether the last call of `run_round` replaced this replica's parameters.
+    """
+
+    waited = 0.0
+    exchanged = 0
+    replaced = False
+
+    @property
+    @abstractmethod
+    def rounds(self) -> int:
+        """The number of completed rounds."""
+
+    @property
+    @abstractmethod
+    def bytes_sent(self) -> int:
+        """All bytes that this rank has sent to its peers."""
+
+    @abstractmethod
+    def count_step(self) -> bool:
+        """Count an optimizer step, and return whether `run_round` is due."""
+
+    @abstractmethod
+    def run_round(self) -> None:
+        """Run a round, or the part of an overlapped round that is due."""
+
+    def end_step(self) -> None:  # noqa: B027
+        """Do what follows every step, after any round."""
+
+    def share_last_steps(self) -> None:  # noqa: B027
+        """Make sure that the peers' `mean` includes this replica's steps since the last round."""
+
+    @abstractmethod
+    def mean(self) -> AbstractContextManager[None]:
+        """Return a context in which the model holds the mean of all replicas."""
+
+    @abstractmethod
+    def skip_to(self, steps: int) -> None:
+        """Set the counters as if `steps` steps had been taken. The weights are not changed."""
+
+    @abstractmethod
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Resume from the mixer's state."""

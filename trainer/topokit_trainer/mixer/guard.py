@@ -1,0 +1,102 @@
+"""Return a replica to its last outer step if its update is not finite or has exploded; `explosions` has the rule."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict
+from math import sqrt
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from topokit_trainer.messages import warn
+from topokit_trainer.mixer.explosions import Update, UpdateHistory
+from topokit_trainer.mixer.replica import Replica
+from topokit_trainer.mixing.finite import CLEAR_OPTIMIZER, REPEATED, finite_rows
+from topokit_trainer.outer import OuterSteps
+from topokit_trainer.parameters.rows import real_values, writable
+
+
+class Guard:
+    """Measures a replica's updates, and discards the bad ones. The group compares the updates of its replicas.
+
+    All ranks that hold shards of the model must call `are_finite` and `measure` together.
+
+    Parameters
+    ----------
+    total : callable
+        Returns the sum of a number over the shards of the model, so that their ranks come to one verdict.
+    optimizers : sequence of Optimizer
+        The optimizers to reset, if they are known. A bad update has spoilt their momentum too.
+
+    Attributes
+    ----------
+    streak : int
+        The number of consecutive updates that were discarded.
+    """
+
+    def __init__(self, replica: Replica, total: Callable[[float], float], optimizers: Sequence[Optimizer] = ()) -> None:
+        self.streak = 0
+        self._replica = replica
+        self._total = total
+        self._optimizers = optimizers
+        self._history = UpdateHistory()
+        self._good_buffers: list[Tensor] = []
+
+    @property
+    def _outer(self) -> OuterSteps:
+        assert self._replica.outer is not None
+        return self._replica.outer
+
+    def are_finite(self, stacks: Sequence[Tensor]) -> bool:
+        """Return whether `stacks` have no NaN or Inf in any shard. On a GPU this waits, once in many steps."""
+        return not self._total(float(not finite_rows(stacks).all()))
+
+    def measure(self, stacks: Sequence[Tensor], steps: int) -> Update:
+        """Return the numbers that describe the change of `stacks` in the `steps` steps since the last outer step."""
+        norm = sqrt(self._total(self._outer.squared_update(stacks)))
+        return self._history.describe(norm, steps, lambda: sqrt(self._total(self._outer.squared_weights())))
+
+    def accept(self, update: Update) -> None:
+        """Add an update that has not exploded to the history."""
+        self._history.accept(update)
+        if update.norm:
+            self.streak = 0
+
+    def discard(self, problem: str) -> None:
+        """Restore the slow weights and the remembered buffers, and reset the optimizers. Warn of the `problem`."""
+        self._outer.wait_for_device()
+        self._outer.undo_update(self._replica.stacks(), row=0)
+        self._replica.write_back()
+        self._restore_buffers()
+        for optimizer in self._optimizers:
+            optimizer.state.clear()
+        self.streak += 1
+        if self.streak in (1, REPEATED):
+            again = f", for the {REPEATED}th time in a row" if self.streak == REPEATED else ""
+            optimizers = ", and its optimizer is reset" if self._optimizers else f"; {CLEAR_OPTIMIZER}"
+            warn(f"{problem}{again}; it returns to its last outer step{optimizers}")
+
+    # Buffers, such as BatchNorm's statistics, are spoilt together with the parameters.
+
+    def _buffers(self) -> list[Tensor]:
+        return [writable(real_values(x)) for x in self._replica.tensors.buffers() if x.layout == torch.strided]
+
+    def remember_buffers(self) -> None:
+        """Copy the buffers to the CPU, to restore them if the next update is discarded."""
+        self._good_buffers = [buffer.to("cpu", copy=True) for buffer in self._buffers()]
+
+    def _restore_buffers(self) -> None:
+        for buffer, good in zip(self._buffers(), self._good_buffers, strict=False):
+            if buffer.shape == good.shape and not buffer.is_inference():  # otherwise it is a cache
+                buffer.copy_(good)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the history of the updates."""
+        return asdict(self._history)
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Restore the history. An empty state begins a new history."""
+        self._history = UpdateHistory(**state)

@@ -1,0 +1,129 @@
+"""The model's side of a mixer: the rows that are mixed, and the state that is kept for them between rounds."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from functools import cached_property
+
+from torch import Tensor, nn
+
+from topokit_trainer.averaging.interface import Averaging
+from topokit_trainer.mixer.loaded_weights import LoadedWeights
+from topokit_trainer.mixer.master_weights import MasterWeights, masters_of
+from topokit_trainer.mixer.settings import Settings
+from topokit_trainer.outer import OuterSteps
+from topokit_trainer.parameters.layout import Layout
+from topokit_trainer.parameters.model_tensors import ModelTensors
+from topokit_trainer.parameters.rows import ParameterRows, mixing_device, real_values
+
+
+class Replica:
+    """One rank's copy of the model. A replica never communicates, except through the `Averaging` that it is given.
+
+    Attributes
+    ----------
+    frozen : dict
+        The parameters that were frozen at the start, by their index in ``tensors.parameters``.
+    unfrozen : list of int
+        The indices of those parameters that are now mixed.
+    outer : OuterSteps or None
+        The slow weights and the outer optimizer's state, after `start_outer_steps`.
+    loaded : LoadedWeights or None
+        The weights that were loaded since the last step, after `watch_loads`.
+    """
+
+    def __init__(self, tensors: ModelTensors, master_weights: MasterWeights | None, settings: Settings) -> None:
+        self.tensors = tensors
+        self.settings = settings
+        self.device = mixing_device(tensors.device)
+        self.frozen = {k: p for k, p in enumerate(tensors.parameters) if not p.requires_grad}
+        self.unfrozen: list[int] = []
+        self.outer: OuterSteps | None = None
+        self.loaded: LoadedWeights | None = None
+        self._masters = masters_of(master_weights, tensors.given)
+
+    # Rows
+
+    @cached_property
+    def rows(self) -> ParameterRows:
+        """The mixed parameters. The rows are built on first use, so a rank without peers leaves its model alone."""
+        mixed = self.mixed_parameters()
+        return ParameterRows(mixed, set(mixed), self._masters, self.device)
+
+    def mixed_parameters(self, unfrozen: Iterable[int] | None = None) -> list[nn.Parameter]:
+        """Return the parameters that are mixed, or that would be mixed with other `unfrozen` indices."""
+        left_out = self.frozen.keys() - set(self.unfrozen if unfrozen is None else unfrozen)
+        return [parameter for k, parameter in enumerate(self.tensors.parameters) if k not in left_out]
+
+    def stacks(self) -> list[Tensor]:
+        """Return the mixed parameters as flat rows. Call `write_back` after changing the rows."""
+        self.tensors.require_same()
+        return self.rows.gather()
+
+    def write_back(self) -> None:
+        """Copy the rows back to the model's parameters."""
+        self.rows.scatter()
+        self.tensors.reshard()
+
+    def values_of(self, index: int) -> Tensor:
+        """Return a view of the master copy of parameter number `index`, or of the parameter if there is no copy."""
+        parameter = self.tensors.parameters[index]
+        master = None if self._masters is None else self._masters(parameter)
+        return real_values(parameter if master is None else master)
+
+    # Frozen layers
+
+    def trained_since_start(self) -> list[int]:
+        """Return `unfrozen`, and the indices of the frozen parameters that have begun to require gradients since."""
+        mixed = set(self.unfrozen)
+        return [k for k, parameter in self.frozen.items() if parameter.requires_grad or k in mixed]
+
+    def unfreeze(self, indices: Iterable[int]) -> bool:
+        """Set `unfrozen`, and return whether it has changed. If so, call `start_outer_steps` again."""
+        unfrozen = [k for k in indices if k in self.frozen]
+        if unfrozen == self.unfrozen:
+            return False
+        self.unfrozen = unfrozen
+        vars(self).pop("rows", None)
+        if self.loaded is not None:
+            self.watch_loads().take()  # this is not the run's first step
+        return True
+
+    def still_frozen(self) -> list[nn.Parameter]:
+        """Return the parameters that have never been trained."""
+        trained = set(self.trained_since_start())
+        return [parameter for k, parameter in self.frozen.items() if k not in trained]
+
+    def frozen_names(self) -> set[str]:
+        """Return the keys of `still_frozen` in the model's state dict."""
+        assert self.tensors.model is not None
+        frozen = set(self.still_frozen())
+        state = self.tensors.model.state_dict(keep_vars=True)
+        return {name for name, value in state.items() if isinstance(value, Tensor) and value in frozen}
+
+    # The state between rounds
+
+    def start_outer_steps(self, averaging: Averaging, slow: Sequence[Tensor]) -> OuterSteps:
+        """Create `outer` with the slow weights `slow`. Parameters that already had an outer state keep it."""
+        assert self.settings.outer is not None
+        earlier = self.outer
+        layout = Layout.of_rows(self.rows, self.tensors.model)
+        self.outer = OuterSteps(self.settings.outer, self.settings.every, slow, averaging, layout)
+        if earlier is not None:
+            self.outer.inherit(earlier)
+        return self.outer
+
+    def watch_loads(self) -> LoadedWeights:
+        """Create `loaded`, so that loaded weights are not mistaken for an outer gradient."""
+        self.loaded = LoadedWeights(self.rows, self.tensors.owner)
+        return self.loaded
+
+    def ignore_loads(self, ignore: bool) -> None:
+        """Set whether weights that are loaded into the model are temporary, and must not reset the outer steps."""
+        if self.loaded is not None:
+            self.loaded.suspended = ignore
+
+    def wait_for_messages(self) -> None:
+        """Wait until the messages of an overlapped outer step have arrived, without applying the step."""
+        if self.outer is not None:
+            self.outer.wait_for_messages()

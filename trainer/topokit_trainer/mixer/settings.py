@@ -1,0 +1,141 @@
+"""The settings of a mixer: their validation, the schedules that they accept, and their comparison."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, replace
+from math import inf
+from numbers import Real
+from typing import Any
+
+from topokit.errors import InputError
+from topokit.names import Name, ScheduleLike, as_schedule, is_name
+from topokit.schedule import Schedule
+from topokit_trainer.messages import warn
+from topokit_trainer.mixer.agreement import plain
+from topokit_trainer.outer import OuterStep
+from topokit_trainer.specs import parse_compressor, parse_dense_compressor, parse_sparsity
+
+LOCAL_STEPS = 30  # the default number of local steps between two outer steps
+EVERY = "number of local steps"
+# A resumed run may change these settings, because the saved tensors keep their meaning.
+ADJUSTABLE = frozenset({EVERY, "outer lr", "outer momentum", "outer overlap"})
+
+
+@dataclass(frozen=True)
+class Settings:
+    """How a mixer mixes. The attributes are the arguments of `GossipMixer`; `of` fills in the defaults.
+
+    Examples
+    --------
+    >>> Settings.of(4, None, "top-k:0.10").values()
+    {'number of local steps': 4, 'outer step': None, 'compressor': 'top-k:0.1'}
+    """
+
+    every: int
+    outer: OuterStep | None = None
+    compressor: str | None = None
+
+    def __post_init__(self) -> None:
+        if self.outer is not None:
+            self.outer.check_pace(self.every)
+            self.outer.check_compressor(self.compressor)
+        elif self.compressor is not None:
+            parse_dense_compressor(self.compressor, "compressor")
+
+    @classmethod
+    def of(cls, every: int | None, outer: OuterStep | str | None, compressor: str | None) -> Settings:
+        """Return the settings for a user's arguments, or raise `InputError`."""
+        if every is None:
+            every = 1 if outer is None else LOCAL_STEPS
+        step = outer if outer is None or isinstance(outer, OuterStep) else OuterStep(outer)
+        return cls(positive("every", every, "steps"), step, compressor)
+
+    def on(self, schedule: Schedule) -> Settings:
+        """Return the settings for fixed ranks with this schedule, or raise `InputError` if they do not fit it."""
+        if self.outer is None:
+            # With this outer step, the trees carry weight changes, which can be compressed.
+            return self if schedule.trees is None else replace(self, outer=OuterStep("average"))
+        self.outer.check(self.every, self.compressor, schedule)
+        return self
+
+    @property
+    def needs_state(self) -> bool:
+        """Whether the mixer keeps tensors between rounds, as outer steps and compression do."""
+        return self.outer is not None or self.compressor is not None
+
+    @property
+    def steps_per_round(self) -> int:
+        """The number of optimizer steps between two rounds."""
+        return self.every if self.outer is None else self.every // self.outer.fragments
+
+    def values(self) -> dict[str, Any]:
+        """Return the settings that ranks, sites and checkpoints compare, independent of how they were written."""
+        outer = {"method": None} if self.outer is None else asdict(self.outer)
+        values = {EVERY: self.every, **outer_values(outer), "compressor": self._normalized_compressor()}
+        return {name: plain(value) for name, value in values.items()}
+
+    def _normalized_compressor(self) -> str | None:
+        if self.outer is not None and self.outer.is_sparse:  # with the defaults filled in
+            return str(parse_sparsity(self.compressor))
+        if self.compressor is None:
+            return None
+        stages = []
+        for stage in parse_compressor(self.compressor, "compressor"):
+            numbers = ",".join(f"{number:g}" for number in stage.numbers)
+            stages.append(f"{stage.name}:{numbers}" if numbers else stage.name)
+        return "+".join(stages)
+
+
+def outer_values(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Name the fields of an `OuterStep` for `Settings.values`. Where the state is kept may differ."""
+    compared = {name: value for name, value in fields.items() if name != "offload"}
+    return {"outer step" if name == "method" else f"outer {name}": value for name, value in compared.items()}
+
+
+def check_resumed(saved: Mapping[str, Any], own: Mapping[str, Any]) -> None:
+    """Compare saved settings with the current ones. Warn if only `ADJUSTABLE` ones differ, and raise if others do.
+
+    Examples
+    --------
+    >>> check_resumed({"outer step": "diloco"}, {"outer step": "gasloc"})  # doctest: +ELLIPSIS
+    Traceback (most recent call last):
+    topokit.errors.InputError: the state was saved with other settings: the outer step was 'diloco' and is 'gasloc'; ...
+    """
+    changed = [name for name in own if name in saved and plain(saved[name]) != own[name]]
+    if not changed:
+        return
+    differences = ", ".join(f"the {name} was {saved[name]!r} and is {own[name]!r}" for name in changed)
+    problem = f"the state was saved with other settings: {differences}"
+    if not ADJUSTABLE.issuperset(changed):
+        raise InputError(f"{problem}; use the settings of the saved run, or load only the model and start a new mixer")
+    warn(f"{problem}; the run resumes with the new settings")
+
+
+def positive(name: str, value: int, unit: str) -> int:
+    """Return the argument `name` as an integer, or raise `InputError` unless it is a whole number of at least 1."""
+    if not isinstance(value, Real) or not 1 <= value < inf or int(value) != value:
+        raise InputError(f"{name} is {value!r}; it must be a number of {unit}, at least 1")
+    return int(value)
+
+
+def schedule_for(source: ScheduleLike, size: int) -> Schedule | None:
+    """Resolve anything that `as_schedule` accepts into a schedule for `size` ranks, and validate it.
+
+    Return None if there is only one rank.
+    """
+    if size == 1:
+        _ = Name.read(source) if is_name(source) else as_schedule(source)  # a mistake must show on one rank too
+        return None
+    schedule = as_schedule(source, size)
+    if schedule.nodes != size:
+        raise InputError(
+            f"{schedule.name} has {schedule.nodes} nodes, but {size} ranks gossip, and each rank is one node; start "
+            f"{schedule.nodes} ranks, or use a schedule of {size} nodes"
+        )
+    if schedule.kind in ("teleport", "pairwise") or schedule.copies != 1 or schedule.mixing != "doubly-stochastic":
+        raise InputError(
+            f"{schedule.name} ({schedule.kind}, {schedule.mixing}) needs an algorithm of its own, which only `topokit "
+            "train` provides; a mixer needs rounds that preserve the mean, such as those of 'one-peer-exponential'"
+        )
+    return schedule
