@@ -65,8 +65,8 @@ def pytest_make_collect_report(collector):
 def untimed_engines(request):
     """Let ``--gradients auto`` take vmap without timing both engines, which costs more than most runs of tests."""
     with pytest.MonkeyPatch.context() as patch:
-        if "topokit_trainer.local.gradients" in sys.modules and not request.node.get_closest_marker("slow"):
-            patch.setattr("topokit_trainer.local.gradients._measure", lambda *_: {"vmap": 0.001, "loop": 0.002})
+        if "topokit_trainer.runner.local.gradients" in sys.modules and not request.node.get_closest_marker("slow"):
+            patch.setattr("topokit_trainer.runner.local.gradients._measure", lambda *_: {"vmap": 0.001, "loop": 0.002})
         yield
 
 

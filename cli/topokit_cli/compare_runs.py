@@ -14,7 +14,7 @@ from topokit_cli.sources import check_figure, write_figure
 
 if TYPE_CHECKING:
     from topokit.network import Network
-    from topokit_trainer.record.runs import Runs
+    from topokit_trainer.runner.record.runs import Runs
 
 
 def compare_runs(
@@ -64,7 +64,7 @@ def compare_runs(
     To plot against the time that a network would need, pass --against predicted, --step-time, and --bandwidth or
     --links.
     """
-    from topokit_trainer.record.runs import compare_runs as read
+    from topokit_trainer.runner.record.runs import compare_runs as read
 
     for_plot = {"--metric": metrics, "--against": against != "step", "--xlim": xlim, "--ylim": ylim}
     for name, passed in for_plot.items():
@@ -90,7 +90,7 @@ def compare_runs(
         out.note(f"note: {note}")
     if not plot:
         return
-    from topokit_trainer.record.plots import plot_details, plot_runs
+    from topokit_trainer.runner.record.plots import plot_details, plot_runs
 
     if len(found.records) == 1 and against == "step" and not (metrics or figure_width):
         figure = plot_details(next(iter(found.methods)), found.records[0].rows)

@@ -25,8 +25,8 @@ def replay(
 
     The script runs once for each site. The exit status is 3 if any parameters differ from the log.
     """
-    from topokit_trainer.elastic.quorum import read_log
-    from topokit_trainer.elastic.replay import replay as run
+    from topokit_trainer.elastic.quorum.entries import read_log
+    from topokit_trainer.elastic.quorum.replay import replay as run
 
     entries = read_log(log)
     if script[0] != "-m" and not Path(script[0]).is_file():

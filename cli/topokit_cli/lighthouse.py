@@ -70,7 +70,7 @@ def lighthouse(
 
 def _start_torchft(stack: ExitStack, bind: str, heartbeat: float, join: float) -> tuple[str, int]:
     """Start torchft's lighthouse, and return the name of its host and its port."""
-    from topokit_trainer.elastic.lighthouse import coordination, host_and_port
+    from topokit_trainer.elastic.quorum.lighthouse import coordination, host_and_port
 
     start: Any = coordination().LighthouseServer
     try:
@@ -82,8 +82,8 @@ def _start_torchft(stack: ExitStack, bind: str, heartbeat: float, join: float) -
 
 
 def _start_plain(stack: ExitStack, bind: str, heartbeat: float, join: float) -> str:
-    from topokit_trainer.connections.addresses import is_local
-    from topokit_trainer.elastic.lighthouse import host_and_port
+    from topokit_trainer.elastic.connections.addresses import is_local
+    from topokit_trainer.elastic.quorum.lighthouse import host_and_port
 
     host = host_and_port(bind)[0]
     name, port = _start_torchft(stack, bind, heartbeat, join)
@@ -104,10 +104,10 @@ def _allow_many_sockets() -> None:
 def _start_invited(
     stack: ExitStack, invite: str, bind: str | None, file: Path | None, renew: bool, heartbeat: float, join: float
 ) -> str:
-    from topokit_trainer.connections.addresses import interfaces_for, joined_address, split_address
-    from topokit_trainer.connections.gateway import Gateway
-    from topokit_trainer.connections.invitation import VARIABLE, default_file, kept_invitation
-    from topokit_trainer.connections.tls import tls_of
+    from topokit_trainer.elastic.connections.addresses import interfaces_for, joined_address, split_address
+    from topokit_trainer.elastic.connections.gateway import Gateway
+    from topokit_trainer.elastic.connections.invitation import VARIABLE, default_file, kept_invitation
+    from topokit_trainer.elastic.connections.tls import tls_of
 
     host, public_port = split_address(invite, "--invite", 0)
     if host in ("0.0.0.0", "::"):

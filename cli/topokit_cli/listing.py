@@ -102,8 +102,9 @@ def _entries(what: What) -> list[dict[str, Any]]:
         from topokit.learned.objectives import SPECTRAL
 
         return _summaries({name: objective.summary for name, objective in SPECTRAL.items()} | OTHER_OBJECTIVES)
-    from topokit_trainer import catalog, specs
-    from topokit_trainer.settings import flag
+    from topokit_trainer.common import specs
+    from topokit_trainer.runner import catalog
+    from topokit_trainer.runner.settings import flag
 
     if what == "algorithms":
         return [

@@ -15,13 +15,13 @@ from topokit_cli.failures import BAD_INPUT
 from topokit_cli.options import JSON, option, refuse
 from topokit_cli.output import out
 from topokit_cli.train import settings_options
-from topokit_trainer.config import TrainConfig
-from topokit_trainer.settings import flag
+from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.settings import flag
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from topokit_trainer.ranks.measure import Measurement, StepCost
+    from topokit_trainer.runner.ranks.measure import Measurement, StepCost
 
 NOTABLE_JITTER = 0.05  # smaller jitter does not change the plan, so --jitter is not suggested
 StepOptions: Any = settings_options(("data", "data_path", "batch_size", "optimizer", "lr", "momentum", "steps"))
@@ -77,9 +77,9 @@ def measure(
         refuse(flag(next(iter(given))), "it describes a training step: pass --model too")
     first = os.environ.get("RANK", "0") == "0"
     try:
-        from topokit_trainer.launch.step_cost import measure_step
-        from topokit_trainer.ranks.measure import MeasureSettings, run_measurement
-        from topokit_trainer.ranks.process_group import open_world
+        from topokit_trainer.runner.launch.step_cost import measure_step
+        from topokit_trainer.runner.ranks.measure import MeasureSettings, run_measurement
+        from topokit_trainer.runner.ranks.process_group import open_world
 
         settings = MeasureSettings(
             size=None if size is None else parse_size(size, "--size"),

@@ -189,7 +189,7 @@ def _plans(options: DesignOptions) -> Plans:
     from topokit.network.names import node_names
     from topokit.planner import plan
     from topokit.planner.steps import NOISE_SCALE
-    from topokit_trainer.option_values import parse_speeds
+    from topokit_trainer.runner.option_values import parse_speeds
 
     asked = options.network
     if asked.given is None:

@@ -12,7 +12,7 @@ from topokit.errors import InputError
 from topokit_cli.failures import INTERRUPTED, explain
 from topokit_cli.output import out
 from topokit_cli.sweep import Run
-from topokit_trainer.config import TrainConfig
+from topokit_trainer.runner.config import TrainConfig
 
 Evaluations = Sequence[dict[str, Any]]
 
@@ -36,16 +36,16 @@ def check_all(runs: Sequence[Run], check: Callable[[Run], None]) -> None:
 
 def settled(run: Run) -> TrainConfig:
     """Return the run's configuration as it is stored in its folder, with ``auto`` resolved to an algorithm."""
-    from topokit_trainer.algorithms import with_algorithm
+    from topokit_trainer.runner.algorithms import with_algorithm
 
     return with_algorithm(run.config, run.schedule)
 
 
 def _check_folder(run: Run) -> None:
     """Raise an error if the run's folder already holds a run with different settings."""
-    from topokit_trainer.record.checkpoint import require_same_settings
-    from topokit_trainer.record.code_hashes import require_same_code
-    from topokit_trainer.record.runs import read_record
+    from topokit_trainer.runner.record.checkpoint import require_same_settings
+    from topokit_trainer.runner.record.code_hashes import require_same_code
+    from topokit_trainer.runner.record.runs import read_record
 
     folder = run.config.out
     if folder is None or run.config.overwrite:
@@ -78,7 +78,7 @@ def train_missing(runs: Sequence[Run], train: Callable[[Run], Evaluations]) -> d
 
 def _train_and_label(run: Run, position: int, train: Callable[[Run], Evaluations]) -> Evaluations:
     """Train a run unless it has finished. Store its method's name in its folder, even if training is interrupted."""
-    from topokit_trainer.record.runs import write_method
+    from topokit_trainer.runner.record.runs import write_method
 
     try:
         return _finished(run) or train(run)
@@ -90,7 +90,7 @@ def _train_and_label(run: Run, position: int, train: Callable[[Run], Evaluations
 
 def _finished(run: Run) -> Evaluations | None:
     """Return the stored evaluations if this run already finished with the same schedule and settings, else None."""
-    from topokit_trainer.record.runs import read_record
+    from topokit_trainer.runner.record.runs import read_record
 
     folder = run.config.out
     if folder is None or run.config.overwrite or not (folder / "summary.json").exists():

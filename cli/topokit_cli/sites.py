@@ -17,7 +17,7 @@ from topokit_cli.options import option
 from topokit_cli.output import out
 
 if TYPE_CHECKING:
-    from topokit_trainer.elastic.overview import Overview, SiteRow
+    from topokit_trainer.elastic.monitoring.overview import Overview, SiteRow
 
 REFRESH = 2.0  # seconds
 CLEAR_SCREEN = "\x1b[H\x1b[2J"
@@ -41,8 +41,8 @@ def sites(
     The columns "in steps" and "waited" are total seconds over the whole log. With --watch, the file of --save-links is
     written when the run ends.
     """
-    from topokit_trainer.elastic.overview import Overview
-    from topokit_trainer.elastic.quorum import read_log
+    from topokit_trainer.elastic.monitoring.overview import Overview
+    from topokit_trainer.elastic.quorum.entries import read_log
 
     show = _print_json if as_json else _print_tables
     overview = Overview()
@@ -65,8 +65,8 @@ def sites(
 
 def _updates(log: Path, *, also_unchanged: bool) -> Iterator[Overview]:
     """Yield the overview whenever the log has grown, until the run ends."""
-    from topokit_trainer.elastic.log import LogFollower
-    from topokit_trainer.elastic.overview import Overview
+    from topokit_trainer.elastic.monitoring.overview import Overview
+    from topokit_trainer.elastic.quorum.log import LogFollower
 
     follower = LogFollower(log)
     overview = Overview()
@@ -103,7 +103,7 @@ def _print_tables(overview: Overview) -> None:
 
 
 def _speeds(row: SiteRow) -> list[object]:
-    from topokit_trainer.elastic.overview import format_bit_rate, format_bytes
+    from topokit_trainer.elastic.monitoring.overview import format_bit_rate, format_bytes
 
     transfer = None
     rate = None
@@ -144,7 +144,7 @@ def _as_json(row: SiteRow) -> dict[str, Any]:
 
 
 def _save_links(overview: Overview, path: Path) -> None:
-    from topokit_trainer.elastic.links import measured_network, relayed_pairs
+    from topokit_trainer.elastic.routing.links import measured_network, relayed_pairs
 
     names = sorted(overview.reports)
     network, unmeasured = measured_network(names, overview.rates, relayed_pairs(overview.reports.values()))

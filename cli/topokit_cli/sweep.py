@@ -15,10 +15,10 @@ from topokit_cli.options import refuse
 from topokit_cli.output import out
 from topokit_cli.sources import is_name, resolve, takes_weights
 from topokit_cli.sweep_values import values_of
-from topokit_trainer.catalog import ALGORITHMS
-from topokit_trainer.config import ASYNCHRONOUS, TrainConfig, config_from_arguments, listed, readers
-from topokit_trainer.config_file import overridden
-from topokit_trainer.settings import flag
+from topokit_trainer.runner.catalog import ALGORITHMS
+from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, config_from_arguments, listed, readers
+from topokit_trainer.runner.config_file import overridden
+from topokit_trainer.runner.settings import flag
 
 if TYPE_CHECKING:
     from topokit.matrix import Graph
@@ -215,7 +215,7 @@ def _ignored(options: Mapping[str, Any], schedules: Schedules) -> set[str]:
 
 def _read_by_algorithm(options: Mapping[str, Any], schedules: Schedules) -> set[str]:
     """Return the options that the algorithm of a combination declares."""
-    from topokit_trainer.algorithms import algorithm_for, own_class
+    from topokit_trainer.runner.algorithms import algorithm_for, own_class
 
     algorithm = TrainConfig(algorithm=options.get("algorithm", "auto")).algorithm  # TrainConfig rejects unknown names
     if algorithm == "auto":

@@ -7,9 +7,9 @@ from typing import Any
 
 from topokit.errors import InputError
 from topokit_cli.options import parse_sizes, refuse
-from topokit_trainer.config import CHOICES, TYPES
-from topokit_trainer.config_file import SINGLE
-from topokit_trainer.settings import flag
+from topokit_trainer.runner.config import CHOICES, TYPES
+from topokit_trainer.runner.config_file import SINGLE
+from topokit_trainer.runner.settings import flag
 
 SEPARATORS = {  # sweep separators for options whose values may contain commas; other options split at each comma
     "algorithm": r",(?![^,]*=)",  # "own:Class,beta=0.9" is one value

@@ -20,12 +20,12 @@ from topokit_cli.output import out
 from topokit_cli.several_runs import Evaluations, check_all, settled, train_missing
 from topokit_cli.sources import check_figure, write_figure
 from topokit_cli.sweep import Run, methods_of, plan
-from topokit_trainer.config import CHOICES, TYPES, TrainConfig, help_of
-from topokit_trainer.config_file import COMMAND, SINGLE, is_settings_file, read_settings, require_schedule
-from topokit_trainer.settings import flag
+from topokit_trainer.runner.config import CHOICES, TYPES, TrainConfig, help_of
+from topokit_trainer.runner.config_file import COMMAND, SINGLE, is_settings_file, read_settings, require_schedule
+from topokit_trainer.runner.settings import flag
 
 if TYPE_CHECKING:
-    from topokit_trainer.record.runs import Runs
+    from topokit_trainer.runner.record.runs import Runs
 
 SWITCHES = [name for name, kind in TYPES.items() if kind is bool and name not in SINGLE]
 QUALITIES = ("loss", "accuracy", "perplexity")
@@ -87,15 +87,15 @@ class Launch:
 
     def check(self, run: Run) -> None:
         """Raise an error if the run cannot start."""
-        from topokit_trainer.launch.dry_run import check_run
+        from topokit_trainer.runner.launch.dry_run import check_run
 
         check_run(run.schedule, run.config, self.processes, self.survive, self.restarts)
 
     def train(self, run: Run) -> Evaluations:
         """Train and return the evaluations. With --search-active, the only entry is the result of the search."""
-        from topokit_trainer.launch.command import run_schedule
-        from topokit_trainer.launch.forked import start_server
-        from topokit_trainer.record.telemetry import read_metrics
+        from topokit_trainer.runner.launch.command import run_schedule
+        from topokit_trainer.runner.launch.forked import start_server
+        from topokit_trainer.runner.record.telemetry import read_metrics
 
         config = run.config
         say = None if out.quiet else out.note
@@ -110,7 +110,7 @@ class Launch:
                 run_schedule(run.schedule, config, say)
             else:
                 start_server()  # the fork server imports PyTorch in parallel with this process
-                from topokit_trainer.launch.launcher import start_ranks
+                from topokit_trainer.runner.launch.launcher import start_ranks
 
                 file = str(Path(scratch, "schedule.json"))
                 run.schedule.save(file)
@@ -142,7 +142,7 @@ class Curves:
 
     def draw(self, table: Runs) -> None:
         """Save the figure, if --plot was passed."""
-        from topokit_trainer.record.plots import plot_runs
+        from topokit_trainer.runner.record.plots import plot_runs
 
         if self.plot is not None and table.records:
             write_figure(plot_runs(table, self.metric, self.against, width=self.figure_width or 7.2), self.plot)
@@ -275,7 +275,7 @@ def _switch(word: str) -> str:
 
 
 def _train_one(run: Run, launch: Launch, curves: Curves, json: bool, latex: bool) -> None:
-    from topokit_trainer.record.runs import Record, Runs
+    from topokit_trainer.runner.record.runs import Record, Runs
 
     rows = launch.train(run)
     folder = run.config.out
@@ -290,7 +290,7 @@ def _train_one(run: Run, launch: Launch, curves: Curves, json: bool, latex: bool
 
 
 def _train_several(runs: Sequence[Run], launch: Launch, curves: Curves, json: bool, latex: bool) -> None:
-    from topokit_trainer.record.runs import Record, Runs
+    from topokit_trainer.runner.record.runs import Record, Runs
 
     check_all(runs, launch.check)
     done = train_missing(runs, launch.train)

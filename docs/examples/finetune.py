@@ -17,7 +17,7 @@ from peft import LoraConfig, get_peft_model
 from transformers import AutoModelForCausalLM, AutoTokenizer, Trainer, TrainingArguments, set_seed
 from transformers.pytorch_utils import Conv1D
 from transformers.trainer_utils import get_last_checkpoint
-from topokit_trainer.gossip.hugging_face import GossipCallback
+from topokit_trainer.callbacks.hugging_face import GossipCallback
 
 parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
 parser.add_argument("texts", type=Path, help="a folder, with the same files on every machine")

@@ -16,7 +16,7 @@ from torch.utils.data import TensorDataset
 
 from topokit.designer import design
 from topokit_trainer import TrainConfig, Trainer
-from topokit_trainer.local.models import mlp
+from topokit_trainer.runner.local.models import mlp
 
 LIMIT = 300.0  # seconds for 100,000 events
 BATCH = 16

@@ -18,15 +18,15 @@ sys.path.insert(0, str(Path(__file__).parents[1] / "support"))
 
 from hosts import Uplink, namespaces_allowed, network_hosts
 
-from topokit_trainer.connections import width
-from topokit_trainer.connections.endpoint import Endpoint
-from topokit_trainer.connections.gateway import Gateway
-from topokit_trainer.connections.invitation import Invitation
-from topokit_trainer.connections.routes import Peer
-from topokit_trainer.connections.tls import tls_of
-from topokit_trainer.transport import encoding
-from topokit_trainer.transport.fetching import Inflow, Source, fetch
-from topokit_trainer.transport.outbox import Outbox
+from topokit_trainer.elastic.connections import width
+from topokit_trainer.elastic.connections.endpoint import Endpoint
+from topokit_trainer.elastic.connections.gateway import Gateway
+from topokit_trainer.elastic.connections.invitation import Invitation
+from topokit_trainer.elastic.connections.routes import Peer
+from topokit_trainer.elastic.connections.tls import tls_of
+from topokit_trainer.elastic.transfers import encoding
+from topokit_trainer.elastic.transfers.fetching import Inflow, Source, fetch
+from topokit_trainer.elastic.transfers.outbox import Outbox
 
 RATE = 40e6  # bits a second of the long link
 ROUND_TRIP = 0.1

@@ -31,10 +31,11 @@ from hosts import _enter, _ip, network_hosts
 
 from topokit_cli.main import main as topokit
 from topokit_trainer.elastic import ElasticMixer
-from topokit_trainer.elastic.quorum import Quorum, read_log
-from topokit_trainer.elastic.replay import REPLAY
-from topokit_trainer.local.gpt import GPT
-from topokit_trainer.local.text import read_texts
+from topokit_trainer.elastic.quorum.entries import read_log
+from topokit_trainer.elastic.quorum.replay import REPLAY
+from topokit_trainer.elastic.quorum.roles import Quorum
+from topokit_trainer.runner.local.gpt import GPT
+from topokit_trainer.runner.local.text import read_texts
 
 FAULTS = ("kill -9", "cable pulled", "stopped", "disk full")
 LENGTH, BATCH, EVERY, AWAY, TIMEOUT = 32, 8, 10, 15, 1.0  # AWAY: steps from a departure to the return

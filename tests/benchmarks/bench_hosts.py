@@ -26,9 +26,9 @@ from topokit.learned import host_sequence, sequence_schedule
 from topokit.network import Host, Link, Network, allreduce_seconds, consensus_seconds, parse_size, round_seconds
 from topokit.schedule import Schedule
 from topokit_trainer import TrainConfig, train
-from topokit_trainer.mixing.rounds import plan_round
-from topokit_trainer.ranks.process_group import open_world
-from topokit_trainer.transport.exchange import Exchange
+from topokit_trainer.common.mixing.rounds import plan_round
+from topokit_trainer.common.transport.exchange import Exchange
+from topokit_trainer.runner.ranks.process_group import open_world
 
 RATES, RANKS = (200.0, 100.0, 50.0, 25.0), 8  # Mbit/s of each host's card, and ranks on it
 INSIDE, LATENCY = 5e8, 5e-3  # bytes a second and seconds of messages inside a host, about as on two cores

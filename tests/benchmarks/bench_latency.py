@@ -50,9 +50,9 @@ from topokit.planner.exchanges import INT4
 from topokit.planner.steps import CALIBRATION
 from topokit_trainer import TrainConfig, Trainer
 from topokit_trainer.gossip import GossipMixer, OuterStep
-from topokit_trainer.launch.step_cost import noise_ratio
-from topokit_trainer.local.data import Data, mnist
-from topokit_trainer.ranks.process_group import open_world
+from topokit_trainer.runner.launch.step_cost import noise_ratio
+from topokit_trainer.runner.local.data import Data, mnist
+from topokit_trainer.runner.ranks.process_group import open_world
 
 HOSTS = 16
 NEAREST, FARTHEST = 0.02, 0.1  # seconds, one way

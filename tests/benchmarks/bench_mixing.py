@@ -13,7 +13,7 @@ import torch
 from timing import in_turns, options, over, show
 
 from topokit.designer import design
-from topokit_trainer.mixing.rounds import plan_round
+from topokit_trainer.common.mixing.rounds import plan_round
 
 GRAPHS = ("one-peer-exponential", "ring", "torus", "exponential", "complete")
 

@@ -30,10 +30,10 @@ from topokit.matrix.traffic import messages_of_matrix
 from topokit.network import Network, allreduce_seconds, round_seconds
 from topokit.schedule import Schedule
 from topokit.tables import format_table
-from topokit_trainer.config import TrainConfig
-from topokit_trainer.ranks.measure import MeasureSettings, measure
-from topokit_trainer.ranks.process_group import open_world
-from topokit_trainer.ranks.world import World
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.ranks.measure import MeasureSettings, measure
+from topokit_trainer.runner.ranks.process_group import open_world
 
 TOPOLOGIES = ("ring", "one-peer-exponential", "exponential", "torus", "complete")
 GLOO, TREE = "all-reduce (gloo)", "all-reduce (tree, one piece)"

@@ -29,9 +29,9 @@ from topokit.pictures.figures import scale_to
 from topokit.pictures.style import line_styles, new_figure, save_figure, styled
 from topokit.planner import plan
 from topokit_trainer import TrainConfig, Trainer, train
-from topokit_trainer.launch.step_cost import measure_step
-from topokit_trainer.ranks.measure import MeasureSettings, measure
-from topokit_trainer.ranks.process_group import open_world
+from topokit_trainer.runner.launch.step_cost import measure_step
+from topokit_trainer.runner.ranks.measure import MeasureSettings, measure
+from topokit_trainer.runner.ranks.process_group import open_world
 
 Subject = tuple[str, str, Mapping[str, Any]]  # schedule, algorithm, its options
 PLANNED = "topokit's plan"

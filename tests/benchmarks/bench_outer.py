@@ -35,7 +35,7 @@ from topokit.network import Host, Link, Network
 from topokit.planner import Plan, plan
 from topokit.planner.steps import CALIBRATION
 from topokit_trainer import TrainConfig, Trainer
-from topokit_trainer.launch.step_cost import noise_ratio
+from topokit_trainer.runner.launch.step_cost import noise_ratio
 
 ROOT = Path(__file__).parents[2]
 RELEASE = "7966dce"

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from timing import in_turns, options, over, show
 
-from topokit_trainer.compression import make_compressor
+from topokit_trainer.common.compression import make_compressor
 
 COMPRESSORS = (
     "identity", "bf16", "fp16", "sign", "qsgd:1", "qsgd:4", "qsgd:15", "top-k:0.001", "top-k:0.01", "top-k:0.1",

@@ -45,9 +45,9 @@ from topokit.network import Host, Link, Network, Site
 from topokit.planner import Plan, Plans, plan
 from topokit.planner.steps import CALIBRATION
 from topokit_trainer import TrainConfig, Trainer
-from topokit_trainer.ranks.measure import MeasureSettings, measure
-from topokit_trainer.ranks.process_group import open_world
-from topokit_trainer.ranks.world import World
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.runner.ranks.measure import MeasureSettings, measure
+from topokit_trainer.runner.ranks.process_group import open_world
 
 STEP = 0.03  # seconds that a computer of speed 1 waits in a step
 LAYERS = 12  # square matrices, so that isotropy and fragments have their usual work

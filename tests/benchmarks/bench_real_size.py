@@ -19,7 +19,7 @@ sys.path.insert(0, str(Path(__file__).parents[1] / "support"))
 from ranks import run_ranks
 
 from topokit_trainer.elastic import ElasticMixer
-from topokit_trainer.elastic.lighthouse import coordination, host_and_port
+from topokit_trainer.elastic.quorum.lighthouse import coordination, host_and_port
 from topokit_trainer.gossip import GossipMixer
 
 WIDTH = 768

@@ -23,7 +23,7 @@ from hosts import Pair, _call, _enter, network_hosts
 from topokit.network import Host, Link, Network
 from topokit_cli.main import main as topokit
 from topokit_trainer.elastic import ElasticMixer
-from topokit_trainer.elastic.quorum import read_log
+from topokit_trainer.elastic.quorum.entries import read_log
 
 NUMBERS = 1 << 16  # 256 KiB of float32; links are slow, so that the load of the processor hardly matters
 FALLS_AFTER = 3  # rounds

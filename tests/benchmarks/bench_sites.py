@@ -29,7 +29,8 @@ sys.path.insert(0, str(Path(__file__).parents[1] / "support"))
 from hosts import INTERFACE, Nat, network_hosts
 
 from topokit.errors import InputError
-from topokit_trainer.elastic.quorum import Quorum, read_log
+from topokit_trainer.elastic.quorum.entries import read_log
+from topokit_trainer.elastic.quorum.roles import Quorum
 
 ROOT = Path(__file__).parents[2]
 TUTORIAL = ROOT / "docs" / "tutorials" / "sites.md"

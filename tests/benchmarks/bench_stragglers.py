@@ -24,7 +24,7 @@ from timing import options, show
 
 from topokit.designer import design
 from topokit_trainer import TrainConfig
-from topokit_trainer.record.telemetry import read_metrics
+from topokit_trainer.runner.record.telemetry import read_metrics
 
 RANKS, SLOW, SPEED = 8, 3, 0.1
 LIMIT = 0.9  # of their pace that the others keep

@@ -36,9 +36,9 @@ from topokit.errors import LinkError
 from topokit.network import Host, Link, Network, Site, allreduce_seconds, round_seconds
 from topokit.trees import Trees, balanced_stars, even_trees, pack_trees, tree_seconds
 from topokit_trainer import TrainConfig
-from topokit_trainer.compression import make_compressor
+from topokit_trainer.common.compression import make_compressor
 from topokit_trainer.gossip import GossipMixer
-from topokit_trainer.ranks.process_group import open_world
+from topokit_trainer.runner.ranks.process_group import open_world
 
 COMPRESSOR = "int:4"
 PAYLOAD = 1448 / 1514  # of a full Ethernet frame of TCP

@@ -18,7 +18,7 @@ from torch.utils.data import TensorDataset
 
 from topokit.designer import design
 from topokit_trainer import TrainConfig, Trainer
-from topokit_trainer.local.models import cnn
+from topokit_trainer.runner.local.models import cnn
 
 
 def mlp() -> nn.Module:

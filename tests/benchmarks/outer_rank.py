@@ -8,7 +8,7 @@ import torch
 import torch.distributed as dist
 
 from topokit_trainer.gossip import GossipMixer, OuterStep
-from topokit_trainer.local.gpt import GPT
+from topokit_trainer.runner.local.gpt import GPT
 
 
 def seconds_of(step_seconds, rounds, schedule, every, outer, compressor):

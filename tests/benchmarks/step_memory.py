@@ -13,9 +13,9 @@ from unittest import mock
 import torch
 from torch import nn
 
+from topokit_trainer.common.parameters import rows as parameters
+from topokit_trainer.common.transport import shared_memory
 from topokit_trainer.gossip import GossipMixer, OuterStep
-from topokit_trainer.parameters import rows as parameters
-from topokit_trainer.transport import shared_memory
 
 PAGE = 4096  # bytes
 MMAP_THRESHOLD = -3  # glibc's name of what makes it give freed tensors back at once

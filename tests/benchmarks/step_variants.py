@@ -17,8 +17,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from topokit import design
 from topokit_trainer import TrainConfig, Trainer
+from topokit_trainer.common.ranks.world import World
 from topokit_trainer.gossip import GossipMixer
-from topokit_trainer.ranks.world import World
 
 TOPOLOGY = "one-peer-exponential"
 EPOCH = 50  # batches a rank that there are to draw from

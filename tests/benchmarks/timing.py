@@ -23,8 +23,8 @@ from hosts import Hosts, namespaces_allowed, network_hosts
 from topokit.designer import design
 from topokit.tables import format_table
 from topokit_trainer import TrainConfig, Trainer
-from topokit_trainer.ranks.process_group import open_world
-from topokit_trainer.ranks.world import World
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.runner.ranks.process_group import open_world
 
 Seconds = dict[str, np.ndarray[Any, Any]]
 

@@ -18,7 +18,7 @@ from topokit.registry import TOPOLOGIES, WEIGHTS
 from topokit.schedule import Schedule
 from topokit.tables import show
 from topokit.topologies.active_nodes import optimal_active_nodes
-from topokit_trainer.catalog import ALGORITHMS
+from topokit_trainer.runner.catalog import ALGORITHMS
 
 NETWORK = ("--model-size", "100MB", "--bandwidth", "100MB/s", "--latency", "1ms")
 

@@ -15,8 +15,8 @@ from typer.main import get_command
 from topokit.designer import design
 from topokit_cli.command import COMMON
 from topokit_cli.main import app, root
-from topokit_trainer.config import TrainConfig
-from topokit_trainer.settings import flag
+from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.settings import flag
 
 from .conftest import ROOT
 

@@ -24,8 +24,8 @@ from topokit.planner import plan
 from topokit.planner.exchanges import INT4
 from topokit.planner.methods import METHODS
 from topokit_trainer import TrainConfig, train
-from topokit_trainer.averaging import compressed
-from topokit_trainer.averaging.trees import bytes_per_number
+from topokit_trainer.common.averaging import compressed
+from topokit_trainer.common.averaging.trees import bytes_per_number
 from topokit_trainer.gossip import GossipMixer, OuterStep
 
 

@@ -11,10 +11,11 @@ import pytest
 from topokit.network import Network
 from topokit_cli import sites as command
 from topokit_cli.main import main
-from topokit_trainer.elastic import log as log_module
-from topokit_trainer.elastic.log import LogFollower
-from topokit_trainer.elastic.quorum import Entry, SiteReport, Transfer
-from topokit_trainer.elastic.schedules import QuorumSchedules
+from topokit_trainer.elastic.quorum import log as log_module
+from topokit_trainer.elastic.quorum.entries import Entry
+from topokit_trainer.elastic.quorum.log import LogFollower
+from topokit_trainer.elastic.quorum.reports import SiteReport, Transfer
+from topokit_trainer.elastic.routing.schedules import QuorumSchedules
 
 SITES = ("bonn", "lima", "oslo")
 SIZE = 10**6

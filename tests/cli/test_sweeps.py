@@ -13,7 +13,7 @@ from topokit_cli.sweep import methods_of, plan
 from topokit_cli.sweep_values import values_of
 from topokit_cli.train import Launch
 from topokit_trainer import TrainConfig, train
-from topokit_trainer.config_file import COMMAND, read_settings
+from topokit_trainer.runner.config_file import COMMAND, read_settings
 
 PAPERS = Path(__file__).parents[2] / "docs" / "examples" / "papers"
 QUICK = ("--steps", 2, "--batch-size", 4, "--device", "cpu", "--gradients", "loop")

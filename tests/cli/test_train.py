@@ -11,7 +11,7 @@ from quick_commands import leave_unpainted
 from topokit.designer import design
 from topokit.pictures import plot_consensus
 from topokit.schedule import Schedule
-from topokit_trainer.record.telemetry import read_metrics
+from topokit_trainer.runner.record.telemetry import read_metrics
 
 OPTIONS = ("--steps", 6, "--batch-size", 4, "--eval-every", 3, "--device", "cpu", "--gradients", "loop")
 
@@ -125,7 +125,7 @@ def test_an_edited_algorithm_does_not_keep_its_old_results(run, tmp_path, monkey
 
     monkeypatch.syspath_prepend(tmp_path)
     (tmp_path / "edited.py").write_text(
-        "from topokit_trainer.algorithms import Algorithm\nimport edited_step\n"
+        "from topokit_trainer.runner.algorithms import Algorithm\nimport edited_step\n"
         "class Mine(Algorithm):\n    name = 'mine'\n    step = edited_step.step\n    def check(self, *_): pass\n"
     )
     descend = "def step(self, nodes, step):\n    nodes.descend(step)\n"

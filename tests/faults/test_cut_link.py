@@ -9,8 +9,8 @@ from async_workers import OPTIONS, TARGET, entries, eventually, last_step, snaps
 from hosts import network_hosts
 
 from topokit.designer import design
-from topokit_trainer.launch.command import main
-from topokit_trainer.record.telemetry import read_metrics
+from topokit_trainer.runner.launch.command import main
+from topokit_trainer.runner.record.telemetry import read_metrics
 
 pytestmark = [pytest.mark.namespaces, pytest.mark.slow, pytest.mark.timed, pytest.mark.timeout(300)]
 

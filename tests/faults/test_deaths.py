@@ -9,7 +9,7 @@ from async_workers import OPTIONS, TARGET, entries, last_step, snapshots, summar
 from launched import launched
 
 from topokit.designer import design
-from topokit_trainer.record.telemetry import read_metrics
+from topokit_trainer.runner.record.telemetry import read_metrics
 
 pytestmark = [pytest.mark.dist, pytest.mark.slow, pytest.mark.timed, pytest.mark.timeout(240)]
 

@@ -9,7 +9,7 @@ from contextlib import ExitStack
 import pytest
 from hosts import Nat, network_hosts
 
-from topokit_trainer.elastic.quorum import read_log
+from topokit_trainer.elastic.quorum.entries import read_log
 
 SCRIPT = """
 import hashlib, os, sys

@@ -13,9 +13,9 @@ import pytest
 from launched import environment, options_of, rank_pids
 
 from topokit.designer import design
-from topokit_trainer.config import TrainConfig
-from topokit_trainer.loop import train
-from topokit_trainer.record.telemetry import read_metrics
+from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.loop import train
+from topokit_trainer.runner.record.telemetry import read_metrics
 
 pytestmark = [pytest.mark.dist, pytest.mark.slow, pytest.mark.timeout(900)]
 

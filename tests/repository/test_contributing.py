@@ -13,8 +13,8 @@ from topokit import analyze
 from topokit.designer import design, design_matrix
 from topokit.registry import TOPOLOGIES
 from topokit_trainer import Trainer
-from topokit_trainer.outer import OuterStep
-from topokit_trainer.outer.methods import METHODS
+from topokit_trainer.common.outer import OuterStep
+from topokit_trainer.common.outer.methods import METHODS
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8")

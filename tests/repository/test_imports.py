@@ -8,15 +8,12 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 PACKAGES = ["topokit", "trainer/topokit_trainer"]
-RELEASED_PATHS = {"topokit_trainer.gossip.hugging_face", "topokit_trainer.gossip.lightning"}  # only re-export
 
 
 def imports_between_entries(package):
     """Map each file and folder at the top of a package to those that it imports from."""
     name = Path(package).name
     graph = grimp.build_graph(name, cache_dir=None)
-    for module in RELEASED_PATHS & graph.modules:
-        graph.remove_module(module)
     entries = {f"{name}.{module.name}" for module in iter_modules([ROOT / package]) if module.name != "__main__"}
     for entry in entries:
         graph.squash_module(entry)

@@ -20,9 +20,9 @@ from released_runs import ELASTIC, FOURTH, MIXERS, RELEASES, RUNS, SCHEDULES, TH
 from topokit import Schedule
 from topokit.network import Network
 from topokit_cli.main import main
-from topokit_trainer.connections.invitation import Invitation
-from topokit_trainer.elastic.lighthouse import coordination, host_and_port
-from topokit_trainer.outer.isotropy import FLOOR
+from topokit_trainer.common.outer.isotropy import FLOOR
+from topokit_trainer.elastic.connections.invitation import Invitation
+from topokit_trainer.elastic.quorum.lighthouse import coordination, host_and_port
 
 # Leaves room for another order of sums. A lost momentum, error feedback or message changes results by 1e-3 or more.
 CLOSE = {"rel": 1e-4, "abs": 1e-5}

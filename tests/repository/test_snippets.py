@@ -29,7 +29,7 @@ from ranks import run_ranks, start_server
 import topokit.designer  # noqa: F401 (fills the registry, of which a copy is kept)
 from topokit.registry import TOPOLOGIES
 from topokit_cli.main import main
-from topokit_trainer.averaging import compressed
+from topokit_trainer.common.averaging import compressed
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]

@@ -22,7 +22,7 @@ from training_runs import Result, Run, load, rounded
 
 from topokit.designer import design
 from topokit_trainer import Data, TrainConfig, train
-from topokit_trainer.local.gpt import GPT
+from topokit_trainer.runner.local.gpt import GPT
 
 LENGTH = 32  # tokens in a sample
 HELD_OUT = 128  # samples on which pretrained models are evaluated

@@ -34,11 +34,11 @@ from topokit.graphs.adjacency import adjacency_of_edges
 from topokit.matrix import IntArray
 from topokit.schedule import Schedule
 from topokit_trainer import Data, TrainConfig, train
-from topokit_trainer.local.data import digits, mnist
-from topokit_trainer.local.gpt import GPT
-from topokit_trainer.local.optimizers import configured_optimizer
-from topokit_trainer.local.text import read_texts
-from topokit_trainer.option_values import text_length
+from topokit_trainer.runner.local.data import digits, mnist
+from topokit_trainer.runner.local.gpt import GPT
+from topokit_trainer.runner.local.optimizers import configured_optimizer
+from topokit_trainer.runner.local.text import read_texts
+from topokit_trainer.runner.option_values import text_length
 
 DOCS = Path(__file__).parents[2] / "docs"
 FIGURES = DOCS / "figures"

@@ -17,8 +17,8 @@ from topokit.kinds import Drawn, Matchings, Sampled
 from topokit.matrix import MixingMatrix
 from topokit.schedule import Schedule
 from topokit_trainer import Trainer
-from topokit_trainer.ranks.process_group import open_world
-from topokit_trainer.ranks.world import World
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.runner.ranks.process_group import open_world
 
 STEPS = 14
 OWN = own_schedules(4, active=2)

@@ -10,7 +10,7 @@ from workers import final_parameters
 
 from topokit.schedule import Schedule
 from topokit_trainer import TrainConfig, Trainer
-from topokit_trainer.ranks.process_group import open_world
+from topokit_trainer.runner.ranks.process_group import open_world
 
 
 class Unused(nn.Module):

@@ -14,10 +14,10 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
 
 from topokit import design
+from topokit_trainer.common.ranks import default_group
+from topokit_trainer.common.ranks.firewalls import Reachability
+from topokit_trainer.common.transport import shared_memory
 from topokit_trainer.gossip import GossipMixer, init_process_group
-from topokit_trainer.ranks import default_group
-from topokit_trainer.ranks.firewalls import Reachability
-from topokit_trainer.transport import shared_memory
 
 
 @contextmanager

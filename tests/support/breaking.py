@@ -3,7 +3,7 @@
 from contextlib import suppress
 
 from topokit_trainer import Trainer
-from topokit_trainer.nodes import Nodes
+from topokit_trainer.runner.nodes import Nodes
 
 
 class KilledError(Exception):

@@ -19,9 +19,11 @@ from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
 from topokit.errors import InputError
-from topokit_trainer.elastic import joining, schedules
-from topokit_trainer.elastic.admission import lack_descriptions
-from topokit_trainer.elastic.quorum import Quorum, SiteReport
+from topokit_trainer.elastic.protocol import joining
+from topokit_trainer.elastic.protocol.admission import lack_descriptions
+from topokit_trainer.elastic.quorum.reports import SiteReport
+from topokit_trainer.elastic.quorum.roles import Quorum
+from topokit_trainer.elastic.routing import schedules
 
 SAMPLES = 400
 BATCH = 2
@@ -172,7 +174,7 @@ def sft_trainer(job, model, arguments):
 def with_transformers(job, model, folder, options, seen, make_trainer=plain_trainer):
     from transformers import TrainerCallback
 
-    from topokit_trainer.gossip.hugging_face import GossipCallback
+    from topokit_trainer.callbacks.hugging_face import GossipCallback
 
     class Watcher(TrainerCallback):
         def on_log(self, args, state, control, logs, **_):
@@ -215,7 +217,7 @@ def with_lightning(job, model, folder, options, seen):
     from lightning.pytorch.callbacks import ModelCheckpoint
     from lightning.pytorch.plugins.environments import TorchElasticEnvironment
 
-    from topokit_trainer.gossip.lightning import GossipCallback
+    from topokit_trainer.callbacks.lightning import GossipCallback
 
     class Module(LightningModule):
         def __init__(self):

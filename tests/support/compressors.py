@@ -8,9 +8,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from topokit_trainer.compression import Compressor
-from topokit_trainer.compression.quantize import uniform_numbers
-from topokit_trainer.compression.sparse import drawn_places
+from topokit_trainer.common.compression import Compressor
+from topokit_trainer.common.compression.quantize import uniform_numbers
+from topokit_trainer.common.compression.sparse import drawn_places
 
 DTYPES = {"float64": torch.float64, "float32": torch.float32, "bfloat16": torch.bfloat16}
 UNIT = {torch.float64: 2.0**-53, torch.float32: 2.0**-24, torch.bfloat16: 2.0**-8}  # of rounding

@@ -25,7 +25,7 @@ def rank(folder: Path) -> int:
     try:
         while not (folder / "finish").exists():
             if (folder / "refuse").exists():
-                from topokit_trainer.ranks.error_file import record_reason
+                from topokit_trainer.common.ranks.error_file import record_reason
 
                 record_reason("--lr must be modest")
                 return 2
@@ -40,8 +40,8 @@ def rank(folder: Path) -> int:
 
 def launch(folder: Path, size: int) -> int:
     from topokit_trainer import TrainConfig
-    from topokit_trainer.launch import forked, rank_processes
-    from topokit_trainer.launch.launcher import Launcher, Survival
+    from topokit_trainer.runner.launch import forked, rank_processes
+    from topokit_trainer.runner.launch.launcher import Launcher, Survival
 
     forked.PRELOADED = forked.PRELOADED[:1]  # these ranks do not need PyTorch
     rank_processes.GRACE = dict.fromkeys(rank_processes.GRACE, 0.5)

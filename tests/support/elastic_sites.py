@@ -16,9 +16,10 @@ from ranks import start_server
 from torch import nn
 
 from topokit import design
-from topokit_trainer.connections.routes import GATEWAY_RELAY, Dialer, PeerRoute
-from topokit_trainer.elastic import ElasticMixer, schedules
-from topokit_trainer.elastic.lighthouse import coordination
+from topokit_trainer.elastic import ElasticMixer
+from topokit_trainer.elastic.connections.routes import GATEWAY_RELAY, Dialer, PeerRoute
+from topokit_trainer.elastic.quorum.lighthouse import coordination
+from topokit_trainer.elastic.routing import schedules
 
 X, Y = np.random.default_rng(0).normal(size=(400, 4)), np.random.default_rng(1).normal(size=(400, 3))
 FOREVER = {"join_timeout_ms": 10**6, "heartbeat_timeout_ms": 10**6}  # only the number of sites makes a quorum

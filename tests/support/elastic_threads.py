@@ -16,9 +16,12 @@ import numpy as np
 import torch
 from torch import nn
 
-from topokit_trainer.elastic import ElasticMixer, schedules
-from topokit_trainer.elastic.quorum import Quorum, SiteReport, read_log
-from topokit_trainer.elastic.replay import REPLAY
+from topokit_trainer.elastic import ElasticMixer
+from topokit_trainer.elastic.quorum.entries import read_log
+from topokit_trainer.elastic.quorum.replay import REPLAY
+from topokit_trainer.elastic.quorum.reports import SiteReport
+from topokit_trainer.elastic.quorum.roles import Quorum
+from topokit_trainer.elastic.routing import schedules
 from topokit_trainer.mixer import loaded_weights
 
 EVERY = 4

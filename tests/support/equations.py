@@ -16,9 +16,9 @@ from torch import nn
 from workers import final_parameters
 
 from topokit_trainer import Trainer
-from topokit_trainer.compression.codec import drawn_seeds
-from topokit_trainer.local.seeding import keyed_generator
-from topokit_trainer.option_values import parse_outer_step, parse_trigger
+from topokit_trainer.common.compression.codec import drawn_seeds
+from topokit_trainer.common.seeding import keyed_generator
+from topokit_trainer.runner.option_values import parse_outer_step, parse_trigger
 
 
 class ByHand:

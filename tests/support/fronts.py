@@ -23,7 +23,8 @@ from torch import nn
 
 from topokit import design
 from topokit_trainer import train
-from topokit_trainer.elastic import ElasticMixer, schedules
+from topokit_trainer.elastic import ElasticMixer
+from topokit_trainer.elastic.routing import schedules
 from topokit_trainer.gossip import GossipMixer, OuterStep, gossip, init_process_group
 
 RANKS = 3

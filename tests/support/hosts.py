@@ -309,7 +309,7 @@ def _on_host(names: Sequence[str], ranks_per_host: int, function: Callable[..., 
     _enter(host)
     # Real hosts share no cores. Here a thread of gloo that preempts the holder of its lock would spin for milliseconds.
     os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
-    from topokit_trainer.transport import shared_memory
+    from topokit_trainer.common.transport import shared_memory
 
     shared_memory._host = lambda: host  # ranks of different hosts share a machine here, but are to send messages
     os.environ.update(

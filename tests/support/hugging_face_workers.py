@@ -52,7 +52,7 @@ def trained_alone(folder: Path) -> list[Any]:
     """Train in a world of one, without gossip and with it."""
     from accelerate.state import AcceleratorState
 
-    from topokit_trainer.gossip.hugging_face import GossipCallback
+    from topokit_trainer.callbacks.hugging_face import GossipCallback
 
     with mock.patch.dict(os.environ, WORLD_SIZE="1", LOCAL_RANK="-1"):
         plain, gossip = trainer_in(folder / "plain"), trainer_in(folder / "gossip")
@@ -68,7 +68,7 @@ def train(folder: Path) -> dict[str, Any]:
     found: dict[str, Any] = {"loaded": LOADED}
     from safetensors.numpy import load_file
 
-    from topokit_trainer.gossip.hugging_face import GossipCallback
+    from topokit_trainer.callbacks.hugging_face import GossipCallback
 
     gc.freeze()  # what is loaded stays; the library looks for garbage in every run, half a second each time
     found["alone"] = trained_alone(folder / os.environ["RANK"])
@@ -116,7 +116,7 @@ def fit_run(run: Any, **more: Any) -> Any:
     """Train as a `callback_invariants.Run` says; return the mixer."""
     from transformers import PrinterCallback, Trainer, TrainerCallback, TrainingArguments
 
-    from topokit_trainer.gossip.hugging_face import GossipCallback
+    from topokit_trainer.callbacks.hugging_face import GossipCallback
 
     class Observer(TrainerCallback):
         def on_pre_optimizer_step(self, *_, **__):

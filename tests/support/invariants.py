@@ -21,8 +21,8 @@ import torch.distributed as dist
 from mixer_workers import designed, rank
 from torch import nn
 
+from topokit_trainer.common.transport import shared_memory
 from topokit_trainer.gossip import GossipMixer, OuterStep, gossip
-from topokit_trainer.transport import shared_memory
 
 EVERY = 4  # local steps of an outer step
 

@@ -5,12 +5,12 @@ import threading
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 
-from topokit_trainer.connections.connection import in_background
-from topokit_trainer.connections.endpoint import Endpoint
-from topokit_trainer.connections.gateway import Gateway
-from topokit_trainer.connections.invitation import Invitation
-from topokit_trainer.connections.routes import Peer
-from topokit_trainer.connections.tls import tls_of
+from topokit_trainer.elastic.connections.connection import in_background
+from topokit_trainer.elastic.connections.endpoint import Endpoint
+from topokit_trainer.elastic.connections.gateway import Gateway
+from topokit_trainer.elastic.connections.invitation import Invitation
+from topokit_trainer.elastic.connections.routes import Peer
+from topokit_trainer.elastic.connections.tls import tls_of
 
 WAIT = 60  # seconds after which something counts as hanging
 LOOPBACK = ("127.0.0.1", 0)

@@ -6,8 +6,8 @@ from mixer_workers import designed, mesh_of, rank
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 
+from topokit_trainer.common.parameters.rows import local_part
 from topokit_trainer.gossip import GossipMixer
-from topokit_trainer.parameters.rows import local_part
 
 MATRICES = ("conv.weight", "tall.weight", "wide.weight")
 STEPS, EVERY = 12, 6

@@ -72,7 +72,7 @@ def watched():
 def train(trainer, gossips=True):
     from transformers import TrainerCallback
 
-    from topokit_trainer.gossip.hugging_face import GossipCallback
+    from topokit_trainer.callbacks.hugging_face import GossipCallback
 
     with watched() as (seen, note):
         counter = TrainerCallback()
@@ -90,7 +90,7 @@ def with_transformers(folder):
     from transformers import Trainer, TrainingArguments
     from trl import SFTTrainer
 
-    from topokit_trainer.gossip.hugging_face import GossipCallback
+    from topokit_trainer.callbacks.hugging_face import GossipCallback
 
     class Contrastive(SFTTrainer):
         def compute_loss(self, *arguments, **keywords):
@@ -130,7 +130,7 @@ def with_lightning(folder):
     from lightning.pytorch.trainer.connectors import data_connector
     from lightning.pytorch.utilities.exceptions import SIGTERMException
 
-    from topokit_trainer.gossip.lightning import GossipCallback
+    from topokit_trainer.callbacks.lightning import GossipCallback
 
     class Module(LightningModule):
         def __init__(self):

@@ -101,7 +101,7 @@ def train(folder: Path) -> dict[str, Any]:
     from lightning.pytorch import Trainer
     from lightning.pytorch.loggers import Logger
 
-    from topokit_trainer.gossip.lightning import GossipCallback
+    from topokit_trainer.callbacks.lightning import GossipCallback
 
     class Notes(Logger):
         name, version, lines = "notes", 0, []
@@ -196,7 +196,7 @@ def fit_run(run: Any, *callbacks: Any, validates: bool = False, strict: bool = T
     from lightning.pytorch.loggers import Logger
     from lightning.pytorch.plugins.environments import TorchElasticEnvironment
 
-    from topokit_trainer.gossip.lightning import GossipCallback
+    from topokit_trainer.callbacks.lightning import GossipCallback
 
     class Module(LightningModule):
         def __init__(self):

@@ -28,11 +28,11 @@ import topokit
 from topokit import designer
 from topokit.errors import TopokitError
 from topokit.schedule import Schedule
+from topokit_trainer.common.parameters.state_dicts import full_state_dict
+from topokit_trainer.common.ranks.run_store import open_store
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.transport import shared_memory
 from topokit_trainer.gossip import GossipMixer, gossip
-from topokit_trainer.parameters.state_dicts import full_state_dict
-from topokit_trainer.ranks.run_store import open_store
-from topokit_trainer.ranks.world import World
-from topokit_trainer.transport import shared_memory
 
 COLUMNS = 40
 ROUNDS = 3
@@ -393,7 +393,7 @@ def _mistake(how: str) -> None:
         there = SimpleNamespace(device=torch.device("cuda:1"))
         with (
             mock.patch("torch.cuda.current_device", return_value=0),
-            mock.patch("topokit_trainer.parameters.model_tensors.local_part", return_value=there),
+            mock.patch("topokit_trainer.mixer.model_tensors.local_part", return_value=there),
         ):
             GossipMixer(model, "complete")
     if how == "sharded over all":

@@ -10,8 +10,8 @@ from torch import nn
 from topokit.planner import Plan, plan
 from topokit.schedule import Schedule
 from topokit_trainer import TrainConfig, Trainer
-from topokit_trainer.ranks.measure import MeasureSettings, measure
-from topokit_trainer.ranks.process_group import open_world
+from topokit_trainer.runner.ranks.measure import MeasureSettings, measure
+from topokit_trainer.runner.ranks.process_group import open_world
 
 CPU = TrainConfig(device="cpu")
 TASK: dict[str, Any] = {"steps": 200, "eval_every": 200, "batch_size": 16, "device": "cpu", "checkpoint_every": 0}

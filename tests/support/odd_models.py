@@ -7,8 +7,8 @@ from mixer_workers import said
 from torch import nn
 from torch.testing._internal.two_tensor import TwoTensor
 
+from topokit_trainer.common.ranks.world import World
 from topokit_trainer.gossip import GossipMixer, gossip
-from topokit_trainer.ranks.world import World
 
 
 class Odd(nn.Module):

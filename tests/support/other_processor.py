@@ -9,8 +9,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from topokit_trainer.algorithms.power_gossip import Blocks
-from topokit_trainer.compression import make_compressor
+from topokit_trainer.common.compression import make_compressor
+from topokit_trainer.runner.algorithms.power_gossip import Blocks
 
 # PyTorch without vector instructions, the kernels of MKL, OpenBLAS and numba for other processors than this.
 OTHER = {

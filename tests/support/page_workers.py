@@ -7,7 +7,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from topokit_trainer.averaging import compressed
+from topokit_trainer.common.averaging import compressed
 
 # Rounds of a trial that looks for a consensus step: a page shows that one is found, test_consensus_step how good it is.
 ROUNDS = (6, 6)

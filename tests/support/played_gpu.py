@@ -19,9 +19,9 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves
 
+from topokit_trainer.common.mixing import operators as mixing
+from topokit_trainer.common.timing import HostEvent
 from topokit_trainer.gossip import ranks
-from topokit_trainer.local.timing import HostEvent
-from topokit_trainer.mixing import operators as mixing
 
 GPU = torch.device("cuda", 0)
 ATTRIBUTES = {"device": GPU, "is_cuda": True, "is_cpu": False}

@@ -22,9 +22,8 @@ from bench_step import join
 from mixer_workers import rank, said
 from torch import nn
 
-from topokit_trainer import torch_private
+from topokit_trainer.common import timing, torch_private
 from topokit_trainer.gossip import GossipMixer
-from topokit_trainer.local import timing
 
 
 class Stream:

@@ -20,7 +20,7 @@ from typing import Any
 from unittest import mock
 
 from topokit.errors import TopokitError
-from topokit_trainer.launch import forked
+from topokit_trainer.runner.launch import forked
 
 KILL, STOP = signal.SIGKILL, signal.SIGSTOP
 
@@ -135,7 +135,7 @@ def run_ranks(function: Callable[..., Any], size: int, *arguments: Any, **option
 
 
 def _load_and_part(modules: Sequence[str], size: int, *common: Any) -> None:
-    from topokit_trainer.launch.forked import end_with
+    from topokit_trainer.runner.launch.forked import end_with
 
     for module in modules:
         import_module(module)

@@ -8,10 +8,10 @@ import torch
 
 from topokit.designer import design
 from topokit.schedule.survivors import Survivors
-from topokit_trainer.config import TrainConfig
-from topokit_trainer.loop import Trainer
-from topokit_trainer.ranks.process_group import open_world
-from topokit_trainer.ranks.run_store import open_store
+from topokit_trainer.common.ranks.run_store import open_store
+from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.loop import Trainer
+from topokit_trainer.runner.ranks.process_group import open_world
 
 SENT = 0.05  # seconds for messages to leave
 

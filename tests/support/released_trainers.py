@@ -44,7 +44,7 @@ def optimizer_of(model):
 def with_transformers(model, folder, checkpoint, options):
     from transformers import Trainer, TrainingArguments
 
-    from topokit_trainer.gossip.hugging_face import GossipCallback
+    from topokit_trainer.callbacks.hugging_face import GossipCallback
 
     arguments = TrainingArguments(
         str(folder),
@@ -67,7 +67,7 @@ def with_lightning(model, folder, checkpoint, options):
     from lightning.pytorch.callbacks import ModelCheckpoint
     from lightning.pytorch.plugins.environments import TorchElasticEnvironment
 
-    from topokit_trainer.gossip.lightning import GossipCallback
+    from topokit_trainer.callbacks.lightning import GossipCallback
 
     class Module(LightningModule):
         def __init__(self):

@@ -14,9 +14,9 @@ from workers import train_on
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer import TrainConfig, train
-from topokit_trainer.loop import RunResult
-from topokit_trainer.ranks.process_group import open_world
-from topokit_trainer.ranks.run_store import open_store
+from topokit_trainer.common.ranks.run_store import open_store
+from topokit_trainer.runner.loop import RunResult
+from topokit_trainer.runner.ranks.process_group import open_world
 
 PARTS = {"model": linear, "data": blobs()}
 

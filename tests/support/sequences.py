@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.data import Dataset, TensorDataset
 
-from topokit_trainer.local.gpt import GPT
+from topokit_trainer.runner.local.gpt import GPT
 
 TOKENS, LENGTH = 7, 5
 

@@ -33,4 +33,4 @@ def bytes_sent() -> int:
 
 def without_shared_memory():
     """Have ranks of this host send everything through sockets, as ranks of different hosts do."""
-    return mock.patch("topokit_trainer.transport.shared_memory.SharedMemory.open", return_value=None)
+    return mock.patch("topokit_trainer.common.transport.shared_memory.SharedMemory.open", return_value=None)

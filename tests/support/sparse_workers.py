@@ -10,14 +10,14 @@ from equations import iso
 from sparse_oracle import sparse_round
 from torch import nn
 
-from topokit_trainer.averaging.engine import RoundEngine
+from topokit_trainer.common.averaging.engine import RoundEngine
+from topokit_trainer.common.outer import OuterStep, OuterSteps
+from topokit_trainer.common.parameters import layout
+from topokit_trainer.common.parameters.rows import ParameterRows
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.transport.exchange import Exchange
 from topokit_trainer.gossip import GossipMixer
 from topokit_trainer.gossip.ranks import ranks_of
-from topokit_trainer.outer import OuterStep, OuterSteps
-from topokit_trainer.parameters import layout
-from topokit_trainer.parameters.rows import ParameterRows
-from topokit_trainer.ranks.world import World
-from topokit_trainer.transport.exchange import Exchange
 
 SHAPES = [(67, 70), (), (8, 192), (5, 3, 3, 3), (200,)]
 TURNS = 3

@@ -16,8 +16,8 @@ import torch
 from released_runs import ELASTIC, MIXERS, RUNS, cases_of, free_port
 
 from topokit_cli.main import main as topokit_command
-from topokit_trainer.connections.invitation import Invitation
-from topokit_trainer.elastic.lighthouse import coordination
+from topokit_trainer.elastic.connections.invitation import Invitation
+from topokit_trainer.elastic.quorum.lighthouse import coordination
 
 
 def on_ranks(size, function, *arguments):

@@ -14,15 +14,15 @@ from torch import nn
 
 from topokit.kinds.trees import Tree, Trees
 from topokit.schedule import Schedule
-from topokit_trainer.averaging import trees as tree_means
-from topokit_trainer.averaging.engine import RoundEngine
+from topokit_trainer.common.averaging import trees as tree_means
+from topokit_trainer.common.averaging.engine import RoundEngine
+from topokit_trainer.common.outer import OuterStep, OuterSteps
+from topokit_trainer.common.parameters import layout
+from topokit_trainer.common.parameters.rows import ParameterRows
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.transport.exchange import Exchange
 from topokit_trainer.gossip import GossipMixer
 from topokit_trainer.gossip.ranks import ranks_of
-from topokit_trainer.outer import OuterStep, OuterSteps
-from topokit_trainer.parameters import layout
-from topokit_trainer.parameters.rows import ParameterRows
-from topokit_trainer.ranks.world import World
-from topokit_trainer.transport.exchange import Exchange
 
 
 def random_trees(nodes, count, seed):

@@ -1,4 +1,4 @@
-"""What many ranks of tests need, beyond what `topokit_trainer.launch.preloaded` loads before ranks are forked."""
+"""What many ranks of tests need, beyond what the runner's `launch.preloaded` loads before ranks are forked."""
 # ruff: noqa: F401
 
 import encodings.idna
@@ -15,10 +15,10 @@ import torch.utils.serialization
 import workers
 
 import topokit_trainer.gossip
-import topokit_trainer.ranks.measure
-import topokit_trainer.search
+import topokit_trainer.runner.ranks.measure
+import topokit_trainer.runner.search
 from topokit import design
-from topokit_trainer.elastic.lighthouse import coordination
+from topokit_trainer.elastic.quorum.lighthouse import coordination
 
 assert design("ring", 4).content_hash  # with tables of its own
 torch.optim.SGD([torch.zeros(1)]).step()  # which loads the profiler

@@ -24,12 +24,12 @@ from topokit.designer import design
 from topokit.errors import InputError, TopokitError
 from topokit.schedule import Schedule
 from topokit_trainer import TrainConfig, Trainer
-from topokit_trainer.launch.step_cost import measure_step
-from topokit_trainer.nodes import Nodes
-from topokit_trainer.ranks import world as worlds
-from topokit_trainer.ranks.measure import Measurement, MeasureSettings, run_measurement
-from topokit_trainer.ranks.process_group import open_world
-from topokit_trainer.search import search_active
+from topokit_trainer.common.ranks import world as worlds
+from topokit_trainer.runner.launch.step_cost import measure_step
+from topokit_trainer.runner.nodes import Nodes
+from topokit_trainer.runner.ranks.measure import Measurement, MeasureSettings, run_measurement
+from topokit_trainer.runner.ranks.process_group import open_world
+from topokit_trainer.runner.search import search_active
 
 PATIENCE = 3.0  # seconds until the process group gives up
 LATE = 5.0

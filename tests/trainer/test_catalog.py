@@ -13,12 +13,12 @@ from problems import blobs, linear, settings
 
 from topokit.errors import InputError
 from topokit_trainer import TrainConfig, Trainer
-from topokit_trainer.algorithms import algorithm_for, make_algorithm
-from topokit_trainer.catalog import ALGORITHMS
-from topokit_trainer.config import DILOCO_KIND, readers
-from topokit_trainer.local.stacks import NodeStacks
-from topokit_trainer.nodes import Nodes
-from topokit_trainer.ranks.world import World
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.runner.algorithms import algorithm_for, make_algorithm
+from topokit_trainer.runner.catalog import ALGORITHMS
+from topokit_trainer.runner.config import DILOCO_KIND, readers
+from topokit_trainer.runner.local.stacks import NodeStacks
+from topokit_trainer.runner.nodes import Nodes
 
 STEPS, NODES = 6, 8
 MOMENTUM = {"momentum": 0.9}

@@ -19,9 +19,9 @@ from topokit.designer import design
 from topokit.errors import InputError
 from topokit_cli.main import main
 from topokit_trainer import train
-from topokit_trainer.algorithms import make_algorithm
-from topokit_trainer.catalog import DATASETS, MODELS, OPTIMIZERS
-from topokit_trainer.config import (
+from topokit_trainer.runner.algorithms import make_algorithm
+from topokit_trainer.runner.catalog import DATASETS, MODELS, OPTIMIZERS
+from topokit_trainer.runner.config import (
     DILOCO_KIND,
     TrainConfig,
     add_arguments,
@@ -29,12 +29,12 @@ from topokit_trainer.config import (
     config_from_arguments,
     help_of,
 )
-from topokit_trainer.config_file import read_run, write_run
-from topokit_trainer.launch.command import main as rank_main
-from topokit_trainer.launch.command import main as run_rank
-from topokit_trainer.record import plots
-from topokit_trainer.record.telemetry import read_metrics
-from topokit_trainer.settings import flag
+from topokit_trainer.runner.config_file import read_run, write_run
+from topokit_trainer.runner.launch.command import main as rank_main
+from topokit_trainer.runner.launch.command import main as run_rank
+from topokit_trainer.runner.record import plots
+from topokit_trainer.runner.record.telemetry import read_metrics
+from topokit_trainer.runner.settings import flag
 
 
 def parser():
@@ -301,7 +301,7 @@ def test_what_decides_the_trajectory():
 
 def test_options_are_listed_without_loading_pytorch():
     code = (
-        "import sys, argparse, topokit_trainer.config as c; c.add_arguments(argparse.ArgumentParser());"
+        "import sys, argparse, topokit_trainer.runner.config as c; c.add_arguments(argparse.ArgumentParser());"
         "sys.exit(any(m in sys.modules for m in ('torch', 'matplotlib', 'cvxpy', 'sklearn', 'numba')))"
     )
     assert python("-c", code).returncode == 0

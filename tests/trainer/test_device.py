@@ -13,15 +13,15 @@ from problems import CLASSES, FEATURES, blobs, settings
 from torch import nn, optim
 from torch.nn.functional import cross_entropy
 
-from topokit_trainer.algorithms import make_algorithm
-from topokit_trainer.algorithms.push_sum import PushSum
-from topokit_trainer.catalog import ALGORITHMS
-from topokit_trainer.local.data import NodeBatches
-from topokit_trainer.local.gradients import LoopGradients, VmapGradients
-from topokit_trainer.local.optimizers import StackedOptimizer, group_names
-from topokit_trainer.local.stacks import NodeStacks
-from topokit_trainer.nodes import Nodes
-from topokit_trainer.ranks.world import World
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.runner.algorithms import make_algorithm
+from topokit_trainer.runner.algorithms.push_sum import PushSum
+from topokit_trainer.runner.catalog import ALGORITHMS
+from topokit_trainer.runner.local.data import NodeBatches
+from topokit_trainer.runner.local.gradients import LoopGradients, VmapGradients
+from topokit_trainer.runner.local.optimizers import StackedOptimizer, group_names
+from topokit_trainer.runner.local.stacks import NodeStacks
+from topokit_trainer.runner.nodes import Nodes
 
 NODES = 8
 SCHEDULES = own_schedules(NODES, active=4)
@@ -61,7 +61,7 @@ def nodes_on_the_device(config, algorithm, engine, factory):
 )
 def test_steps_stay_on_the_device(variant, engine, monkeypatch):
     # The check for NaN before an outer step has to wait, once in all its local steps. A played GPU tests its devices.
-    monkeypatch.setattr("topokit_trainer.algorithms.outer_steps.OuterGossip._repair", lambda *_: None)
+    monkeypatch.setattr("topokit_trainer.runner.algorithms.outer_steps.OuterGossip._repair", lambda *_: None)
     config = settings(momentum=0.9, **VARIANTS[variant])
     algorithm = make_algorithm(config)
     nodes = nodes_on_the_device(

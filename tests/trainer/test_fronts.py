@@ -12,7 +12,7 @@ from elastic_sites import FOREVER
 from fronts import FEATURES, FRONTS, RANKS, by_equations, run_front
 from ranks import run_ranks
 
-from topokit_trainer.elastic.lighthouse import coordination, host_and_port
+from topokit_trainer.elastic.quorum.lighthouse import coordination, host_and_port
 
 FAST = {
     ("topokit train", "blocked pair"),

@@ -12,9 +12,9 @@ from workers import final_parameters
 
 from topokit.designer import design
 from topokit_trainer import Trainer
-from topokit_trainer.catalog import ALGORITHMS
-from topokit_trainer.local.models import cnn, mlp
-from topokit_trainer.outer.isotropy import isotropic
+from topokit_trainer.common.outer.isotropy import isotropic
+from topokit_trainer.runner.catalog import ALGORITHMS
+from topokit_trainer.runner.local.models import cnn, mlp
 
 pytestmark = [pytest.mark.gpu, pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")]
 
@@ -37,7 +37,7 @@ def run(device, schedule, make, data, optimizer=None, **changes):
 
 
 def world_on(device):
-    from topokit_trainer.ranks.world import World
+    from topokit_trainer.common.ranks.world import World
 
     return World(device=torch.device(device))
 

@@ -6,8 +6,8 @@ import pytest
 import torch
 from compressors import DTYPES, SHAPE, normal
 
-from topokit_trainer.compression import make_compressor
-from topokit_trainer.compression.bits import (
+from topokit_trainer.common.compression import make_compressor
+from topokit_trainer.common.compression.bits import (
     pack_bits,
     pack_integers,
     pack_places,
@@ -16,7 +16,7 @@ from topokit_trainer.compression.bits import (
     unpack_integers,
     unpack_places,
 )
-from topokit_trainer.compression.sparse import largest_places
+from topokit_trainer.common.compression.sparse import largest_places
 
 pytestmark = [pytest.mark.gpu, pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")]
 

@@ -13,9 +13,9 @@ from played_gpu_workers import as_a_site, as_callbacks, by_calls, by_hooks, comp
 from torch import nn
 from tree_workers import random_trees
 
-from topokit_trainer.compression import bits, make_compressor
+from topokit_trainer.common.compression import bits, make_compressor
 from topokit_trainer.elastic import ElasticMixer
-from topokit_trainer.elastic.lighthouse import coordination, host_and_port
+from topokit_trainer.elastic.quorum.lighthouse import coordination, host_and_port
 from topokit_trainer.gossip import OuterStep
 
 STREAMED = {"offload": True, "fragments": 2, "overlap": 1}

@@ -15,8 +15,8 @@ from topokit.errors import InputError, TopokitError
 from topokit.matrix import MixingMatrix
 from topokit.schedule import Schedule
 from topokit_trainer import Trainer
-from topokit_trainer.record.telemetry import read_metrics
-from topokit_trainer.search import plan_search, search_active
+from topokit_trainer.runner.record.telemetry import read_metrics
+from topokit_trainer.runner.search import plan_search, search_active
 
 PARTS = {"model": linear, "data": blobs()}
 SCHEDULE = design("teleportation", 8, active=[2], inner="ring")

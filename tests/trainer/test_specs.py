@@ -3,8 +3,8 @@
 import pytest
 
 from topokit.errors import InputError
-from topokit_trainer.option_values import parse_consensus_step, parse_trigger
-from topokit_trainer.specs import COMPRESSORS, Stage, parse_compressor
+from topokit_trainer.common.specs import COMPRESSORS, Stage, parse_compressor
+from topokit_trainer.runner.option_values import parse_consensus_step, parse_trigger
 
 GOOD = {
     "identity": [("identity", ())],

@@ -91,7 +91,7 @@ def mixer_lines(method: PlanMethod, arguments: str) -> list[str]:
 
 def callback_lines(method: PlanMethod, arguments: str, replicas: int, team: int) -> list[str]:
     """Return the lines for the Trainer of Hugging Face transformers."""
-    lines = ["from topokit_trainer.gossip.hugging_face import GossipCallback"]
+    lines = ["from topokit_trainer.callbacks.hugging_face import GossipCallback"]
     if "outer_step" in method.options or method.fragments > 1:
         lines.insert(0, "from topokit_trainer.gossip import OuterStep")
     if team > 1:

@@ -2,27 +2,34 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import lazy_loader
 
 if TYPE_CHECKING:
-    from topokit_trainer.config import TrainConfig
-    from topokit_trainer.local.data import Data
-    from topokit_trainer.loop import Trainer, train
-    from topokit_trainer.record.plots import plot_runs
-    from topokit_trainer.record.runs import Runs, compare_runs
-    from topokit_trainer.record.telemetry import RunResult
+    from topokit_trainer.runner.config import TrainConfig
+    from topokit_trainer.runner.local.data import Data
+    from topokit_trainer.runner.loop import Trainer, train
+    from topokit_trainer.runner.record.plots import plot_runs
+    from topokit_trainer.runner.record.runs import Runs, compare_runs
+    from topokit_trainer.runner.record.telemetry import RunResult
 
 __all__ = ["Data", "RunResult", "Runs", "TrainConfig", "Trainer", "compare_runs", "plot_runs", "train"]
 
 # Names are imported on first use, so the mixers do not load the runner, and the command line does not load PyTorch.
 _HOMES = {
-    "config": ["TrainConfig"],
-    "local.data": ["Data"],
-    "loop": ["Trainer", "train"],
-    "record.plots": ["plot_runs"],
-    "record.runs": ["Runs", "compare_runs"],
-    "record.telemetry": ["RunResult"],
+    "runner.config": ["TrainConfig"],
+    "runner.local.data": ["Data"],
+    "runner.loop": ["Trainer", "train"],
+    "runner.record.plots": ["plot_runs"],
+    "runner.record.runs": ["Runs", "compare_runs"],
+    "runner.record.telemetry": ["RunResult"],
 }
-__getattr__, __dir__, _ = lazy_loader.attach(__name__, ["config"], _HOMES)
+__path__.append(str(Path(__file__).parent / "compat" / "modules"))  # the released paths of modules that have moved
+__getattr__, _, _ = lazy_loader.attach(__name__, ["config"], _HOMES)
+
+
+def __dir__() -> list[str]:
+    # Without the superseded module, which would warn when a tool inspects the package.
+    return sorted(__all__)

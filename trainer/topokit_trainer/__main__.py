@@ -7,7 +7,7 @@ import sys
 # out, which is normal for idle ranks.
 os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
 try:
-    from topokit_trainer.launch.command import main
+    from topokit_trainer.runner.launch.command import main
 
     status = main()
 except KeyboardInterrupt:  # Ctrl-C was pressed during the imports

@@ -14,10 +14,10 @@ from topokit.designer import design, design_graph, design_matrix
 from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
 from topokit_trainer import Trainer
-from topokit_trainer.algorithms.ceca import sent_copy
-from topokit_trainer.algorithms.exact_diffusion import least_eigenvalue
-from topokit_trainer.algorithms.push_pull import PushPull
-from topokit_trainer.algorithms.relay import rooted_tree
+from topokit_trainer.runner.algorithms.ceca import sent_copy
+from topokit_trainer.runner.algorithms.exact_diffusion import least_eigenvalue
+from topokit_trainer.runner.algorithms.push_pull import PushPull
+from topokit_trainer.runner.algorithms.relay import rooted_tree
 
 
 def trainer_for(schedule, report=None, **changes):

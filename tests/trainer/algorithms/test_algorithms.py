@@ -25,8 +25,8 @@ from topokit.kinds import Cyclic, Drawn, Pairwise, Teleport
 from topokit.matrix import MixingMatrix
 from topokit.schedule import Schedule
 from topokit_trainer import Trainer
-from topokit_trainer.catalog import ALGORITHMS
-from topokit_trainer.outer.methods import METHODS
+from topokit_trainer.common.outer.methods import METHODS
+from topokit_trainer.runner.catalog import ALGORITHMS
 
 REPLICAS = ("choco-sgd", "sparq-sgd", "squarm-sgd")
 ON_FOUR = (*REPLICAS, "allreduce", "dsgd", "gossip-isoloco", "relay-sgd", "teleportation")  # ranks, in the fast suite

@@ -9,8 +9,8 @@ from scipy import stats
 from topokit.designer import design
 from topokit.errors import InputError
 from topokit.kinds import Pairwise
-from topokit_trainer.algorithms.pairwise.events import Clocks, waves
-from topokit_trainer.local.pace import speeds_of
+from topokit_trainer.runner.algorithms.pairwise.events import Clocks, waves
+from topokit_trainer.runner.local.pace import speeds_of
 
 EDGES = [(0, 1), (1, 2), (2, 3), (0, 3), (0, 2)]
 RATES = [0.5, 0.25, 1.0, 0.125, 2.0]

@@ -10,7 +10,7 @@ from workers import final_parameters
 
 from topokit.designer import design
 from topokit_trainer import Trainer
-from topokit_trainer.algorithms.pairwise.dynamics import dynamics_of
+from topokit_trainer.runner.algorithms.pairwise.dynamics import dynamics_of
 
 NODES, UNITS = 8, 12
 VARIANTS = {

@@ -5,8 +5,8 @@ import math
 import pytest
 import torch
 
-from topokit_trainer.algorithms.pairwise.dynamics import Dynamics
-from topokit_trainer.asynchronous.state import NodeState
+from topokit_trainer.runner.algorithms.pairwise.dynamics import Dynamics
+from topokit_trainer.runner.asynchronous.state import NodeState
 
 ACID = Dynamics(eta=0.4, alpha=0.5, alpha_tilde=1.5)
 

@@ -14,7 +14,7 @@ from workers import final_parameters, train_all
 from topokit.designer import design, design_matrix
 from topokit.errors import InputError
 from topokit_trainer import Trainer, train
-from topokit_trainer.algorithms import make_algorithm
+from topokit_trainer.runner.algorithms import make_algorithm
 
 PAGE = Path(__file__).parents[3] / "docs" / "algorithms.md"
 RING, BETA = design("ring", 6), 0.3

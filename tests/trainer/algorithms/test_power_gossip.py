@@ -11,7 +11,7 @@ from workers import final_parameters
 
 from topokit.designer import design
 from topokit_trainer import Trainer
-from topokit_trainer.algorithms.power_gossip import Blocks, HalfStep
+from topokit_trainer.runner.algorithms.power_gossip import Blocks, HalfStep
 
 
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float32])

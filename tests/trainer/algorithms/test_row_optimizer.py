@@ -6,9 +6,9 @@ import pytest
 import torch
 from torch.optim import lr_scheduler
 
-from topokit_trainer.algorithms.pairwise.row_optimizer import ElementwiseRows, advance, row_optimizer
-from topokit_trainer.local.optimizers import PerNodeOptimizer, StackedOptimizer, group_names, is_elementwise
-from topokit_trainer.local.stacks import NodeStacks
+from topokit_trainer.runner.algorithms.pairwise.row_optimizer import ElementwiseRows, advance, row_optimizer
+from topokit_trainer.runner.local.optimizers import PerNodeOptimizer, StackedOptimizer, group_names, is_elementwise
+from topokit_trainer.runner.local.stacks import NodeStacks
 
 TURNS = [[1], [0, 2], [], [2], [0, 1, 2], [1, 2], [2]]  # whose turn it is, one unit of time after the other
 

@@ -15,9 +15,9 @@ from workers import final_parameters
 from topokit.designer import design
 from topokit.errors import InputError
 from topokit_trainer import Trainer, train
-from topokit_trainer.local.data import labels_of
-from topokit_trainer.local.losses import loss_of_logits
-from topokit_trainer.record.telemetry import describe
+from topokit_trainer.runner.local.data import labels_of
+from topokit_trainer.runner.local.losses import loss_of_logits
+from topokit_trainer.runner.record.telemetry import describe
 
 
 def by_hand(table, inputs, targets):

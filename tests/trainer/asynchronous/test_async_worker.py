@@ -13,8 +13,8 @@ from ranks import mortal_ranks, run_ranks
 from topokit.designer import design
 from topokit.errors import InputError
 from topokit_trainer import TrainConfig
-from topokit_trainer.asynchronous.worker import check_real_clock
-from topokit_trainer.record.telemetry import read_metrics
+from topokit_trainer.runner.asynchronous.worker import check_real_clock
+from topokit_trainer.runner.record.telemetry import read_metrics
 
 RING = design("pairwise", 4)
 UNIT = 0.01  # seconds of a gradient: long beside what a gradient costs, so that averagings find their time

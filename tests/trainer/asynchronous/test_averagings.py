@@ -12,11 +12,11 @@ import torch.distributed as dist
 from async_workers import eventually
 from lifted import Lifted
 
-from topokit_trainer.algorithms.pairwise.dynamics import Dynamics
-from topokit_trainer.asynchronous import gossip as module
-from topokit_trainer.asynchronous.gossip import Gossip
-from topokit_trainer.asynchronous.state import NodeState
-from topokit_trainer.ranks.liveness import Peers
+from topokit_trainer.runner.algorithms.pairwise.dynamics import Dynamics
+from topokit_trainer.runner.asynchronous import gossip as module
+from topokit_trainer.runner.asynchronous.gossip import Gossip
+from topokit_trainer.runner.asynchronous.state import NodeState
+from topokit_trainer.runner.ranks.liveness import Peers
 
 ACID = Dynamics(0.3, 0.5, 1.0)
 RING = nx.cycle_graph(4)

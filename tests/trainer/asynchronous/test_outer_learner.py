@@ -5,10 +5,10 @@ import torch
 from problems import Softmax, blobs, linear, settings
 
 from topokit.designer import design
-from topokit_trainer.algorithms import make_algorithm
-from topokit_trainer.assembly import Overrides, assemble
-from topokit_trainer.asynchronous.learner import Learner
-from topokit_trainer.ranks.world import World
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.runner.algorithms import make_algorithm
+from topokit_trainer.runner.assembly import Overrides, assemble
+from topokit_trainer.runner.asynchronous.learner import Learner
 
 CONFIG = settings(algorithm="async-diloco", local_steps=3, outer_step="0.6,0.8", lr=0.2)
 

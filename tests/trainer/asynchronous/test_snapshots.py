@@ -8,11 +8,11 @@ import torch
 from topokit.designer import design
 from topokit.errors import InputError
 from topokit_trainer import TrainConfig
-from topokit_trainer.algorithms import make_algorithm
-from topokit_trainer.assembly import Overrides, assemble
-from topokit_trainer.asynchronous.recorder import Recorder, merged_log
-from topokit_trainer.asynchronous.snapshots import Snapshots
-from topokit_trainer.ranks.world import World
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.runner.algorithms import make_algorithm
+from topokit_trainer.runner.assembly import Overrides, assemble
+from topokit_trainer.runner.asynchronous.recorder import Recorder, merged_log
+from topokit_trainer.runner.asynchronous.snapshots import Snapshots
 
 
 def snapshot(rank, step, x=0.0, **other):

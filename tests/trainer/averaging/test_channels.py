@@ -15,8 +15,8 @@ from topokit.errors import InputError
 from topokit.kinds import Cyclic, Matchings, Sampled, Teleport
 from topokit.matrix import MixingMatrix
 from topokit.schedule import Schedule
-from topokit_trainer.averaging.channels import ChannelPlans, Channels, LinkEnds, require_channels
-from topokit_trainer.ranks.world import World
+from topokit_trainer.common.averaging.channels import ChannelPlans, Channels, LinkEnds, require_channels
+from topokit_trainer.common.ranks.world import World
 
 ROUNDS = 100  # in which edges of random schedules that are not always open together are seen apart
 

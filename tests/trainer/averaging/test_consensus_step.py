@@ -11,9 +11,9 @@ from torch import nn
 
 from topokit.designer import design, design_matrix
 from topokit_trainer import Trainer
-from topokit_trainer.algorithms import compressed
-from topokit_trainer.averaging.compressed import STEPS, _smaller, theoretical_step
-from topokit_trainer.ranks.process_group import open_world
+from topokit_trainer.common.averaging.compressed import STEPS, _smaller, theoretical_step
+from topokit_trainer.runner.algorithms import compressed
+from topokit_trainer.runner.ranks.process_group import open_world
 
 RING = design("ring", 6)
 
@@ -63,7 +63,7 @@ def test_no_other_step_is_much_better_than_the_tuned_one():
 
 
 def test_it_depends_on_nothing_but_schedule_model_and_compressor(monkeypatch):
-    monkeypatch.setattr("topokit_trainer.averaging.compressed.ROUNDS", (12, 12))
+    monkeypatch.setattr("topokit_trainer.common.averaging.compressed.ROUNDS", (12, 12))
     assert tuned(schedule=design("complete", 4, weights="uniform"), compressor="identity") == 1
     first = tuned()
     torch.manual_seed(1)
@@ -83,7 +83,9 @@ class Matrix(nn.Module):
 
 @pytest.mark.slow
 def test_where_less_of_the_model_is_said_the_step_is_smaller(monkeypatch):
-    monkeypatch.setattr("topokit_trainer.averaging.compressed.NUMBERS", 1 << 14)  # a matrix with a side of some 45
+    monkeypatch.setattr(
+        "topokit_trainer.common.averaging.compressed.NUMBERS", 1 << 14
+    )  # a matrix with a side of some 45
     config, found = settings(algorithm="choco-sgd", compressor="low-rank:1", consensus_step="tuned"), {}
     for side in (30, 120):
         trainer = Trainer(design("ring", 8), config, model=lambda side=side: Matrix(side), data=blobs())

@@ -20,16 +20,16 @@ from topokit.designer import design
 from topokit.errors import InputError
 from topokit.trees import Tree
 from topokit.trees.gather import gather_routes, gather_uploads
-from topokit_trainer.averaging.engine import RoundEngine
-from topokit_trainer.averaging.gather import SparseGather
-from topokit_trainer.averaging.interface import ExchangeBlock
-from topokit_trainer.compression import make_compressor
+from topokit_trainer.common.averaging.engine import RoundEngine
+from topokit_trainer.common.averaging.gather import SparseGather
+from topokit_trainer.common.averaging.interface import ExchangeBlock
+from topokit_trainer.common.compression import make_compressor
+from topokit_trainer.common.outer import OuterSteps
+from topokit_trainer.common.parameters.layout import Layout
+from topokit_trainer.common.parameters.rows import ParameterRows
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.transport.exchange import Exchange
 from topokit_trainer.gossip import GossipMixer, OuterStep
-from topokit_trainer.outer import OuterSteps
-from topokit_trainer.parameters.layout import Layout
-from topokit_trainer.parameters.rows import ParameterRows
-from topokit_trainer.ranks.world import World
-from topokit_trainer.transport.exchange import Exchange
 
 
 @pytest.mark.parametrize("method", ["sparseloco", "sparse-isoloco"])
@@ -63,7 +63,7 @@ def test_a_node_at_rest_is_no_sender_and_a_model_at_rest_stays(dtype):
 
 
 def test_a_large_embedding_is_streamed_in_ranges_of_rows_and_unused_rows_stay(monkeypatch):
-    monkeypatch.setattr("topokit_trainer.parameters.layout.BLOCK", 5000)
+    monkeypatch.setattr("topokit_trainer.common.parameters.layout.BLOCK", 5000)
     model = nn.Embedding(211, 70, dtype=torch.float64)
     nn.init.zeros_(model.weight)
     rows = ParameterRows(model.parameters())

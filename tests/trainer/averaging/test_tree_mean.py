@@ -20,9 +20,9 @@ from tree_workers import (
 from workers import final_parameters
 
 from topokit.designer import design
-from topokit_trainer.algorithms import algorithm_for
+from topokit_trainer.common.parameters.layout import BLOCK, Layout, ParameterEntry
 from topokit_trainer.gossip import OuterStep
-from topokit_trainer.parameters.layout import BLOCK, Layout, ParameterEntry
+from topokit_trainer.runner.algorithms import algorithm_for
 
 WIDTH, TURNS = 200, 3
 

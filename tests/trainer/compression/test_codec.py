@@ -7,10 +7,10 @@ import torch
 from compressors import normal, round_trip
 from torch import nn
 
-from topokit_trainer.algorithms.compressed import pieces_of
-from topokit_trainer.compression import Codec, make_compressor
-from topokit_trainer.compression.codec import drawn_seeds
-from topokit_trainer.local.stacks import NodeStacks
+from topokit_trainer.common.compression import Codec, make_compressor
+from topokit_trainer.common.compression.codec import drawn_seeds
+from topokit_trainer.runner.algorithms.compressed import pieces_of
+from topokit_trainer.runner.local.stacks import NodeStacks
 
 
 def stacks():

@@ -8,8 +8,8 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from topokit_trainer.compression import bits as module
-from topokit_trainer.compression.bits import bytes_of, numbers_of, pack_places, places_bits, unpack_places
+from topokit_trainer.common.compression import bits as module
+from topokit_trainer.common.compression.bits import bytes_of, numbers_of, pack_places, places_bits, unpack_places
 
 
 @pytest.fixture(params=["numpy", "torch"])

@@ -6,7 +6,7 @@ import torch
 from compressors import DTYPES, EACH, SHAPE, UNIT, normal, round_trip, stable
 from grids import grid
 
-from topokit_trainer.compression import bits, make_compressor, quantize, sparse
+from topokit_trainer.common.compression import bits, make_compressor, quantize, sparse
 
 LONG = ["identity", "fp16", "sign", "qsgd:4,32", "top-k:0.07+sign", "rand-k:0.1", "low-rank:3"]
 

@@ -8,9 +8,9 @@ import pytest
 import torch
 from compressors import DTYPES, EACH, EXACT, RANDOM, SHAPE, UNIT, by_hand, bytes_by_hand, normal, round_trip
 
-from topokit_trainer.compression import make_compressor
-from topokit_trainer.compression.sparse import drawn_places
-from topokit_trainer.local.seeding import keyed_seed
+from topokit_trainer.common.compression import make_compressor
+from topokit_trainer.common.compression.sparse import drawn_places
+from topokit_trainer.common.seeding import keyed_seed
 
 
 @pytest.mark.parametrize("text", EXACT + RANDOM)

@@ -10,10 +10,10 @@ from sparse_oracle import sent_by
 
 from topokit.errors import TopokitError
 from topokit.trees import gather, sparse_message_bytes
-from topokit_trainer.compression import tiles
-from topokit_trainer.compression.codec import Piece
-from topokit_trainer.compression.sparse_codec import SparseCodec
-from topokit_trainer.specs import Sparsity
+from topokit_trainer.common.compression import tiles
+from topokit_trainer.common.compression.codec import Piece
+from topokit_trainer.common.compression.sparse_codec import SparseCodec
+from topokit_trainer.common.specs import Sparsity
 
 SHAPES = [(), (1,), (0, 5), (67, 131), (8, 768), (768, 8), (4099,), (6, 5, 3, 3), (1, 70, 65), (130, 1), (128, 64)]
 GAP = 3  # columns between two tensors
@@ -83,7 +83,7 @@ def test_random_shapes_and_settings_round_trip(seed):
 def test_the_selection_for_gpus_and_in_small_bands_is_the_same(monkeypatch, kind, density):
     monkeypatch.setattr(tiles, "on_cpu", lambda _: False)
     monkeypatch.setattr(tiles, "BAND", 4096)
-    monkeypatch.setattr("topokit_trainer.compression.sparse_codec.tiling_of", tiles.tiling_of.__wrapped__)
+    monkeypatch.setattr("topokit_trainer.common.compression.sparse_codec.tiling_of", tiles.tiling_of.__wrapped__)
     shapes = [(200, 140), (9000,)]
     x = numbers(kind, np.random.default_rng(1), (2, pieces_of(shapes)[1]))
     check_round_trip(shapes, torch.from_numpy(x), density, 2)

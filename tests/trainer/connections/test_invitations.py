@@ -8,8 +8,8 @@ import traceback
 import pytest
 
 from topokit.errors import InputError
-from topokit_trainer.connections.addresses import interfaces_for, split_address
-from topokit_trainer.connections.invitation import Invitation, kept_invitation
+from topokit_trainer.elastic.connections.addresses import interfaces_for, split_address
+from topokit_trainer.elastic.connections.invitation import Invitation, kept_invitation
 
 INVITATION = Invitation(("oslo.example.org", 29510), bytes(range(100, 120)))
 TEXT = INVITATION.text()

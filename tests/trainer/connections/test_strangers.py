@@ -11,10 +11,17 @@ from contextlib import ExitStack, closing
 import pytest
 from invited import LOOPBACK, WAIT, Loopback, answer_to, framed, read
 
-from topokit_trainer.connections import connection, listener, routes, tunnel
-from topokit_trainer.connections.invitation import Invitation
-from topokit_trainer.connections.messages import ACCEPTED, LONGEST_GREETING, LONGEST_REQUEST, Call, Greeting, Request
-from topokit_trainer.connections.tls import tls_of
+from topokit_trainer.elastic.connections import connection, listener, routes, tunnel
+from topokit_trainer.elastic.connections.invitation import Invitation
+from topokit_trainer.elastic.connections.messages import (
+    ACCEPTED,
+    LONGEST_GREETING,
+    LONGEST_REQUEST,
+    Call,
+    Greeting,
+    Request,
+)
+from topokit_trainer.elastic.connections.tls import tls_of
 
 MODEL = random.Random(0).randbytes(100_000)
 FETCH = Greeting(purpose="fetch", name="b")

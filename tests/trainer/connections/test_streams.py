@@ -13,13 +13,13 @@ import pytest
 from invited import LOOPBACK, WAIT, Loopback, read
 
 from topokit.errors import InputError
-from topokit_trainer.connections import downloads, meetings, routes, width
-from topokit_trainer.connections.connection import in_background
-from topokit_trainer.connections.invitation import Invitation
-from topokit_trainer.connections.listener import Listener
-from topokit_trainer.connections.messages import ACCEPTED, Request
-from topokit_trainer.connections.routes import Peer
-from topokit_trainer.connections.uploads import END, FRAME, LARGEST_FRAME
+from topokit_trainer.elastic.connections import downloads, meetings, routes, width
+from topokit_trainer.elastic.connections.connection import in_background
+from topokit_trainer.elastic.connections.invitation import Invitation
+from topokit_trainer.elastic.connections.listener import Listener
+from topokit_trainer.elastic.connections.messages import ACCEPTED, Request
+from topokit_trainer.elastic.connections.routes import Peer
+from topokit_trainer.elastic.connections.uploads import END, FRAME, LARGEST_FRAME
 
 DATA = random.Random(0).randbytes(1 << 20)
 

@@ -19,9 +19,9 @@ from ranks import run_ranks
 from topokit.errors import CheckError, InputError, TopokitError
 from topokit_cli.main import main
 from topokit_trainer.elastic import ElasticMixer
-from topokit_trainer.elastic.lighthouse import coordination, host_and_port
-from topokit_trainer.elastic.quorum import read_log
-from topokit_trainer.elastic.replay import REPLAY
+from topokit_trainer.elastic.quorum.entries import read_log
+from topokit_trainer.elastic.quorum.lighthouse import coordination, host_and_port
+from topokit_trainer.elastic.quorum.replay import REPLAY
 from topokit_trainer.gossip import OuterStep
 
 needs_torchft = pytest.mark.skipif(not find_spec("torchft"), reason="needs the extra elastic")
@@ -90,7 +90,7 @@ def test_a_slow_site_a_joiner_and_a_lost_message(lighthouse, tmp_path):
     ids=lambda outer: outer.method,
 )
 def test_on_equal_data_a_joiner_stays_equal_to_a_site_alone(lighthouse, monkeypatch, outer):
-    monkeypatch.setattr("topokit_trainer.elastic.batches.samples_of", lambda *_: [0, 1, 2, 3])
+    monkeypatch.setattr("topokit_trainer.elastic.data.batches.samples_of", lambda *_: [0, 1, 2, 3])
     found = together({"a": {}, "b": {}}, steps=15, outer=outer, hook=fall_behind, lighthouse=lighthouse(2))
     assert_allclose(found["b"]["weights"], train("a", 15, outer=outer)["weights"], atol=1e-12)
 

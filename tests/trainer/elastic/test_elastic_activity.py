@@ -10,7 +10,7 @@ from elastic_threads import EVERY, run_sites, two_layers
 
 from topokit.errors import InputError
 from topokit_trainer.elastic import ElasticMixer
-from topokit_trainer.elastic.quorum import read_log
+from topokit_trainer.elastic.quorum.entries import read_log
 
 
 def test_the_log_has_losses_seconds_and_bytes(tmp_path):

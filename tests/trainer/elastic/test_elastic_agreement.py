@@ -14,9 +14,10 @@ from torch import nn
 
 from topokit.errors import InputError
 from topokit_cli.main import main
-from topokit_trainer.elastic import ElasticMixer, admission
-from topokit_trainer.elastic.quorum import SiteReport
-from topokit_trainer.outer import OuterStep
+from topokit_trainer.common.outer import OuterStep
+from topokit_trainer.elastic import ElasticMixer
+from topokit_trainer.elastic.protocol import admission
+from topokit_trainer.elastic.quorum.reports import SiteReport
 
 
 @pytest.fixture(autouse=True)

@@ -15,9 +15,10 @@ from torch.utils.data import DataLoader, IterableDataset, WeightedRandomSampler
 
 from topokit.errors import InputError
 from topokit_trainer.elastic import ElasticMixer
-from topokit_trainer.elastic.loaders import IndexedSource, StreamSource
-from topokit_trainer.elastic.quorum import Quorum, SiteReport
-from topokit_trainer.elastic.shares import Shares
+from topokit_trainer.elastic.data.loaders import IndexedSource, StreamSource
+from topokit_trainer.elastic.quorum.reports import SiteReport
+from topokit_trainer.elastic.quorum.roles import Quorum
+from topokit_trainer.elastic.site.shares import Shares
 
 SAMPLES = 1000
 STEPS = 24

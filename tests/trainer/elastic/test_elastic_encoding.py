@@ -13,11 +13,11 @@ import numpy as np
 import pytest
 import torch
 
-from topokit_trainer.connections.endpoint import Endpoint
-from topokit_trainer.connections.routes import Peer
-from topokit_trainer.transport import encoding
-from topokit_trainer.transport.fetching import Inflow, Source, fetch
-from topokit_trainer.transport.outbox import Outbox
+from topokit_trainer.elastic.connections.endpoint import Endpoint
+from topokit_trainer.elastic.connections.routes import Peer
+from topokit_trainer.elastic.transfers import encoding
+from topokit_trainer.elastic.transfers.fetching import Inflow, Source, fetch
+from topokit_trainer.elastic.transfers.outbox import Outbox
 
 VALUE = {
     "numbers": [1, -0.5, float("inf"), 2**70, True, None, 1j, "text", b"\x00\xff"],

@@ -30,14 +30,15 @@ from sparse_oracle import sparse_round
 from torch import nn
 
 from topokit.network import Host, Link, Network
-from topokit_trainer.connections.downloads import AHEAD
-from topokit_trainer.elastic import joining, participant, repair
-from topokit_trainer.elastic.quorum import Quorum, read_log
+from topokit_trainer.common.outer import slow_weights as outer_steps
+from topokit_trainer.common.outer.methods import METHODS
+from topokit_trainer.elastic.connections.downloads import AHEAD
+from topokit_trainer.elastic.protocol import joining, participant, repair
+from topokit_trainer.elastic.quorum.entries import read_log
+from topokit_trainer.elastic.quorum.roles import Quorum
+from topokit_trainer.elastic.transfers.encoding import PIECE
+from topokit_trainer.elastic.transfers.outbox import Outbox
 from topokit_trainer.gossip import OuterStep
-from topokit_trainer.outer import slow_weights as outer_steps
-from topokit_trainer.outer.methods import METHODS
-from topokit_trainer.transport.encoding import PIECE
-from topokit_trainer.transport.outbox import Outbox
 
 COMPRESSORS = (None, "bf16", "fp16", "int:4", "qsgd:16", "sign", "top-k:0.25", "rand-k:0.25", "low-rank:2")
 DIAGONAL = (("isoloco", "int:4"), ("gasloc", "low-rank:2"), ("isotropic", "rand-k:0.25"))

@@ -11,8 +11,8 @@ from elastic_threads import EVERY, assert_replays, run_sites, socket_reads, two_
 from grids import for_missing_pairs
 from numpy.testing import assert_allclose, assert_array_equal
 
+from topokit_trainer.common.outer.methods import METHODS
 from topokit_trainer.gossip import OuterStep
-from topokit_trainer.outer.methods import METHODS
 
 COMPRESSORS = (None, "bf16", "fp16", "int:4", "qsgd:16", "sign", "top-k:0.25", "rand-k:0.25", "low-rank:8")
 DTYPES = ("float32", "bfloat16", "float16", "float64")

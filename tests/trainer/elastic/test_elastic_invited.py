@@ -21,18 +21,19 @@ from ranks import run_ranks
 from topokit.errors import InputError
 from topokit_cli import lighthouse as command
 from topokit_cli.main import main
-from topokit_trainer.connections import routes
-from topokit_trainer.connections.addresses import joined_address
-from topokit_trainer.connections.connection import dial
-from topokit_trainer.connections.invitation import Invitation
-from topokit_trainer.connections.messages import Greeting, Request
-from topokit_trainer.connections.routes import Peer
-from topokit_trainer.connections.tls import tls_of
-from topokit_trainer.elastic import access, schedules
-from topokit_trainer.elastic.access import Access
-from topokit_trainer.elastic.lighthouse import coordination, host_and_port
-from topokit_trainer.elastic.quorum import read_log
-from topokit_trainer.transport.outbox import Outbox
+from topokit_trainer.elastic.connections import routes
+from topokit_trainer.elastic.connections.addresses import joined_address
+from topokit_trainer.elastic.connections.connection import dial
+from topokit_trainer.elastic.connections.invitation import Invitation
+from topokit_trainer.elastic.connections.messages import Greeting, Request
+from topokit_trainer.elastic.connections.routes import Peer
+from topokit_trainer.elastic.connections.tls import tls_of
+from topokit_trainer.elastic.quorum.entries import read_log
+from topokit_trainer.elastic.quorum.lighthouse import coordination, host_and_port
+from topokit_trainer.elastic.routing import schedules
+from topokit_trainer.elastic.site import access
+from topokit_trainer.elastic.site.access import Access
+from topokit_trainer.elastic.transfers.outbox import Outbox
 
 pytestmark = pytest.mark.skipif(not find_spec("torchft"), reason="needs the extra elastic")
 

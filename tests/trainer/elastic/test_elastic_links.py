@@ -7,7 +7,7 @@ import torch
 from topokit.errors import InputError
 from topokit.network import Network
 from topokit_trainer.elastic import ElasticMixer
-from topokit_trainer.elastic.replay import REPLAY
+from topokit_trainer.elastic.quorum.replay import REPLAY
 
 EACH_PAIR_ONCE = """from,to,bandwidth,latency
 a,b,1Mbit/s,1ms

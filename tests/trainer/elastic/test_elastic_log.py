@@ -8,10 +8,13 @@ import torch
 from elastic_threads import EVERY, Killed, are_equal, assert_replays, run_sites
 
 from topokit_cli.main import main
-from topokit_trainer.elastic import joining, rerouting
-from topokit_trainer.elastic.log import LogFile, LogFollower
-from topokit_trainer.elastic.quorum import RECENT_LINES, Entry, Quorum, SiteReport, read_log
-from topokit_trainer.transport import encoding
+from topokit_trainer.elastic.protocol import joining
+from topokit_trainer.elastic.quorum.entries import RECENT_LINES, Entry, read_log
+from topokit_trainer.elastic.quorum.log import LogFile, LogFollower
+from topokit_trainer.elastic.quorum.reports import SiteReport
+from topokit_trainer.elastic.quorum.roles import Quorum
+from topokit_trainer.elastic.routing import rerouting
+from topokit_trainer.elastic.transfers import encoding
 
 
 @pytest.fixture

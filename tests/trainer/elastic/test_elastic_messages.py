@@ -2,7 +2,7 @@
 
 from tqdm.auto import tqdm
 
-from topokit_trainer.messages import logger
+from topokit_trainer.common.messages import logger
 
 
 def test_a_message_does_not_stick_to_a_progress_bar(capsys):

@@ -13,12 +13,13 @@ from elastic_sites import FOREVER, train
 from invited import LOOPBACK, WAIT, Loopback
 
 from topokit.errors import TopokitError
-from topokit_trainer.connections import registration
-from topokit_trainer.connections.addresses import joined_address
-from topokit_trainer.connections.invitation import Invitation
-from topokit_trainer.elastic import access, lighthouse
-from topokit_trainer.elastic.lighthouse import Lighthouse, coordination, host_and_port
-from topokit_trainer.elastic.quorum import SiteReport
+from topokit_trainer.elastic.connections import registration
+from topokit_trainer.elastic.connections.addresses import joined_address
+from topokit_trainer.elastic.connections.invitation import Invitation
+from topokit_trainer.elastic.quorum import lighthouse
+from topokit_trainer.elastic.quorum.lighthouse import Lighthouse, coordination, host_and_port
+from topokit_trainer.elastic.quorum.reports import SiteReport
+from topokit_trainer.elastic.site import access
 
 pytestmark = pytest.mark.skipif(not find_spec("torchft"), reason="needs the extra elastic")
 

@@ -6,8 +6,8 @@ import weakref
 import pytest
 import torch
 
-from topokit_trainer.transport import encoding
-from topokit_trainer.transport.outbox import Outbox
+from topokit_trainer.elastic.transfers import encoding
+from topokit_trainer.elastic.transfers.outbox import Outbox
 
 
 @pytest.mark.parametrize("what", ["layers", "stream/gossip/b"])

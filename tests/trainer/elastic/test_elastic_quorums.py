@@ -7,9 +7,10 @@ from torch import nn
 from topokit.errors import InputError
 from topokit.network import Host, Link, Network
 from topokit_trainer.elastic import ElasticMixer
-from topokit_trainer.elastic.quorum import FINISHED, Quorum, SiteReport
-from topokit_trainer.elastic.schedules import QuorumSchedules, schedule_of
-from topokit_trainer.elastic.shares import Shares, samples_of
+from topokit_trainer.elastic.quorum.reports import FINISHED, SiteReport
+from topokit_trainer.elastic.quorum.roles import Quorum
+from topokit_trainer.elastic.routing.schedules import QuorumSchedules, schedule_of
+from topokit_trainer.elastic.site.shares import Shares, samples_of
 
 
 def report(site, **fields):

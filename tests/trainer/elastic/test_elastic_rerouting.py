@@ -12,11 +12,13 @@ from elastic_threads import EVERY, LR, are_equal, assert_replays, events, run_si
 
 from topokit.network import Host, Link, Network
 from topokit.trees import Tree, even_trees
-from topokit_trainer.elastic.activity import Activity
-from topokit_trainer.elastic.links import relayed_pairs
-from topokit_trainer.elastic.quorum import Entry, Quorum, SiteReport, Transfer, read_log
-from topokit_trainer.elastic.rerouting import Rerouter
-from topokit_trainer.elastic.schedules import QuorumSchedules
+from topokit_trainer.elastic.monitoring.activity import Activity
+from topokit_trainer.elastic.quorum.entries import Entry, read_log
+from topokit_trainer.elastic.quorum.reports import SiteReport, Transfer
+from topokit_trainer.elastic.quorum.roles import Quorum
+from topokit_trainer.elastic.routing.links import relayed_pairs
+from topokit_trainer.elastic.routing.rerouting import Rerouter
+from topokit_trainer.elastic.routing.schedules import QuorumSchedules
 
 SIZE = 10**7
 RATE = 1e6
@@ -167,7 +169,7 @@ def test_a_resumed_run_remembers_a_slow_link_that_its_trees_no_longer_use():
 
 
 def test_a_bad_successor_of_adapted_trees_is_not_replaced_by_default_trees_that_are_worse(monkeypatch):
-    monkeypatch.setattr("topokit_trainer.elastic.rerouting.CATCH_UP", 3)  # so that the slow link is forgotten
+    monkeypatch.setattr("topokit_trainer.elastic.routing.rerouting.CATCH_UP", 3)  # so that the slow link is forgotten
     run = Simulation("abc")
     before = run.rounds(8, one_is_very_slow)
     run.resume()
@@ -302,5 +304,5 @@ def test_a_joiner_and_a_replay_use_the_trees_of_the_reports(slow_link, tmp_path,
     assert {"".join(found.sites) for found in routes if found} == {"abc", "abcd"}
     assert not any("got no" in event for event in events(tmp_path))
     assert are_equal(sites.values(), 7 * EVERY)
-    monkeypatch.setattr("topokit_trainer.elastic.rerouting.pack_trees", None)  # a replay needs no solver
+    monkeypatch.setattr("topokit_trainer.elastic.routing.rerouting.pack_trees", None)  # a replay needs no solver
     assert_replays(tmp_path, sites, **options)

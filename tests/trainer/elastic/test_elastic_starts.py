@@ -10,7 +10,7 @@ from elastic_threads import EVERY, WAIT, Killed, are_equal, assert_replays, even
 from numpy.testing import assert_array_equal
 
 from topokit_cli.main import main
-from topokit_trainer.elastic import joining
+from topokit_trainer.elastic.protocol import joining
 
 WIDE = partial(two_layers, 100)
 WIDE_BYTES = 4 * 2 * (100 * 100 + 100)

@@ -10,9 +10,9 @@ import pytest
 import torch
 from elastic_threads import run_sites, two_layers
 
-from topokit_trainer.elastic import joining
-from topokit_trainer.elastic.templates import Templates
-from topokit_trainer.transport import encoding
+from topokit_trainer.elastic.protocol import joining
+from topokit_trainer.elastic.protocol.templates import Templates
+from topokit_trainer.elastic.transfers import encoding
 
 LARGE = torch.zeros(10_000)
 

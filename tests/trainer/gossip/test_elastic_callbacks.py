@@ -10,7 +10,7 @@ from ranks import run_ranks
 
 from topokit.errors import InputError
 from topokit_trainer.callbacks.options import fixed_rank_options, joins_run
-from topokit_trainer.elastic.quorum import read_log
+from topokit_trainer.elastic.quorum.entries import read_log
 
 LOADED = {"transformers": "transformers.trainer", "lightning": "lightning.pytorch"}
 STEPS = 24

@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader
 from topokit.errors import InputError
 from topokit_trainer.callbacks.elastic_site import ElasticSite, SharedLoader
 from topokit_trainer.callbacks.options import fixed_rank_options
-from topokit_trainer.elastic import schedules
+from topokit_trainer.elastic.routing import schedules
 
 SITE = {"schedule": "tree-packing", "every": 3, "lighthouse": "127.0.0.1:9", "site": "a"}
 DATA = [{"number": number} for number in range(40)]
@@ -50,7 +50,7 @@ class Model(nn.Module):
 
 def hugging_face(folder, model, site=SITE, samples=40, **arguments):
     transformers = pytest.importorskip("transformers")
-    from topokit_trainer.gossip.hugging_face import GossipCallback
+    from topokit_trainer.callbacks.hugging_face import GossipCallback
 
     defaults = {"use_cpu": True, "disable_tqdm": True, "report_to": [], "per_device_train_batch_size": 2}
     arguments = transformers.TrainingArguments(str(folder), **defaults | arguments)
@@ -61,7 +61,7 @@ def hugging_face(folder, model, site=SITE, samples=40, **arguments):
 
 def fit_with_lightning(folder, model, site=SITE, interval="step", checkpoint=None, callbacks=(), **arguments):
     lightning = pytest.importorskip("lightning.pytorch")
-    from topokit_trainer.gossip.lightning import GossipCallback
+    from topokit_trainer.callbacks.lightning import GossipCallback
 
     class Module(lightning.LightningModule):
         def __init__(self):

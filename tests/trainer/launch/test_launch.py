@@ -16,15 +16,15 @@ from workers import train_on
 from topokit.designer import design
 from topokit.errors import InputError, TopokitError
 from topokit_cli.main import main
-from topokit_trainer.config import TrainConfig
+from topokit_trainer.common.ranks.error_file import record_errors
+from topokit_trainer.common.ranks.run_store import launcher_store
+from topokit_trainer.common.ranks.world import BrokenOffError
 from topokit_trainer.gossip import GossipMixer
-from topokit_trainer.launch.command import main as run_rank
-from topokit_trainer.launch.rank_processes import RankProcesses
-from topokit_trainer.loop import train
-from topokit_trainer.ranks.error_file import record_errors
-from topokit_trainer.ranks.run_store import launcher_store
-from topokit_trainer.ranks.world import BrokenOffError
-from topokit_trainer.record.telemetry import how_to_resume
+from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.launch.command import main as run_rank
+from topokit_trainer.runner.launch.rank_processes import RankProcesses
+from topokit_trainer.runner.loop import train
+from topokit_trainer.runner.record.telemetry import how_to_resume
 
 SETTINGS = {"steps": 40, "eval_every": 20, "batch_size": 4, "dtype": "float64", "gradients": "loop", "device": "cpu"}
 OPTIONS = options_of(SETTINGS)

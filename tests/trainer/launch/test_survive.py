@@ -17,10 +17,10 @@ from ranks import start_server
 from topokit.designer import design
 from topokit.errors import InputError, TopokitError
 from topokit_cli.main import main
-from topokit_trainer.config import TrainConfig
-from topokit_trainer.launch import forked, launcher
-from topokit_trainer.launch.forked import start_program
-from topokit_trainer.launch.launcher import Launcher, Survival, survival_of
+from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.launch import forked, launcher
+from topokit_trainer.runner.launch.forked import start_program
+from topokit_trainer.runner.launch.launcher import Launcher, Survival, survival_of
 
 LINUX = pytest.mark.skipif(sys.platform != "linux", reason="the states of processes are read from /proc")
 pytestmark = pytest.mark.dist

@@ -7,8 +7,8 @@ from launched import python
 
 from topokit.designer import design
 from topokit.errors import InputError
-from topokit_trainer.config import TrainConfig
-from topokit_trainer.launch.launcher import start_ranks
+from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.launch.launcher import start_ranks
 
 HIDDEN = """
 import os, signal, socket, sys

@@ -15,7 +15,7 @@ from torch.utils.data import Dataset, IterableDataset, Subset, TensorDataset
 from topokit.designer import design
 from topokit.errors import InputError
 from topokit_trainer import Data, TrainConfig, Trainer
-from topokit_trainer.local.data import (
+from topokit_trainer.runner.local.data import (
     NodeBatches,
     dirichlet_partition,
     given_data,
@@ -192,7 +192,7 @@ def test_digits_are_those_of_scikit_learn(monkeypatch, found):
     from sklearn.datasets import load_digits
 
     if not found:  # as in a release that keeps its files elsewhere
-        monkeypatch.setattr("topokit_trainer.local.data.find_spec", lambda name: None)
+        monkeypatch.setattr("topokit_trainer.runner.local.data.find_spec", lambda name: None)
     data, bunch = load_data(TrainConfig()), load_digits()
     assert (len(data.train), len(data.test)) == (1437, 360)
     assert (data.sample_shape, data.classes) == ((1, 8, 8), 10)

@@ -16,9 +16,9 @@ from workers import final_parameters
 from topokit.designer import design
 from topokit.errors import InputError
 from topokit_trainer import Trainer
-from topokit_trainer.local.gradients import LoopGradients, VmapGradients, _measure, choose_engine
-from topokit_trainer.local.models import cnn, mlp
-from topokit_trainer.local.stacks import NodeStacks, model_traits
+from topokit_trainer.runner.local.gradients import LoopGradients, VmapGradients, _measure, choose_engine
+from topokit_trainer.runner.local.models import cnn, mlp
+from topokit_trainer.runner.local.stacks import NodeStacks, model_traits
 
 ROWS = 3
 
@@ -162,11 +162,11 @@ def test_whole_runs_agree(name):
 def test_auto_takes_the_faster_and_says_so(monkeypatch):
     stacks, batch = problem(*MODELS["mlp"])
     before = stacks.stacks[0].detach().clone()
-    monkeypatch.setattr("topokit_trainer.local.gradients._measure", _measure)  # which other tests do without
+    monkeypatch.setattr("topokit_trainer.runner.local.gradients._measure", _measure)  # which other tests do without
     assert choose("auto", stacks, batch)[1].startswith("measured: vmap ")
     for faster in ("vmap", "loop"):
         seconds = {"vmap": 0.002, "loop": 0.002} | {faster: 0.001}
-        monkeypatch.setattr("topokit_trainer.local.gradients._measure", lambda *_, given=seconds: given)
+        monkeypatch.setattr("topokit_trainer.runner.local.gradients._measure", lambda *_, given=seconds: given)
         engine, why = choose("auto", stacks, batch)
         assert engine.name == faster
         assert why == f"measured: vmap {1e3 * seconds['vmap']} ms, loop {1e3 * seconds['loop']} ms per step"

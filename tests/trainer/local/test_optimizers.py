@@ -14,8 +14,8 @@ from workers import final_parameters
 from topokit.designer import design
 from topokit.errors import InputError
 from topokit_trainer import Trainer
-from topokit_trainer.local.optimizers import PerNodeOptimizer, StackedOptimizer, group_names, is_elementwise
-from topokit_trainer.local.stacks import NodeStacks
+from topokit_trainer.runner.local.optimizers import PerNodeOptimizer, StackedOptimizer, group_names, is_elementwise
+from topokit_trainer.runner.local.stacks import NodeStacks
 
 NODES, STEPS = 4, 5
 

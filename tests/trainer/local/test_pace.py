@@ -12,9 +12,9 @@ from workers import train_all
 from topokit.designer import design
 from topokit.errors import InputError
 from topokit_trainer import TrainConfig, Trainer
-from topokit_trainer.local import pace as paces
-from topokit_trainer.local.pace import Pace, pace_of
-from topokit_trainer.ranks.world import World
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.runner.local import pace as paces
+from topokit_trainer.runner.local.pace import Pace, pace_of
 
 RUN = {"steps": 8, "eval_every": 8, "batch_size": 8, "checkpoint_every": 0, "device": "cpu"}
 

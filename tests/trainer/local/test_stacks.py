@@ -8,7 +8,7 @@ from torch import nn
 from torch.nn.utils import parameters_to_vector
 
 from topokit.errors import InputError
-from topokit_trainer.local.stacks import NodeStacks, model_traits
+from topokit_trainer.runner.local.stacks import NodeStacks, model_traits
 
 
 def names(model):

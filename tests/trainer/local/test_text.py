@@ -7,9 +7,9 @@ from problems import settings
 from topokit.designer import design
 from topokit.errors import InputError
 from topokit_trainer import TrainConfig, Trainer, train
-from topokit_trainer.local.data import labels_of, load_data
-from topokit_trainer.local.text import TESTED, read_texts
-from topokit_trainer.record.plots import plot_details
+from topokit_trainer.runner.local.data import labels_of, load_data
+from topokit_trainer.runner.local.text import TESTED, read_texts
+from topokit_trainer.runner.record.plots import plot_details
 
 PARTS = {
     "tragedies/one.txt": ("Où sont les neiges d'antan?\n" * 12, "utf-8"),

@@ -10,10 +10,10 @@ from mixer_workers import COLUMNS, bad_batch, run_all
 from uneven_loops import loop
 
 from topokit import design
+from topokit_trainer.common.mixing.finite import FiniteOnly, mark_
+from topokit_trainer.common.mixing.operators import MixingOperator
+from topokit_trainer.common.mixing.rounds import RoundPlan, Route
 from topokit_trainer.gossip import OuterStep
-from topokit_trainer.mixing.finite import FiniteOnly, mark_
-from topokit_trainer.mixing.operators import MixingOperator
-from topokit_trainer.mixing.rounds import RoundPlan, Route
 
 OUTER = {"every": 2, "outer": "gossip-diloco"}
 CASES = {  # and the round before which rank 1 is not finite

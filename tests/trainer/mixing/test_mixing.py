@@ -12,9 +12,9 @@ import torch
 from compressors import normal
 from numpy.typing import NDArray
 
-from topokit_trainer.mixing import cpu_kernels as mixing_kernel
-from topokit_trainer.mixing import operators as mixing
-from topokit_trainer.mixing.operators import MixingOperator
+from topokit_trainer.common.mixing import cpu_kernels as mixing_kernel
+from topokit_trainer.common.mixing import operators as mixing
+from topokit_trainer.common.mixing.operators import MixingOperator
 
 Matrix = NDArray[np.float64]
 
@@ -140,8 +140,8 @@ def test_rounding_moves_the_mean_less_than_the_plain_product_does(dtype, most, b
 
 
 def test_without_numba(monkeypatch):
-    monkeypatch.delattr("topokit_trainer.mixing.cpu_kernels")
-    monkeypatch.setitem(sys.modules, "topokit_trainer.mixing.cpu_kernels", None)
+    monkeypatch.delattr("topokit_trainer.common.mixing.cpu_kernels")
+    monkeypatch.setitem(sys.modules, "topokit_trainer.common.mixing.cpu_kernels", None)
     mixing.cpu_kernels.cache_clear()
     try:
         op, x = operator(RING), normal(16, 10)

@@ -9,8 +9,8 @@ import pytest
 import torch
 from ranks import run_ranks
 
-from topokit_trainer.mixing import operators as mixing
-from topokit_trainer.mixing.operators import MixingOperator
+from topokit_trainer.common.mixing import operators as mixing
+from topokit_trainer.common.mixing.operators import MixingOperator
 
 
 def interpreted():
@@ -53,7 +53,7 @@ def compiled_sizes(folder):
     from triton.backends.compiler import GPUTarget
     from triton.compiler import ASTSource
 
-    from topokit_trainer.mixing.gpu_kernel import _change_of_rows
+    from topokit_trainer.common.mixing.gpu_kernel import _change_of_rows
 
     sizes = []
     for architecture, values, sums, ones in ((80, "bf16", "fp32", ()), (90, "fp64", "fp64", ("rows",))):

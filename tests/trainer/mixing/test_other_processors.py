@@ -5,7 +5,7 @@ import pytest
 import torch
 from compressors import DTYPES, EXACT, RANDOM, normal
 
-from topokit_trainer.compression import make_compressor
+from topokit_trainer.common.compression import make_compressor
 
 SHAPES = {"qsgd:15,100": (260, 257)}  # long enough for the compiled kernels
 ROWS = 3

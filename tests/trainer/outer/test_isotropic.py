@@ -16,15 +16,15 @@ from torch import nn
 from topokit.designer import design
 from topokit.errors import InputError
 from topokit_trainer import TrainConfig
-from topokit_trainer.averaging.engine import RoundEngine
-from topokit_trainer.averaging.interface import ExchangeBlock
+from topokit_trainer.common.averaging.engine import RoundEngine
+from topokit_trainer.common.averaging.interface import ExchangeBlock
+from topokit_trainer.common.outer.isotropy import isotropic, polar_by_eigenvalues, polar_by_newton_schulz
+from topokit_trainer.common.parameters.layout import Fragment, Layout
+from topokit_trainer.common.parameters.rows import ParameterRows
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.transport.exchange import Exchange
 from topokit_trainer.gossip import OuterStep
-from topokit_trainer.local.optimizers import configured_optimizer
-from topokit_trainer.outer.isotropy import isotropic, polar_by_eigenvalues, polar_by_newton_schulz
-from topokit_trainer.parameters.layout import Fragment, Layout
-from topokit_trainer.parameters.rows import ParameterRows
-from topokit_trainer.ranks.world import World
-from topokit_trainer.transport.exchange import Exchange
+from topokit_trainer.runner.local.optimizers import configured_optimizer
 
 METHODS = ("isotropic", "isoloco", "gossip-isoloco")
 

@@ -15,12 +15,12 @@ from workers import final_parameters
 from topokit.designer import design
 from topokit.errors import InputError
 from topokit_trainer import TrainConfig
-from topokit_trainer.averaging.engine import RoundEngine
+from topokit_trainer.common.averaging.engine import RoundEngine
+from topokit_trainer.common.outer import OuterSteps
+from topokit_trainer.common.parameters.layout import Layout
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.transport.exchange import Exchange
 from topokit_trainer.gossip import GossipMixer, OuterStep
-from topokit_trainer.outer import OuterSteps
-from topokit_trainer.parameters.layout import Layout
-from topokit_trainer.ranks.world import World
-from topokit_trainer.transport.exchange import Exchange
 
 NODES = 4
 METHODS = ("gossip-diloco", "diloco", "noloco", "gasloc")

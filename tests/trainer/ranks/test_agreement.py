@@ -8,7 +8,7 @@ from threading import Condition, RLock
 import pytest
 
 from topokit.errors import TopokitError
-from topokit_trainer.ranks.agreement import Agreement, Outcome
+from topokit_trainer.runner.ranks.agreement import Agreement, Outcome
 
 
 class Heartbeats:

@@ -17,9 +17,9 @@ from topokit import design, plan
 from topokit.errors import InputError, TopokitError
 from topokit.network import Network
 from topokit_trainer import TrainConfig, train
+from topokit_trainer.common.ranks.firewalls import Reachability
+from topokit_trainer.common.ranks.routed_group import FAILED, Handshakes
 from topokit_trainer.gossip import init_process_group
-from topokit_trainer.ranks.firewalls import Reachability
-from topokit_trainer.ranks.routed_group import FAILED, Handshakes
 
 SHORT = TrainConfig(**TASK | {"steps": 4})
 lazy_gloo = pytest.mark.skipif(torch.__version__ < "2.8", reason="needs gloo's lazy connections")

@@ -9,7 +9,7 @@ from hosts import network_hosts
 from mixer_workers import gossip_on_hosts, start_of
 
 from topokit.errors import InputError
-from topokit_trainer.ranks import interfaces
+from topokit_trainer.common.ranks import interfaces
 
 
 def test_an_interface_that_is_not_there_is_named_with_those_that_are(monkeypatch):

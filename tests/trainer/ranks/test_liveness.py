@@ -12,7 +12,7 @@ from async_workers import watch
 from ranks import mortal_ranks
 
 from topokit.errors import TopokitError
-from topokit_trainer.ranks.liveness import Peers
+from topokit_trainer.runner.ranks.liveness import Peers
 
 LOST_AFTER = 0.6  # seconds
 

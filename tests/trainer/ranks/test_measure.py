@@ -19,10 +19,10 @@ from topokit.network import Network
 from topokit_cli.main import main
 from topokit_cli.measure import _in_words, _show_step, _train_options
 from topokit_trainer import TrainConfig, Trainer
-from topokit_trainer.launch.step_cost import measure_step, noise_ratio
-from topokit_trainer.ranks.measure import MeasureSettings, _hosts, pair_steps
-from topokit_trainer.ranks.probes import rate
-from topokit_trainer.ranks.world import World
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.runner.launch.step_cost import measure_step, noise_ratio
+from topokit_trainer.runner.ranks.measure import MeasureSettings, _hosts, pair_steps
+from topokit_trainer.runner.ranks.probes import rate
 
 
 @given(st.lists(st.integers(1, 3), min_size=1, max_size=7), st.booleans())
@@ -129,7 +129,7 @@ def test_mistakes_are_said_on_all_ranks(measured):
 
 def test_a_training_step_in_one_process(capsys, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("topokit_trainer.launch.step_cost.SECONDS", 0.0)  # the least number of steps
+    monkeypatch.setattr("topokit_trainer.runner.launch.step_cost.SECONDS", 0.0)  # the least number of steps
     assert main(["measure", "--model", "mlp", "--optimizer", "adam", "--batch-size", "16", "--json"]) == 0
     out, err = capsys.readouterr()
     found = json.loads(out)
@@ -148,7 +148,7 @@ def with_frozen_base():
 
 
 def test_a_frozen_base_is_measured_apart_and_the_planner_accepts_the_results(capsys, monkeypatch):
-    monkeypatch.setattr("topokit_trainer.launch.step_cost.SECONDS", 0.0)
+    monkeypatch.setattr("topokit_trainer.runner.launch.step_cost.SECONDS", 0.0)
     settings = {"model": f"{__name__}:with_frozen_base", "batch_size": 16, "lr": 0.01}
     cost = measure_step(TrainConfig(algorithm="dsgd", device="cpu", **settings), World())
     assert (cost.model_bytes, cost.frozen_bytes) == (4 * 1010, 4 * 6500)

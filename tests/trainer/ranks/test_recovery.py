@@ -9,12 +9,12 @@ from recovery_workers import check_rounds, train_and_note
 
 from topokit import design
 from topokit.errors import InputError
-from topokit_trainer.config import TrainConfig
-from topokit_trainer.launch.launcher import start_ranks
-from topokit_trainer.loop import Trainer
-from topokit_trainer.ranks.recovery import require_recoverable
-from topokit_trainer.ranks.world import World
-from topokit_trainer.record.telemetry import read_metrics
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.launch.launcher import start_ranks
+from topokit_trainer.runner.loop import Trainer
+from topokit_trainer.runner.ranks.recovery import require_recoverable
+from topokit_trainer.runner.record.telemetry import read_metrics
 
 pytestmark = pytest.mark.dist
 

@@ -11,9 +11,9 @@ from script_workers import sum_with_a_loss
 from workers import LATE, PATIENCE, wait_for_the_late
 
 from topokit.errors import TopokitError
-from topokit_trainer.ranks import liveness
-from topokit_trainer.ranks import world as worlds
-from topokit_trainer.ranks.world import BrokenOffError, PeerLostError, World, is_lost_contact, reason_of
+from topokit_trainer.common.ranks import world as worlds
+from topokit_trainer.common.ranks.world import BrokenOffError, PeerLostError, World, is_lost_contact, reason_of
+from topokit_trainer.runner.ranks import liveness
 
 
 @pytest.mark.slow  # it waits

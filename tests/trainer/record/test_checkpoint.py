@@ -20,8 +20,8 @@ from workers import final_parameters, train_in_own_folder
 from topokit.designer import design
 from topokit.errors import InputError
 from topokit_trainer import Trainer, train
-from topokit_trainer.config import config_from_arguments
-from topokit_trainer.record.telemetry import read_metrics
+from topokit_trainer.runner.config import config_from_arguments
+from topokit_trainer.runner.record.telemetry import read_metrics
 
 SCHEDULE = design("one-peer-exponential", 3)
 STEPS = 10

@@ -13,8 +13,8 @@ from torch.utils.data import Subset
 
 from topokit import design
 from topokit_trainer import Runs, TrainConfig, Trainer, plot_runs
-from topokit_trainer.launch.gradient_spread import gradient_spread
-from topokit_trainer.record.runs import Record
+from topokit_trainer.runner.launch.gradient_spread import gradient_spread
+from topokit_trainer.runner.record.runs import Record
 
 
 def test_seeds_are_one_line_at_the_rate_that_validation_and_not_the_test_prefers():

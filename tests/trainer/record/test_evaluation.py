@@ -13,8 +13,8 @@ from workers import final_parameters
 
 from topokit.designer import design
 from topokit_trainer import Trainer, train
-from topokit_trainer.record.evaluation import Evaluator
-from topokit_trainer.record.telemetry import describe, read_metrics
+from topokit_trainer.runner.record.evaluation import Evaluator
+from topokit_trainer.runner.record.telemetry import describe, read_metrics
 
 
 def scores(parameters, x):

@@ -15,7 +15,7 @@ from topokit.pictures import plot_comparison
 from topokit.pictures.style import figure_bytes, line_styles, new_figure, save_figure
 from topokit_cli.main import main
 from topokit_trainer import compare_runs, train
-from topokit_trainer.record.plots import plot_run, plot_runs
+from topokit_trainer.runner.record.plots import plot_run, plot_runs
 
 Text = pytest.importorskip("matplotlib.text").Text
 

@@ -16,8 +16,8 @@ from ranks import start_server
 from safetensors.torch import load_file
 
 from topokit.designer import design
-from topokit_trainer.launch.forked import start_program
-from topokit_trainer.record.telemetry import read_metrics
+from topokit_trainer.runner.launch.forked import start_program
+from topokit_trainer.runner.record.telemetry import read_metrics
 
 OPTIONS = (
     *("--partition", "dirichlet", "--momentum", 0.9, "--lr-schedule", "cosine", "--batch-size", 8),

@@ -15,8 +15,8 @@ from workers import failing_setup, final_parameters
 from topokit.designer import design
 from topokit.errors import InputError
 from topokit_trainer import TrainConfig, Trainer, train
-from topokit_trainer.ranks.process_group import open_world
-from topokit_trainer.ranks.world import World
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.runner.ranks.process_group import open_world
 
 RING = design("ring", 4)
 

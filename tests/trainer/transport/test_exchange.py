@@ -7,8 +7,8 @@ import torch
 from topokit.designer import design
 from topokit.matrix import MixingMatrix
 from topokit.matrix.traffic import traffic
-from topokit_trainer.mixing.rounds import RoundPlans, plan_round
-from topokit_trainer.ranks.world import World
+from topokit_trainer.common.mixing.rounds import RoundPlans, plan_round
+from topokit_trainer.common.ranks.world import World
 
 NODES = 8
 

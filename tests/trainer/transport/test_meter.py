@@ -3,8 +3,8 @@
 import io
 import sys
 
-from topokit_trainer.connections.flow_clock import FlowClock
-from topokit_trainer.transport.meter import Meter
+from topokit_trainer.elastic.connections.flow_clock import FlowClock
+from topokit_trainer.elastic.transfers.meter import Meter
 
 
 class Clock:

@@ -7,9 +7,9 @@ import pytest
 from mixer_workers import gossip_in_containers, start_of
 from ranks import run_ranks
 
-from topokit_trainer.ranks import free_memory as limits
-from topokit_trainer.transport import shared_memory
-from topokit_trainer.transport.shared_memory import SharedBlock, _is_reserved, _length, _new_file, _open_file
+from topokit_trainer.common.ranks import free_memory as limits
+from topokit_trainer.common.transport import shared_memory
+from topokit_trainer.common.transport.shared_memory import SharedBlock, _is_reserved, _length, _new_file, _open_file
 
 SIZE = 100_000
 

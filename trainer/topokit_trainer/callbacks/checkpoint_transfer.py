@@ -12,8 +12,8 @@ import torch
 import torch.distributed as dist
 
 from topokit_trainer.callbacks.fixed_ranks import RankState, from_all_ranks
-from topokit_trainer.ranks.routed_group import reachability_of
-from topokit_trainer.torch_private import default_store
+from topokit_trainer.common.ranks.routed_group import reachability_of
+from topokit_trainer.common.torch_private import default_store
 
 KEY = "gossip_ranks"  # the checkpoint key that holds a dict from each rank to its state
 PIECE = 1 << 26  # bytes per message

@@ -7,9 +7,9 @@ from typing import Any, Generic, TypeVar
 
 import torch.distributed as dist
 
+from topokit_trainer.common.messages import warn
 from topokit_trainer.elastic.mixer import ElasticMixer
 from topokit_trainer.gossip.mixer import GossipMixer
-from topokit_trainer.messages import warn
 from topokit_trainer.mixer.core import Round
 
 Front = TypeVar("Front", GossipMixer, ElasticMixer)

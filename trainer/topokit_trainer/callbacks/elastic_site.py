@@ -13,10 +13,10 @@ from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.callbacks.driver import Driver, is_first_rank, warn_on_first_rank
 from topokit_trainer.callbacks.options import site_options
-from topokit_trainer.elastic.loaders import source_of
+from topokit_trainer.common.messages import logger
+from topokit_trainer.elastic.data.loaders import source_of
 from topokit_trainer.elastic.mixer import ElasticMixer
-from topokit_trainer.elastic.quorum import LOG_FOLDER
-from topokit_trainer.messages import logger
+from topokit_trainer.elastic.quorum.entries import LOG_FOLDER
 
 REPEATS = 2  # one equal hash is no proof, because all batches of an unknown class have the same hash
 

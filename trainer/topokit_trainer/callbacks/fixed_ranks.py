@@ -21,10 +21,10 @@ from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.callbacks.driver import Driver, warn_on_first_rank
 from topokit_trainer.callbacks.options import fixed_rank_options
+from topokit_trainer.common.parameters.rows import writable
+from topokit_trainer.common.ranks.raw_bytes import fingerprint
 from topokit_trainer.gossip.mixer import GossipMixer
 from topokit_trainer.mixer.schedule_free import refuse_schedule_free
-from topokit_trainer.parameters.rows import writable
-from topokit_trainer.ranks.raw_bytes import fingerprint
 
 SAMPLE = 1024  # the number of parameter values that are sampled to estimate the logged consensus distance
 

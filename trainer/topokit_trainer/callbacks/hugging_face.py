@@ -28,9 +28,9 @@ from topokit_trainer.callbacks.elastic_site import ElasticSite, SharedLoader
 from topokit_trainer.callbacks.fixed_ranks import FixedRanks, from_all_ranks, ranks_beside
 from topokit_trainer.callbacks.options import check_options, joins_run
 from topokit_trainer.callbacks.private_names import TRANSFORMERS, replace_attribute
+from topokit_trainer.common.torch_private import set_ddp_group
 from topokit_trainer.elastic.mixer import ElasticMixer
 from topokit_trainer.gossip.mixer import GossipMixer
-from topokit_trainer.torch_private import set_ddp_group
 
 SITE_FILE = "elastic_state.pt"  # the file in a checkpoint's folder that holds the state of an elastic run
 

@@ -25,11 +25,11 @@ from topokit_trainer.callbacks.elastic_site import ElasticSite, SharedLoader
 from topokit_trainer.callbacks.fixed_ranks import FixedRanks, from_all_ranks, ranks_beside
 from topokit_trainer.callbacks.options import check_options, joins_run
 from topokit_trainer.callbacks.private_names import LIGHTNING, DefaultGroupBarrier, LightningCounters
+from topokit_trainer.common.messages import warn
+from topokit_trainer.common.ranks.routed_group import reachability_of
 from topokit_trainer.elastic.mixer import ElasticMixer
-from topokit_trainer.elastic.schedulers import PeriodicScheduler
+from topokit_trainer.elastic.site.schedulers import PeriodicScheduler
 from topokit_trainer.gossip.mixer import GossipMixer
-from topokit_trainer.messages import warn
-from topokit_trainer.ranks.routed_group import reachability_of
 
 SITE_KEY = "topokit_elastic"  # the checkpoint key that holds the state of an elastic run
 

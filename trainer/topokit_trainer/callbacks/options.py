@@ -9,11 +9,11 @@ from inspect import signature
 from typing import Any
 
 from topokit.errors import InputError
+from topokit_trainer.common.messages import warn
 from topokit_trainer.elastic.arguments import only_joins
 from topokit_trainer.elastic.mixer import ElasticMixer
-from topokit_trainer.elastic.replay import REPLAY
+from topokit_trainer.elastic.quorum.replay import REPLAY
 from topokit_trainer.gossip.mixer import GossipMixer
-from topokit_trainer.messages import warn
 
 FROM_THE_TRAINER = {"model", "schedule", "topology", "state"}
 ELASTIC_OPTIONS = {*signature(ElasticMixer).parameters, "own_data"} - FROM_THE_TRAINER

@@ -22,13 +22,13 @@ from torch import Tensor, nn
 from topokit.errors import InputError, count
 from topokit.network import Network
 from topokit.network.measurements import MIRRORED
-from topokit_trainer.averaging.interface import Averaging
-from topokit_trainer.messages import warn
+from topokit_trainer.common.averaging.interface import Averaging
+from topokit_trainer.common.messages import warn
+from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.mixer.agreement import Description
+from topokit_trainer.mixer.fingerprints import digest, plain_tensors
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import EVERY, check_resumed, outer_values
-from topokit_trainer.outer import OuterSteps
-from topokit_trainer.parameters.fingerprints import digest, plain_tensors
 
 LINKS = "links file"
 SETTINGS_OF_VERSION_1 = {

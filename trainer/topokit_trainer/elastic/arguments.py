@@ -12,8 +12,8 @@ import torch.distributed as dist
 from torch import nn
 
 from topokit.errors import InputError
-from topokit_trainer.elastic.quorum import NAME
-from topokit_trainer.transport import encoding
+from topokit_trainer.elastic.quorum.reports import NAME
+from topokit_trainer.elastic.transfers import encoding
 
 
 def check_arguments(model: Any, topology: Any, state: Sequence[Any], seconds: float | None, timeout: float) -> None:

@@ -15,32 +15,33 @@ from torch import Tensor
 
 from topokit.errors import InputError
 from topokit.network import Network
+from topokit_trainer.common.messages import logger
+from topokit_trainer.common.parameters.rows import mixing_device
 from topokit_trainer.compat import formats
-from topokit_trainer.elastic.access import Access
-from topokit_trainer.elastic.averagings import QuorumAveragings
-from topokit_trainer.elastic.batches import BatchQueue
-from topokit_trainer.elastic.description import (
+from topokit_trainer.elastic.data.batches import BatchQueue
+from topokit_trainer.elastic.protocol.averagings import QuorumAveragings
+from topokit_trainer.elastic.protocol.members import QuorumMembers
+from topokit_trainer.elastic.protocol.participant import Participant
+from topokit_trainer.elastic.quorum.lighthouse import PATIENCE, Lighthouse
+from topokit_trainer.elastic.quorum.log import LogFile
+from topokit_trainer.elastic.quorum.replay import Replay
+from topokit_trainer.elastic.quorum.reports import PROTOCOL, SiteReport
+from topokit_trainer.elastic.quorum.roles import Quorum
+from topokit_trainer.elastic.site.access import Access
+from topokit_trainer.elastic.site.description import (
     describe_checkpoint,
     describe_site,
     mixer_settings,
     require_fitting_checkpoint,
 )
-from topokit_trainer.elastic.lighthouse import PATIENCE, Lighthouse
-from topokit_trainer.elastic.log import LogFile
-from topokit_trainer.elastic.members import QuorumMembers
-from topokit_trainer.elastic.participant import Participant
-from topokit_trainer.elastic.quorum import PROTOCOL, Quorum, SiteReport
-from topokit_trainer.elastic.replay import Replay
-from topokit_trainer.elastic.replica import SiteReplica
-from topokit_trainer.elastic.site import SiteRanks
-from topokit_trainer.elastic.state import RunState
-from topokit_trainer.messages import logger
+from topokit_trainer.elastic.site.ranks import SiteRanks
+from topokit_trainer.elastic.site.replica import SiteReplica
+from topokit_trainer.elastic.site.state import RunState
 from topokit_trainer.mixer.agreement import Description
 from topokit_trainer.mixer.group import Group
 from topokit_trainer.mixer.master_weights import MasterWeights
+from topokit_trainer.mixer.model_tensors import ModelTensors
 from topokit_trainer.mixer.settings import Settings
-from topokit_trainer.parameters.model_tensors import ModelTensors
-from topokit_trainer.parameters.rows import mixing_device
 
 
 @dataclass(frozen=True)

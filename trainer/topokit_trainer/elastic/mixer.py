@@ -14,17 +14,17 @@ from torch.utils.data import DataLoader
 
 from topokit.errors import InputError
 from topokit.network import Network
-from topokit_trainer.elastic.access import Access
+from topokit_trainer.common.outer import OuterStep
 from topokit_trainer.elastic.arguments import check_arguments, only_joins, require_none_awaited, site_name
+from topokit_trainer.elastic.data.loaders import Source, source_of
 from topokit_trainer.elastic.group import SiteGroup, SiteOptions
-from topokit_trainer.elastic.loaders import Source, source_of
-from topokit_trainer.elastic.replay import REPLAY
+from topokit_trainer.elastic.quorum.replay import REPLAY
+from topokit_trainer.elastic.site.access import Access
 from topokit_trainer.mixer.core import Mixer, Round
 from topokit_trainer.mixer.master_weights import MasterWeights
+from topokit_trainer.mixer.model_tensors import ModelTensors
 from topokit_trainer.mixer.schedule_free import refuse_schedule_free
 from topokit_trainer.mixer.settings import LOCAL_STEPS, Settings
-from topokit_trainer.outer import OuterStep
-from topokit_trainer.parameters.model_tensors import ModelTensors
 
 
 class ElasticMixer(Mixer[SiteGroup]):

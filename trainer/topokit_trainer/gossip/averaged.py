@@ -8,12 +8,12 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor
 
+from topokit_trainer.common.mixing.consensus import blocks, node_mean
+from topokit_trainer.common.mixing.finite import finite_rows
+from topokit_trainer.common.parameters.rows import ParameterRows, real_values
+from topokit_trainer.common.ranks.raw_bytes import fingerprint
+from topokit_trainer.common.ranks.world import World
 from topokit_trainer.gossip.broadcast import copy_from_first, find_differing
-from topokit_trainer.mixing.consensus import blocks, node_mean
-from topokit_trainer.mixing.finite import finite_rows
-from topokit_trainer.parameters.rows import ParameterRows, real_values
-from topokit_trainer.ranks.raw_bytes import fingerprint
-from topokit_trainer.ranks.world import World
 
 
 def _weight(world: World, stacks: Sequence[Tensor], left_out: bool) -> Tensor:

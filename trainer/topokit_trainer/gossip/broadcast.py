@@ -10,12 +10,12 @@ import numpy as np
 from torch import Tensor
 
 from topokit.errors import InputError
+from topokit_trainer.common.mixing.rounds import Route
+from topokit_trainer.common.ranks.raw_bytes import as_bytes
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.transport.exchange import Exchange
 from topokit_trainer.mixer.description import form_of
-from topokit_trainer.mixing.rounds import Route
-from topokit_trainer.parameters.fingerprints import differing, digests
-from topokit_trainer.ranks.raw_bytes import as_bytes
-from topokit_trainer.ranks.world import World
-from topokit_trainer.transport.exchange import Exchange
+from topokit_trainer.mixer.fingerprints import differing, digests
 
 # Tensors are sent in buckets of this many bytes, so that small tensors do not each pay the link's latency.
 BUCKET = 1 << 26

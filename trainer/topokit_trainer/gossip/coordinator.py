@@ -23,10 +23,10 @@ import torch.distributed as dist
 from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 
 from topokit.errors import InputError, TopokitError
-from topokit_trainer import torch_private
-from topokit_trainer.local.timing import Span
-from topokit_trainer.messages import warn
-from topokit_trainer.ranks.world import PeerLostError, World, collective, name_ranks
+from topokit_trainer.common import torch_private
+from topokit_trainer.common.messages import warn
+from topokit_trainer.common.ranks.world import PeerLostError, World, collective, name_ranks
+from topokit_trainer.common.timing import Span
 
 STALL = 1.0  # seconds that a GPU waits for a message before the watchdog checks whether the peer has ended
 # The reasons for which a rank can wait for all other ranks

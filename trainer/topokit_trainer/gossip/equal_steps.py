@@ -6,9 +6,9 @@ from collections.abc import Callable, Sequence
 
 from torch import nn
 
-from topokit_trainer.messages import warn
-from topokit_trainer.parameters.fingerprints import digest
-from topokit_trainer.parameters.rows import sample_of
+from topokit_trainer.common.messages import warn
+from topokit_trainer.common.parameters.rows import sample_of
+from topokit_trainer.mixer.fingerprints import digest
 
 # Check several steps, because a warm-up may leave the parameters unchanged at first.
 CHECKED_STEPS = (2, 4, 8, 16, 32, 64)

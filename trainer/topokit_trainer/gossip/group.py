@@ -13,7 +13,14 @@ from torch import Tensor
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit_trainer.averaging.engine import RoundEngine, RoundUnderWay
+from topokit_trainer.common.averaging.engine import RoundEngine, RoundUnderWay
+from topokit_trainer.common.messages import warn
+from topokit_trainer.common.mixing.consensus import consensus_distance, sampled_columns
+from topokit_trainer.common.mixing.finite import FiniteOnly
+from topokit_trainer.common.outer import OuterSteps
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.torch_private import version_of
+from topokit_trainer.common.transport.exchange import CROWDED
 from topokit_trainer.compat import formats
 from topokit_trainer.gossip import initial_sync
 from topokit_trainer.gossip.averaged import averaged
@@ -22,19 +29,12 @@ from topokit_trainer.gossip.equal_steps import EqualSteps
 from topokit_trainer.gossip.memory import Memory
 from topokit_trainer.gossip.ranks import TIMEOUTS, require_links, require_whole, sum_over_shards
 from topokit_trainer.gossip.sites import SiteExchange
-from topokit_trainer.messages import warn
 from topokit_trainer.mixer.explosions import Update, explosion
+from topokit_trainer.mixer.fingerprints import plain_tensors
 from topokit_trainer.mixer.group import Group
 from topokit_trainer.mixer.guard import Guard
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import check_resumed
-from topokit_trainer.mixing.consensus import consensus_distance, sampled_columns
-from topokit_trainer.mixing.finite import FiniteOnly
-from topokit_trainer.outer import OuterSteps
-from topokit_trainer.parameters.fingerprints import plain_tensors
-from topokit_trainer.ranks.world import World
-from topokit_trainer.torch_private import version_of
-from topokit_trainer.transport.exchange import CROWDED
 
 
 class FixedGroup(Group):

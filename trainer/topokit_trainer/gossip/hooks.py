@@ -14,9 +14,9 @@ from torch.optim import Optimizer
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
+from topokit_trainer.common.torch_private import calls_step_hooks
 from topokit_trainer.gossip.mixer import GossipMixer
 from topokit_trainer.mixer.schedule_free import refuse_schedule_free
-from topokit_trainer.torch_private import calls_step_hooks
 
 
 @contextmanager

@@ -11,8 +11,11 @@ from torch import Tensor
 import topokit
 from topokit.errors import InputError
 from topokit.schedule import Schedule
+from topokit_trainer.common.messages import logger, warn
+from topokit_trainer.common.parameters.rows import ParameterRows
+from topokit_trainer.common.ranks.raw_bytes import fingerprint
+from topokit_trainer.common.ranks.world import World
 from topokit_trainer.gossip.broadcast import copy_from_first, find_differing
-from topokit_trainer.messages import logger, warn
 from topokit_trainer.mixer.agreement import Description, first_difference, listed
 from topokit_trainer.mixer.description import (
     adapter_settings,
@@ -20,11 +23,8 @@ from topokit_trainer.mixer.description import (
     quantized_forms,
     trained_form_of,
 )
+from topokit_trainer.mixer.fingerprints import digests, plain_tensors
 from topokit_trainer.mixer.replica import Replica
-from topokit_trainer.parameters.fingerprints import digests, plain_tensors
-from topokit_trainer.parameters.rows import ParameterRows
-from topokit_trainer.ranks.raw_bytes import fingerprint
-from topokit_trainer.ranks.world import World
 
 
 class Overwritten(NamedTuple):

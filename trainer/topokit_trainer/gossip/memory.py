@@ -9,15 +9,15 @@ from torch import Tensor
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit_trainer.averaging.compressed import CompressedRounds
-from topokit_trainer.averaging.engine import RoundEngine
+from topokit_trainer.common.averaging.compressed import CompressedRounds
+from topokit_trainer.common.averaging.engine import RoundEngine
+from topokit_trainer.common.messages import warn
+from topokit_trainer.common.mixing.consensus import sum_type
+from topokit_trainer.common.ranks.world import name_ranks
 from topokit_trainer.compat import formats
-from topokit_trainer.messages import warn
+from topokit_trainer.mixer.fingerprints import digests
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import check_resumed
-from topokit_trainer.mixing.consensus import sum_type
-from topokit_trainer.parameters.fingerprints import digests
-from topokit_trainer.ranks.world import name_ranks
 
 
 class Memory:

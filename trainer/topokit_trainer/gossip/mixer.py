@@ -17,14 +17,14 @@ from torch.distributed.device_mesh import DeviceMesh
 
 from topokit.errors import InputError
 from topokit.names import ScheduleLike
+from topokit_trainer.common.outer import OuterStep
 from topokit_trainer.gossip.group import FixedGroup, GossipGroup
 from topokit_trainer.gossip.ranks import ranks_of, schedule_on
 from topokit_trainer.mixer.core import Mixer, Round
 from topokit_trainer.mixer.master_weights import MasterWeights
+from topokit_trainer.mixer.model_tensors import ModelTensors
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import Settings, positive
-from topokit_trainer.outer import OuterStep
-from topokit_trainer.parameters.model_tensors import ModelTensors
 
 
 class GossipMixer(Mixer[FixedGroup]):

@@ -16,14 +16,14 @@ from topokit.kinds.trees import Trees
 from topokit.names import ScheduleLike, is_name
 from topokit.schedule import Schedule
 from topokit.topologies.tree_packing import TREE_PACKING
-from topokit_trainer.averaging.tree_routes import shallowest_trees
+from topokit_trainer.common.averaging.tree_routes import shallowest_trees
+from topokit_trainer.common.mixing.rounds import off_diagonal
+from topokit_trainer.common.parameters.rows import mixing_device
+from topokit_trainer.common.ranks.default_group import backends_of, count_ranks, make_group
+from topokit_trainer.common.ranks.error_file import record_errors
+from topokit_trainer.common.ranks.routed_group import reachability_of
+from topokit_trainer.common.ranks.world import World
 from topokit_trainer.mixer.settings import schedule_for
-from topokit_trainer.mixing.rounds import off_diagonal
-from topokit_trainer.parameters.rows import mixing_device
-from topokit_trainer.ranks.default_group import backends_of, count_ranks, make_group
-from topokit_trainer.ranks.error_file import record_errors
-from topokit_trainer.ranks.routed_group import reachability_of
-from topokit_trainer.ranks.world import World
 
 TIMEOUTS = {"cpu": 1800.0, "cuda": 600.0}  # PyTorch's default time-outs for gloo and NCCL, in seconds
 

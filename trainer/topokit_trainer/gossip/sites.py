@@ -16,15 +16,15 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
+from topokit_trainer.common.messages import warn
+from topokit_trainer.common.mixing.finite import mark_
+from topokit_trainer.common.ranks.raw_bytes import as_bytes, fingerprint
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.transport.distributed import RankTransport
+from topokit_trainer.common.transport.exchange import Exchange, Parts, PendingMessages
+from topokit_trainer.common.transport.interface import Arrivals, Receive, Send
 from topokit_trainer.gossip.ranks import world_of
-from topokit_trainer.messages import warn
-from topokit_trainer.mixing.finite import mark_
-from topokit_trainer.parameters.model_tensors import ModelTensors
-from topokit_trainer.ranks.raw_bytes import as_bytes, fingerprint
-from topokit_trainer.ranks.world import World
-from topokit_trainer.transport.distributed import RankTransport
-from topokit_trainer.transport.exchange import Exchange, Parts, PendingMessages
-from topokit_trainer.transport.interface import Arrivals, Receive, Send
+from topokit_trainer.mixer.model_tensors import ModelTensors
 
 OUT_OF_SYNC = (
     "ranks of one DistributedDataParallel hold different models, so each rank sends its whole model to the other sites "

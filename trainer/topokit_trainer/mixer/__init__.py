@@ -8,6 +8,7 @@
 `guard`, `explosions`               discarding an update that is not finite or has exploded
 `agreement`, `description`          comparing the models and settings of sites or ranks
 `loaded_weights`, `master_weights`  weights that are loaded into the model, or that the optimizer keeps
+`model_tensors`, `fingerprints`     the tensors that are synchronized, and their hashes
 `schedule_free`                     the optimizers that cannot be mixed
 ==================================  ====================================================================================
 """

@@ -11,10 +11,10 @@ from typing import Any, Generic, TypeVar
 import torch.distributed as dist
 
 from topokit.errors import InputError
+from topokit_trainer.common.parameters.state_dicts import full_state_dict, write_state_dict
 from topokit_trainer.mixer.group import Group
 from topokit_trainer.mixer.master_weights import UndoneRounds
 from topokit_trainer.mixer.replica import Replica
-from topokit_trainer.parameters.state_dicts import full_state_dict, write_state_dict
 
 G = TypeVar("G", bound=Group)
 

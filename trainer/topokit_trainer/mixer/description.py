@@ -9,10 +9,10 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from topokit_trainer.common.parameters.rows import local_part
 from topokit_trainer.mixer.agreement import Description
-from topokit_trainer.parameters.fingerprints import digests, plain_tensors
-from topokit_trainer.parameters.model_tensors import ModelTensors, unwrapped
-from topokit_trainer.parameters.rows import local_part
+from topokit_trainer.mixer.fingerprints import digests, plain_tensors
+from topokit_trainer.mixer.model_tensors import ModelTensors, unwrapped
 
 # The attributes by which the layers of peft and loralib multiply an adapter's output.
 ADAPTER_SCALES = ("lora_alpha", "scaling")

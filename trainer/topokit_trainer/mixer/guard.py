@@ -11,12 +11,12 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from topokit_trainer.messages import warn
+from topokit_trainer.common.messages import warn
+from topokit_trainer.common.mixing.finite import CLEAR_OPTIMIZER, REPEATED, finite_rows
+from topokit_trainer.common.outer import OuterSteps
+from topokit_trainer.common.parameters.rows import real_values, writable
 from topokit_trainer.mixer.explosions import Update, UpdateHistory
 from topokit_trainer.mixer.replica import Replica
-from topokit_trainer.mixing.finite import CLEAR_OPTIMIZER, REPEATED, finite_rows
-from topokit_trainer.outer import OuterSteps
-from topokit_trainer.parameters.rows import real_values, writable
 
 
 class Guard:

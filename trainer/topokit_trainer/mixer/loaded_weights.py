@@ -18,8 +18,8 @@ from torch import Tensor, nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
-from topokit_trainer.parameters.fingerprints import digest
-from topokit_trainer.parameters.rows import ParameterRows, Slot, real_values
+from topokit_trainer.common.parameters.rows import ParameterRows, Slot, real_values
+from topokit_trainer.mixer.fingerprints import digest
 
 
 class LoadedWeights:

@@ -13,8 +13,8 @@ import torch
 from torch import Tensor, nn
 
 from topokit.errors import InputError
-from topokit_trainer.messages import warn
-from topokit_trainer.parameters.rows import Masters, sample_of
+from topokit_trainer.common.messages import warn
+from topokit_trainer.common.parameters.rows import Masters, sample_of
 
 MasterWeights: TypeAlias = Iterable[Tensor] | Mapping[nn.Parameter, Tensor] | Masters
 

@@ -7,14 +7,14 @@ from functools import cached_property
 
 from torch import Tensor, nn
 
-from topokit_trainer.averaging.interface import Averaging
+from topokit_trainer.common.averaging.interface import Averaging
+from topokit_trainer.common.outer import OuterSteps
+from topokit_trainer.common.parameters.layout import Layout
+from topokit_trainer.common.parameters.rows import ParameterRows, mixing_device, real_values
 from topokit_trainer.mixer.loaded_weights import LoadedWeights
 from topokit_trainer.mixer.master_weights import MasterWeights, masters_of
+from topokit_trainer.mixer.model_tensors import ModelTensors
 from topokit_trainer.mixer.settings import Settings
-from topokit_trainer.outer import OuterSteps
-from topokit_trainer.parameters.layout import Layout
-from topokit_trainer.parameters.model_tensors import ModelTensors
-from topokit_trainer.parameters.rows import ParameterRows, mixing_device, real_values
 
 
 class Replica:

@@ -11,10 +11,10 @@ from typing import Any
 from topokit.errors import InputError
 from topokit.names import Name, ScheduleLike, as_schedule, is_name
 from topokit.schedule import Schedule
-from topokit_trainer.messages import warn
+from topokit_trainer.common.messages import warn
+from topokit_trainer.common.outer import OuterStep
+from topokit_trainer.common.specs import parse_compressor, parse_dense_compressor, parse_sparsity
 from topokit_trainer.mixer.agreement import plain
-from topokit_trainer.outer import OuterStep
-from topokit_trainer.specs import parse_compressor, parse_dense_compressor, parse_sparsity
 
 LOCAL_STEPS = 30  # the default number of local steps between two outer steps
 EVERY = "number of local steps"

@@ -1,0 +1,1 @@
+"""What the mixers and the experiment runner share: outer steps, averaging, compression and communication."""

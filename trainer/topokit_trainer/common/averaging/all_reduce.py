@@ -1,0 +1,44 @@
+"""Compute the uncompressed mean over all nodes with the all-reduce of gloo or NCCL."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import torch
+from torch import Tensor
+
+from topokit_trainer.common.averaging.interface import Averaging, ExchangeBlock, Membership
+from topokit_trainer.common.mixing.consensus import sum_type
+from topokit_trainer.common.transport.distributed import RankTransport, ring_bytes
+from topokit_trainer.common.transport.interface import Transport
+
+
+class AllReduce(Averaging):
+    """Computes the mean over all nodes with the backend's all-reduce.
+
+    Parameters
+    ----------
+    exact : bool
+        Sets `Averaging.exact`. Pass False to average weights instead of outer gradients, which lets nodes start from
+        different weights.
+    """
+
+    def __init__(self, members: Membership, exact: bool) -> None:
+        super().__init__(members)
+        self.exact = exact
+
+    def run(self, transport: Transport, block: ExchangeBlock, piece: int) -> Iterator[None]:
+        """Sum the values of this rank's nodes, all-reduce the sum, and give every node the mean over all nodes."""
+        assert isinstance(transport, RankTransport), "only a process group has an all-reduce"
+        nodes = self.members.living
+        self.members.count_bytes(nodes * ring_bytes(nodes, sum(x[:1].nbytes for x in block.values)))
+        totals = [_sum_of_rows(x) for x in block.values]
+        wait = transport.start_sum(totals)
+        yield
+        for x, total in zip(block.values, wait(), strict=True):
+            x.copy_(total.div_(nodes))
+
+
+def _sum_of_rows(x: Tensor) -> Tensor:
+    total = x if len(x) == 1 else x.sum(0, keepdim=True, dtype=torch.float64)
+    return total.to(sum_type(x.dtype))

@@ -1,0 +1,228 @@
+"""Channels and links, for methods in which a receiver keeps state about each sender.
+
+A channel is a group of neighbours that receive from a node in the same rounds, and therefore get the same messages. On
+a static graph, each node has one channel. In one-peer rounds, each node has one channel per partner. A channel's state
+changes only in rounds in which the node sends on that channel, so the node's other neighbours need no update.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from itertools import pairwise
+
+import numpy as np
+
+from topokit.errors import InputError
+from topokit.kinds import Matchings
+from topokit.kinds.kind import pair_averages
+from topokit.matrix import IntArray, MixingMatrix
+from topokit.schedule import Schedule
+from topokit.spectral import is_symmetric
+from topokit_trainer.common.mixing.operators import MixingOperator
+from topokit_trainer.common.mixing.rounds import Route, off_diagonal, route_rows
+from topokit_trainer.common.ranks.world import World
+
+
+class Channels:
+    """Groups each node's neighbours into channels. The neighbours in a channel receive in the same rounds.
+
+    Attributes
+    ----------
+    count : int
+        The largest number of channels that any node has.
+    edges : ndarray
+        All directed edges in ascending order, each encoded as ``receiver * nodes + sender``.
+    """
+
+    def __init__(self, schedule: Schedule) -> None:
+        self.nodes = n = schedule.nodes
+        parts = _numbered_edges(schedule)
+        self.edges = np.unique(np.concatenate(parts))
+        open_in = np.stack([np.isin(self.edges, part) for part in parts])
+        when = np.unique(np.packbits(open_in, axis=0), axis=1, return_inverse=True)[1].reshape(-1)
+        # Channels of a sender are numbered in the order in which they first open.
+        first, sender = open_in.argmax(axis=0), self.edges % n
+        channels, number = np.unique(np.stack((sender, first, when)), axis=1, return_inverse=True)
+        self._channel = number.reshape(-1) - np.searchsorted(channels[0], sender)
+        self.count = int(self._channel.max(initial=0)) + 1
+
+    def of(self, receiver: IntArray, sender: IntArray) -> IntArray:
+        """Return, for each pair of a receiver and a sender, the index of the sender's channel that connects them."""
+        return self._channel[np.searchsorted(self.edges, receiver * self.nodes + sender)]
+
+
+@dataclass(frozen=True)
+class ChannelRound:
+    """One rank's plan for one round of gossip, on tensors that have one row per channel of each local node.
+
+    A channel is open in a round if its node sends on it in that round.
+
+    Attributes
+    ----------
+    route : Route
+        The rows that are sent to and received from each other rank.
+    operator : MixingOperator
+        Mixes the rows of the open channels.
+    rows : ndarray
+        The rows of the open channels.
+    owners : ndarray
+        The local node that each of `rows` belongs to.
+    fan_out : ndarray
+        The number of nodes that receive each row in `rows`.
+    kept : ndarray
+        The index in `ChannelPlans.arriving` of each row that is received in this round.
+    """
+
+    route: Route
+    operator: MixingOperator
+    rows: IntArray
+    owners: IntArray
+    fan_out: IntArray
+    kept: IntArray
+
+
+class ChannelPlans:
+    """Computes and caches this rank's `ChannelRound` for each round of a schedule.
+
+    Parameters
+    ----------
+    kept : int
+        The number of plans to cache for a random schedule. Random rounds repeat only if the same run is repeated.
+
+    Attributes
+    ----------
+    rows : int
+        The number of local rows. Row ``c * len(local) + k`` is channel c of this rank's k-th node.
+    everything : Route
+        The route of a round in which all channels are open.
+    arriving : list of (int, int)
+        The node and the channel of each row that this rank receives in any round.
+    """
+
+    def __init__(self, schedule: Schedule, world: World, kept: int = 1) -> None:
+        self.channels = channels = Channels(schedule)
+        self._schedule, self._world = schedule, world
+        self.local = world.nodes_of(world.rank, schedule.nodes)
+        self._share = len(self.local)
+        self.rows = channels.count * self._share
+        receiver, sender = np.divmod(channels.edges, channels.nodes)
+        leaves, row = self._place_of(sender, receiver)
+        self.everything, _ = route_rows(world.rank, leaves, row, receiver // self._share, self.rows)
+        self._arriving = _arrivals(self.everything, self.rows)
+        rank, row = self._arriving // self.rows, self._arriving % self.rows
+        nodes, numbers = rank * self._share + row % self._share, row // self._share
+        self.arriving: list[tuple[int, int]] = list(zip(nodes.tolist(), numbers.tolist(), strict=True))
+        self._kept = lru_cache(kept if schedule.period is None else 1024)(self._round)
+
+    def node_of(self, row: int) -> tuple[int, int]:
+        """Return the node and the channel number that row `row` of this rank's tensors belongs to.
+
+        A channel is a group of neighbours that get the same messages from a node. Each node has one row per channel.
+        """
+        return self.local[row % self._share], row // self._share
+
+    def __call__(self, round_number: int) -> ChannelRound:
+        """Return this rank's plan for a round."""
+        period = self._schedule.period
+        return self._kept(round_number if period is None else round_number % period)
+
+    def _place_of(self, node: IntArray, receiver: IntArray) -> tuple[IntArray, IntArray]:
+        """Return the rank that holds each node, and the row on that rank of the node's channel to `receiver`."""
+        return node // self._share, self.channels.of(receiver, node) * self._share + node % self._share
+
+    def _round(self, place: int) -> ChannelRound:
+        receiver, sender, weight = off_diagonal(self._schedule.round(place))
+        (arrives, own), (leaves, row) = self._place_of(receiver, sender), self._place_of(sender, receiver)
+        order = np.lexsort((sender, row // self._share, own))  # sort each row's neighbours by channel, then by node
+        arrives, own, leaves, row = (part[order] for part in (arrives, own, leaves, row))
+        route, index = route_rows(self._world.rank, leaves, row, arrives, self.rows)
+        fan_out = np.bincount(row[leaves == self._world.rank], minlength=self.rows)
+        rows, mine = np.flatnonzero(fan_out), arrives == self._world.rank
+        index = np.where(index < self.rows, np.searchsorted(rows, index), index - self.rows + rows.size)
+        operator = MixingOperator(rows.size, np.searchsorted(own[mine], [*rows, self.rows]), index, weight[order][mine])
+        kept = np.searchsorted(self._arriving, _arrivals(route, self.rows))
+        return ChannelRound(route, operator, rows, rows % self._share, fan_out[rows], kept)
+
+
+class LinkEnds:
+    """The endpoints of the schedule's links that belong to this rank's nodes.
+
+    Each link has one endpoint at each of its two nodes. Endpoints are sorted by node, and then by the order in which
+    their links are first used.
+
+    Attributes
+    ----------
+    owner : ndarray
+        The local node of each endpoint.
+    neighbour : ndarray
+        The node at the opposite end of each endpoint's link.
+    of_nodes : list of slice
+        The range of endpoints of each local node.
+    """
+
+    def __init__(self, schedule: Schedule, world: World) -> None:
+        n, self.local = schedule.nodes, world.nodes_of(world.rank, schedule.nodes)
+        edges, opened = np.unique(np.concatenate(_numbered_edges(schedule)), return_index=True)
+        edges = edges[np.lexsort((opened, edges % n))]
+        neighbour, owner = np.divmod(edges, n)
+        ascending = np.argsort(edges)
+        back = ascending[np.searchsorted(edges, owner * n + neighbour, sorter=ascending)]  # the other end of each link
+        bounds = np.searchsorted(owner, np.arange(self.local.start, self.local.stop + 1)).tolist()
+        self._here = slice(bounds[0], bounds[-1])
+        self.owner, self.neighbour, self._back = owner[self._here], neighbour[self._here], back[self._here]
+        self.of_nodes = [slice(first - bounds[0], last - bounds[0]) for first, last in pairwise(bounds)]
+
+    def route(self, ends: IntArray) -> tuple[Route, IntArray]:
+        """Plan an exchange in which each endpoint in `ends` (ascending) swaps one row with the opposite endpoint.
+
+        Return the route, and for each endpoint the index of the opposite endpoint's row. Local rows are indexed first,
+        followed by the received rows.
+        """
+        back, peer = self._back[ends], self.neighbour[ends] // len(self.local)
+        away = peer != self.local.start // len(self.local)
+        arriving = np.sort(back[away])
+        place = np.searchsorted(ends, back - self._here.start)
+        place[away] = ends.size + np.searchsorted(arriving, back[away])
+        peers = np.unique(peer[away]).tolist()
+        sends = {other: np.flatnonzero(peer == other) for other in peers}
+        return Route(sends, {other: np.sort(back[rows]) for other, rows in sends.items()}), place
+
+
+def require_channels(schedule: Schedule, algorithm: str) -> None:
+    """Raise `InputError` if the schedule has an asymmetric round, or can connect any pair of nodes at random."""
+    if schedule.rule.connections() is None:
+        raise InputError(
+            f"{algorithm} keeps state for every possible neighbour, and in {schedule.name} any two nodes can be "
+            "neighbours; use a schedule of fixed graphs (cyclic, sampled from a list, or matchings)"
+        )
+    if not all(map(is_symmetric, _edge_groups(schedule))):
+        raise InputError(
+            f"{algorithm} needs symmetric mixing matrices, and {schedule.name} has asymmetric ones; use an undirected "
+            "schedule, such as 'ring' or 'base-2'"
+        )
+
+
+def _edge_groups(schedule: Schedule) -> Sequence[MixingMatrix]:
+    """Split the schedule's edges into groups that are always used in the same rounds; return one matrix per group."""
+    rule = schedule.rule
+    if isinstance(rule, Matchings):
+        chances = list(zip(rule.matchings, rule.probabilities, strict=True))
+        always = [edges for edges, p in chances if p == 1]
+        live = [np.concatenate([np.zeros((0, 2), dtype=np.int64), *always])]
+        live += [edges for edges, p in chances if 0 < p < 1]
+        return [pair_averages(rule.nodes, edges, rule.weight) for edges in live]
+    return rule.connections() or ()
+
+
+def _numbered_edges(schedule: Schedule) -> list[IntArray]:
+    """Return the edges of each matrix in `_edge_groups`, encoded as ``receiver * nodes + sender``."""
+    groups = map(off_diagonal, _edge_groups(schedule))
+    return [target * schedule.nodes + source for target, source, _ in groups]
+
+
+def _arrivals(route: Route, rows: int) -> IntArray:
+    """Return an ID for each row that this rank receives: ``sender's rank * rows + row index on the sender``."""
+    parts = [peer * rows + there for peer, there in sorted(route.receives.items())]
+    return np.concatenate(parts) if parts else np.zeros(0, dtype=np.int64)

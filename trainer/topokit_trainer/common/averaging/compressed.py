@@ -1,0 +1,238 @@
+"""Compressed gossip (CHOCO-SGD) for a user's training loop, and the choice of its consensus step size.
+
+x_i is the model of rank i, hat x_i the public estimate of that model, C the compressor, and gamma the consensus step
+size:
+
+    hat x_i += C(x_i - hat x_i),  x_i += gamma sum_j w_ij (hat x_j - hat x_i)
+
+gamma is computed from a convergence proof, or tuned in short trial runs of gossip. See
+`topokit_trainer.runner.algorithms.compressed` for the references and for related algorithms.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cache
+from math import inf
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from topokit.errors import InputError
+from topokit.matrix import MixingMatrix
+from topokit.schedule import Schedule
+from topokit.spectral import slem
+from topokit_trainer.common.averaging.channels import ChannelPlans, require_channels
+from topokit_trainer.common.averaging.engine import RoundEngine
+from topokit_trainer.common.averaging.replicas import Replicas
+from topokit_trainer.common.compression import Codec, CompressorFactory, make_compressor
+from topokit_trainer.common.compression.codec import Key, Piece
+from topokit_trainer.common.compression.low_rank import as_matrix
+from topokit_trainer.common.mixing.consensus import sum_type
+from topokit_trainer.common.mixing.finite import finite_rows, rows_or
+from topokit_trainer.common.parameters.rows import ParameterRows
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.seeding import keyed_generator
+from topokit_trainer.common.transport.exchange import Exchange
+
+STEPS = tuple(float(f"{step:.3g}") for step in np.logspace(-3, 0, 19))
+COARSE = 3  # every third step size is tried first, and then the neighbours of the best one
+ROUNDS = (60, 400)  # the minimum and maximum number of rounds in a trial of one step size
+PATIENCE = 4  # a trial runs PATIENCE / omega rounds, clamped to ROUNDS
+NOISE = 0.7  # a full-size contraction above this fraction of the trial's contraction is not treated as smaller
+SAMPLE = 32  # the maximum number of full-size random vectors on which the contraction is measured
+TENSORS = 3  # the number of the model's tensors that a trial uses
+NUMBERS = 1 << 16  # the approximate number of values in a trial, over all nodes
+TOLERANCE = 1e-5  # below this fraction of the initial consensus distance, only rounding noise is left
+DIVERGED = 10.0  # a trial stops if the consensus distance grows by this factor
+
+
+class CompressedRounds:
+    """Runs the rounds of compressed gossip (CHOCO-SGD) for a mixer.
+
+    Each rank has a public estimate of its model (`Replicas`), and the rank's peers hold copies of that estimate.
+
+    Parameters
+    ----------
+    in_sync : bool
+        Whether all ranks start from the same weights. If not, they exchange their public estimates before the first
+        round.
+    wide : bool
+        Whether to store the public estimates in at least float32, like the slow weights of outer steps.
+    """
+
+    def __init__(
+        self,
+        schedule: Schedule,
+        engine: RoundEngine,
+        rows: ParameterRows,
+        compressor: str,
+        consensus_step: float | None,
+        *,
+        in_sync: bool,
+        wide: bool = False,
+    ) -> None:
+        require_channels(schedule, "compressed gossip")
+        self._make = make_compressor(compressor, "compressor")
+        self._plans = ChannelPlans(schedule, engine.world)
+        self._engine = engine
+        self._wide = wide
+        self.restart(rows)
+        self._in_sync = in_sync
+        if consensus_step is None and engine.world.rank == 0:
+            consensus_step = tuned_step(schedule, self._replicas.codec, self._make, 0)
+        self.gamma = float(engine.world.first(consensus_step))
+
+    def restart(self, rows: ParameterRows) -> None:
+        """Start new public estimates at the values of `rows`. The ranks exchange them before the next round."""
+        start = [stack[0].to(sum_type(stack.dtype)) if self._wide else stack[0] for stack in rows.gather()]
+        pieces = [Piece(slot.stack, slot.columns, slot.place.shape, start[slot.stack].dtype) for slot in rows.slots]
+        self._replicas = Replicas(self._plans, Codec(pieces, self._make, seed=0), self._engine, start, triggered=False)
+        self._in_sync = False
+
+    def mix(self, stacks: Sequence[Tensor], round_number: int) -> Tensor:
+        """Run one round of compressed gossip in place, and return whether the model was finite before the round.
+
+        A model with NaN or Inf is first reset to its public estimate.
+        """
+        fine = finite_rows(stacks)
+        for stack, own in zip(stacks, self._replicas.own, strict=True):
+            stack.copy_(rows_or(stack, fine, own[:1]))
+        replicas, gamma = self.ready()
+        for stack, change in zip(stacks, replicas.exchange(stacks, round_number), strict=True):
+            stack.add_(change.mul_(gamma))
+        return fine
+
+    def ready(self) -> tuple[Replicas, float]:
+        """Return the public estimates and the consensus step size. Ranks first exchange estimates if needed."""
+        if not self._in_sync:
+            self._replicas.fetch()
+            self._in_sync = True
+        return self._replicas, self.gamma
+
+    def follow(self, stacks: Sequence[Tensor], *, in_sync: bool) -> None:
+        """Reset the public estimates to the newly loaded weights in `stacks`. All ranks must call this."""
+        for own, remote, stack in zip(self._replicas.own, self._replicas.remote, stacks, strict=True):
+            own.copy_(stack)
+            remote.copy_(stack)
+        self._in_sync = in_sync
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the consensus step size and this rank's public estimates."""
+        return {"gamma": self.gamma, "replicas": [own.to("cpu", copy=True) for own in self._replicas.own]}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore a saved state. In the next round, each rank sends its public estimates to its peers."""
+        self.gamma, self._in_sync = state["gamma"], False
+        for own, saved in zip(self._replicas.own, state["replicas"], strict=True):
+            own.copy_(saved)
+
+
+def theoretical_step(matrix: MixingMatrix, omega: float) -> float:
+    """Return the consensus step size from the proof of SQuARM-SGD (Singh et al. 2021), given the contraction omega."""
+    least = float(np.linalg.eigvalsh(matrix.to_dense())[0])
+    if (gap := 1 - slem(matrix)) < 1e-12:
+        why = (
+            "has the eigenvalue -1; use --consensus-step tuned, or a number"
+            if least < 1e-12 - 1
+            else "does not connect all nodes"
+        )
+        raise InputError(f"--consensus-step theory needs a spectral gap, and this mixing matrix {why}")
+    beta = 1 - least  # ||I - W||_2
+    return 2 * gap * omega / (64 * gap + gap**2 + 16 * beta**2 + 8 * gap * beta**2 - 16 * gap * omega)
+
+
+def tuned_step(schedule: Schedule, codec: Codec, make: CompressorFactory, seed: int) -> float:
+    """Tune the consensus step size: return the one with which compressed gossip averages random vectors fastest.
+
+    The candidates are `STEPS`. The random vectors are scaled-down versions of the model's largest tensors. If the
+    compressor loses more on full-size tensors, as a low-rank compressor does, the step size is reduced in proportion,
+    as theory suggests.
+
+    A step size that is too large diverges only after about 1 / omega rounds, where omega is the compressor's
+    contraction. Each trial therefore runs several times that long.
+    """
+    if not codec.segments:  # this rank's shard of the model is empty
+        return 1.0
+    threads = torch.get_num_threads()
+    try:
+        torch.set_num_threads(1)  # the trial vectors are short, so several threads would mostly wait for one another
+        trial = _Trial(schedule, codec, make, seed)
+        residual = cache(trial.residual)
+        coarse = STEPS.index(min(STEPS[::COARSE], key=residual))
+        return min(STEPS[max(coarse - COARSE + 1, 0) : coarse + COARSE], key=residual) * trial.scale
+    finally:
+        torch.set_num_threads(threads)
+
+
+class _Trial:
+    """Tries step sizes on the same random vectors; the best step size is then multiplied by `scale`."""
+
+    def __init__(self, schedule: Schedule, codec: Codec, make: CompressorFactory, seed: int) -> None:
+        self.plans = ChannelPlans(schedule, World(), kept=ROUNDS[1])
+        self.engine = RoundEngine(schedule, Exchange(World()))
+        shapes = sorted((segment.compressor.shape for segment in codec.segments), key=torch.Size.numel)[-TENSORS:]
+        pieces = _smaller(shapes, max(NUMBERS // self.plans.rows, 64 * TENSORS))
+        self.codec = Codec(pieces, make, seed)
+        generator = keyed_generator(seed, "consensus step")
+        numbers = generator.standard_normal((schedule.nodes, pieces[-1].columns.stop), dtype=np.float32)
+        self.start = torch.from_numpy(numbers)
+        omegas = _contractions(self.codec, self.start)
+        full = Codec(_smaller(shapes, sum(map(torch.Size.numel, shapes))), make, seed)
+        columns = full.segments[-1].columns.stop
+        rows = generator.standard_normal((max(1, min(SAMPLE, NUMBERS // columns)), columns), dtype=np.float32)
+        pairs = zip(omegas, _contractions(full, torch.from_numpy(rows)), strict=True)
+        scale = min(large / small if 0 < large < NOISE * small else 1.0 for small, large in pairs)
+        wanted = PATIENCE / max(min(omegas), 1e-6)
+        self.rounds = int(np.clip(wanted, *ROUNDS))
+        # Reduce the step size further if the trial is too short to reveal divergence.
+        self.scale = scale * min(1.0, ROUNDS[1] / wanted)
+
+    def residual(self, gamma: float) -> float:
+        """Return the fraction of the consensus distance left with step size `gamma`; inf if it does not converge."""
+        replicas = Replicas(self.plans, self.codec, self.engine, [torch.zeros(self.start.shape[1])], False)
+        x, before, last = self.start.clone(), _distance(self.start), inf
+        for t in range(1, self.rounds + 1):
+            x.add_(replicas.exchange([x], t - 1)[0], alpha=gamma)
+            if t % (self.rounds // 6) == 0:
+                left = _distance(x) / before
+                # Once the vectors agree, only rounding noise is left, which may grow or shrink.
+                if not (left < last or left < TOLERANCE or t <= self.rounds // 2) or not left < DIVERGED:
+                    return inf
+                last = left
+        return last
+
+
+def _contractions(codec: Codec, rows: Tensor) -> list[float]:
+    """Measure the contraction omega, 1 - ||x - C(x)||^2 / ||x||^2, of each segment of the codec on `rows`."""
+    keys: list[Key] = [(row, 0, 0) for row in range(len(rows))]
+    (decoded,) = codec.decode(codec.encode([rows], keys), keys, [rows])
+    shares = []
+    for segment in codec.segments:
+        part, rest = rows[:, segment.columns], (rows - decoded)[:, segment.columns]
+        shares.append(float(1 - rest.square().sum() / part.square().sum()))
+    return shares
+
+
+def _distance(x: Tensor) -> float:
+    return float((x - x.mean(0)).norm())
+
+
+def _smaller(shapes: Sequence[torch.Size], room: int) -> list[Piece]:
+    """Shrink tensor shapes so that together they have about `room` elements.
+
+    `shapes` is sorted by size. Each tensor gets at most an equal part of the elements that remain, and all its
+    dimensions shrink by the same factor.
+    """
+    pieces, start = [], 0
+    for done, whole in enumerate(shapes):
+        shape = whole if len(whole) < 2 else torch.Size(as_matrix(whole))
+        numbers = min(shape.numel(), room // (len(shapes) - done))
+        room -= numbers
+        factor = (numbers / shape.numel()) ** (1 / max(len(shape), 1))
+        fewer = torch.Size(max(round(side * factor), min(side, 4)) for side in shape)
+        pieces.append(Piece(0, slice(start, start + fewer.numel()), fewer, torch.float32))
+        start += fewer.numel()
+    return pieces

@@ -1,0 +1,146 @@
+"""The round engine, which plans a round of gossip, sends its messages, mixes the values, and counts the bytes.
+
+`GossipMixer`, the algorithms of ``topokit train``, outer steps and compressed rounds all use this engine.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Self, TypeAlias
+
+from torch import Tensor
+
+from topokit.schedule import Schedule
+from topokit.schedule.survivors import Survivors
+from topokit_trainer.common.mixing.rounds import RoundPlan, RoundPlans
+from topokit_trainer.common.transport.distributed import RankTransport
+from topokit_trainer.common.transport.exchange import Exchange, PendingMessages
+
+Mix: TypeAlias = Callable[[RoundPlan, Tensor, Tensor | None, Tensor], None]  # the signature of `RoundPlan.mix_`
+
+
+class RoundUnderWay:
+    """A round of gossip whose messages have been started, and may not have arrived yet.
+
+    Attributes
+    ----------
+    start : sequence of Tensor
+        The tensors that are being sent.
+    fine : Tensor or None
+        Whether each row is finite, if the round was started with ``mark=True``.
+    """
+
+    def __init__(self, plans: Sequence[RoundPlan], messages: PendingMessages) -> None:
+        self.plans, self.start, self.fine = plans, messages.start, messages.fine
+        self._messages = messages
+        self._received: list[Tensor | None] | None = None
+
+    def wait(self) -> list[Tensor | None]:
+        """Wait until all messages are sent and received, and return the rows received from other ranks."""
+        if self._received is None:
+            self._received = self._messages.wait()
+        return self._received
+
+    def __enter__(self) -> Self:
+        self.wait()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._messages.done()
+
+    def of(self, number: int) -> Tensor:
+        """Wait for the messages, and return the round's change W x - x for the tensor with index `number`."""
+        return self.plans[number].change(self.start[number], self.wait()[number])
+
+    def add_to(self, targets: Sequence[Tensor], mix: Mix = RoundPlan.mix_) -> None:
+        """Add the round's change to the tensors, which may have been updated since the round began."""
+        for plan, target, rows, start in zip(self.plans, targets, self.wait(), self.start, strict=True):
+            mix(plan, target, rows, start)
+
+
+@dataclass
+class Counts:
+    """Traffic counters of this rank's nodes, for algorithms whose traffic depends on the data.
+
+    Attributes
+    ----------
+    bytes : int
+        The bytes sent. A message to several receivers counts once per receiver.
+    packed : int
+        The bytes of the compressed messages. Each message counts once, however many receivers it has.
+    messages : int
+        The number of messages that carried a payload.
+    silent : int
+        The number of messages without a payload, because the change was below the event trigger's threshold.
+    """
+
+    bytes: int = 0
+    packed: int = 0
+    messages: int = 0
+    silent: int = 0
+
+
+class RoundEngine:
+    """Runs the gossip rounds of a schedule for this rank's nodes. Tensors have one row per local node.
+
+    Attributes
+    ----------
+    living : int
+        The number of nodes that currently take part.
+    bytes_per_node : float
+        The mean number of bytes sent per node so far, including messages within a rank. Traffic that depends on the
+        data is recorded in `counts` instead.
+    """
+
+    def __init__(self, schedule: Schedule, exchange: Exchange) -> None:
+        self.bytes_per_node, self.counts = 0.0, Counts()
+        self.take_over(schedule, exchange, schedule.copies)
+
+    def take_over(self, rounds: Schedule | Survivors, exchange: Exchange, copies: int = 1) -> None:
+        """Continue with a new schedule and a new set of ranks."""
+        self.rounds, self.living = rounds, rounds.nodes
+        self.exchange, self.world = exchange, exchange.world
+        self.plans = RoundPlans(rounds.round, rounds.period, exchange.world, copies)
+
+    def start(
+        self, *parts: tuple[RoundPlan, Sequence[Tensor]], keep: bool = False, mark: bool = False
+    ) -> RoundUnderWay:
+        """Start sending tensors without waiting. Each part pairs a round's plan with the tensors to mix by that plan.
+
+        `keep` and `mark` are passed to `Exchange.start`.
+        """
+        plans = [plan for plan, tensors in parts for _ in tensors]
+        for plan, tensors in parts:
+            self.count_messages(plan.messages, tensors)
+        routes = [(plan.route, tensors) for plan, tensors in parts]
+        lockstep = self.world.size == self.living > 1  # one node on each rank
+        return RoundUnderWay(plans, self.exchange.start(routes, lockstep=lockstep, keep=keep, mark=mark))
+
+    def transport(self, state: Sequence[Tensor]) -> RankTransport:
+        """Return the transport of an outer step, whose messages are computed from `state`."""
+        return self.exchange.transport(state)
+
+    def linked(self, one: int, other: int) -> bool:
+        """Return whether two nodes can exchange messages directly."""
+        per_rank = self.living // self.world.size
+        return self.world.linked(one // per_rank, other // per_rank)
+
+    def combine(self, *parts: tuple[RoundPlan, Sequence[Tensor]]) -> None:
+        """Mix tensors in place, each according to its plan. The messages of all parts are sent concurrently."""
+        with self.start(*parts) as under_way:
+            under_way.add_to([x for _, tensors in parts for x in tensors])
+
+    def changes(self, plan: RoundPlan, tensors: Sequence[Tensor]) -> list[Tensor]:
+        """Return the round's change to each tensor, sum_j w_ij (x_j - x_i), without modifying the tensors."""
+        with self.start((plan, tensors)) as under_way:
+            return [under_way.of(number) for number in range(len(tensors))]
+
+    def count_messages(self, messages: float, tensors: Sequence[Tensor]) -> None:
+        """Add traffic to `bytes_per_node`: `messages` messages over all nodes, each with one row of every tensor."""
+        row = sum(tensor.shape[1:].numel() * tensor.element_size() for tensor in tensors)
+        self.count_bytes(messages * row)
+
+    def count_bytes(self, size: float) -> None:
+        """Add traffic to `bytes_per_node`. `size` is the total number of bytes that all nodes have sent."""
+        self.bytes_per_node += size / self.living

@@ -1,0 +1,95 @@
+"""One round of a schedule: each node sends its weights to its neighbours, uncompressed or as in CHOCO-SGD."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import TypeAlias
+
+import torch
+from torch import Tensor
+
+from topokit_trainer.common.averaging.interface import Averaging, ExchangeBlock, Membership
+from topokit_trainer.common.averaging.replicas import Replicas
+from topokit_trainer.common.mixing.rounds import RoundPlan, Route
+from topokit_trainer.common.transport.exchange import selected_rows
+from topokit_trainer.common.transport.interface import Transport
+
+# Returns the synchronized public estimates and the consensus step size.
+CompressedRound: TypeAlias = Callable[[], tuple[Replicas, float]]
+
+
+class GossipRound(Averaging):
+    """Averages by one round of gossip: x_i becomes x_i + sum_j w_ij (x_j - x_i).
+
+    Parameters
+    ----------
+    plans : callable
+        Returns the plan of a round, given the round's number.
+    half : bool
+        Whether to send bfloat16. Sender and receiver both compute the change from the rounded values, which preserves
+        the mean.
+    """
+
+    def __init__(self, members: Membership, plans: Callable[[int], RoundPlan], half: bool = False) -> None:
+        super().__init__(members)
+        self._plans = plans
+        self._half = half
+
+    def run(self, transport: Transport, block: ExchangeBlock, piece: int) -> Iterator[None]:
+        """Send this block of the model to the neighbours, and mix it with the blocks received from them."""
+        plan = self._plans(block.turn)
+        sent = [x.to(torch.bfloat16) if self._half else x for x in block.values]
+        self.members.count_bytes(plan.messages * sum(x[:1].nbytes for x in sent))
+        wait = start_rows(transport, plan.route, sent)
+        yield
+        for x, own, others in zip(block.values, sent, wait(), strict=True):
+            if x.numel():
+                x.add_(plan.change(own.to(x.dtype), None if others is None else others.to(x.dtype)))
+
+
+class CompressedGossipRound(Averaging):
+    """Averages by one round of CHOCO-SGD.
+
+    Each node sends the compressed difference between its weights and the public estimate that its neighbours hold.
+    """
+
+    unit = "tensors"
+
+    def __init__(self, members: Membership, ready: CompressedRound) -> None:
+        super().__init__(members)
+        self._ready = ready
+
+    def run(self, transport: Transport, block: ExchangeBlock, piece: int) -> Iterator[None]:
+        """Update the block's public estimates, and move the values towards the estimates of the neighbours."""
+        replicas, consensus_step = self._ready()
+        part = replicas.part(block.shape, block.number)
+        finish = part.start(block.values, block.turn, partial(start_rows, transport))
+        yield
+        for x, change in zip(block.values, finish(), strict=True):
+            x.add_(change.mul_(consensus_step))
+
+
+def start_rows(transport: Transport, route: Route, tensors: Sequence[Tensor]) -> Callable[[], list[Tensor | None]]:
+    """Start sending tensor rows along a route; return a function that waits for the rows from other ranks."""
+    senders = sorted(route.receives.items())
+    sends = [(peer, selected_rows(x, rows)) for x in tensors for peer, rows in sorted(route.sends.items())]
+    receives = [(peer, len(rows) * x.shape[1] * x.element_size()) for x in tensors for peer, rows in senders]
+    arrivals = transport.start(sends, receives)
+
+    def wait() -> list[Tensor | None]:
+        arrived = iter(arrivals())
+        found: list[Tensor | None] = []
+        for x in tensors:
+            parts = [_as_rows(next(arrived), len(rows), x) for _, rows in senders]
+            found.append(torch.cat(parts) if len(parts) > 1 else next(iter(parts), None))
+        return found
+
+    return wait
+
+
+def _as_rows(data: Tensor | None, rows: int, like: Tensor) -> Tensor:
+    assert data is not None, "fixed ranks lose no messages"
+    if not like.shape[1]:
+        return like.new_empty((rows, 0))
+    return data.view(like.dtype).view(rows, -1).to(like.device)

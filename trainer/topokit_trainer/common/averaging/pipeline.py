@@ -1,0 +1,76 @@
+"""The pipeline of an exchange, which orders the communication stages of all pieces of the model.
+
+The order depends only on the number of pieces, the number of stages and the lag, and so is the same on all ranks.
+Every send therefore comes before the wait for that message, which rules out deadlocks. Sends and receives also match
+without tags, so the pipeline works on NCCL.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+
+from torch import Tensor
+
+from topokit_trainer.common.averaging.interface import Averaging, ExchangeBlock
+from topokit_trainer.common.parameters.layout import Fragment, Layout
+from topokit_trainer.common.transport.distributed import RankTransport
+from topokit_trainer.common.transport.interface import Transport
+
+
+class Pipeline:
+    """Averages blocks piece by piece in a pipeline: piece k enters stage s at time k + s * lag.
+
+    Parameters
+    ----------
+    overlap : int
+        The number of local steps over which the calls of `advance` are spread, or 0 for a blocking exchange.
+    before, after : callable
+        Called with each block, before its first piece starts and after its last piece ends.
+    """
+
+    def __init__(
+        self,
+        averaging: Averaging,
+        transport: Transport,
+        blocks: Sequence[ExchangeBlock],
+        overlap: int = 0,
+        before: Callable[[ExchangeBlock], None] = lambda _: None,
+        after: Callable[[ExchangeBlock], None] = lambda _: None,
+    ) -> None:
+        def run(block: ExchangeBlock, piece: int) -> Iterator[None]:
+            if piece == 0:
+                before(block)
+            yield from averaging.run(transport, block, piece)
+            if piece == block.pieces - 1:
+                after(block)
+
+        pieces = [(block, piece) for block in blocks for piece in range(block.pieces)]
+        self._runs = [run(*piece) for piece in pieces]
+        self._lag = max(1, min(averaging.lag(len(blocks), len(pieces), overlap), len(pieces)))
+        stages = range(averaging.stages + 1)  # the extra stage processes the last messages
+        self._due = deque(sorted((k + stage * self._lag, stage, k) for k in range(len(pieces)) for stage in stages))
+        self._last_window = self._due[-1][0] // self._lag
+        if isinstance(transport, RankTransport) and not overlap:
+            receives = [found for piece in pieces if (found := averaging.receives(*piece)) is not None]
+            if receives:
+                transport.announce([receives[k][stage] for _, stage, k in self._due if stage < averaging.stages])
+
+    def advance(self, share: float) -> None:
+        """Run the pipeline up to the fraction `share` (0 to 1) of the exchange. With 0, only start the first sends."""
+        until = self._lag * (1 + int(share * self._last_window))
+        while self._due and self._due[0][0] < until:
+            _, _, piece = self._due.popleft()
+            next(self._runs[piece], None)
+
+
+def average_(averaging: Averaging, stacks: Sequence[Tensor]) -> None:
+    """Average whole stacks in place, without an outer step and without error feedback."""
+    size = sum(stack.shape[1] for stack in stacks)
+    whole = Fragment([slice(0, stack.shape[1]) for stack in stacks], Layout([]), size)
+    dtypes = [stack.dtype for stack in stacks]
+    blocks = [
+        ExchangeBlock(0, number, shape, dtypes, averaging.pieces(shape, whole), shape.of(stacks))
+        for number, shape in enumerate(whole.blocks(by_tensor=False, trees=averaging.shares))
+    ]
+    Pipeline(averaging, averaging.members.transport(stacks), blocks).advance(1.0)

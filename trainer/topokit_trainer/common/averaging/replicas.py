@@ -1,0 +1,155 @@
+"""Public estimates: approximations of a node's weights, of which the node and its receivers hold identical copies.
+
+A node sends the compressed difference between its values and its public estimate. The sender and the receivers add the
+decoded message to the estimate. The part that compression drops remains in the difference, and is sent in later rounds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from copy import copy
+from typing import TypeAlias
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from topokit_trainer.common.averaging.channels import ChannelPlans, ChannelRound
+from topokit_trainer.common.averaging.engine import RoundEngine
+from topokit_trainer.common.compression.codec import Codec, Key
+from topokit_trainer.common.mixing.consensus import row_norms
+from topokit_trainer.common.mixing.rounds import Route
+from topokit_trainer.common.parameters.layout import Fragment
+
+StartRows: TypeAlias = Callable[[Route, Sequence[Tensor]], Callable[[], list[Tensor | None]]]
+
+
+class Replicas:
+    """The public estimates of CHOCO-SGD that this rank holds, for its own nodes and for their neighbours.
+
+    A node has one estimate per channel, that is, per group of neighbours that receive in the same rounds.
+
+    Parameters
+    ----------
+    triggered : bool
+        Whether a node may skip a message when its change is small. A one-byte flag then precedes each message.
+
+    Attributes
+    ----------
+    own : list of Tensor
+        The estimates of the local nodes, with rows ordered as described for `ChannelPlans.rows`.
+    remote : list of Tensor
+        The estimates of senders on other ranks, with rows in the order of `ChannelPlans.arriving`.
+    """
+
+    def __init__(
+        self, plans: ChannelPlans, codec: Codec, engine: RoundEngine, start: Sequence[Tensor], triggered: bool
+    ) -> None:
+        self.plans, self.codec, self.engine, self.triggered = plans, codec, engine, triggered
+        self.counts_messages = True
+        self.own = [row.repeat(plans.rows, 1) for row in start]
+        self.remote = [row.repeat(len(plans.arriving), 1) for row in start]
+
+    def fetch(self) -> None:
+        """Receive the uncompressed estimates of the senders on other ranks, and overwrite `remote` with them."""
+        received = self.engine.exchange.start([(self.plans.everything, self.own)]).wait()
+        for remote, rows in zip(self.remote, received, strict=True):
+            if rows is not None:
+                remote.copy_(rows)
+
+    def part(self, block: Fragment, number: int) -> Replicas:
+        """Return a `Replicas` for one block of the model. It shares this object's memory, and has its own codec."""
+        part = copy(self)
+        part.own = block.of(self.own)
+        part.remote = block.of(self.remote)
+        pieces = block.layout.pieces([x.dtype for x in self.own])
+        part.codec = Codec(pieces, self.codec.make, self.codec.seed + number)
+        part.counts_messages = number == 0  # all blocks of a model together count as one message
+        return part
+
+    def exchange(self, values: Sequence[Tensor], round_number: int, threshold: float = 0.0) -> list[Tensor]:
+        """Update the public estimates hat x, and return sum_j w_ij (hat x_j - hat x_i) in the shapes of `values`.
+
+        With `triggered`, a channel sends nothing unless the squared distance between its node's values and its estimate
+        exceeds `threshold`.
+        """
+        return self.start(values, round_number, self._start_rows, threshold)()
+
+    def _start_rows(self, route: Route, tensors: Sequence[Tensor]) -> Callable[[], list[Tensor | None]]:
+        return self.engine.exchange.start([(route, tensors)]).wait
+
+    @torch.no_grad()
+    def start(
+        self, values: Sequence[Tensor], round_number: int, start_rows: StartRows, threshold: float = 0.0
+    ) -> Callable[[], list[Tensor]]:
+        """Start an `exchange` without waiting, and return a function that completes it. `start_rows` sends the rows."""
+        plan = self.plans(round_number)
+        differences = [_difference(plan, x, own) for x, own in zip(values, self.own, strict=True)]
+        fires = np.ones(plan.rows.size, dtype=bool)
+        if self.triggered:
+            # A NaN also triggers a message. Skipping the message would hide that the run has diverged.
+            fires = (~(row_norms(differences).double().square().sum(0) <= threshold)).cpu().numpy()
+            if not fires.all():
+                chosen = torch.from_numpy(np.flatnonzero(fires)).to(differences[0].device)
+                differences = [d[chosen] for d in differences]
+        keys: list[Key] = [(*self.plans.node_of(row), round_number) for row in plan.rows[fires].tolist()]
+        packed = self.codec.encode(differences, keys)
+        route, kept = self._route(plan, fires, packed.device)
+        wait = start_rows(route, [packed])
+        self.codec.add_(self.own, _rows(plan.rows[fires], self.plans.rows, packed), packed, keys)
+        self._count(plan, fires)
+
+        @torch.no_grad()
+        def finish() -> list[Tensor]:
+            (received,) = wait()
+            if received is not None:
+                keys: list[Key] = [(*self.plans.arriving[place], round_number) for place in kept.tolist()]
+                self.codec.add_(self.remote, _rows(kept, len(self.plans.arriving), received), received, keys)
+            replicas = zip(values, self.own, self.remote, strict=True)
+            return [_change(plan, own, remote, len(x)) for x, own, remote in replicas]
+
+        return finish
+
+    def _count(self, plan: ChannelRound, fires: np.ndarray) -> None:
+        counts = self.engine.counts
+        sizes = self.triggered + fires * self.codec.size
+        counts.bytes += int(plan.fan_out @ sizes)
+        counts.packed += int(sizes.sum())
+        if self.counts_messages:
+            counts.messages += int(plan.fan_out[fires].sum())
+            counts.silent += int(plan.fan_out[~fires].sum())
+
+    def _route(self, plan: ChannelRound, fires: np.ndarray, device: torch.device) -> tuple[Route, np.ndarray]:
+        """Return the route of the rows that are sent in this round, and the index in `remote` of each arriving row."""
+        fired = plan.rows[fires]
+        place = np.full(self.plans.rows, -1)
+        place[fired] = np.arange(fired.size)
+        arrives = np.ones(plan.kept.size, dtype=bool)
+        if self.triggered:
+            flags = torch.from_numpy((place >= 0).astype(np.uint8)).unsqueeze(1).to(device)
+            (remote_flags,) = self._start_rows(plan.route, [flags])()
+            if remote_flags is not None:
+                arrives = remote_flags[:, 0].cpu().numpy().astype(bool)
+        return plan.route.narrowed(place, arrives), plan.kept[arrives]
+
+
+def _difference(plan: ChannelRound, x: Tensor, own: Tensor) -> Tensor:
+    if plan.rows.size == len(own) == len(x):
+        return x - own
+    rows, owners = (torch.from_numpy(part).to(x.device) for part in (plan.rows, plan.owners))
+    return x[owners] - own[rows]
+
+
+def _change(plan: ChannelRound, own: Tensor, remote: Tensor, nodes: int) -> Tensor:
+    rows, owners, kept = (torch.from_numpy(part).to(own.device) for part in (plan.rows, plan.owners, plan.kept))
+    senders = own if len(rows) == len(own) else own[rows]
+    others = remote if len(kept) == len(remote) else remote[kept]
+    change = plan.operator.correction(senders, others if len(kept) else None)
+    if np.array_equal(plan.owners, np.arange(nodes)):  # each node sends on exactly one channel in this round
+        return change
+    return change.new_zeros((nodes, change.shape[1])).index_add_(0, owners, change)
+
+
+def _rows(chosen: np.ndarray, count: int, like: Tensor) -> Tensor | None:
+    """Return the indices of the chosen rows, or None if all rows are chosen."""
+    return None if chosen.size == count else torch.from_numpy(chosen).to(like.device)

@@ -1,0 +1,317 @@
+"""Compute the exact mean along weighted spanning trees, with compressed messages and error feedback.
+
+Each block of the model is split into shares, and each share is summed along its own tree. C is the compressor, g_i the
+value of node i, and e_i the compression error that node i carries from one mean to the next. From the leaves up:
+
+    s_i = g_i + e_i + the sum of C(s_j) over its children j;  node i sends C(s_i), and keeps e_i = s_i - C(s_i)
+
+The root sends C(s / n) down, and keeps e = s - n C(s / n). All nodes decode these same bytes. The values that
+compression drops stay in the errors, and are included in a later mean. With one star per node and equal shares, this
+method is the all-to-all of DeepSpeed's 1-bit Adam.
+
+If a child's message is lost, the child's subtree is left out of the sum. If the message from a node's parent is lost,
+the node uses 0 as the mean of that share.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Hashable, Iterator, Sequence
+from itertools import zip_longest
+from math import ceil
+from typing import TypeAlias
+
+import torch
+from torch import Tensor
+
+from topokit.kinds.trees import Tree
+from topokit.network.tree_cost import coupled_lag, piece_count
+from topokit_trainer.common.averaging.interface import LEAST_LAG, Averaging, ExchangeBlock, Membership, Results
+from topokit_trainer.common.averaging.tree_routes import Ascent, TreeRoute, route_of
+from topokit_trainer.common.compression import Codec, make_compressor
+from topokit_trainer.common.compression.codec import Key, Piece
+from topokit_trainer.common.parameters.layout import Fragment
+from topokit_trainer.common.transport.interface import Receive, Send, Transport
+
+Post: TypeAlias = tuple[list[Send], list[Receive]]
+# Yields the sends and receives to start, and is sent the received data.
+Stages: TypeAlias = Generator[Post, Sequence[Tensor | None], None]
+Cut: TypeAlias = tuple[TreeRoute, list[slice], Codec]  # the columns of each stack that travel along one tree
+
+SAMPLE = 1 << 16  # the length of the vector whose compressed size gives the bytes per value
+
+
+def bytes_per_number(compressor: str | None) -> float:
+    """Return the bytes that a compressor sends per float32 value.
+
+    Examples
+    --------
+    >>> bytes_per_number(None), bytes_per_number("int:4")
+    (4.0, 0.5625)
+    """
+    return make_compressor(compressor or "identity", "compressor")((SAMPLE,), torch.float32).size / SAMPLE
+
+
+class TreeMean(Averaging):
+    """Computes the mean on all nodes by reducing and broadcasting each share of the values along its own tree.
+
+    Attributes
+    ----------
+    weight : float
+        The factor by which this rank's values are multiplied. The factors of all nodes must sum to the number of nodes.
+    results : dict or None
+        Set this to a dict to record the messages that the roots broadcast, for `RecordedTreeMean`.
+    """
+
+    exact = True
+
+    def __init__(self, members: Membership, trees: Sequence[Tree], compressor: str | None) -> None:
+        super().__init__(members)
+        self.trees = tuple(trees)
+        self.feedback = compressor is not None
+        self.stages = 2 * max(tree.depth for tree in trees)
+        self.weight = 1.0
+        self.results: Results | None = None
+        self._known_cuts: dict[Hashable, list[Cut]] = {}
+        self._make = make_compressor(compressor or "identity", "compressor")
+        self._routes = [route_of(tree, members.world.rank, members.world.size) for tree in trees]
+        if members.world.firewalled is not None:
+            self._connect()
+        sample = self._make((SAMPLE,), torch.float32)
+        self.unit = "tensors" if sample.needs_matrices else "numbers"
+        # If the positions are drawn, the broadcast uses those of the reduction. With new positions, each value would
+        # need twice as many exchanges to arrive.
+        self._downward_draw = 0 if sample.draws_places else 1
+        self._bytes_per_number = sample.size / SAMPLE
+        # An all-to-all keeps all links busy in both of its stages, and so gains nothing from smaller pieces.
+        all_to_all = len(trees) == members.living and self.stages == 2 and len({tree.share for tree in trees}) == 1
+        self._pipelined = self.stages > 0 and not all_to_all and self.unit == "numbers"
+        self.shares = len(trees) if self._pipelined else 1
+
+    def _connect(self) -> None:
+        """Open all connections now. Otherwise an early receive would block until connected, and delay earlier sends."""
+        world = self.members.world
+        per_rank = self.members.living // world.size
+        edges = [(node, parent) for tree in self.trees for node, parent in enumerate(tree.parents) if parent >= 0]
+        pairs = [{node // per_rank, parent // per_rank} for node, parent in edges]
+        for peer in sorted({rank for pair in pairs if world.rank in pair for rank in pair}):
+            world.connect(peer)
+
+    def pieces(self, block: Fragment, fragment: Fragment) -> int:
+        """Return the number of pipeline pieces of a block: the cost model's count for the fragment, scaled by size."""
+        if not self._pipelined:
+            return 1
+        count = piece_count(fragment.size * self._bytes_per_number, len(self.trees), self.stages // 2)
+        return max(1, round(count * block.size / max(fragment.size, 1)))
+
+    def lag(self, blocks: int, pieces: int, overlap: int) -> int:
+        """Return the pipeline's lag. It is kept small, so that the links of all stages are busy at the same time."""
+        usual = super().lag(blocks, pieces, overlap)
+        if not self._pipelined:
+            return usual
+        if overlap:  # a stage then waits only for messages that were sent at least one local step before
+            return ceil(pieces / max(overlap + 1 - self.stages, 1))
+        coupled = coupled_lag(pieces, len(self.trees), self.stages // 2)
+        return min(usual, coupled or max(LEAST_LAG, pieces // self.stages))
+
+    def receives(self, block: ExchangeBlock, piece: int) -> list[list[Receive]]:
+        """Return, for each stage, the sender's rank and the size of every message received for a piece."""
+        stages: list[list[Receive]] = [[] for _ in range(self.stages)]
+        for route, _, codec in self._cuts(block, piece):
+            for stage, receives in zip(stages, route.receives(codec.size), strict=False):
+                stage += receives
+        return stages
+
+    def run(self, transport: Transport, block: ExchangeBlock, piece: int) -> Iterator[None]:
+        """Average one piece by a reduction and a broadcast, along all trees concurrently."""
+        for x, error in self._columns(block, piece):
+            if self.weight != 1:
+                x.mul_(self.weight)
+            if error is not None:
+                x.add_(error)
+        shares = self._shares(block, piece)
+        self.members.count_bytes(2 * (self.members.living - 1) * sum(share.codec.size for share in shares))
+        running = [share.stages() for share in shares]
+        posts = [next(stages, None) for stages in running]
+        for _ in range(self.stages):
+            sends = [send for post in posts if post for send in post[0]]
+            receives = [receive for post in posts if post for receive in post[1]]
+            wait = transport.start(sends, receives)
+            yield
+            arrived = iter(wait())
+            for number, post in enumerate(posts):
+                if post is not None:
+                    posts[number] = _resumed(running[number], [next(arrived) for _ in post[1]])
+        if self.results is not None:
+            self.results[block.number, piece] = [share.message for share in shares]
+
+    def _columns(self, block: ExchangeBlock, piece: int) -> Iterator[tuple[Tensor, Tensor | None]]:
+        """Yield, for each stack, the values and the compression errors in the columns of one pipeline piece."""
+        for x, error in zip_longest(block.values, block.errors):
+            columns = _piece_of(x.shape[1], piece, block.pieces)
+            yield x[:, columns], None if error is None else error[:, columns]
+
+    def _shares(self, block: ExchangeBlock, piece: int) -> list[Share]:
+        keys = (block.turn, 0), (block.turn, self._downward_draw)
+        shares = []
+        for route, columns, codec in self._cuts(block, piece):
+            values = [x[:, part] for x, part in zip(block.values, columns, strict=True)]
+            errors = [error[:, part] for error, part in zip(block.errors, columns, strict=False)]
+            shares.append(Share(route, values, errors, codec, keys, self.members.living))
+        return shares
+
+    def _cuts(self, block: ExchangeBlock, piece: int) -> list[Cut]:
+        """Divide a piece's columns among the trees. With low-rank compression, each whole block uses one tree instead.
+
+        The trees then take turns, from block to block and from exchange to exchange.
+        """
+        seed = block.number * block.pieces + piece
+        widths = [columns.stop - columns.start for columns in block.shape.columns]
+        if self.unit == "tensors":
+            codec = Codec(block.shape.layout.pieces(block.dtypes), self._make, seed)
+            route = self._routes[(block.turn + block.number) % len(self._routes)]
+            return [(route, [slice(0, width) for width in widths], codec)]
+        key = (tuple(widths), tuple(block.dtypes), seed, piece, block.pieces)
+        if key not in self._known_cuts:
+            self._known_cuts[key] = self._cuts_by_share(widths, block, piece, seed)
+        return self._known_cuts[key]
+
+    def _cuts_by_share(self, widths: Sequence[int], block: ExchangeBlock, piece: int, seed: int) -> list[Cut]:
+        by_stack = [self._by_share(_piece_of(width, piece, block.pieces)) for width in widths]
+        cuts = []
+        for route, *columns in zip(self._routes, *by_stack, strict=True):
+            sizes = [part.stop - part.start for part in columns]
+            vectors = [Piece(k, slice(0, size), torch.Size([size]), block.dtypes[k]) for k, size in enumerate(sizes)]
+            if any(sizes):
+                cuts.append((route, columns, Codec(vectors, self._make, seed)))
+        return cuts
+
+    def _by_share(self, columns: slice) -> list[slice]:
+        """Split a range of columns into one range per tree, in proportion to the trees' shares."""
+        first = columns.start
+        parts = []
+        for tree in self.trees:
+            last = min(first + ceil(tree.share * (columns.stop - columns.start)), columns.stop)
+            parts.append(slice(first, last))
+            first = last
+        return parts
+
+
+def _piece_of(width: int, piece: int, pieces: int) -> slice:
+    return slice(width * piece // pieces, width * (piece + 1) // pieces)
+
+
+def _resumed(stages: Stages, arrived: Sequence[Tensor | None]) -> Post | None:
+    """Pass received data to a `Share.stages` generator; return its next sends and receives, or None if it is done."""
+    try:
+        return stages.send(arrived)
+    except StopIteration:
+        return None
+
+
+class RecordedTreeMean(TreeMean):
+    """Replays a tree mean from the messages recorded in `results`, without communicating.
+
+    A site uses this class to catch up with an elastic run.
+    """
+
+    def run(self, transport: Transport, block: ExchangeBlock, piece: int) -> Iterator[None]:
+        """Replace the values of one piece of a block by the means decoded from the roots' recorded messages."""
+        assert self.results is not None
+        for share, message in zip(self._shares(block, piece), self.results[block.number, piece], strict=True):
+            share.take_mean(None if message is None else message.to(block.values[0].device))
+        for _ in range(self.stages):
+            yield
+
+
+class Share:
+    """The part of a block's values that is averaged along one tree, in one piece of the pipeline.
+
+    Attributes
+    ----------
+    message : Tensor or None
+        The compressed mean that the root broadcasts, once it has arrived.
+    """
+
+    def __init__(
+        self,
+        route: TreeRoute,
+        values: list[Tensor],
+        errors: list[Tensor],
+        codec: Codec,
+        keys: tuple[Key, Key],
+        nodes: int,
+    ) -> None:
+        self.codec = codec
+        self.message: Tensor | None = None
+        self._route = route
+        self._values = values
+        self._errors = errors
+        self._up_key, self._down_key = keys
+        self._nodes = nodes
+
+    def stages(self) -> Stages:
+        """Reduce to the root, and then broadcast the mean.
+
+        For each stage, this generator yields the sends and receives to start. The caller sends back the received data.
+        """
+        route = self._route
+        receives = iter(route.receives(self.codec.size))
+        for ascent in route.ascents:
+            arrived = yield self._send_up(ascent), next(receives)
+            for parents, data in zip(ascent.receives.values(), arrived, strict=True):
+                if data is not None:
+                    self._add_message(parents, data.view(len(parents), -1))
+        message = None if route.root is None else self._root_message(route.root)
+        for targets in route.forwards:
+            arrived = yield [(peer, message) for peer in targets], next(receives)
+            if arrived:
+                (message,) = arrived
+        self.take_mean(message)
+
+    def _send_up(self, ascent: Ascent) -> list[Send]:
+        """Compress the finished subtree sums, add them to local parents, and return the sends to remote parents."""
+        if not ascent.count:
+            return []
+        keys = [self._up_key] * ascent.count
+        sums = [x[ascent.rows] for x in self._values]
+        packed = self.codec.encode(sums, keys)
+        if self._errors or ascent.parents:
+            decoded = self.codec.decode(packed, keys, sums)
+            for error, total, known in zip(self._errors, sums, decoded, strict=False):
+                error[ascent.rows] = total.sub_(known)
+            if ascent.parents:
+                self._add_to(ascent.parents, [known[ascent.inside] for known in decoded])
+        return [(peer, packed[rows]) for peer, rows in ascent.sends.items()]
+
+    def _add_message(self, parents: list[int], packed: Tensor) -> None:
+        keys = [self._up_key] * len(parents)
+        if len(parents) == 1:
+            self.codec.add_([x[parents[0] : parents[0] + 1] for x in self._values], None, packed, keys)
+        else:
+            self._add_to(parents, self.codec.decode(packed, keys, self._values))
+
+    def _add_to(self, parents: list[int], children: Sequence[Tensor]) -> None:
+        for x, rows in zip(self._values, children, strict=True):
+            if len(set(parents)) == 1:  # faster, and deterministic on a GPU
+                x[parents[0]] += rows.sum(0)
+            else:
+                x.index_add_(0, torch.tensor(parents, device=x.device), rows)
+
+    def _root_message(self, root: int) -> Tensor:
+        for x, error in zip(self._values, self._errors, strict=False):
+            error[root] = x[root]
+        means = [x[root : root + 1].div_(self._nodes) for x in self._values]
+        return self.codec.encode(means, [self._down_key])
+
+    def take_mean(self, message: Tensor | None) -> None:
+        """Replace the values of all local nodes by the decoded message."""
+        self.message = message
+        means = [x[:1].zero_() for x in self._values]
+        if message is not None:
+            self.codec.add_(means, None, message.view(1, -1), [self._down_key])
+        for x, mean in zip(self._values, means, strict=True):
+            if x.shape[0] > 1:
+                x[1:] = mean
+        if self._route.root is not None:
+            for error, mean in zip(self._errors, means, strict=False):
+                error[self._route.root].sub_(mean[0], alpha=self._nodes)

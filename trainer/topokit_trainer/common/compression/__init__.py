@@ -1,0 +1,42 @@
+"""Compressors. `make_compressor` looks one up by name, and `Codec` applies it to a whole model."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+import torch
+
+from topokit_trainer.common.compression.codec import Codec
+from topokit_trainer.common.compression.compressor import Compressor, CompressorFactory
+from topokit_trainer.common.compression.low_rank import LowRank
+from topokit_trainer.common.compression.plain import Cast, ScaledHalf
+from topokit_trainer.common.compression.quantize import Integers, Quantize, Sign
+from topokit_trainer.common.compression.sparse import RandK, TopK
+from topokit_trainer.common.specs import Stage, parse_dense_compressor
+
+__all__ = ["Codec", "Compressor", "CompressorFactory", "make_compressor"]
+
+
+def make_compressor(text: str, option: str = "--compressor") -> CompressorFactory:
+    """Parse a specification such as ``int:4``; return a factory that builds the compressor for a shape and dtype."""
+    return partial(_made, parse_dense_compressor(text, option))
+
+
+def _made(stages: Sequence[Stage], shape: Sequence[int], dtype: torch.dtype) -> Compressor:
+    first, values = stages[0], partial(_made, stages[1:] or [Stage("identity")])
+    if first.name == "top-k":
+        return TopK(shape, dtype, first.numbers[0], values)
+    if first.name == "rand-k":
+        return RandK(shape, dtype, first.numbers[0], values)
+    if first.name == "low-rank":
+        return LowRank(shape, dtype, int(first.numbers[0]), values)
+    if first.name == "qsgd":
+        return Quantize(shape, dtype, *map(int, first.numbers))
+    if first.name == "int":
+        return Integers(shape, dtype, *map(int, first.numbers))
+    if first.name == "sign":
+        return Sign(shape, dtype)
+    if first.name == "fp16":
+        return ScaledHalf(shape, dtype)
+    return Cast(shape, dtype, torch.bfloat16 if first.name == "bf16" else dtype)

@@ -1,0 +1,125 @@
+"""Low-rank compression: project a matrix onto a subspace that one power iteration finds from a random start.
+
+A tensor of shape (a, ...) is a matrix X of a rows and b columns. P is an orthonormal basis of the range of X Omega,
+where Omega has r Gaussian columns, and C(X) = P P^T X = P Q^T. Only P and Q are sent, which takes r (a + b) values
+instead of a b.
+
+Proof of the contraction: let s_1 >= ... >= s_m be the singular values of X, where m = min(a, b), and let U hold the
+left singular vectors. Let p_k be the squared norm of the projection of the k-th of these vectors onto the range of
+X Omega, so that E ||C(X)||^2 = sum_k E[p_k] s_k^2. Row k of U^T X Omega is s_k g_k, where the g_k are independent
+Gaussian vectors. If s_k grows, p_k grows and every other p_j shrinks, and rows with equal s_k are exchangeable. Hence
+E[p_1] >= ... >= E[p_m]. The p_k sum to r (if X has a rank below r, C(X) = X). By Chebyshev's sum inequality,
+E ||C(X)||^2 >= (r / m) ||X||^2, with equality if all s_k are equal.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import sqrt
+
+import torch
+from torch import Tensor
+
+from topokit_trainer.common.compression.compressor import Compressor, CompressorFactory
+
+
+def as_matrix(shape: Sequence[int]) -> tuple[int, int]:
+    """Return the (rows, columns) of a tensor viewed as a matrix. A vector or a scalar is a single row."""
+    if len(shape) < 2:
+        return 1, torch.Size(shape).numel()
+    return shape[0], torch.Size(shape[1:]).numel()
+
+
+def orthonormal(block: Tensor) -> Tensor:
+    """Return an orthonormal basis of the columns of each matrix. A matrix of one zero column stays zero."""
+    block = block.double()
+    if block.shape[-1] > 1:
+        # QR uses Householder reflections, so Q is orthonormal even if the columns are linearly dependent.
+        basis: Tensor = torch.linalg.qr(block).Q
+        return basis
+    norm = torch.linalg.vector_norm(block, dim=-2, keepdim=True)
+    return block / torch.where(norm == 0, 1.0, norm)
+
+
+class LowRank(Compressor):
+    """Approximates a matrix by C(X) = P Q^T, where the factors P and Q have `rank` columns each.
+
+    Vectors are not factorized, and neither are matrices whose factors would take at least as many bytes as the matrix.
+
+    T. Vogels, S. P. Karimireddy, M. Jaggi, PowerSGD: Practical low-rank gradient compression for distributed
+    optimization, NeurIPS 2019.
+    """
+
+    needs_matrices = True
+
+    def __init__(self, shape: Sequence[int], dtype: torch.dtype, rank: int, values: CompressorFactory) -> None:
+        super().__init__(shape, dtype)
+        self.rank, self.matrix = rank, as_matrix(self.shape)
+        whole = values(shape, dtype)
+        self._factors: tuple[Compressor, Compressor] | None = None
+        self._whole, self.size, self.contraction, self.random = whole, whole.size, whole.contraction, whole.random
+        if min(self.matrix) <= rank:
+            return
+        left, right = (values((rank, side), dtype) for side in self.matrix)
+        if left.size + right.size >= whole.size:
+            return
+        self._factors = left, right
+        self.size, self.random = left.size + right.size, True
+        self.contraction = _contraction(rank / min(self.matrix), rank, left, right)
+
+    def encode(self, x: Tensor, draws: Sequence[int]) -> Tensor:
+        """Return, for each row, the factor P followed by the factor Q. Both are encoded by the compressor `values`."""
+        if self._factors is None:
+            return self._whole.encode(x, draws)
+        left, right = self._factors
+        (a, b), kind = self.matrix, self._wide
+        packed = x.new_empty((len(x), self.size), dtype=torch.uint8)
+        # Encode the rows one by one, because the rounding of a batched product depends on the batch size.
+        for row, draw in enumerate(draws):
+            values = x[row].to(kind).reshape(a, b)
+            start = torch.randn((b, self.rank), generator=torch.Generator().manual_seed(draw), dtype=torch.float64)
+            basis = orthonormal(values @ start.to(values))
+            sent = left.encode(basis.T.reshape(1, -1).to(self.dtype), [draw])
+            # Fit Q to the basis as the receivers will decode it, so that rounding the basis costs little.
+            basis = left.decode(sent, [draw]).view(self.rank, a).double()
+            best = _solve(basis @ basis.T, (basis.to(kind) @ values).double())
+            packed[row, : left.size] = sent[0]
+            packed[row, left.size :] = right.encode(best.reshape(1, -1).to(self.dtype), [draw])[0]
+        return packed
+
+    def decode(self, packed: Tensor, draws: Sequence[int]) -> Tensor:
+        """Return P Q^T, computed as a sum of outer products in a fixed order."""
+        if self._factors is None:
+            return self._whole.decode(packed, draws)
+        left, right = self._factors
+        p = left.decode(packed[:, : left.size], draws).to(self._wide).view(len(packed), self.rank, self.matrix[0], 1)
+        q = right.decode(packed[:, left.size :], draws).to(self._wide).view(len(packed), self.rank, 1, self.matrix[1])
+        total = p[:, 0] * q[:, 0]
+        for k in range(1, self.rank):
+            total += p[:, k] * q[:, k]  # two operations, each rounded
+        return total.view(len(packed), self.columns).to(self.dtype)
+
+
+def _solve(square: Tensor, right: Tensor) -> Tensor:
+    """Solve ``square @ x = right``, where `square` is close to the identity or is zero. NaN raises no error.
+
+    The matrix can contain NaN after training has diverged.
+    """
+    if len(square) == 1:
+        return right / torch.where(square == 0, 1.0, square)
+    solved: Tensor = torch.linalg.solve_ex(square, right).result
+    return solved
+
+
+def _contraction(share: float, rank: int, left: Compressor, right: Compressor) -> float:
+    """Return the contraction, reduced by the largest error that rounding the factors can add.
+
+    The rounded basis P' differs from P by at most e, which is sqrt(r) times the relative error. The part of X outside
+    the range of P' is then at most sqrt(1 - c) + e sqrt(c), where c is the fraction of ||X||^2 in the range of P. The
+    rounding error of Q lies in the range of P', so it is orthogonal to the part of X outside that range.
+    """
+    e, f = sqrt(max(1 - left.contraction, 0) * rank), sqrt(max(1 - right.contraction, 0))
+    if e >= 1:
+        return 0.0
+    lost = 2 * e * sqrt(share * (1 - share)) + e * e * share + (f * (1 + e) / (1 - e)) ** 2
+    return max(share - lost, 0.0)

@@ -1,0 +1,65 @@
+"""Elementwise compressors: the identity, and casts to 16 bits."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from topokit_trainer.common.compression.bits import bytes_of, numbers_of
+from topokit_trainer.common.compression.compressor import Compressor
+
+
+class Cast(Compressor):
+    """Keeps values in their dtype, C(x) = x, or rounds them to bfloat16.
+
+    From 2^-126 to 3.3e38 the relative error of bfloat16 is below its unit roundoff, 2^-8. So 1 - omega = 2^-16.
+    """
+
+    def __init__(self, shape: Sequence[int], dtype: torch.dtype, kind: torch.dtype) -> None:
+        super().__init__(shape, dtype)
+        self.kind, self.size = kind, self.columns * kind.itemsize
+        self.contraction = 1.0 if kind == dtype else 1 - 2.0**-16
+
+    def encode(self, x: Tensor, draws: Sequence[int]) -> Tensor:
+        """Cast the values to the dtype that is sent, and return their bytes."""
+        return bytes_of(x.to(self.kind))
+
+    def decode(self, packed: Tensor, draws: Sequence[int]) -> Tensor:
+        """Reinterpret the bytes as values."""
+        return numbers_of(packed, self.kind).to(self.dtype)
+
+
+class ScaledHalf(Compressor):
+    """Casts to float16 after scaling each row by a power of two, which avoids overflow and most underflow.
+
+    float16 has 11 significant bits down to 2^-14. The scaling puts a row's largest magnitude M between 2^14 and 2^15.
+    Values below 2^-28 M therefore have an error of at most 2^-39 M. 1 - omega is the square of the unit roundoff. The
+    errors of the larger values stay far enough below that bound to make up for the errors of the tiny values.
+    """
+
+    def __init__(self, shape: Sequence[int], dtype: torch.dtype) -> None:
+        super().__init__(shape, dtype)
+        self.size, self.contraction = 4 + 2 * self.columns, 1.0 if dtype == torch.float16 else 1 - 2.0**-22
+
+    def encode(self, x: Tensor, draws: Sequence[int]) -> Tensor:
+        """Return the bytes of each row's scaling exponent, followed by its scaled float16 values."""
+        largest = x.abs().amax(dim=1, keepdim=True).to(self._wide)
+        exponents = torch.frexp(torch.where(largest.isfinite(), largest, 1.0))[1] - 15
+        # 2^e must be a normal number. This limits the scaling only for rows of (nearly) subnormal values.
+        exponents = exponents.clamp(min=-1022 if self._wide == torch.float64 else -126)
+        packed = torch.empty((len(x), self.size), dtype=torch.uint8, device=x.device)
+        packed[:, :4] = bytes_of(exponents.to(torch.int32))
+        packed[:, 4:].view(torch.float16).copy_(x.to(self._wide) * _power(-exponents, self._wide))
+        return packed
+
+    def decode(self, packed: Tensor, draws: Sequence[int]) -> Tensor:
+        """Convert the float16 values back to the original dtype, and undo the scaling."""
+        power = _power(numbers_of(packed[:, :4], torch.int32), self._wide)
+        return numbers_of(packed[:, 4:], torch.float16).to(self._wide).mul_(power).to(self.dtype)
+
+
+def _power(exponents: Tensor, dtype: torch.dtype) -> Tensor:
+    """Return 2 ** exponents exactly, for integers from -1022 to 1023. `torch.exp2` is not guaranteed to be exact."""
+    return ((exponents.long() + 1023) << 52).view(torch.float64).to(dtype)

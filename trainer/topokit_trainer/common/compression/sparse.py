@@ -1,0 +1,184 @@
+"""Sparsifiers, which send a fraction of the entries: top-k and rand-k."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Sequence
+from fractions import Fraction
+from math import ceil, sqrt
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from topokit_trainer.common.compression.bits import pack_places, places_bits, unpack_places
+from topokit_trainer.common.compression.compressor import Compressor, CompressorFactory, on_cpu
+from topokit_trainer.common.compression.quantize import Sign
+from topokit_trainer.common.seeding import keyed_generator
+
+INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
+SAMPLE = 1 << 16  # the number of entries that are sampled to estimate the top-k threshold
+
+
+class Sparse(Compressor):
+    """Sends k of d entries, where k is `fraction` times d, rounded up.
+
+    A second compressor encodes the selected values T, using the same seeds. If its contraction is omega, then
+    ``E ||x - C(x)||^2 = ||x||^2 - ||T||^2 + E ||T - C(T)||^2 <= ||x||^2 - omega ||T||^2``. ||T||^2 is at least (k / d)
+    ||x||^2 for top-k, and equals that in expectation for rand-k.
+    """
+
+    def __init__(self, shape: Sequence[int], dtype: torch.dtype, fraction: float, values: CompressorFactory) -> None:
+        super().__init__(shape, dtype)
+        # Use the decimal fraction: in floating point, 0.07 * 100 is slightly more than 7.
+        self.kept = max(1, ceil(Fraction(str(fraction)) * self.columns))
+        self.values = values((self.kept,), dtype)
+        self.contraction = self.kept / self.columns * self.values.contraction
+
+    def decode(self, packed: Tensor, draws: Sequence[int]) -> Tensor:
+        """Scatter the values into rows of zeros."""
+        places, values = self._decode(packed, draws)
+        return values.new_zeros((len(packed), self.columns)).scatter_(1, places, values)
+
+    def add_(self, target: Tensor, rows: Tensor | None, packed: Tensor, draws: Sequence[int]) -> None:
+        """Add the values at their positions, without touching the other entries."""
+        places, values = self._decode(packed, draws)
+        if on_cpu(target) and self.kept > (1 << 10):  # long rows are added one by one
+            for number, row in enumerate(range(len(packed)) if rows is None else rows.tolist()):
+                target[row].index_add_(0, places[number], values[number])
+            return
+        if rows is None:
+            rows = torch.arange(len(target), device=target.device)
+        target[rows.unsqueeze(1), places] += values
+
+    @abstractmethod
+    def _decode(self, packed: Tensor, draws: Sequence[int]) -> tuple[Tensor, Tensor]:
+        """Return the positions and the values of the entries that were sent, both of shape (rows, k)."""
+
+
+class TopK(Sparse):
+    """Sends the k entries of largest absolute value. Ties go to the lowest indices.
+
+    If only the signs of the selected values T are sent (SignTopK), omega is min(1 / k, k / d), which exceeds the
+    general bound (k / d) (1 / k).
+
+    Proof: scale x so that the smallest magnitude in T is 1. (If it is 0, then T contains all nonzero entries, and the
+    bound of the sign compressor applies.) Let s = ||T||_1 - k. Each dropped entry is at most 1 in magnitude, and the
+    squares of the amounts by which the entries of T exceed 1 sum to at most s^2. So ``||x||^2 <= d + 2 s + s^2``, and
+    ``min(1 / k, k / d) k ||x||^2 <= k^2 + 2 s + s^2 <= (k + s)^2 = ||T||_1^2``.
+    """
+
+    def __init__(self, shape: Sequence[int], dtype: torch.dtype, fraction: float, values: CompressorFactory) -> None:
+        super().__init__(shape, dtype, fraction, values)
+        self.random = self.values.random
+        if isinstance(self.values, Sign):
+            self.contraction = min(1 / self.kept, self.kept / self.columns)
+        self._head = -(-places_bits(self.kept, self.columns) // 8)
+        self.size = self._head + self.values.size
+
+    def encode(self, x: Tensor, draws: Sequence[int]) -> Tensor:
+        """Return the positions, followed by the values."""
+        places = largest_places(x, self.kept)
+        return torch.cat([pack_places(places, self.columns), self.values.encode(x.gather(1, places), draws)], dim=1)
+
+    def _decode(self, packed: Tensor, draws: Sequence[int]) -> tuple[Tensor, Tensor]:
+        places = unpack_places(packed[:, : self._head], self.kept, self.columns)
+        return places, self.values.decode(packed[:, self._head :], draws)
+
+
+class RandK(Sparse):
+    """Sends k entries, drawn uniformly at random. Receivers draw the same positions, so only the values are sent."""
+
+    random = True
+    draws_places = True
+
+    def __init__(self, shape: Sequence[int], dtype: torch.dtype, fraction: float, values: CompressorFactory) -> None:
+        super().__init__(shape, dtype, fraction, values)
+        self.size = self.values.size
+        self._known: dict[int, NDArray[np.int64]] = {}
+
+    def encode(self, x: Tensor, draws: Sequence[int]) -> Tensor:
+        """Return the values at the drawn positions."""
+        self._known = {draw: drawn_places(draw, self.kept, self.columns) for draw in set(draws)}
+        return self.values.encode(x.gather(1, self._places([self._known[draw] for draw in draws], x.device)), draws)
+
+    def _decode(self, packed: Tensor, draws: Sequence[int]) -> tuple[Tensor, Tensor]:
+        # Reuse the positions from `encode`: the sender decodes its own message next, with the same seeds.
+        known, self._known = self._known, {}
+        drawn = [known[draw] if draw in known else drawn_places(draw, self.kept, self.columns) for draw in draws]
+        return self._places(drawn, packed.device), self.values.decode(packed, draws)
+
+    def _places(self, drawn: list[NDArray[np.int64]], device: torch.device) -> Tensor:
+        return torch.from_numpy(np.array(drawn, dtype=np.int64).reshape(len(drawn), self.kept)).to(device)
+
+
+def drawn_places(draw: int, k: int, d: int) -> NDArray[np.int64]:
+    """Sample k of d positions without replacement from the seed `draw`, and return them in ascending order.
+
+    Positions are drawn in batches until k distinct ones are found. By symmetry, all subsets are equally likely. If k is
+    more than d / 2, the positions to omit are drawn instead.
+    """
+    generator = keyed_generator(draw, "places")
+    found = np.zeros(d, dtype=np.bool_)
+    missing = fewer = min(k, d - k)
+    while missing:
+        found[generator.integers(d, size=missing)] = True
+        missing = fewer - int(np.count_nonzero(found))
+    return np.flatnonzero(found if fewer == k else ~found)
+
+
+def largest_places(x: Tensor, k: int) -> Tensor:
+    """Return the ascending positions of the k largest absolute values in each row; ties go to the lowest indices.
+
+    Values are compared as integers with the sign bit cleared. This preserves the order of magnitudes, and ranks NaN
+    above all numbers.
+    """
+    bits = x.view(INTEGERS[x.dtype.itemsize])
+    if on_cpu(x):
+        places = np.empty((len(x), k), dtype=np.int64)
+        for row, found in zip(bits.numpy(), places, strict=True):
+            found[:] = _largest_of_row(row, k)
+        return torch.from_numpy(places)
+    return _largest_anywhere(bits, k)
+
+
+def _largest_anywhere(bits: Tensor, k: int) -> Tensor:
+    sizes = bits & torch.iinfo(bits.dtype).max
+    least = sizes.topk(k, dim=1, sorted=False).values.amin(dim=1, keepdim=True)
+    above, equal = sizes > least, sizes == least
+    missing = k - above.sum(dim=1, keepdim=True)
+    chosen = above | (equal & (equal.cumsum(dim=1) <= missing))
+    return chosen.nonzero()[:, 1].view(len(bits), k)
+
+
+def _largest_of_row(bits: NDArray[np.signedinteger], k: int) -> NDArray[np.int64]:
+    candidates = _candidates(bits, k)
+    if candidates is not None:
+        return candidates[_largest_of_row(bits[candidates], k)]
+    sizes = bits & np.iinfo(bits.dtype).max
+    least = np.partition(sizes, -k)[-k]
+    chosen = sizes >= least
+    surplus = int(np.count_nonzero(chosen)) - k
+    if surplus:
+        chosen[np.flatnonzero(sizes == least)[-surplus:]] = False
+    return np.flatnonzero(chosen)
+
+
+def _candidates(bits: NDArray[np.signedinteger], k: int) -> NDArray[np.int64] | None:
+    """Narrow down the search for the k largest entries, with a threshold that is estimated from a sample.
+
+    Return the positions of at least k candidates, or None if sampling does not help.
+    """
+    d, top = bits.size, np.iinfo(bits.dtype).max
+    if d <= (1 << 18) or 4 * k > d:  # sampling would not save time
+        return None
+    expected = SAMPLE * k / d
+    rank = ceil(expected + 4 * sqrt(expected) + 4)
+    least = np.partition(bits[_sample(d)] & top, -rank)[-rank]
+    chosen = (bits & top) >= least
+    return np.flatnonzero(chosen) if k <= np.count_nonzero(chosen) < d // 2 else None
+
+
+def _sample(d: int) -> NDArray[np.int64]:
+    return np.random.default_rng(d).integers(d, size=SAMPLE)

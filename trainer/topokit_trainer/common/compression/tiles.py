@@ -1,0 +1,132 @@
+"""Top-k in tiles: the entries of largest absolute value in each tile of a tensor.
+
+A matrix is cut into tiles of 64 x 64, and a vector into tiles of 4,096 entries. Tiles at the edges are smaller. Every
+tile selects the same fraction of its entries, rounded up to a whole entry. A tensor with more than two dimensions is
+viewed as a matrix with one row per index of its first dimension.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from fractions import Fraction
+from functools import lru_cache
+from math import ceil, prod
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from topokit_trainer.common.compression.compressor import on_cpu
+
+SIDE = 64
+BAND = 1 << 20  # the number of entries searched at once; this bounds the temporary memory for a large matrix
+
+
+class Region(NamedTuple):
+    """A rectangle of a matrix that consists of equal tiles; `kept` entries are selected in each tile."""
+
+    rows: slice
+    columns: slice
+    height: int
+    width: int
+    kept: int
+
+    def tiles_of(self, matrices: Tensor) -> Tensor:
+        """Return a view of a batch of matrices with shape (batch, tile row, tile column, height, width)."""
+        part = matrices[:, self.rows, self.columns]
+        grid: Tensor = part.unflatten(2, (-1, self.width)).unflatten(1, (-1, self.height))
+        return grid.transpose(2, 3)
+
+    @property
+    def tiles(self) -> int:
+        """The number of tiles."""
+        entries: int = (self.rows.stop - self.rows.start) * (self.columns.stop - self.columns.start)
+        return entries // (self.height * self.width)
+
+
+class Tiling(NamedTuple):
+    """The division of a tensor into tiles.
+
+    Attributes
+    ----------
+    shape : tuple of int
+        The shape of the tensor viewed as a matrix.
+    regions : tuple of Region
+        The rectangles of equal tiles that cover the matrix.
+    capacity : int
+        The maximum number of entries selected from the whole tensor.
+    """
+
+    shape: tuple[int, int]
+    regions: tuple[Region, ...]
+    capacity: int
+
+    def select_(self, x: Tensor, selected: Tensor) -> None:
+        """Write into the mask `selected` which entries of `x` are sent; both have shape (rows, entries).
+
+        Zeros are never selected, and ties go to the first entries of a tile. `x` must be finite.
+        """
+        matrices = x.unflatten(1, self.shape)
+        masks = selected.unflatten(1, self.shape)
+        for region in self.regions:
+            tiles = region.tiles_of(matrices)
+            magnitudes = tiles.reshape(-1, region.height * region.width).abs()
+            region.tiles_of(masks).copy_(_largest(magnitudes, region.kept).view(tiles.shape))
+
+
+@lru_cache(maxsize=4096)
+def tiling_of(shape: tuple[int, ...], density: float) -> Tiling:
+    """Return the tiling of a tensor with the given shape. The tensor must not be empty.
+
+    Examples
+    --------
+    >>> tiling_of((128, 128), 0.03125).capacity, tiling_of((8, 768), 0.03125).capacity, tiling_of((), 0.03125).capacity
+    (512, 192, 1)
+    """
+    sides = [side for side in shape if side > 1]
+    is_matrix = len(sides) > 1
+    rows = sides[0] if is_matrix else 1
+    columns = prod(sides) // rows
+    exact_density = Fraction(str(density))  # in floating point, 0.07 * 100 is slightly more than 7
+    regions = []
+    for row_span, height in _spans(rows, SIDE, most_tiles=max(1, BAND // (SIDE * columns))):
+        for column_span, width in _spans(columns, SIDE if is_matrix else SIDE**2, most_tiles=BAND // SIDE**2):
+            regions.append(Region(row_span, column_span, height, width, ceil(exact_density * height * width)))
+    return Tiling((rows, columns), tuple(regions), sum(region.tiles * region.kept for region in regions))
+
+
+def _spans(length: int, side: int, most_tiles: int) -> Iterator[tuple[slice, int]]:
+    """Split one axis into ranges, and yield each with its tile length: first the full tiles, then the remainder."""
+    full = length - length % side
+    for start in range(0, full, side * most_tiles):
+        yield slice(start, min(start + side * most_tiles, full)), side
+    if full < length:
+        yield slice(full, length), length - full
+
+
+def _largest(magnitudes: Tensor, k: int) -> Tensor:
+    """Return a mask of the k largest entries of each row, without zeros."""
+    last_kept, first_dropped = _around_the_cut(magnitudes, k)
+    threshold = last_kept.clamp(min=torch.finfo(magnitudes.dtype).tiny).unsqueeze(1)
+    # NumPy's comparison is several times faster than PyTorch's.
+    mask = torch.from_numpy(magnitudes.numpy() >= threshold.numpy()) if on_cpu(magnitudes) else magnitudes >= threshold
+    tied = torch.nonzero(first_dropped >= threshold[:, 0])[:, 0]
+    if len(tied):  # ties are common with bfloat16 weights, whose differences have few distinct values
+        above = magnitudes[tied] > threshold[tied]
+        equal = mask[tied] & ~above
+        missing = k - above.sum(1, keepdim=True, dtype=torch.int16)
+        mask[tied] = above | (equal & (equal.cumsum(1, dtype=torch.int16) <= missing))
+    return mask
+
+
+def _around_the_cut(magnitudes: Tensor, k: int) -> tuple[Tensor, Tensor]:
+    """Return the k-th and the (k + 1)-th largest entry of each row. The latter is 0 if rows have only k entries."""
+    dropped = magnitudes.shape[1] - k
+    if on_cpu(magnitudes):  # NumPy's selection is vectorised
+        parted = np.partition(magnitudes.numpy(), dropped, axis=1)
+        return torch.from_numpy(parted[:, dropped].copy()), torch.from_numpy(parted[:, :dropped].max(1, initial=0))
+    if not dropped:
+        return magnitudes.amin(1), magnitudes.new_zeros(len(magnitudes))
+    largest = magnitudes.topk(k + 1, dim=1).values
+    return largest[:, k - 1], largest[:, k]

@@ -1,0 +1,85 @@
+"""Compute the weighted mean of all nodes' models, and the consensus distance from that mean, across all ranks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import torch
+from torch import Tensor
+
+from topokit_trainer.common.ranks.world import World
+
+BLOCK = 1 << 21  # the number of columns processed at a time; a GPU has no room for several float64 copies of a model
+
+
+def blocks(columns: int) -> Iterator[slice]:
+    """Split `columns` columns into slices of at most `BLOCK`. The slices are the same on all ranks."""
+    for first in range(0, columns, BLOCK):
+        yield slice(first, min(first + BLOCK, columns))
+
+
+def sum_type(dtype: torch.dtype) -> torch.dtype:
+    """Return the dtype for sums: at least float32, because half precision overflows and loses digits."""
+    return torch.promote_types(dtype, torch.float32)
+
+
+def row_norms(stacks: Sequence[Tensor]) -> Tensor:
+    """Return the norm of each row of each stack, shape (stacks, rows)."""
+    return torch.stack([torch.linalg.vector_norm(x, dim=1, dtype=sum_type(x.dtype)) for x in stacks])
+
+
+@torch.no_grad()
+def node_mean(stacks: Sequence[Tensor], weights: Tensor, world: World) -> list[Tensor]:
+    """Average the rows of each stack over all nodes, with weights that sum to one over all ranks."""
+    return [world.sum(_weighted_sum(stack, weights)) for stack in stacks]
+
+
+def _weighted_sum(stack: Tensor, weights: Tensor) -> Tensor:
+    if len(stack) and weights[0] and bool((weights == weights[0]).all()):
+        return stack.sum(0, dtype=torch.float64) * float(weights[0])
+    total = torch.zeros(stack.shape[1:], dtype=torch.float64, device=stack.device)
+    # Going row by row avoids a float64 copy of the whole stack.
+    for row, weight in zip(stack, weights.tolist(), strict=True):
+        if weight:
+            total.add_(row, alpha=weight)
+    return total
+
+
+@torch.no_grad()
+def consensus_distance(
+    stacks: Sequence[Tensor], weights: Tensor, world: World, means: Sequence[Tensor] | None = None
+) -> float:
+    """Weighted root mean square distance of the nodes from their mean, sqrt(sum_i w_i ||x_i - mean||^2)."""
+    weights = weights.cpu()
+    total = torch.zeros((), dtype=torch.float64, device=world.device)
+    for number, stack in enumerate(stacks):
+        for columns in blocks(stack.shape[1]):
+            part = stack[:, columns]
+            mean = node_mean([part], weights, world)[0] if means is None else means[number][columns]
+            for row, weight in zip(part, weights.tolist(), strict=True):
+                if weight:
+                    total += weight * (row.double() - mean).square().sum()
+    return float(world.sum(total).sqrt())
+
+
+def sampled_columns(stacks: Sequence[Tensor], size: int, seed: int) -> list[Tensor]:
+    """Sample about `size` columns, scaled so that their sum of squares estimates the total without bias.
+
+    Each stack is split into ranges of equal length, and one column is drawn from each range, so that no layer is
+    missed by chance. Ranks that pass the same seed draw the same columns.
+    """
+    total = sum(stack.shape[1] for stack in stacks)
+    if size >= total:
+        return list(stacks)
+    generator = torch.Generator().manual_seed(seed)
+    found = []
+    for stack in stacks:
+        width = stack.shape[1]
+        if width:
+            count = max(1, size * width // total)
+            edges = torch.arange(count + 1, device="cpu") * width // count
+            lengths = edges.diff()
+            draws = torch.rand(count, generator=generator, dtype=torch.float64, device="cpu")
+            columns = edges[:-1] + (draws * lengths).long()
+            found.append(stack[:, columns.to(stack.device)].double() * lengths.double().sqrt().to(stack.device))
+    return found

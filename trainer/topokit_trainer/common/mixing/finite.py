@@ -1,0 +1,138 @@
+"""Keep NaN and Inf out of gossip, so that one bad batch cannot ruin all nodes.
+
+A rank checks its parameters as it sends them (`Exchange.start`). If any parameter is not finite, the rank sets the
+first value of its message to NaN, so that its peers only need to check one number. The peers use their own values in
+place of that message, and the sender adopts the mean of its peers. On a GPU the check is asynchronous, so the sender
+recovers in a later round.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from topokit_trainer.common.messages import warn
+from topokit_trainer.common.mixing.operators import cpu_kernels
+from topokit_trainer.common.mixing.rounds import RoundPlan
+
+REPEATED = 10  # warn a second time after this many consecutive rounds with non-finite parameters
+CLEAR_OPTIMIZER = "call optimizer.state.clear() whenever mix() or finish() returns a Round with replaced=True"
+
+
+def finite_rows(stacks: Sequence[Tensor]) -> Tensor:
+    """Return for each row whether all its values are finite in all stacks, with shape (rows, 1)."""
+    fine = torch.ones((len(stacks[0]), 1), dtype=torch.bool, device=stacks[0].device)
+    for stack in stacks:
+        if stack.numel():  # a shard may be empty
+            if stack.device.type == "cpu" and bool(torch.stack([row.sum() for row in stack]).isfinite().all()):
+                continue  # a finite sum proves that all values are finite; an infinite sum may be a mere overflow
+            # Call aminmax on each row separately: over a whole tensor it runs at memory speed, but not with `dim`.
+            ends = [torch.stack(row.aminmax()) for row in stack]
+            fine &= torch.stack(ends).isfinite().all(dim=1, keepdim=True).to(fine.device)
+    return fine
+
+
+def copy_finite_(copy: Tensor, tensor: Tensor) -> bool:
+    """Copy `tensor` into `copy` on a CPU. Return True if all values were verified to be finite during the copy.
+
+    False means that a value is not finite, or that no check was made.
+    """
+    if (
+        torch.get_num_threads() > 1  # PyTorch's copy uses all threads, and is faster then
+        or tensor.dtype not in (torch.float32, torch.float64)
+        or not tensor.is_contiguous()
+        or (kernels := cpu_kernels()) is None
+    ):
+        copy.copy_(tensor)
+        return False
+    return bool(kernels.copy_finite(copy.view(-1).numpy(), tensor.view(-1).numpy()))
+
+
+def mark_(stacks: Sequence[Tensor], copies: Sequence[Tensor], *, known: bool) -> Tensor:
+    """Set the first value of non-finite rows, and of their copies, to NaN. Return which rows are finite.
+
+    With `known`, the caller has already verified that all rows are finite.
+    """
+    if known:
+        return torch.ones((len(stacks[0]), 1), dtype=torch.bool)
+    fine = finite_rows(stacks)
+    for x in (*stacks, *copies):
+        x[:, :1].masked_fill_(~fine, torch.nan)
+    return fine
+
+
+def rows_or(x: Tensor, fine: Tensor, other: Tensor) -> Tensor:
+    """Select `x` where `fine`, of shape (rows, 1), is true, and `other` elsewhere. On a GPU, `x` is overwritten."""
+    if x.device.type != "cpu":
+        return torch.where(fine, x, other, out=x)  # reading `fine` would synchronize with the GPU
+    return x if bool(fine.all()) else torch.where(fine, x, other)
+
+
+class FiniteOnly:
+    """Keeps NaN and Inf out of gossip: ignores non-finite messages, and replaces this rank's non-finite parameters.
+
+    Attributes
+    ----------
+    replaced : bool
+        Whether the last round replaced this rank's parameters.
+    """
+
+    def __init__(self, rank: int) -> None:
+        self.rank, self.replaced = rank, False
+        self._pending: deque[tuple[int, Tensor, torch.cuda.Event | None]] = deque()
+        self._needs_peers = False
+        self._in_a_row = 0  # the number of consecutive rounds in which this rank's parameters were not finite
+
+    def begin(self, fine: Tensor | None, round_number: int) -> None:
+        """Start a round, counted from 1. `fine` is `Messages.fine`: whether this rank's parameters are finite."""
+        assert fine is not None, "the rows were not marked"
+        self.note(fine, round_number)
+        self._needs_peers, self.replaced = self.replaced, False
+
+    def note(self, fine: Tensor, round_number: int) -> None:
+        """Record whether this rank's parameters were finite before a round, and warn if they were not."""
+        event = None
+        if fine.is_cuda:
+            fine, event = fine.to("cpu", non_blocking=True), torch.cuda.Event()
+            event.record()
+        self._pending.append((round_number, fine, event))
+        self.replaced = False
+        while self._pending and ((event := self._pending[0][2]) is None or event.query()):
+            number, fine, _ = self._pending.popleft()
+            self.replaced = not bool(fine)
+            self._in_a_row = self._in_a_row + 1 if self.replaced else 0
+            if self._in_a_row in (1, REPEATED):
+                again = f", for the {REPEATED}th time in a row" if self._in_a_row == REPEATED else ""
+                state = (
+                    "this rank's steps are being lost, because its optimizer's state is"
+                    if again
+                    else "the state of this rank's optimizer may be"
+                )
+                warn(
+                    f"the parameters of rank {self.rank} are not finite in round {number} of gossip{again}; peers "
+                    f"ignore them, and the mixer replaces them with finite values; {state} corrupted too: "
+                    f"{CLEAR_OPTIMIZER}"
+                )
+
+    def mix_(self, plan: RoundPlan, target: Tensor, received: Tensor | None, start: Tensor) -> None:
+        """Add ``sum_j w_ij (x_j - start)`` to `target`, skipping messages that are not finite.
+
+        If this rank's own values were not finite, set `target` to the weighted mean of the finite messages instead.
+        """
+        operator = plan.operator
+        if received is None or not target.numel():
+            operator.mix_(target, received, start)
+            return
+        fine = received[:, :1].isfinite()
+        if not self._needs_peers:
+            operator.mix_(target, rows_or(received, fine, start), start)
+            return
+        weight = operator.correction(start.new_zeros(1, 1), fine.to(start.dtype))
+        if bool(weight > 0):
+            total = operator.correction(torch.zeros_like(start), torch.where(fine, received, 0))
+            target.copy_(total / weight)
+            self.replaced = True
+            self._pending.clear()  # the pending checks refer to the values that were just replaced

@@ -1,0 +1,222 @@
+"""Mix the parameter rows of this rank's nodes with their neighbours: x_i <- x_i + sum_j w_ij (x_j - x_i).
+
+This difference form preserves the mean: with symmetric weights, i gains exactly what j loses, and rounding errors
+shrink with the disagreement. The plain product W x rounds the values themselves in every round, so the mean drifts.
+
+There are kernels for float32 and float64 on CPUs (`cpu_kernels`), and for GPUs (`gpu_kernel`). All other cases use
+PyTorch's operations, one neighbour of every row at a time, with results bit-identical to `cpu_kernels`.
+
+A row's result depends only on that row, its neighbours and their order. It is therefore bit-identical however the rows
+are distributed over ranks.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable
+from functools import lru_cache
+from types import ModuleType
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import ArrayLike
+from torch import Tensor
+
+from topokit.errors import how_to_install
+from topokit_trainer.common.mixing.consensus import sum_type
+
+# The number of values in a scratch tensor: small enough for a CPU's cache, and large enough to keep a GPU busy.
+SCRATCH, DEVICE_SCRATCH = 1 << 18, 1 << 24
+GPU_SCRATCH = 1 << 22  # the Triton kernel's scratch size: 16 MB of changes are still cached when they are added
+
+
+class MixingOperator:
+    """One round of gossip for the rows on this rank, in compressed sparse row form without the diagonal.
+
+    An index below `rows` refers to a local row, and any other index to received row ``index - rows``. If each row's
+    indices are sorted by node, results do not depend on how the nodes are distributed over ranks.
+    """
+
+    def __init__(self, rows: int, indptr: ArrayLike, index: ArrayLike, weight: ArrayLike) -> None:
+        self.rows = rows
+        self._indptr, self._index = np.asarray(indptr, dtype=np.int64), np.asarray(index, dtype=np.int64)
+        self._weight, self._degrees = np.asarray(weight, dtype=np.float64), np.diff(self._indptr)
+        self.received_rows = max(int(self._index.max(initial=-1)) + 1 - rows, 0)
+        self._kept: dict[Any, Any] = {}
+
+    @torch.no_grad()
+    def mix_(self, x: Tensor, received: Tensor | None = None, start: Tensor | None = None) -> Tensor:
+        """Mix `x` in place and return it. With `start`, add ``sum_j w_ij (start_j - start_i)`` to `x` instead."""
+        self._apply((x if start is None else start).detach(), received, x.detach(), add=True)
+        return x
+
+    @torch.no_grad()
+    def correction(self, x: Tensor, received: Tensor | None = None) -> Tensor:
+        """Return ``sum_j w_ij (x_j - x_i)``, at least in float32. Adding the result to `x` exactly matches `mix_`."""
+        out = torch.empty(x.shape, dtype=sum_type(x.dtype), device=x.device)
+        self._apply(x.detach(), received, out, add=False)
+        return out
+
+    def _apply(self, x: Tensor, received: Tensor | None, out: Tensor, *, add: bool) -> None:
+        received = x[:0] if received is None else received
+        # The kernels do not check bounds, so wrong shapes would make them read past the end of a tensor.
+        assert (x.shape[0], received.shape[1], received.dtype) == (self.rows, x.shape[1], x.dtype)
+        assert received.shape[0] >= self.received_rows
+        if x.numel() == 0:
+            return
+        if _flat(x) and _flat(received) and _flat(out) and (kernels := cpu_kernels()):
+            kernels.mix_rows(
+                *(_as_rows(t) for t in (x, received, out)),
+                (self.rows, received.shape[0], x.shape[1]),
+                self._edges(x.dtype),
+                add=add,
+                threads=torch.get_num_threads(),
+            )
+            if not out.is_inference():
+                torch.autograd.graph.increment_version(out)  # the kernel wrote to `out` without autograd noticing
+        elif not (x.is_cuda and self._on_gpu(x, received, out, add=add)):
+            self._in_blocks(x, received, out, add=add)
+
+    def _on_gpu(self, x: Tensor, received: Tensor, out: Tensor, *, add: bool) -> bool:
+        """Mix with the Triton kernel, one block of columns at a time. Return False if the kernel cannot be used."""
+        contiguous = x.stride(1) == 1 and (not len(received) or received.stride(1) == 1)
+        mix_columns = _gpu_kernel(x.device) if contiguous else None
+        if mix_columns is None:
+            return False
+        kind = sum_type(x.dtype)
+        key = ("gpu", kind, x.device)
+        if key not in self._kept:
+            arrays = self._indptr, self._index, self._weight
+            pointers, index, weight = (torch.from_numpy(np.ascontiguousarray(a)).to(x.device) for a in arrays)
+            self._kept[key] = pointers, index, weight.to(kind)
+        if not add and out.stride(1) == 1:
+            mix_columns(x, received, out, self._kept[key])
+            return True
+        block = max(GPU_SCRATCH // self.rows, 1 << 12)
+        scratch = torch.empty((self.rows, min(block, x.shape[1])), dtype=kind, device=x.device)
+        store = Tensor.add_ if add else Tensor.copy_
+        for first in range(0, x.shape[1], block):
+            columns = slice(first, min(first + block, x.shape[1]))
+            change = scratch[:, : columns.stop - first]
+            mix_columns(x[:, columns], received[:, columns], change, self._kept[key])
+            store(out[:, columns], change)
+        return True
+
+    def _in_blocks(self, x: Tensor, received: Tensor, out: Tensor, *, add: bool) -> None:
+        """Mix with PyTorch operations, a block of columns at a time."""
+        sources, kind = self.rows + len(received), sum_type(x.dtype)
+        block = max((SCRATCH if x.device.type == "cpu" else DEVICE_SCRATCH) // sources, 256)
+        scratch = torch.empty(sources * min(block, x.shape[1]), dtype=kind, device=x.device)
+        store = Tensor.add_ if add else Tensor.copy_
+        for first in range(0, x.shape[1], block):
+            columns = slice(first, min(first + block, x.shape[1]))
+            rows, others = x[:, columns], received[:, columns]
+            values = scratch[: sources * rows.shape[1]].view(sources, -1)
+            values[: self.rows].copy_(rows)
+            values[self.rows :].copy_(others)
+            store(out[:, columns], self._change(values))
+
+    def _change(self, values: Tensor) -> Tensor:
+        """Return each row's change, adding its neighbours' terms one at a time in the same order as the CPU kernel."""
+        own = values[: self.rows]
+        total, buffer = torch.zeros_like(own), torch.empty_like(own)
+        for rows, index, weight in self._steps(values.dtype, values.device):
+            term = buffer[: len(index)]
+            torch.index_select(values, 0, index, out=term)
+            # Separate operations: a fused multiply-add would round differently from the kernel.
+            term.sub_(own if rows is None else own.index_select(0, rows)).mul_(weight)
+            if rows is None:
+                total.add_(term)
+            else:
+                total.index_add_(0, rows, term)
+        return total
+
+    def _edges(self, dtype: torch.dtype) -> Any:
+        if dtype not in self._kept:
+            weight = self._weight.astype(np.float32 if dtype == torch.float32 else np.float64)
+            self._kept[dtype] = (self._indptr.astype(np.uint64), self._index.astype(np.uint64), weight)
+        return self._kept[dtype]
+
+    def _steps(self, dtype: torch.dtype, device: torch.device) -> list[tuple[Tensor | None, Tensor, Tensor]]:
+        """Return, for each k, the rows that have a k-th neighbour (None if all do), and its index and weight."""
+        key = ("steps", dtype, device)
+        if key not in self._kept:
+            self._kept[key] = []
+            for k in range(int(self._degrees.max(initial=0))):
+                rows = np.flatnonzero(self._degrees > k)
+                entries = self._indptr[rows] + k
+                weight = torch.from_numpy(self._weight[entries]).to(dtype).unsqueeze(1)
+                parts = (torch.from_numpy(rows), torch.from_numpy(self._index[entries]), weight)
+                of, index, weight = (part.to(device) for part in parts)
+                self._kept[key].append((None if rows.size == self.rows else of, index, weight))
+        steps: list[tuple[Tensor | None, Tensor, Tensor]] = self._kept[key]
+        return steps
+
+
+def load_kernel(dtype: torch.dtype, device: torch.device | str = "cpu") -> None:
+    """Load the kernels for a dtype in advance. Otherwise the first round spends about a second loading them."""
+    x = torch.zeros((2, 1), dtype=dtype, device=device)
+    MixingOperator(2, [0, 1, 2], [1, 0], [0.5, 0.5]).mix_(x)
+    if _flat(x) and (kernels := cpu_kernels()):
+        kernels.copy_finite(x[:, 0].numpy(), x[:, 0].numpy())
+
+
+def _flat(tensor: Tensor) -> bool:
+    """Return whether the CPU kernel supports the tensor: float32 or float64, with contiguous, non-overlapping rows."""
+    return (
+        tensor.device.type == "cpu"
+        and tensor.dtype in (torch.float32, torch.float64)
+        and tensor.stride(1) == 1
+        and (tensor.shape[0] < 2 or tensor.stride(0) >= tensor.shape[1])
+    )
+
+
+def _as_rows(tensor: Tensor) -> tuple[Any, int]:
+    stride = tensor.stride(0)
+    rows, columns = tensor.shape  # calling len() on the tensor would take longer than the rest of this function
+    span = (rows - 1) * stride + columns if rows else 0
+    return tensor.as_strided((span,), (1,)).numpy(), stride
+
+
+@lru_cache(maxsize=1)
+def cpu_kernels() -> ModuleType | None:
+    """Return the module of CPU kernels. If numba is missing, warn and return None."""
+    try:
+        from topokit_trainer.common.mixing import cpu_kernels as kernels
+    except ImportError as error:
+        warnings.warn(
+            f"mixing on the CPU will take several times longer, because numba cannot be imported ({error}); "
+            + how_to_install("train"),
+            RuntimeWarning,
+            stacklevel=2,
+        )
+        return None
+    return kernels
+
+
+@lru_cache(maxsize=8)
+def _gpu_kernel(device: torch.device) -> Callable[..., None] | None:
+    """Return the Triton kernel if it compiles and matches PyTorch on a test input. Otherwise, warn and return None."""
+    try:
+        from topokit_trainer.common.mixing.gpu_kernel import mix_columns
+
+        generator = torch.Generator().manual_seed(0)
+        values = torch.randn((5, 1500), generator=generator, dtype=torch.float64).to(device)
+        trial = MixingOperator(3, [0, 2, 2, 4], [1, 3, 0, 4], [0.25, 0.5, 0.125, 0.375])
+        pointers, index, weight = (torch.from_numpy(a).to(device) for a in (trial._indptr, trial._index, trial._weight))
+        expected, found = torch.empty_like(values[:3]), torch.full_like(values[:3], float("nan"))
+        trial._in_blocks(values[:3], values[3:], expected, add=False)
+        mix_columns(values[:3], values[3:], found, (pointers, index, weight))
+        difference = float((found - expected).abs().max())
+        obstacle = None if difference < 1e-12 else f"its results differ from PyTorch's by {difference:.1e}"
+    except Exception as error:  # compilation can raise any exception; fall back to PyTorch's operations
+        obstacle = (str(error) or type(error).__name__).splitlines()[0]
+    if obstacle is not None:
+        warnings.warn(
+            f"mixing on {device} will take several times longer, because Triton cannot be used ({obstacle})",
+            RuntimeWarning,
+            stacklevel=2,
+        )
+        return None
+    return mix_columns

@@ -1,0 +1,163 @@
+"""Plan a rank's part in a gossip round: which parameter rows it sends to whom, and how it mixes the received rows.
+
+Each rank computes its plan from the schedule alone, without any communication.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from functools import lru_cache
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from topokit.matrix import FloatArray, IntArray, MixingMatrix
+from topokit.matrix.traffic import traffic
+from topokit_trainer.common.mixing.operators import MixingOperator
+from topokit_trainer.common.ranks.world import World
+
+
+@dataclass(frozen=True)
+class Route:
+    """For each peer, the local rows that this rank sends to it, and the peer's rows that this rank receives."""
+
+    sends: dict[int, IntArray]
+    receives: dict[int, IntArray]
+
+    def narrowed(self, place: IntArray, arrives: np.ndarray) -> Route:
+        """Return the route without the rows that send nothing in this round.
+
+        Parameters
+        ----------
+        place : ndarray
+            For each local row, its index among the rows that are sent, or -1 if it is not sent.
+        arrives : ndarray
+            For each row that could be received, ordered by rank, whether it is sent.
+        """
+        sends = {peer: place[rows][place[rows] >= 0] for peer, rows in self.sends.items()}
+        receives, start = {}, 0
+        for peer, rows in sorted(self.receives.items()):
+            receives[peer] = rows[arrives[start : start + len(rows)]]
+            start += len(rows)
+        return Route(
+            {peer: rows for peer, rows in sends.items() if len(rows)},
+            {peer: rows for peer, rows in receives.items() if len(rows)},
+        )
+
+
+@dataclass(frozen=True)
+class RoundPlan:
+    """What one rank sends, receives and computes in one round of gossip.
+
+    Attributes
+    ----------
+    messages : int
+        The total number of messages in the round, over all nodes and ranks.
+    gain : Tensor or None
+        The mixing matrix's row sums minus one, with shape (local rows, 1). None if all rows sum to one.
+    """
+
+    operator: MixingOperator
+    route: Route
+    messages: int
+    gain: Tensor | None = None
+
+    @torch.no_grad()
+    def change(self, x: Tensor, received: Tensor | None) -> Tensor:
+        """Return the round's change W x - x for this rank's parameter rows."""
+        change = self.operator.correction(x, received)
+        if self.gain is not None:
+            # The operator only has the off-diagonal weights, and assumes that each row sums to one.
+            change.addcmul_(self.gain.to(change), x.to(change.dtype))
+        return change
+
+    @torch.no_grad()
+    def mix_(self, x: Tensor, received: Tensor | None = None, start: Tensor | None = None) -> None:
+        """Add W s - s to the local rows, where s is `start` (the values at the round's start) or `x` itself."""
+        start = x if start is None else start
+        if self.gain is None:
+            self.operator.mix_(x, received, start)
+        else:
+            x.add_(self.change(start, received))
+
+
+def plan_round(matrix: MixingMatrix, rank: int, size: int, copies: int = 1) -> RoundPlan:
+    """Plan what a rank sends, receives and computes in a round. Ranks hold equal, contiguous ranges of nodes.
+
+    Parameters
+    ----------
+    matrix : MixingMatrix
+        The round's matrix, with ``copies * n`` rows for n nodes. Row ``c * n + i`` is copy c of node i.
+    size : int
+        The number of ranks.
+    copies : int
+        The number of model copies per node. The local rows are copy 0 of the rank's nodes, followed by copy 1.
+    """
+    nodes = matrix.nodes // copies
+    share = nodes // size
+    numbers = np.arange(matrix.nodes)
+    rank_of, row_of = numbers % nodes // share, numbers // nodes * share + numbers % nodes % share
+    target, source, weight = off_diagonal(matrix)
+    route, index = route_rows(rank, rank_of[source], row_of[source], rank_of[target], copies * share)
+    mine = rank_of[target] == rank
+    indptr = np.searchsorted(row_of[target[mine]], np.arange(copies * share + 1))
+    operator = MixingOperator(copies * share, indptr, index, weight[mine])
+    gain = np.bincount(matrix.target, weights=matrix.weight, minlength=matrix.nodes) - 1
+    stochastic = np.abs(gain).max() < 1e-9  # allow for rounding errors, and for the tolerance of a schedule's weights
+    local_gain = None if stochastic else torch.from_numpy(gain[rank_of == rank]).unsqueeze(1)
+    return RoundPlan(operator, route, traffic(matrix, copies).messages, local_gain)
+
+
+def off_diagonal(matrix: MixingMatrix) -> tuple[IntArray, IntArray, FloatArray]:
+    """Return targets, sources and weights of the nonzero entries between different nodes."""
+    apart = (matrix.target != matrix.source) & (matrix.weight != 0)
+    return matrix.target[apart], matrix.source[apart], matrix.weight[apart]
+
+
+def route_rows(rank: int, leaves: IntArray, row: IntArray, arrives: IntArray, rows: int) -> tuple[Route, IntArray]:
+    """Return the route of the rows that cross ranks, and the local index of each row that this rank needs.
+
+    The three arrays have one entry per use of a row. A row that another rank uses several times is sent only once.
+
+    Parameters
+    ----------
+    leaves : ndarray
+        The rank that holds the row.
+    row : ndarray
+        The row's index on that rank.
+    arrives : ndarray
+        The rank that needs the row.
+    rows : int
+        The number of local rows. Received rows are indexed after them.
+    """
+    away, width = leaves != arrives, int(row.max(initial=0)) + 1
+    going, coming = away & (leaves == rank), away & (arrives == rank)
+    number = leaves * width + row
+    arriving = np.unique(number[coming])
+    route = Route(
+        {peer: np.unique(row[going & (arrives == peer)]) for peer in np.unique(arrives[going]).tolist()},
+        {peer: arriving[arriving // width == peer] % width for peer in np.unique(leaves[coming]).tolist()},
+    )
+    place = np.where(coming, rows + np.searchsorted(arriving, number), row)
+    return route, place[arrives == rank]
+
+
+class RoundPlans:
+    """Computes this rank's `RoundPlan` for each round on demand, and caches the plans of one period."""
+
+    def __init__(
+        self, matrix: Callable[[int], MixingMatrix], period: int | None, world: World, copies: int = 1
+    ) -> None:
+        self._matrix, self._period, self._world, self._copies = matrix, period, world, copies
+        # Random rounds do not repeat, so cache only the latest.
+        self._kept = lru_cache(1 if period is None else None)(self._make)
+
+    def __call__(self, round_number: int) -> RoundPlan:
+        """Return the plan of a round."""
+        return self._kept(round_number if self._period is None else round_number % self._period)
+
+    def _make(self, place: int) -> RoundPlan:
+        plan = plan_round(self._matrix(place), self._world.rank, self._world.size, self._copies)
+        return plan if plan.gain is None else replace(plan, gain=plan.gain.to(self._world.device))

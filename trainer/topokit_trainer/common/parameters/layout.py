@@ -1,0 +1,233 @@
+"""Describe where a model's tensors are in the flat parameter stacks, and split the stacks into fragments and blocks.
+
+Splits depend only on the sizes of the unsharded tensors. Ranks with different shards therefore have the same number of
+fragments and blocks, and assign each weight matrix to the same fragment and block.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from itertools import accumulate, pairwise
+from math import ceil
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from topokit.errors import InputError
+from topokit.network.tree_cost import fewer_for_trees
+from topokit_trainer.common.compression.codec import Piece
+from topokit_trainer.common.embeddings import embeddings_of
+from topokit_trainer.common.parameters.rows import ParameterRows
+
+BLOCK = 1 << 20  # the number of values in a block, which is the unit of streaming: 4 MB in float32
+BUCKET = 1024  # blocks begin at multiples of this, so that they line up with the compressors' default buckets
+WIDEST_KERNEL = 15  # without the model, a 3-D parameter counts as a convolution if its last dimension is at most this
+CONVOLUTIONS = (nn.Conv1d, nn.ConvTranspose1d)
+
+
+@dataclass(frozen=True, eq=False)
+class ParameterEntry:
+    """The location of one parameter, or of this rank's shard of it, in the stacks.
+
+    Attributes
+    ----------
+    local : Tensor
+        A tensor with the shape and strides of the stored values.
+    matrices : int
+        The number of matrices in the parameter: 0 for vectors and embeddings, 1 for a matrix or a convolution, and more
+        for stacked experts.
+    size : int
+        The mean number of elements per rank.
+    """
+
+    parameter: Any
+    stack: int
+    columns: slice
+    local: Tensor
+    matrices: int
+    size: int
+
+    def transform_(self, stacks: Sequence[Tensor], function: Callable[[Tensor], Tensor]) -> None:
+        """Apply `function` to this parameter in place. The function gets the unsharded values, shape (rows, *shape)."""
+        flat, like = stacks[self.stack][:, self.columns], self.parameter
+        rows = flat.as_strided((len(flat), *self.local.shape), (flat.stride(0), *self.local.stride()))
+        if not hasattr(like, "placements"):
+            rows.copy_(function(rows))
+            return
+        from torch.distributed.tensor import DTensor  # imported here because the import takes a second
+
+        mesh = like.device_mesh
+        shard = DTensor.from_local(rows[0], mesh, like.placements, shape=like.shape, stride=like.stride())
+        whole = function(shard.full_tensor().unsqueeze(0))[0].contiguous()
+        rows[0] = DTensor.from_local(whole, mesh).redistribute(mesh, like.placements).to_local()
+
+    def slices(self) -> Iterator[ParameterEntry]:
+        """Yield this entry, split into ranges of rows if it is larger than a block. Matrices are never split."""
+        count = ceil(self.size / BLOCK)
+        if self.matrices or count <= 1:
+            yield self
+            return
+        rows, *row_shape = self.local.shape
+        width = self.local.shape[1:].numel()
+        for first, last in pairwise(rows * k // count for k in range(count + 1)):
+            columns = slice(self.columns.start + first * width, self.columns.start + last * width)
+            local = torch.empty((last - first, *row_shape), device="meta")
+            yield replace(self, columns=columns, local=local, size=self.size // count)
+
+
+class Roles:
+    """Classifies a model's parameters as matrices or not. Without the model, embeddings count as matrices."""
+
+    def __init__(self, model: nn.Module | None) -> None:
+        self._known = model is not None
+        self._embeddings = set() if model is None else embeddings_of(model)
+        modules = [] if model is None else model.modules()
+        self._convolutions = {p for module in modules if isinstance(module, CONVOLUTIONS) for p in module.parameters()}
+
+    def entry(self, parameter: Any, stack: int, columns: slice, local: Tensor) -> ParameterEntry:
+        """Return the `ParameterEntry` that describes a parameter's location in the stacks."""
+        ranks = parameter.device_mesh.size() if hasattr(parameter, "placements") else 1
+        return ParameterEntry(
+            parameter, stack, columns, local, self._matrices(parameter), ceil(parameter.numel() / ranks)
+        )
+
+    def _matrices(self, parameter: Any) -> int:
+        shape = parameter.shape
+        if parameter in self._embeddings or len(shape) < 2 or min(shape[0], shape[1:].numel()) <= 1:
+            return 0
+        if len(shape) != 3 or min(shape) == 1:
+            return 1
+        is_convolution = parameter in self._convolutions if self._known else shape[2] <= WIDEST_KERNEL
+        return 1 if is_convolution else int(shape[0])
+
+
+@dataclass(frozen=True)
+class Layout:
+    """The parameters in a list of stacks, ordered by stack and column."""
+
+    entries: Sequence[ParameterEntry]
+
+    @classmethod
+    def of_rows(cls, rows: ParameterRows, model: nn.Module | None) -> Layout:
+        """Return the layout of the flattened parameters of a user's model."""
+        roles = Roles(model)
+        return cls([roles.entry(slot.parameter, slot.stack, slot.columns, slot.place) for slot in rows.slots])
+
+    @property
+    def size(self) -> int:
+        """The mean number of elements per rank."""
+        return sum(entry.size for entry in self.entries)
+
+    def pieces(self, dtypes: Sequence[torch.dtype]) -> list[Piece]:
+        """Return one `Piece` per parameter, for building a codec. `dtypes` has the dtype of each stack."""
+        return [Piece(e.stack, e.columns, e.local.shape, dtypes[e.stack]) for e in self.entries]
+
+    def fragments(self, widths: Sequence[int], count: int, by_tensor: bool) -> list[Fragment]:
+        """Split stacks of the given widths into `count` fragments of similar size. `by_tensor` keeps tensors whole."""
+        if count == 1:
+            return [Fragment([slice(0, width) for width in widths], self, self.size)]
+        if by_tensor:
+            return [_fragment_of(self.entries[first:last], len(widths)) for first, last in pairwise(self._cuts(count))]
+        starts = list(accumulate(widths, initial=0))
+        found = []
+        for first, last in pairwise(starts[-1] * k // count for k in range(count + 1)):
+            columns = [
+                _within(first - start, last - start, width) for start, width in zip(starts, widths, strict=False)
+            ]
+            found.append(Fragment(columns, Layout([]), ceil(self.size / count)))
+        return found
+
+    def _cuts(self, count: int) -> list[int]:
+        """Return the index of the first tensor of each fragment, followed by the total number of tensors."""
+        tensors = len(self.entries)
+        if count > tensors:
+            raise InputError(
+                "fragments of isotropic or low-rank outer steps consist of whole tensors, and the model has only "
+                f"{tensors}; use at most {tensors} fragments, not {count}"
+            )
+        before = np.cumsum([0, *(entry.parameter.numel() for entry in self.entries)])
+        cuts = [0]
+        for k in range(1, count):
+            nearest = int(np.abs(before - before[-1] * k / count).argmin())
+            cuts.append(min(max(nearest, cuts[-1] + 1), tensors - count + k))
+        return [*cuts, tensors]
+
+
+@dataclass(frozen=True)
+class Fragment:
+    """A part of a model that is exchanged separately, or one block within such a part.
+
+    Attributes
+    ----------
+    columns : list of slice
+        The range of columns in each stack.
+    layout : Layout
+        The tensors within those columns. Empty if the split ignored tensor boundaries.
+    size : int
+        The mean number of elements per rank.
+    """
+
+    columns: list[slice]
+    layout: Layout
+    size: int
+
+    def of(self, stacks: Sequence[Tensor]) -> list[Tensor]:
+        """Return this fragment's view of each stack. The list of stacks may be empty."""
+        return [stack[:, columns] for stack, columns in zip(stacks, self.columns, strict=False)]
+
+    def blocks(self, by_tensor: bool, trees: int = 1) -> list[Fragment]:
+        """Split the fragment into blocks of about `BLOCK` elements, with columns relative to the fragment's start.
+
+        Parameters
+        ----------
+        by_tensor : bool
+            Whether to keep each matrix within one block.
+        trees : int
+            The number of trees among which each block is divided. With more trees, a large model gets larger blocks.
+        """
+        widths = [columns.stop - columns.start for columns in self.columns]
+        usual = ceil(self.size / BLOCK)
+        count = fewer_for_trees(usual, trees)
+        if count <= 1:
+            return [replace(self, columns=[slice(0, width) for width in widths])]
+        if by_tensor:
+            return [_fragment_of(group, len(widths)) for group in _groups(self.layout.entries, BLOCK * usual // count)]
+        lengths = [ceil(width / count / BUCKET) * BUCKET for width in widths]
+        found = []
+        for k in range(count):
+            columns = [_within(k * n, (k + 1) * n, width) for n, width in zip(lengths, widths, strict=True)]
+            found.append(Fragment(columns, Layout([]), ceil(self.size / count)))
+        return found
+
+
+def _within(first: int, last: int, width: int) -> slice:
+    return slice(min(max(first, 0), width), min(max(last, 0), width))
+
+
+def _groups(entries: Sequence[ParameterEntry], block: int) -> Iterator[list[ParameterEntry]]:
+    """Group consecutive tensors into lists of about `block` elements. A matrix larger than that is not split."""
+    group: list[ParameterEntry] = []
+    size = 0
+    for part in (part for entry in entries for part in entry.slices()):
+        if size >= block // 2 and size + part.size > block:
+            yield group
+            group = []
+            size = 0
+        group.append(part)
+        size += part.size
+    yield group
+
+
+def _fragment_of(entries: Sequence[ParameterEntry], stacks: int) -> Fragment:
+    columns = []
+    shifted = []
+    for stack in range(stacks):
+        own = [entry for entry in entries if entry.stack == stack]
+        start = own[0].columns.start if own else 0
+        columns.append(slice(start, own[-1].columns.stop if own else 0))
+        shifted += [replace(e, columns=slice(e.columns.start - start, e.columns.stop - start)) for e in own]
+    layout = Layout(shifted)
+    return Fragment(columns, layout, layout.size)

@@ -1,0 +1,218 @@
+"""Flatten a model's parameters into one row per dtype, which is the form in which nodes mix them.
+
+On a CPU, the parameters are moved into the row permanently, so nothing has to be copied. Each parameter still has its
+own storage object, so saving, sharing or deep-copying a parameter does not include the rest of the row. Some parameters
+cannot be moved: FSDP shards, tensors on a GPU, complex tensors, and tensors that share memory. These are copied into
+the row before a round and back afterwards, as are parameters whose storage the program has since replaced.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass
+from itertools import accumulate
+from typing import TypeAlias
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
+
+from topokit.errors import InputError
+from topokit_trainer.common.torch_private import copy_each_
+
+ALIGNMENT = 64  # bytes; parameters are aligned for vector instructions
+SAMPLED_TENSORS = 16
+SAMPLED_VALUES = 128  # the approximate number of values that `sample_of` takes from each sampled tensor
+
+# Returns the optimizer's master copy of a parameter, or None.
+Masters: TypeAlias = Callable[[nn.Parameter], Tensor | None]
+
+
+@dataclass(frozen=True)
+class Slot:
+    """A parameter and its place in the flat row. The view `place` has the parameter's shape and strides."""
+
+    parameter: nn.Parameter
+    stack: int
+    columns: slice
+    place: Tensor
+    address: int
+
+
+class ParameterRows:
+    """A rank's trainable parameters, flattened into one row per dtype. Tied parameters appear once.
+
+    Parameters
+    ----------
+    kept : collection of nn.Parameter
+        Frozen parameters to include as well.
+    masters : callable, optional
+        Returns the optimizer's master copy of a parameter, or None. The rows then hold the master values, in float32 or
+        wider, and `scatter` writes to both the parameters and the master copies.
+    device : torch.device, optional
+        The device of the rows, by default that of the first trained parameter. Parameters on other devices, as with
+        ``device_map="auto"``, are copied there for each round.
+
+    Attributes
+    ----------
+    stacks : list of Tensor
+        The rows, each of shape (1, columns). The padding between parameters is initialized to zero.
+    """
+
+    def __init__(
+        self,
+        parameters: Iterable[nn.Parameter],
+        kept: Collection[nn.Parameter] = (),
+        masters: Masters | None = None,
+        device: torch.device | None = None,
+    ) -> None:
+        trained = [p for p in dict.fromkeys(parameters) if p.requires_grad or p in kept]
+        _require_values(trained)
+        self._masters = masters
+        self.stacks: list[Tensor] = []
+        self.slots: list[Slot] = []
+        device = device or mixing_device(local_part(trained[0]).device)
+        groups: dict[torch.dtype, list[nn.Parameter]] = {}
+        for parameter in trained:
+            values = real_values(parameter)
+            dtype = values.dtype if masters is None else torch.promote_types(values.dtype, torch.float32)
+            groups.setdefault(dtype, []).append(parameter)
+        storages = Counter(_storage_of(parameter) for parameter in trained if _is_plain(parameter))
+        shares_memory = masters is None and device.type == "cpu"
+        for dtype, members in groups.items():
+            for slot in self._add_stack(members, dtype, device):
+                slot.place.copy_(self._source(slot.parameter))
+                if shares_memory and _can_move(slot.parameter) and storages[_storage_of(slot.parameter)] == 1:
+                    slot.parameter.data = slot.place
+
+    def _add_stack(self, members: list[nn.Parameter], dtype: torch.dtype, device: torch.device) -> list[Slot]:
+        step = ALIGNMENT // dtype.itemsize
+        widths = [-(-real_values(parameter).numel() // step) * step for parameter in members]
+        stack = torch.zeros((1, sum(widths)), dtype=dtype, device=device)
+        slots = []
+        for parameter, start in zip(members, accumulate(widths, initial=0), strict=False):
+            values = real_values(parameter)
+            columns = slice(start, start + values.numel())
+            # Keeps the parameter's strides if its memory is dense.
+            strides = torch.empty_like(values, device="meta").stride()
+            place = _own_storage(stack[0, columns]).as_strided(values.shape, strides)
+            slots.append(Slot(parameter, len(self.stacks), columns, place, place.data_ptr()))
+        self.stacks.append(stack)
+        self.slots += slots
+        return slots
+
+    def _source(self, parameter: nn.Parameter) -> Tensor:
+        """Return the values of a parameter's master copy, or of the parameter itself if it has none."""
+        master = None if self._masters is None else self._masters(parameter)
+        return real_values(parameter if master is None else master)
+
+    def _apart(self) -> list[Slot]:
+        """Return the slots of the parameters whose storage is outside the row."""
+        return [slot for slot in self.slots if slot.parameter.data_ptr() != slot.address]
+
+    @torch.no_grad()
+    def gather(self) -> list[Tensor]:
+        """Copy in any parameters that are stored outside the rows, and return the stacks."""
+        apart = self._apart()
+        copy_each_([slot.place for slot in apart], [self._source(slot.parameter) for slot in apart])
+        return self.stacks
+
+    @torch.no_grad()
+    def scatter(self) -> None:
+        """Copy the values of the flat rows back to the parameters, and to their master copies."""
+        apart = self._apart()
+        places = [slot.place for slot in apart]
+        copy_each_([real_values(slot.parameter) for slot in apart], places)
+        if self._masters is not None:
+            copy_each_([self._source(slot.parameter) for slot in apart], places)
+        # Autograd has not seen these writes. With new versions, it rejects a backward pass that needs the old values.
+        torch.autograd.graph.increment_version([slot.parameter for slot in self.slots])
+
+    @torch.no_grad()
+    def fill_gaps(self, sources: Sequence[Tensor]) -> None:
+        """Copy only the padding between parameters from `sources`, which have the shapes of the stacks."""
+        for slot in self.slots:
+            stack = self.stacks[slot.stack]
+            end = slot.columns.stop
+            gap = slice(end, end + -end % (ALIGNMENT // stack.element_size()))
+            stack[:, gap].copy_(sources[slot.stack][:, gap])
+
+
+def _require_values(trained: list[nn.Parameter]) -> None:
+    if not trained:
+        raise InputError("there are no parameters to average: none has requires_grad set")
+    for number, parameter in enumerate(trained):
+        if is_lazy(parameter) or parameter.is_meta:
+            raise InputError(
+                f"parameter {number} has no values yet, because it is lazy or on the meta device; run a forward pass "
+                "or load the model's weights before you create the mixer"
+            )
+
+
+def mixing_device(device: torch.device) -> torch.device:
+    """Return the device on which to mix: `device` itself if it is a CPU or CUDA device, and otherwise the CPU.
+
+    gloo cannot send from mps or xpu devices, and mps has no float64.
+    """
+    return device if device.type in ("cpu", "cuda") else torch.device("cpu")
+
+
+def real_values(tensor: Tensor) -> Tensor:
+    """Return the `local_part` of a tensor. Complex numbers become real pairs in an extra last dimension."""
+    local = local_part(tensor)
+    return torch.view_as_real(local) if local.is_complex() else local
+
+
+def sample_of(parameters: Sequence[nn.Parameter]) -> Tensor:
+    """Return a small, evenly spaced sample of the parameters' values, in float64 on the CPU.
+
+    The same positions are sampled in every call.
+    """
+    parts = []
+    for parameter in parameters[:: -(-len(parameters) // SAMPLED_TENSORS)]:
+        values = real_values(parameter).reshape(-1)
+        stride = len(values) // SAMPLED_VALUES | 1  # an odd stride visits different columns of a matrix
+        parts.append(values[::stride].cpu().double())
+    return torch.cat(parts)
+
+
+def local_part(tensor: Tensor) -> Tensor:
+    """Return this rank's shard of a distributed tensor, or the whole of an ordinary tensor."""
+    local = getattr(tensor, "to_local", None)
+    return (tensor if local is None else local()).detach()
+
+
+def writable(tensor: Tensor) -> Tensor:
+    """Return a view that can be written in place: each expanded dimension (stride 0) is narrowed to one entry."""
+    if tensor.layout != torch.strided:
+        raise InputError(
+            f"the model has a sparse buffer or frozen parameter, of shape {tuple(tensor.shape)}, which ranks cannot "
+            "exchange; make it dense, or pass only the trained parameters to the mixer"
+        )
+    for axis, stride in enumerate(tensor.stride()):
+        if stride == 0 and tensor.shape[axis] > 1:
+            tensor = tensor.narrow(axis, 0, 1)
+    return tensor
+
+
+def _is_plain(parameter: nn.Parameter) -> bool:
+    return type(parameter.data) is Tensor and parameter.device.type == "cpu"
+
+
+def _storage_of(parameter: nn.Parameter) -> int:
+    return parameter.untyped_storage().data_ptr()
+
+
+def _can_move(parameter: nn.Parameter) -> bool:
+    if type(parameter) is not nn.Parameter or not _is_plain(parameter) or parameter.is_complex():
+        return False
+    return parameter.untyped_storage().nbytes() == parameter.nbytes
+
+
+def _own_storage(row: Tensor) -> Tensor:
+    """Return a tensor that shares the row's memory but has its own storage object. This works on a CPU only."""
+    if row.device.type != "cpu" or not row.numel():
+        return row
+    bits = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}[row.element_size()]
+    return torch.from_numpy(row.view(bits).numpy()).view(row.dtype)

@@ -1,0 +1,106 @@
+"""Choose the backend, and create the default process group, even if some pairs of ranks cannot connect."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from datetime import timedelta
+
+import torch
+import torch.distributed as dist
+from torch.distributed import PrefixStore  # type: ignore[attr-defined]
+
+from topokit.errors import InputError
+from topokit_trainer.common.ranks.firewalls import Reachability, probe_connections
+from topokit_trainer.common.ranks.interfaces import NAME, check_interface, choose_interface, environment
+from topokit_trainer.common.ranks.routed_group import BACKEND, reachability_of, register_backend
+from topokit_trainer.common.ranks.run_store import agree_on_run, gather, launcher_store
+from topokit_trainer.common.ranks.world import World
+
+
+def count_ranks() -> int:
+    """Return the number of ranks, from the program's process group or from the launcher's environment."""
+    return dist.get_world_size() if dist.is_initialized() else int(os.environ.get("WORLD_SIZE", "1"))
+
+
+def make_group(device: torch.device, asked: str = "auto", timeout: float = 600.0, needs_all: str = "") -> World:
+    """Create the default process group with the backend `asked`, and return its `World`.
+
+    `needs_all` can name a feature that needs all pairs of ranks to be connected. If some pair cannot connect, an
+    `InputError` that names this feature is raised.
+    """
+    launched = launcher_store(timeout)
+    rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+    run = agree_on_run(launched, timeout)
+    store = PrefixStore(run, launched)
+    # Compare UUIDs, not indices: if a launcher shows each rank only its own GPU, all have index 0.
+    name = "cpu" if device.type == "cpu" else f"GPU {torch.cuda.get_device_properties(device).uuid}"
+    backend, why = choose_backend(asked, gather(store, "device", rank, size, name))
+    found = None
+    if backend == "gloo":
+        check_interface()
+        choose_interface(store, rank, size)
+        found = probe_connections(store, rank, size)
+    registered = backend
+    if found is not None and not found.linked.all():
+        _require_routing(found, needs_all)
+        registered = register_backend(found, store)
+    with environment({NAME: "lo"} if found is not None and found.hidden[rank] else {}):
+        dist.init_process_group(
+            registered,
+            # Give the process group its own connection to the store: a blocking wait on a shared connection would lock
+            # the group out of the store.
+            store=PrefixStore(f"{run} group", launcher_store(timeout)),
+            rank=rank,
+            world_size=size,
+            timeout=timedelta(seconds=timeout),
+            device_id=device if backend == "nccl" else None,
+        )
+    return World(rank, size, device, backend, store, why=why, firewalled=reachability_of(None))
+
+
+def _require_routing(found: Reachability, needs_all: str) -> None:
+    if needs_all or torch.__version__ < "2.8":  # before 2.8, gloo always connects all pairs at the start
+        one, other = found.blocked_pair()
+        raise InputError(
+            f"ranks {one} and {other} cannot connect, but {needs_all or 'PyTorch before 2.8'} needs all pairs of "
+            "ranks to be connected; open the firewall between the two ranks, or do not use "
+            f"{needs_all or 'that version'}"
+        )
+
+
+def choose_backend(asked: str, devices: Sequence[str]) -> tuple[str, str]:
+    """Choose a backend for the ranks' devices, and return it with the reason for the choice.
+
+    The reason is empty if the user chose the backend, or if no rank has a GPU.
+
+    Examples
+    --------
+    >>> choose_backend("auto", ["GPU 1", "GPU 2"])
+    ('nccl', 'each rank has a GPU of its own')
+    >>> choose_backend("auto", ["GPU 1", "GPU 1"])
+    ('gloo', 'through host memory, as ranks 0 and 1 share a GPU')
+    >>> choose_backend("nccl", ["GPU 1", "cpu"])
+    Traceback (most recent call last):
+    ...
+    topokit.errors.InputError: --backend nccl needs a GPU of its own for each rank, and rank 1 has no GPU; use 'gloo'
+    """
+    obstacle = ""
+    for rank, device in enumerate(devices):
+        if device == "cpu":
+            obstacle = obstacle or f"rank {rank} has no GPU"
+        elif device in devices[:rank]:
+            obstacle = obstacle or f"ranks {devices.index(device)} and {rank} share a GPU"
+    if asked == "nccl" and obstacle:
+        raise InputError(f"--backend nccl needs a GPU of its own for each rank, and {obstacle}; use 'gloo'")
+    if asked != "auto":
+        return asked, ""
+    if not obstacle:
+        return "nccl", "each rank has a GPU of its own"
+    return "gloo", "" if set(devices) == {"cpu"} else f"through host memory, as {obstacle}"
+
+
+def backends_of(group: dist.ProcessGroup | None) -> dict[str, str]:
+    """Return the backend of a process group for each type of device."""
+    config = dist.get_backend_config(group).replace(BACKEND, "gloo")
+    return dict(carrier.split(":") for carrier in config.split(","))

@@ -1,0 +1,45 @@
+"""A rank's error file, in torchrun's format. The launcher reads it to report why the rank failed."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import time
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from topokit_trainer.common.ranks.world import BrokenOffError
+
+FILE = "TORCHELASTIC_ERROR_FILE"
+
+
+def record_reason(reason: str) -> None:
+    """Write the reason for an error to the file that the launcher reads."""
+    if path := os.environ.get(FILE):
+        with suppress(OSError):
+            details = {"py_callstack": reason, "timestamp": str(int(time.time()))}
+            Path(path).write_text(json.dumps({"message": {"message": reason, "extraInfo": details}}))
+
+
+def read_reason(path: Path) -> str:
+    """Return the reason in an error file, or an empty string if there is none."""
+    with suppress(OSError, ValueError):
+        return str(json.loads(path.read_text())["message"]["message"])
+    return ""
+
+
+def record_errors() -> None:
+    """Install a hook that records the reason when an uncaught exception ends this process."""
+    hook = sys.excepthook
+    if FILE in os.environ and getattr(hook, "func", None) is not _record_and_show:
+        sys.excepthook = partial(_record_and_show, hook)
+
+
+def _record_and_show(show: Any, kind: type[BaseException], error: BaseException, trace: Any) -> None:
+    # If another rank caused the error, that rank reports it. A reason already in the file is more specific: keep it.
+    if not isinstance(error, BrokenOffError) and not Path(os.environ[FILE]).exists():
+        record_reason(f"{kind.__name__}: {error}")
+    show(kind, error, trace)

@@ -1,0 +1,115 @@
+"""Find out which pairs of ranks can connect despite firewalls or NAT, and find indirect paths for the other pairs.
+
+gloo always connects from the higher address to the lower, so it cannot use every connection that TCP could open.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from ipaddress import ip_address
+
+import networkx as nx
+import numpy as np
+from torch.distributed import Store  # type: ignore[attr-defined]
+
+from topokit.errors import InputError
+from topokit.matrix import BoolArray
+from topokit_trainer.common.ranks.interfaces import announced_address, listen
+from topokit_trainer.common.ranks.run_store import gather
+
+CONNECT_TIMEOUT = 4.0  # seconds; long enough for TCP to make three connection attempts
+LOOPBACK = ip_address("127.0.0.1").packed
+
+
+def probe_connections(store: Store, rank: int, size: int) -> Reachability | None:
+    """Try TCP connections between all ranks, collectively. Return None if gloo can connect all pairs."""
+    with listen(announced_address()) as listener, ThreadPoolExecutor(64) as pool:
+        listener.listen(2 * size)
+        addresses = gather(store, "probed at", rank, size, listener.getsockname()[:2])
+        if len({host for host, _ in addresses}) == 1:
+            return None
+        reaches = np.array(gather(store, "reaches", rank, size, list(pool.map(_connects, addresses))))
+    found = Reachability([host for host, _ in addresses], reaches)
+    return None if found.linked.all() and not found.hidden.any() else found
+
+
+def _connects(address: tuple[str, int]) -> bool:
+    try:
+        socket.create_connection(address, CONNECT_TIMEOUT).close()
+    except OSError:
+        return False
+    return True
+
+
+class Reachability:
+    """Describes which pairs of ranks gloo can connect, given firewalls and NAT.
+
+    Parameters
+    ----------
+    hosts : sequence of str
+        The IP address of each rank.
+    reaches : ndarray of bool
+        Entry (i, j) is true if rank i can open a TCP connection to rank j.
+
+    Attributes
+    ----------
+    hidden : ndarray of bool
+        The ranks that accept no connections from other hosts, and so announce the loopback address to gloo. gloo
+        connects from the higher address to the lower. The loopback address is higher than the real address of such a
+        rank, so the rank gets to open more of its connections itself.
+    opens : ndarray of bool
+        Entry (i, j) is true if rank i opens the connection to rank j, which is on another host.
+    beside : ndarray of bool
+        Entry (i, j) is true if the two ranks are on the same host.
+    linked : ndarray of bool
+        Entry (i, j) is true if gloo can connect the two ranks.
+    tree : networkx.Graph
+        A spanning tree of the links, with shortest paths from rank 0.
+    """
+
+    def __init__(self, hosts: Sequence[str], reaches: BoolArray, hidden: BoolArray | None = None) -> None:
+        self._hosts = hosts
+        self._reaches = reaches
+        own = [ip_address(host).packed for host in hosts]
+        self.beside: BoolArray = np.equal.outer(hosts, hosts) & reaches & reaches.T
+        if hidden is None:
+            low = np.array([len(one) == 4 and one < LOOPBACK for one in own])
+            hidden = low & ~(reaches & ~self.beside).any(axis=0)
+        self.hidden: BoolArray = hidden
+        announced = np.where(self.hidden, LOOPBACK.hex(), [one.hex() for one in own])
+        self.opens: BoolArray = np.greater.outer(announced, announced) & reaches
+        self.linked: BoolArray = self.opens | self.opens.T | self.beside
+        self.tree = nx.bfs_tree(nx.from_numpy_array(self.linked), 0).to_undirected()
+        apart = [rank for rank in range(len(hosts)) if rank not in self.tree]
+        if apart:
+            raise InputError(
+                f"no connections lead from rank 0 ({hosts[0]}) to rank {apart[0]} ({hosts[apart[0]]}): gloo opens "
+                "each connection from the host with the higher IP address to the host with the lower one; let the "
+                "host with the lowest address accept TCP connections"
+            )
+
+    def among(self, ranks: list[int]) -> Reachability:
+        """Return the reachability within a subgroup of the ranks."""
+        hosts = [self._hosts[rank] for rank in ranks]
+        try:
+            return Reachability(hosts, self._reaches[np.ix_(ranks, ranks)], self.hidden[ranks])
+        except InputError:
+            raise InputError(
+                f"firewalls or NAT split the process group of ranks {ranks} into parts without a connection between "
+                "them; add a rank that reaches all parts to the group, or open a firewall"
+            ) from None
+
+    def blocked_pair(self) -> tuple[int, int]:
+        """Return the first pair of ranks that cannot connect."""
+        return divmod(int(self.linked.argmin()), len(self.linked))
+
+    def path(self, source: int, target: int) -> list[int]:
+        """Return the ranks on the spanning tree's path from `source` to `target`, including both ends."""
+        return list(nx.shortest_path(self.tree, source, target))
+
+    def parent_and_children(self, rank: int, root: int = 0) -> tuple[int | None, list[int]]:
+        """Return a rank's parent and children in the spanning tree of working links, rooted at `root`."""
+        parent = None if rank == root else self.path(rank, root)[1]
+        return parent, sorted(set(self.tree[rank]) - {parent})

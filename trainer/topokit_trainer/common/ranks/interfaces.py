@@ -1,0 +1,129 @@
+"""Choose the network interface and the address at which other ranks can reach this one."""
+
+from __future__ import annotations
+
+import os
+import socket
+import struct
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from ipaddress import ip_address
+
+from torch.distributed import ProcessGroupGloo, Store  # type: ignore[attr-defined]
+
+from topokit.errors import InputError
+from topokit_trainer.common.ranks.run_store import gather
+
+NAME = "GLOO_SOCKET_IFNAME"
+SIOCGIFADDR = 0x8915  # Linux: the IPv4 address of an interface
+
+
+def given_interface() -> str:
+    """Return the first interface in ``GLOO_SOCKET_IFNAME``, or an empty string if it is not set."""
+    return os.environ.get(NAME, "").split(",")[0]
+
+
+def is_loopback(host: str) -> bool:
+    """Return whether an address is a loopback address, which other hosts cannot reach."""
+    return ip_address(host.split("%")[0]).is_loopback
+
+
+def own_host(towards: str | None = None) -> str:
+    """Return the address at which other ranks can reach this machine.
+
+    That is the address of the interface in ``GLOO_SOCKET_IFNAME``, if set. Otherwise it is the local address that
+    routes to the host `towards`, which defaults to ``MASTER_ADDR``.
+    """
+    return _address_of(given_interface()) or _address_towards(towards or os.environ.get("MASTER_ADDR", "127.0.0.1"))
+
+
+def check_interface() -> None:
+    """Raise `InputError` if gloo cannot use the interface in ``GLOO_SOCKET_IFNAME``."""
+    given = given_interface()
+    if given and not _is_usable(given):
+        there = ", ".join(name for _, name in socket.if_nameindex() if _is_usable(name))
+        raise InputError(
+            f"{NAME} is {given}, but host {socket.gethostname()} has no network interface of that name with an "
+            f"address; its usable interfaces are: {there}"
+        )
+
+
+def choose_interface(store: Store, rank: int, size: int) -> None:
+    """Make gloo announce an address that all ranks can reach. All ranks must call this together.
+
+    Without ``GLOO_SOCKET_IFNAME``, gloo uses the address of the host name. The host name resolves to a loopback address
+    on many machines (Debian's ``/etc/hosts`` has 127.0.1.1). gloo also uses a loopback address in containers that
+    cannot resolve their own names.
+    """
+    outside = [address for address in gather(store, "address", rank, size, own_host()) if not is_loopback(address)]
+    announced = announced_address()
+    if not outside or not is_loopback(announced):
+        return
+    way = _address_towards(outside[0])
+    name = next((name for _, name in socket.if_nameindex() if _address_of(name) == way), "")
+    if given_interface() or not name:
+        raise InputError(
+            f"rank {rank} would announce the address {announced}, which other hosts cannot reach; set {NAME} to "
+            f"{name or 'the name of its network interface'}"
+        )
+    os.environ[NAME] = name
+
+
+@contextmanager
+def environment(variables: dict[str, str]) -> Iterator[None]:
+    """Temporarily set environment variables, which gloo reads when it creates a process group."""
+    before = {name: os.environ[name] for name in variables if name in os.environ}
+    os.environ.update(variables)
+    try:
+        yield
+    finally:
+        for name in variables:
+            del os.environ[name]
+        os.environ.update(before)
+
+
+def announced_address() -> str:
+    """Return the address at which gloo listens."""
+    return own_host() if given_interface() else _address_of_hostname()
+
+
+def listen(host: str) -> socket.socket:
+    """Open a TCP socket that listens on a free port."""
+    family, _, _, _, address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
+    return socket.create_server(address[:2], family=family, backlog=128)
+
+
+def _is_usable(interface: str) -> bool:
+    try:
+        ProcessGroupGloo.create_device(interface=interface)
+    except RuntimeError:
+        return False
+    return True
+
+
+def _address_of(interface: str) -> str | None:
+    """Return the IPv4 address of an interface, if it has one."""
+    import fcntl  # imported here because Windows lacks it; runs with several ranks are not supported there
+
+    with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        found = fcntl.ioctl(probe.fileno(), SIOCGIFADDR, struct.pack("256s", interface.encode()[:15]))
+        return socket.inet_ntoa(found[20:24])
+    return None
+
+
+def _address_towards(host: str) -> str:
+    """Return the local address that this machine would use to send to `host`."""
+    family, _, _, _, address = socket.getaddrinfo(host, 9, type=socket.SOCK_DGRAM)[0]
+    with socket.socket(family, socket.SOCK_DGRAM) as probe:
+        probe.connect(address)  # connecting a UDP socket sends nothing; it only selects the route
+        return str(probe.getsockname()[0])
+
+
+def _address_of_hostname() -> str:
+    """Return gloo's default address: the first address of the host name that this machine can bind to."""
+    with suppress(OSError):
+        for family, kind, _, _, address in socket.getaddrinfo(socket.gethostname(), None, type=socket.SOCK_STREAM):
+            with suppress(OSError), socket.socket(family, kind) as probe:
+                probe.bind(address)
+                return str(address[0])
+    return "127.0.0.1"

@@ -1,0 +1,276 @@
+"""A process group for ranks among which some pairs cannot connect.
+
+The group wraps a gloo backend that opens each connection on first use. Collectives follow a spanning tree of the
+working links, so topokit, the training script and its libraries can all call collectives as usual.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Callable
+from datetime import timedelta
+from functools import partial
+from typing import Any, NoReturn
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.distributed import ProcessGroupGloo, Store  # type: ignore[attr-defined]
+
+from topokit.errors import InputError, TopokitError
+from topokit_trainer.common import torch_private
+from topokit_trainer.common.ranks.firewalls import Reachability
+from topokit_trainer.common.ranks.interfaces import NAME, environment
+from topokit_trainer.common.ranks.raw_bytes import as_bytes
+from topokit_trainer.common.ranks.run_store import FAILED
+
+BACKEND = "routed_gloo"
+# These message tags differ from the tags of gossip and of the user's script, whose messages may be in flight.
+HELLO = 0x746B01
+COLLECTIVE = 0x746B02
+# Matches the names of a process group's collective methods.
+COLLECTIVES = re.compile(r"^(?!__).*(reduce|gather|scatter|all_?to_?all|anysource)")
+REDUCTIONS: dict[str, Callable[..., Tensor]] = {
+    "SUM": torch.add,
+    "AVG": torch.add,
+    "PRODUCT": torch.mul,
+    "MIN": torch.minimum,
+    "MAX": torch.maximum,
+    "BAND": torch.bitwise_and,
+    "BOR": torch.bitwise_or,
+    "BXOR": torch.bitwise_xor,
+}
+
+
+def register_backend(reachability: Reachability, run_store: Store) -> str:
+    """Register the backend of the default process group and of its subgroups; return its name."""
+    create = partial(_create_group, reachability, run_store)
+    dist.Backend.register_backend(BACKEND, create, extended_api=True, devices=["cpu", "cuda"])
+    return BACKEND
+
+
+def reachability_of(group: dist.ProcessGroup | None) -> Reachability | None:
+    """Return which pairs of a group's ranks can connect, or None if all can. Pass None for the default group."""
+    group = group or dist.group.WORLD
+    return group.reachability if isinstance(group, RoutedGroup) else None
+
+
+def _create_group(everyone: Reachability, run_store: Store, options: Any, _: Any) -> RoutedGroup | ProcessGroupGloo:
+    """Return a `RoutedGroup`, or plain gloo for a subgroup in which all pairs can connect."""
+    members = list(options.global_ranks_in_group)  # empty for the default group
+    reachability = everyone.among(members) if members else everyone
+    rank = options.group_rank
+    is_complete = reachability.linked.all()
+    variables = {NAME: "lo"} if reachability.hidden[rank] else {}
+    if not is_complete:
+        variables["TORCH_GLOO_LAZY_INIT"] = "1"
+    with environment(variables):
+        gloo = ProcessGroupGloo(options.store, rank, options.group_size, options.timeout)
+    if is_complete:
+        return gloo
+    return RoutedGroup(gloo, Handshakes(reachability, rank, options.store, run_store, options.timeout))
+
+
+class Handshakes:
+    """Synchronizes the two ends of a new connection. gloo alone would wait forever for a peer that has died.
+
+    Parameters
+    ----------
+    store : Store
+        The process group's store.
+    run_store : Store
+        The run's store, in which ranks report failures.
+    """
+
+    def __init__(
+        self, reachability: Reachability, rank: int, store: Store, run_store: Store, timeout: timedelta
+    ) -> None:
+        self.reachability = reachability
+        self.rank = rank
+        self._store = store
+        self._run_store = run_store
+        self._timeout = timeout
+
+    def announce(self, peer: int) -> None:
+        """Tell rank `peer`, through the store, that this rank has connected to it."""
+        self._store.set(f"connected {self.rank} {peer}", "")
+
+    def wait_for(self, peer: int) -> None:
+        """Wait until rank `peer` has connected to this rank."""
+        until = time.monotonic() + self._timeout.total_seconds()
+        while not self._store.check([f"connected {peer} {self.rank}"]):
+            if self._run_store.check([FAILED]):
+                raise TopokitError(f"another rank has failed ({self._run_store.get(FAILED).decode()})")
+            if time.monotonic() > until:
+                raise TopokitError(f"rank {peer} did not connect to rank {self.rank} within the time-out")
+            time.sleep(0.01)
+
+
+class RoutedGroup(dist.ProcessGroup):
+    """A process group for ranks behind firewalls, which routes collectives over the pairs that can connect.
+
+    Its collectives are synchronous.
+    """
+
+    def __init__(self, gloo: ProcessGroupGloo, handshakes: Handshakes) -> None:
+        self.reachability = handshakes.reachability
+        self._rank = handshakes.rank
+        self._size = len(self.reachability.linked)
+        super().__init__(self._rank, self._size)  # type: ignore[call-arg]
+        torch_private.register_gloo(self, gloo)
+        self._gloo: Any = gloo
+        self._handshakes = handshakes
+        # The connected ranks, each with its handshake send, which must be kept alive (or None).
+        self._hellos: dict[int, dist.Work | None] = {self._rank: None}
+        self._receives: list[dist.Work] = []
+        self._has_ring = bool(np.roll(self.reachability.linked, -1, axis=1).diagonal().all())
+        self._connect_inside_host()
+
+    # Connections
+
+    def _connect_inside_host(self) -> None:
+        """Connect to the other ranks on this host in advance. Between them, gloo picks the connecting side by port."""
+        for peer in np.flatnonzero(self.reachability.beside[self._rank]).tolist():
+            if peer != self._rank:
+                post = self._gloo.send if peer > self._rank else self._gloo.recv
+                post([torch.zeros(1, device="cpu")], peer, HELLO).wait()
+                self._hellos[peer] = None
+
+    def connect(self, peer: int) -> None:
+        """Connect to a rank, unless already connected."""
+        if peer in self._hellos:
+            return
+        if not self.reachability.linked[self._rank, peer]:
+            raise InputError(
+                f"a message needs a connection between ranks {self._rank} and {peer}, which a firewall or NAT blocks; "
+                "run `topokit measure`, and pass its links file to `topokit design --links` to get a schedule that "
+                "avoids blocked pairs"
+            )
+        if self.reachability.opens[self._rank, peer]:
+            self._hellos[peer] = self._gloo.send([torch.zeros(1, device="cpu")], peer, HELLO)
+            self._handshakes.announce(peer)
+        else:
+            self._handshakes.wait_for(peer)
+            self._gloo.recv([torch.zeros(1, device="cpu")], peer, HELLO).wait()
+            self._hellos[peer] = None
+
+    # Methods that torch.distributed calls
+
+    def send(self, tensors: list[Tensor], peer: int, tag: int) -> Any:
+        """Start a send to `peer`, which must be a rank that this rank can connect to."""
+        self.connect(peer)
+        return self._gloo.send(tensors, peer, tag)
+
+    def recv(self, tensors: list[Tensor], peer: int, tag: int) -> Any:
+        """Start a receive from `peer`, which must be a rank that this rank can connect to."""
+        self.connect(peer)
+        # Keep pending receives alive, because an exception may make the caller drop them. If data arrived for a dropped
+        # receive, closing a lazily connected gloo backend would hang.
+        self._receives = [work for work in self._receives if not work.is_completed()]
+        self._receives.append(self._gloo.recv(tensors, peer, tag))
+        return self._receives[-1]
+
+    @torch.no_grad()
+    def allreduce(self, tensors: list[Tensor], options: Any = None) -> Any:  # type: ignore[override]
+        """Reduce tensors over the ranks, in place."""
+        reduction = "SUM" if options is None else _name_of(options.reduceOp)
+        for tensor in tensors:
+            total = _on_host(tensor)
+            self._reduce(total, reduction)
+            tensor.copy_(total / self._size if reduction == "AVG" else total)
+        return torch_private.completed_work(tensors)
+
+    @torch.no_grad()
+    def broadcast(self, tensors: list[Tensor], options: Any) -> Any:  # type: ignore[override]
+        """Overwrite `tensors` on all ranks with the values of the root rank."""
+        for tensor in tensors:
+            value = _on_host(tensor)
+            self._pass_down(value, options.rootRank)
+            tensor.copy_(value)
+        return torch_private.completed_work(tensors)
+
+    @torch.no_grad()
+    def allgather(self, outputs: list[list[Tensor]], tensors: list[Tensor], options: Any = None) -> Any:  # type: ignore[override]
+        """All-gather each tensor into the corresponding list of `outputs`, in rank order."""
+        for places, tensor in zip(outputs, tensors, strict=True):
+            for place, value in zip(places, self._gathered(tensor), strict=True):
+                place.copy_(value.view(place.shape))
+        return torch_private.completed_work([place for places in outputs for place in places])
+
+    @torch.no_grad()
+    def all_gather_single(self, output: Tensor, tensor: Tensor, options: Any = None) -> Any:
+        """All-gather `tensor` into the single tensor `output`, in rank order."""
+        output.copy_(self._gathered(tensor).view(output.shape))
+        return torch_private.completed_work([output])
+
+    def barrier(self, opts: Any = None) -> Any:  # torch.distributed passes `opts` as a keyword argument
+        """Wait for all ranks."""
+        return self.allreduce([torch.zeros(1, device="cpu")])
+
+    # Collectives along the spanning tree
+
+    def _reduce(self, total: Tensor, reduction: str) -> None:
+        # gloo's all-reduce needs only the links of the ring, and loads them equally.
+        if self._has_ring and reduction == "SUM":
+            self.connect((self._rank + 1) % self._size)
+            self.connect((self._rank - 1) % self._size)
+            self._gloo.allreduce([total]).wait()
+            return
+        parent, children = self.reachability.parent_and_children(self._rank)
+        part = torch.empty_like(total)
+        for child in children:
+            self._receive(part, child)
+            REDUCTIONS[reduction](total, part, out=total)
+        if parent is not None:
+            self._send(total, parent)
+        self._pass_down(total, 0)
+
+    def _pass_down(self, value: Tensor, root: int) -> None:
+        parent, children = self.reachability.parent_and_children(self._rank, root)
+        if parent is not None:
+            self._receive(value, parent)
+        for child in children:
+            self._send(value, child)
+
+    def _gathered(self, tensor: Tensor) -> Tensor:
+        """All-gather `tensor` into one row per rank, by summing zero buffers in which each rank fills its own row."""
+        rows = torch.zeros(self._size, tensor.numel(), dtype=tensor.dtype, device="cpu")
+        rows[self._rank] = tensor.flatten()
+        if rows.numel():
+            self._reduce(as_bytes(rows), "SUM")
+        return rows
+
+    def _send(self, tensor: Tensor, peer: int) -> None:
+        if tensor.numel():
+            self.send([as_bytes(tensor)], peer, COLLECTIVE).wait()
+
+    def _receive(self, tensor: Tensor, peer: int) -> None:
+        if tensor.numel():
+            self.recv([as_bytes(tensor)], peer, COLLECTIVE).wait()
+
+
+def _on_host(tensor: Tensor) -> Tensor:
+    return tensor.detach().cpu().contiguous()
+
+
+def _name_of(reduction: Any) -> str:
+    for name in REDUCTIONS:
+        if reduction == getattr(dist.ReduceOp, name):
+            return name
+    _refuse("this kind of all_reduce")
+
+
+def _refuse(operation: str, *_: Any, **__: Any) -> NoReturn:
+    raise InputError(
+        f"{operation} is not supported in a process group with pairs of ranks that cannot connect; use all_reduce, "
+        "all_gather, broadcast or barrier, or a group within one site"
+    )
+
+
+# gloo would try the other collectives over blocked pairs, and hang. Their names differ between versions of PyTorch.
+for _name in dir(dist.ProcessGroup):
+    if COLLECTIVES.search(_name) and _name not in vars(RoutedGroup):
+        setattr(RoutedGroup, _name, staticmethod(partial(_refuse, _name.lstrip("_"))))
+setattr(RoutedGroup, torch_private.ALL_GATHER_INTO_TENSOR, RoutedGroup.all_gather_single)

@@ -1,0 +1,275 @@
+"""The ranks of a run: their identity, the nodes on each, collective operations, and shared errors.
+
+A process without a launcher is a world of one rank, which never calls torch.distributed.
+"""
+
+from __future__ import annotations
+
+import pickle
+import re
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.distributed import Store  # type: ignore[attr-defined]
+
+from topokit.errors import InputError, TopokitError
+from topokit_trainer.common.ranks.firewalls import Reachability
+from topokit_trainer.common.ranks.raw_bytes import as_bytes
+from topokit_trainer.common.ranks.routed_group import RoutedGroup
+from topokit_trainer.common.ranks.run_store import FAILED
+
+SHOWN = 8  # the maximum number of ranks that an error message lists
+AGAIN = "start the same command again; it resumes from the last checkpoint, if --out has one"
+# Waits in the store are split into slices of this many seconds, so that signals are handled in between.
+WAIT_SLICE = 5.0
+# Matches the errors of gloo and NCCL when another process is dead, silent or unreachable. Other errors are local.
+CONTACT = re.compile(r"peer|connect|socket|pipe|network|unreachable|aborted|closed|time[d-]? ?out", re.IGNORECASE)
+TIMED_OUT = re.compile(r"timed? ?out", re.IGNORECASE)
+
+
+class BrokenOffError(TopokitError):
+    """A collective operation failed because of another rank."""
+
+
+class PeerLostError(BrokenOffError):
+    """A collective operation (``what``) failed because a rank (``peer``, if known) is lost or timed out."""
+
+    def __init__(self, what: str, error: BaseException, peer: int | None = None) -> None:
+        self.what, self.peer = what, peer
+        self.reason = reason_of(error)
+        self.late = TIMED_OUT.search(self.reason) is not None
+        late = ", or took longer than --timeout" if self.late else ""
+        super().__init__(self.sentence(f"{'a rank' if peer is None else f'rank {peer}'} is lost{late}"))
+
+    def sentence(self, cause: str) -> str:
+        """Return the error message for a given cause."""
+        return f"{self.what} failed: {cause} ({self.reason}); {AGAIN}"
+
+
+def is_lost_contact(error: BaseException) -> bool:
+    """Return whether an error was caused by the death or silence of another rank."""
+    if isinstance(error, (dist.DistNetworkError, dist.DistStoreError)):
+        return True
+    of_backend = isinstance(error, dist.DistError) or (isinstance(error, RuntimeError) and "gloo" in str(error))
+    return of_backend and CONTACT.search(reason_of(error)) is not None
+
+
+def reason_of(error: BaseException) -> str:
+    """Return a backend's error message, without its source location and its general advice."""
+    text = str(error)
+    _, found, cause = text.partition("Last error:")  # NCCL's own error message follows this marker
+    if found and cause.strip():
+        return " ".join(cause.split())
+    first = (text or type(error).__name__).splitlines()[0]
+    return re.sub(r"^\[[^\]]*\.(cc|cpp|h):\d+\] ", "", first).partition(". This is typically")[0]
+
+
+def name_ranks(ranks: Sequence[int]) -> str:
+    """Format ranks for a message. A long list is cut off."""
+    if len(ranks) == 1:
+        return f"rank {ranks[0]}"
+    return f"ranks {', '.join(map(str, ranks[:SHOWN]))}{' ...' if len(ranks) > SHOWN else ''}"
+
+
+@dataclass
+class SentBytes:
+    """The bytes that one rank has sent. Collective operations are counted as if they used ring algorithms."""
+
+    bytes: float = 0.0
+
+
+@dataclass(frozen=True)
+class World:
+    """The rank of this process, the number of ranks, and the collective operations among them.
+
+    Attributes
+    ----------
+    backend : str or None
+        The backend for tensors on `device`. None if there is no process group.
+    store : Store or None
+        The run's key-value store, used for waits that may exceed the process group's time-out.
+    connections : frozenset of int
+        The file descriptors of the process group's connections.
+    group : ProcessGroup or None
+        The process group. None means the default group.
+    why : str
+        The reason for the backend, if it was chosen automatically.
+    firewalled : Reachability or None
+        Which pairs of ranks can connect. None if all can.
+    """
+
+    rank: int = 0
+    size: int = 1
+    device: torch.device = torch.device("cpu")  # immutable
+    backend: str | None = None
+    store: Store | None = None
+    connections: frozenset[int] = frozenset()
+    group: dist.ProcessGroup | None = None
+    why: str = ""
+    firewalled: Reachability | None = None
+    traffic: SentBytes = field(default_factory=SentBytes, compare=False, repr=False)
+
+    def linked(self, one: int, other: int) -> bool:
+        """Return whether two ranks can exchange messages directly."""
+        return self.firewalled is None or bool(self.firewalled.linked[one, other])
+
+    def connect(self, rank: int) -> None:
+        """Open the connection to a linked rank now, instead of at the first message."""
+        group = self.group or dist.group.WORLD
+        if isinstance(group, RoutedGroup):
+            with collective("a first message", rank):
+                group.connect(rank)
+
+    def global_rank(self, rank: int) -> int:
+        """Convert a rank of this group to its rank in the default group, by which messages are addressed."""
+        return rank if self.group is None else dist.get_global_rank(self.group, rank)
+
+    @property
+    def staged(self) -> bool:
+        """Whether messages pass through CPU memory: gloo carries no CUDA tensors point to point."""
+        return self.backend == "gloo" and self.device.type == "cuda"
+
+    @property
+    def crowded(self) -> bool:
+        """Whether this NCCL group covers only some ranks, so that other groups, such as FSDP's, may use NCCL too.
+
+        Only one group may then have messages in flight at a time.
+        """
+        return self.backend == "nccl" and self.group is not None and self.size < dist.get_world_size()
+
+    def nodes_of(self, rank: int, nodes: int) -> range:
+        """Return the nodes on a rank. All ranks hold contiguous ranges of equal size."""
+        if nodes % self.size:
+            fitting = [str(p) for p in range(1, nodes + 1) if nodes % p == 0]
+            raise InputError(
+                f"the schedule has {nodes} nodes, which {self.size} ranks cannot share evenly; "
+                f"start {', '.join(fitting[:-1])} or {fitting[-1]} processes"
+            )
+        share = nodes // self.size
+        return range(rank * share, (rank + 1) * share)
+
+    def sum(self, tensor: Tensor) -> Tensor:
+        """Sum a tensor over the ranks, in place; every rank gets the result."""
+        return self.start_sum(tensor)()
+
+    def start_sum(self, tensor: Tensor) -> Callable[[], Tensor]:
+        """Start an in-place sum over the ranks, and return a function that waits for the result."""
+        if self.backend is None:
+            return lambda: tensor
+        host = (tensor.cpu() if self.staged else tensor).contiguous()
+        self.traffic.bytes += 2 * (self.size - 1) / self.size * tensor.nbytes
+        with collective("an all-reduce"):
+            work = dist.all_reduce(host, group=self.group, async_op=True)
+            if self.crowded:
+                work.wait()
+
+        def finish() -> Tensor:
+            with collective("an all-reduce"):
+                work.wait()
+            return tensor if host is tensor else tensor.copy_(host)
+
+        return finish
+
+    def gather(self, value: Any) -> list[Any]:
+        """All-gather a picklable value."""
+        if self.backend is None:
+            return [value]
+        values: list[Any] = [None] * self.size
+        with collective("an all-gather"):
+            pickled = pickle.dumps(value)
+            dist.all_gather_object(values, pickled, group=self.group)
+        self.traffic.bytes += (self.size - 1) * max(map(len, values))  # all are padded to the longest
+        return [pickle.loads(data) for data in values]
+
+    def gather_tensors(self, tensor: Tensor) -> list[Tensor]:
+        """All-gather a tensor that has the same shape and dtype on all ranks. It needs at least two ranks."""
+        host = (tensor.cpu() if self.staged else tensor).contiguous()
+        found = [torch.empty_like(host) for _ in range(self.size)]
+        self.traffic.bytes += (self.size - 1) * tensor.nbytes
+        with collective("an all-gather"):  # send bytes, because gloo does not support all dtypes
+            dist.all_gather([as_bytes(one) for one in found], as_bytes(host), group=self.group)
+        return [one.to(tensor.device) for one in found]
+
+    def first(self, value: Any) -> Any:
+        """Return rank 0's value on every rank."""
+        return self.gather(value)[0]
+
+    def barrier(self) -> None:
+        """Wait for all ranks."""
+        if self.backend is not None:
+            with collective("a barrier"):
+                dist.barrier(group=self.group)
+
+    def notify(self, name: str) -> None:
+        """Set the store key `name`, to wake a rank that is blocked in `wait_for`."""
+        if self.store is not None:
+            self.store.set(name, "")
+
+    def wait_for(self, name: str) -> None:
+        """Block, without a time-out, until another rank has set the store key `name`. Then delete the key."""
+        if self.store is None:
+            return
+        while True:
+            try:
+                self.store.wait([name], timedelta(seconds=WAIT_SLICE))
+            except RuntimeError as error:
+                if not TIMED_OUT.search(str(error)):
+                    raise TopokitError(f"lost the connection to the rendezvous store: {reason_of(error)}") from error
+                if self.store.check([FAILED]):
+                    reason = self.store.get(FAILED).decode()
+                    raise TopokitError(f"another rank has failed ({reason}); {AGAIN}") from error
+            else:
+                self.store.delete_key(name)
+                return
+
+    def meet(self, name: str) -> None:
+        """Wait for all ranks, using the key-value store as a barrier that has no time-out."""
+        if self.store is None:
+            return
+        if self.store.add(f"{name} count", 1) == self.size:
+            self.store.delete_key(f"{name} count")
+            for rank in range(self.size):
+                if rank != self.rank:
+                    self.notify(f"{name} {rank}")
+        else:
+            self.wait_for(f"{name} {self.rank}")
+
+    @contextmanager
+    def agreed(self) -> Iterator[None]:
+        """Wrap a block so that an error on any rank is raised on all ranks. All ranks must enter the block.
+
+        If several ranks fail, the lowest rank's error is reported. This keeps ranks from waiting for a failed one.
+        """
+        failure: str | None = None
+        try:
+            yield
+        except TopokitError as error:
+            if self.size == 1:
+                raise
+            failure = str(error)
+        # An unexpected error: show its traceback here, and tell the other ranks to stop waiting.
+        except Exception as error:
+            self.gather(f"{type(error).__name__}: {error}")
+            raise
+        failures = [(rank, text) for rank, text in enumerate(self.gather(failure)) if text]
+        if failures:
+            rank, text = failures[0]
+            everywhere = len(failures) == self.size and len({text for _, text in failures}) == 1
+            raise InputError(text if everywhere else f"rank {rank}: {text}")
+
+
+@contextmanager
+def collective(what: str, peer: int | None = None) -> Iterator[None]:
+    """Wrap a collective operation, so that a lost rank raises `PeerLostError`. `what` names the operation."""
+    try:
+        yield
+    except RuntimeError as error:
+        if not is_lost_contact(error):
+            raise
+        raise PeerLostError(what, error, peer) from error

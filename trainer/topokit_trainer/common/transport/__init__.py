@@ -1,0 +1,4 @@
+"""Send bytes between ranks. `interface` defines the `Transport` protocol, which elastic sites implement too.
+
+The ranks of a process group use `distributed`, or `exchange` and `shared_memory` for single rounds of gossip.
+"""

@@ -1,0 +1,195 @@
+"""The transport between the ranks of a process group."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from topokit_trainer.common.ranks.raw_bytes import as_bytes
+from topokit_trainer.common.ranks.world import World, collective
+from topokit_trainer.common.transport.interface import Arrivals, Receive, Send
+
+SMALL = 1 << 16  # bytes; messages up to this size for the same rank are concatenated
+AHEAD = 1 << 24  # the number of bytes of announced receives to post in advance
+
+
+class RankTransport:
+    """A `Transport` between the ranks of a process group. A lost rank raises an error, so no message is ever None.
+
+    Parameters
+    ----------
+    count : callable
+        Called with the number of bytes whenever this rank sends.
+    """
+
+    def __init__(self, world: World, count: Callable[[int], None]) -> None:
+        self._world = world
+        self._count = count
+        self._announced: Iterator[Sequence[Receive]] = iter(())
+        self._posted: deque[tuple[Inboxes, Transfers]] = deque()
+        self._posted_bytes = 0
+
+    def announce(self, receives: Iterable[Sequence[Receive]]) -> None:
+        """Declare the receives of all upcoming calls of `start`, so that the receives can be posted early.
+
+        The process group must carry no other messages until those calls are done.
+
+        gloo sends a message only after the receiver has requested it. On a slow link, a late request queues behind the
+        receiver's own outgoing data, so only one direction is busy at a time.
+        """
+        if self._world.backend == "gloo":  # NCCL needs the sends and receives of a stage in one batch
+            self._announced = iter(receives)
+            self._post_ahead()
+
+    def _post_ahead(self) -> None:
+        while self._posted_bytes < AHEAD and (receives := next(self._announced, None)) is not None:
+            inboxes = Inboxes(self._world, receives)
+            self._posted.append((inboxes, Transfers(self._world, [], inboxes.tensors)))
+            self._posted_bytes += inboxes.size
+
+    def start(self, sends: Sequence[Send], receives: Sequence[Receive]) -> Arrivals:
+        """Start the sends and receives. Return a function that waits for them, and returns the received bytes."""
+        world = self._world
+        outgoing = self._bundled(sends)
+        if self._posted:
+            inboxes, receiving = self._posted.popleft()
+            assert inboxes.receives == receives, "these receives differ from the announced receives"
+            self._posted_bytes -= inboxes.size
+            self._post_ahead()
+            sending = Transfers(world, outgoing, [])
+        else:
+            inboxes = Inboxes(world, receives)
+            sending = receiving = Transfers(world, outgoing, inboxes.tensors)
+        if world.crowded:
+            sending.wait()
+
+        def wait() -> list[Tensor]:
+            receiving.wait()
+            sending.wait()
+            return inboxes.messages()
+
+        return wait
+
+    def _bundled(self, sends: Sequence[Send]) -> list[tuple[int, Tensor]]:
+        """Count the bytes of the messages, and concatenate the small messages for each rank."""
+        messages = [(peer, as_bytes(tensor)) for peer, tensor in sends if tensor is not None]
+        size = sum(data.nbytes for _, data in messages)
+        self._count(size)
+        self._world.traffic.bytes += size
+        return [
+            (peer, torch.cat([messages[k][1] for k in group]) if len(group) > 1 else messages[group[0]][1])
+            for peer, group in _bundles([(peer, data.nbytes) for peer, data in messages])
+        ]
+
+    def start_sum(self, tensors: Sequence[Tensor]) -> Callable[[], list[Tensor]]:
+        """Start an in-place all-reduce of each tensor. Return a function that waits, and returns the sums."""
+        self._count(round(ring_bytes(self._world.size, sum(tensor.nbytes for tensor in tensors))))
+        sums = [self._world.start_sum(tensor) for tensor in tensors]
+        return lambda: [total() for total in sums]
+
+
+class Inboxes:
+    """The buffers for a list of receives. Small messages from the same rank share one buffer.
+
+    Attributes
+    ----------
+    tensors : list of (int, Tensor)
+        Each buffer, with the rank that sends into it.
+    """
+
+    def __init__(self, world: World, receives: Sequence[Receive]) -> None:
+        self.receives = receives
+        self.size = sum(size for _, size in receives)
+        self._device = world.device
+        self._bundles = _bundles(receives)
+        self.tensors = [
+            (peer, empty_inbox(world, (sum(receives[k][1] for k in group),), torch.uint8))
+            for peer, group in self._bundles
+        ]
+
+    def messages(self) -> list[Tensor]:
+        """Return the received bytes of each receive, in order."""
+        arrived: dict[int, Tensor] = {}
+        for (_, group), (_, inbox) in zip(self._bundles, self.tensors, strict=True):
+            parts = inbox.to(self._device, non_blocking=True).split_with_sizes([self.receives[k][1] for k in group])
+            arrived.update(zip(group, map(_aligned, parts), strict=True))
+        return [arrived[k] for k in range(len(self.receives))]
+
+
+def _bundles(messages: Sequence[Receive]) -> list[tuple[int, list[int]]]:
+    """Group the small messages of each rank, since every message costs a handshake and a system call.
+
+    Return pairs of a rank and the indices of the messages that are sent together.
+    """
+    bundles: list[tuple[int, list[int]]] = []
+    small: dict[int, list[int]] = {}
+    for index, (peer, size) in enumerate(messages):
+        if size > SMALL:
+            bundles.append((peer, [index]))
+        elif peer in small:
+            small[peer].append(index)
+        else:
+            small[peer] = [index]
+            bundles.append((peer, small[peer]))
+    return bundles
+
+
+def _aligned(data: Tensor) -> Tensor:
+    """Return `data`, or a copy of it if that is needed to align it for a view as any dtype."""
+    return data.clone() if data.storage_offset() % 8 else data
+
+
+class Transfers:
+    """Point-to-point operations of torch.distributed that are in progress."""
+
+    def __init__(
+        self, world: World, sends: Sequence[tuple[int, Tensor]], inboxes: Sequence[tuple[int, Tensor]]
+    ) -> None:
+        if world.staged and (sends or inboxes):
+            sends = [(peer, _on_host(tensor)) for peer, tensor in sends]
+            # Wait for the copies of the outgoing data, and for earlier copies out of the inboxes.
+            torch.cuda.current_stream(world.device).synchronize()
+        # Receives come first: gloo accepts a message at once if its receive is already posted.
+        posts: list[tuple[Any, int, Tensor]] = [(dist.irecv, peer, x) for peer, x in inboxes if x.numel()]
+        posts += [(dist.isend, peer, tensor) for peer, tensor in sends if tensor.numel()]
+        self._peers = [peer for _, peer, _ in posts]
+        for peer in self._peers:  # connect first, so that a blocked pair fails before any operation is posted
+            world.connect(peer)
+        # The operations keep their tensors alive until `wait`.
+        self._operations = [dist.P2POp(act, x, world.global_rank(peer), world.group) for act, peer, x in posts]
+        self._works: list[dist.Work] = []
+        if posts:
+            with collective("a round of gossip"):
+                self._works = dist.batch_isend_irecv(self._operations)
+
+    def wait(self) -> None:
+        """Wait until everything is sent and received."""
+        one_for_all = len(self._works) <= 1  # NCCL returns a single work object for the whole batch
+        for number, work in enumerate(self._works):
+            with collective("a round of gossip", None if one_for_all else self._peers[number]):
+                work.wait()
+        self._works = []
+        self._operations = []
+
+
+def ring_bytes(members: int, size: int) -> float:
+    """Return the bytes that each of `members` participants sends in a ring all-reduce of `size` bytes."""
+    return 2 * (members - 1) / members * size
+
+
+def empty_inbox(world: World, shape: Sequence[int], dtype: torch.dtype, device: torch.device | None = None) -> Tensor:
+    """Allocate a tensor that the backend can receive into: in pinned CPU memory if messages pass through the CPU."""
+    if world.staged:
+        return torch.empty(shape, dtype=dtype, device="cpu", pin_memory=True)
+    return torch.empty(shape, dtype=dtype, device=device or world.device)
+
+
+def _on_host(tensor: Tensor) -> Tensor:
+    """Start an asynchronous copy of a GPU tensor to pinned CPU memory. Synchronize the stream before reading it."""
+    pinned = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=True)
+    return pinned.copy_(tensor, non_blocking=True)

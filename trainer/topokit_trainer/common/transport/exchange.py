@@ -1,0 +1,181 @@
+"""Exchange the messages of a round of gossip between ranks. A message consists of tensor rows, one row per node."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TypeAlias
+
+import torch
+from torch import Tensor
+
+from topokit.matrix import IntArray
+from topokit_trainer.common.mixing.finite import copy_finite_, mark_
+from topokit_trainer.common.mixing.rounds import Route
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.timing import copied
+from topokit_trainer.common.transport.distributed import RankTransport, Transfers, empty_inbox
+from topokit_trainer.common.transport.shared_memory import SharedMemory
+
+Parts: TypeAlias = Sequence[tuple[Route, Sequence[Tensor]]]  # tensors whose rows travel, and by which route
+
+CROWDED = (
+    "start() waits for the messages of gossip instead of overlapping them with computation, because NCCL also carries "
+    "the model's shards, and only one process group may use NCCL at a time; use mix(), which is just as fast"
+)
+
+
+class Exchange:
+    """Sends and receives rows of tensors, one round at a time, and counts the bytes sent.
+
+    Parameters
+    ----------
+    timeout : float, optional
+        The seconds to wait for a rank on the same host when using shared memory. None disables shared memory.
+    """
+
+    def __init__(self, world: World, timeout: float | None = None) -> None:
+        self.world, self.timeout = world, timeout
+        self.bytes_sent = 0
+        self._shared: SharedMemory | None = None
+        self._room = -1  # the size in bytes of the last request for shared memory
+        self._inboxes: dict[tuple[int, torch.Size, torch.dtype], Tensor] = {}
+
+    def start(self, parts: Parts, *, lockstep: bool = False, keep: bool = False, mark: bool = False) -> PendingMessages:
+        """Start all sends and receives of one round, without waiting for them.
+
+        Parameters
+        ----------
+        parts : sequence
+            Pairs of a route and the tensors whose rows follow that route.
+        lockstep : bool
+            Whether all ranks make this call together, with tensors of the same shapes. This allows the use of shared
+            memory. `PendingMessages.done` must then be called before the next round.
+        keep : bool
+            Whether to copy the current values into `PendingMessages.start`. Without a copy, the tensors must not
+            change until `PendingMessages.wait` returns.
+        mark : bool
+            Whether to set the first value of each non-finite row to NaN. `PendingMessages.fine`, of shape (rows, 1),
+            is then true for the finite rows.
+        """
+        routes = [route for route, several in parts for _ in several]
+        values = [tensor.detach() for _, several in parts for tensor in several]
+        shared = self._memory_for(values) if lockstep else None
+        near = frozenset() if shared is None else shared.peers
+        copies = []
+        if shared is not None:
+            copies = shared.places(values, {peer for route in routes for peer in route.sends} & near)
+        finite = [copy_finite_(copy, tensor) for copy, tensor in zip(copies, values, strict=False)]
+        fine = mark_(values, copies, known=bool(finite) and all(finite)) if mark else None
+        if shared is not None:
+            shared.put()
+        if keep:
+            values = copies or [tensor.clone() for tensor in values]
+        for route, tensor in zip(routes, values, strict=True):
+            size = sum(map(len, route.sends.values())) * tensor.shape[1:].numel() * tensor.element_size()
+            self.bytes_sent += size
+            self.world.traffic.bytes += size
+        messages = PendingMessages(self, routes, values, shared, fine)
+        if self.world.crowded:  # another NCCL group must not start before these messages are done
+            messages.wait()
+        return messages
+
+    def transport(self, state: Sequence[Tensor]) -> RankTransport:
+        """Return a transport that allows several messages in flight. The argument `state` is unused."""
+        return RankTransport(self.world, self.count)
+
+    def count(self, size: int) -> None:
+        """Count bytes that this rank sends."""
+        self.bytes_sent += size
+
+    def _memory_for(self, values: Sequence[Tensor]) -> SharedMemory | None:
+        size = SharedMemory.room_for(values)
+        if self.timeout is not None and size > self._room:
+            self._room = size
+            self._shared = SharedMemory.open(self.world, size, self.timeout)
+        return self._shared
+
+    def inbox(self, number: int, rows: int, like: Tensor) -> Tensor:
+        """Return a reusable buffer that receives `rows` rows of the tensor with index `number`.
+
+        On a fast network, allocating a new buffer in every round would take half of the round's time.
+        """
+        key = number, like.shape[1:], like.dtype
+        kept = self._inboxes.get(key)
+        if kept is None or len(kept) < rows:
+            kept = self._inboxes[key] = empty_inbox(self.world, (rows, *like.shape[1:]), like.dtype, like.device)
+        return kept[:rows]
+
+
+class PendingMessages:
+    """The messages of a round in progress. `wait` returns the received rows of each tensor."""
+
+    def __init__(
+        self,
+        exchange: Exchange,
+        routes: Sequence[Route],
+        values: Sequence[Tensor],
+        shared: SharedMemory | None,
+        fine: Tensor | None,
+    ) -> None:
+        self.start, self.fine = values, fine
+        self._exchange, self._routes, self._shared = exchange, routes, shared
+        self._near = frozenset() if shared is None else shared.peers
+        # Every rank posts in the same order, by tensor and then by peer, so that messages between two ranks match.
+        inboxes = [
+            (peer, self._place(number, peer))
+            for number, route in enumerate(routes)
+            for peer in sorted(route.receives.keys() - self._near)
+        ]
+        sends = [
+            (peer, selected_rows(tensor, route.sends[peer]))
+            for route, tensor in zip(routes, values, strict=True)
+            for peer in sorted(route.sends.keys() - self._near)
+        ]
+        self._transfers = Transfers(exchange.world, sends, inboxes)
+
+    def _place(self, number: int, peer: int) -> Tensor:
+        """Return the part of an inbox that receives the rows from `peer`. An inbox's rows are sorted by sender."""
+        receives = self._routes[number].receives
+        before = sum(len(rows) for other, rows in receives.items() if other < peer)
+        return self._inbox(number)[before : before + len(receives[peer])]
+
+    def _inbox(self, number: int) -> Tensor:
+        rows = sum(map(len, self._routes[number].receives.values()))
+        return self._exchange.inbox(number, rows, self.start[number])
+
+    def wait(self) -> list[Tensor | None]:
+        """Wait for all sends and receives, and return the received rows. They stay valid until `done` is called."""
+        self._transfers.wait()
+        senders = {peer for route in self._routes for peer in route.receives} & self._near
+        shared = {peer: self._shared.get(peer, self.start) for peer in senders} if self._shared is not None else {}
+        return [self._received(number, shared) for number in range(len(self._routes))]
+
+    def _received(self, number: int, shared: dict[int, list[Tensor]]) -> Tensor | None:
+        receives = self._routes[number].receives
+        if not receives:
+            return None
+        near = {peer: selected_rows(shared[peer][number], receives[peer]) for peer in shared.keys() & receives.keys()}
+        if len(near) == len(receives) == 1:
+            return next(iter(near.values()))
+        for peer, rows in near.items():
+            self._place(number, peer).copy_(rows)
+        return self._inbox(number).to(self.start[number].device, non_blocking=True)
+
+    def done(self) -> None:
+        """Release the received rows. Other ranks may then overwrite the rows that are in shared memory."""
+        if self._shared is not None:
+            self._shared.done()
+
+
+def with_received(rows: Tensor, received: Tensor | None) -> Tensor:
+    """Concatenate the local rows and the received rows."""
+    if received is None:
+        return rows
+    return torch.cat((rows, received)) if len(rows) else received
+
+
+def selected_rows(tensor: Tensor, rows: IntArray) -> Tensor:
+    """Return ``tensor[rows]`` as a contiguous tensor; a single row is not copied."""
+    if len(rows) == 1:
+        return tensor[int(rows[0]) :][:1].contiguous()
+    return tensor[copied(torch.from_numpy(rows), tensor.device)]

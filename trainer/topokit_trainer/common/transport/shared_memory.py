@@ -1,0 +1,233 @@
+"""Exchange rows between the ranks of one host through shared memory, instead of through sockets.
+
+With a socket, the kernel copies every row twice. On a host whose cores are all busy, those copies are most of a round's
+cost. Here a rank copies its rows into memory that its peers can read, and mixes directly from its peers' memory.
+
+Each rank has three slots, and uses the next one for each exchange. Each rank also writes two counters: the number of
+exchanges that it has published, and the number that it has finished reading. A slot is reused once all its readers are
+done. A waiting rank sleeps, and checks that its peer is alive: each rank holds a lock on its memory until it exits.
+
+The memory is an anonymous file, which disappears when the last process closes it. Peers find it among the open files of
+its owner, and verify its random name. Ranks in containers that cannot see each other's processes use messages instead.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import time
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from mmap import mmap
+from pathlib import Path
+from threading import Lock
+from uuid import uuid4
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from topokit_trainer.common.ranks.free_memory import free_memory
+from topokit_trainer.common.ranks.world import PeerLostError, World
+
+try:
+    import fcntl
+except ImportError:  # Windows
+    fcntl = None  # type: ignore[assignment]
+
+FOLDER = Path("/proc")  # where Linux lists the open files of processes; without it, only messages are used
+BOOT = Path("/proc/sys/kernel/random/boot_id")
+SLOTS = 3  # with two slots, an occasionally late rank would delay the other ranks for longer
+LINE = 64  # bytes in a cache line; each tensor starts at a multiple of this
+SHARE = 0.5  # the largest fraction of the free memory that may be used
+CLOSE_ON_EXEC = 1
+BACKOFF = 5e-5, 1e-3  # the initial and the maximum number of seconds between polls
+PUT, READ = 0, LINE // 8  # the indices of the two counters, each in its own cache line
+
+
+class SharedBlock:
+    """One rank's shared memory: two counters, the data slots, and the file whose lock shows that the rank is alive."""
+
+    def __init__(self, file: int, size: int) -> None:
+        self.file = file
+        memory = torch.frombuffer(mmap(file, _length(size)), dtype=torch.uint8)
+        self.counts: NDArray[np.int64] = memory[: 2 * LINE].view(torch.int64).numpy()
+        self.slots = list(memory[2 * LINE :].split(_whole_lines(size)))
+
+    def __del__(self) -> None:
+        """Close the file. For this rank's own block, that also releases the lock."""
+        os.close(self.file)
+
+
+class SharedMemory:
+    """Exchanges tensors with the other ranks of this host through shared memory.
+
+    Parameters
+    ----------
+    blocks : dict
+        The memory of each rank that takes part, including this one.
+    timeout : float
+        The seconds to wait for another rank before raising `PeerLostError`.
+    """
+
+    def __init__(self, rank: int, blocks: dict[int, SharedBlock], timeout: float) -> None:
+        self.rank, self.timeout = rank, timeout
+        self.peers = frozenset(blocks) - {rank}
+        self._blocks, self._own = blocks, blocks[rank]
+        self._turn = 0
+        self._readers: list[tuple[int, ...]] = [()] * SLOTS  # the ranks that read each slot
+
+    @classmethod
+    def open(cls, world: World, size: int, timeout: float) -> SharedMemory | None:
+        """Set up shared memory for exchanges of up to `size` bytes per rank. All ranks must call this.
+
+        Return None if this rank cannot share memory with any other rank.
+        """
+        if world.backend != "gloo" or world.device.type != "cpu":
+            return None
+        name, length = f"topokit-{uuid4().hex}", _length(size)
+        own = _new_file(name)
+        files = {} if own is None else {world.rank: own}
+        everyone = world.gather((_host(), free_memory(), f"{os.getpid()}/fd/{own}", name))
+        for peer, (host, _, place, its_name) in enumerate(everyone):
+            if peer != world.rank and host == _host():
+                with suppress(OSError):
+                    files[peer] = _open_file(place, its_name)
+        seen = world.gather(set(files))
+        near = [peer for peer in files if world.rank in seen[peer]]
+        ready = world.gather(
+            len(near) > 1
+            and len(near) * length < SHARE * min(everyone[peer][1] for peer in near)
+            and _is_reserved(files[world.rank], length)
+        )
+        shared = [peer for peer in near if ready[peer]] if ready[world.rank] else []
+        blocks = {peer: SharedBlock(files.pop(peer), size) for peer in shared}
+        for file in files.values():
+            os.close(file)
+        return cls(world.rank, blocks, timeout) if len(blocks) > 1 else None
+
+    @staticmethod
+    def room_for(tensors: Iterable[Tensor]) -> int:
+        """Return the number of bytes that the tensors occupy in a slot, including padding."""
+        return sum(_whole_lines(tensor.nbytes) for tensor in tensors)
+
+    def places(self, tensors: Sequence[Tensor], readers: Iterable[int]) -> list[Tensor]:
+        """Return buffers in the next slot, shaped like `tensors`, which the ranks in `readers` will read after `put`.
+
+        This waits until the slot's previous readers are done. The buffers stay valid until the slot is reused. If there
+        are no readers, the result is empty.
+        """
+        assert self._own.counts[READ] == self._turn, "the last exchange is not done"
+        slot = self._turn % SLOTS
+        for reader in self._readers[slot]:
+            self._wait(reader, READ, self._turn - SLOTS + 1)
+        self._readers[slot] = tuple(readers)
+        return self._places(self.rank, tensors, self._turn) if self._readers[slot] else []
+
+    def put(self) -> None:
+        """Publish the next slot, which starts an exchange. All ranks must call this, with equally shaped tensors."""
+        _fence()
+        self._turn += 1
+        self._own.counts[PUT] = self._turn
+
+    def get(self, peer: int, like: Sequence[Tensor]) -> list[Tensor]:
+        """Wait until `peer` has published the current exchange, and return views of its tensors, shaped as `like`."""
+        self._wait(peer, PUT, self._turn)
+        return self._places(peer, like, self._turn - 1)
+
+    def done(self) -> None:
+        """Signal that this rank has finished reading the current exchange, so that peers may reuse their slots."""
+        _fence()
+        self._own.counts[READ] = self._turn
+
+    def _places(self, peer: int, like: Sequence[Tensor], turn: int) -> list[Tensor]:
+        slot = self._blocks[peer].slots[turn % SLOTS]
+        places, end = [], 0
+        for tensor in like:
+            places.append(slot[end : end + tensor.nbytes].view(tensor.dtype).view(tensor.shape))
+            end += _whole_lines(tensor.nbytes)
+        return places
+
+    def _wait(self, peer: int, which: int, count: int) -> None:
+        """Sleep until the counter `which` of `peer` has reached `count`."""
+        block = self._blocks[peer]
+        if block.counts[which] >= count:
+            return
+        pause, started = BACKOFF[0], time.monotonic()
+        probed = started
+        while block.counts[which] < count:
+            time.sleep(pause)
+            pause = min(2 * pause, BACKOFF[1])
+            now = time.monotonic()
+            if now - probed > 0.1:  # seconds between two liveness probes
+                probed = now
+                if _has_ended(block) and block.counts[which] < count:
+                    raise PeerLostError("a round of gossip", RuntimeError("its process has ended"), peer)
+                if now - started > self.timeout:
+                    raise PeerLostError("a round of gossip", RuntimeError(f"timed out after {self.timeout:g} s"), peer)
+
+
+_order = Lock()
+
+
+def _fence() -> None:
+    """Make earlier writes visible before later ones. Acquiring a lock twice acts as such a memory fence."""
+    with _order:
+        pass
+    with _order:
+        pass
+
+
+def _has_ended(block: SharedBlock) -> bool:
+    try:
+        fcntl.lockf(block.file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError:
+        return False
+    fcntl.lockf(block.file, fcntl.LOCK_UN)
+    return True
+
+
+def _length(size: int) -> int:
+    return 2 * LINE + SLOTS * _whole_lines(size)
+
+
+def _whole_lines(size: int) -> int:
+    return -(-size // LINE) * LINE
+
+
+def _host() -> str:
+    try:
+        return BOOT.read_text()
+    except OSError:
+        return ""
+
+
+def _new_file(name: str) -> int | None:
+    """Create and lock an anonymous in-memory file. Return None if the system does not support that."""
+    try:
+        # Pythons built for old systems, such as conda's, have no os.memfd_create.
+        file = int(ctypes.CDLL(None).memfd_create(name.encode(), CLOSE_ON_EXEC))
+    except AttributeError:
+        return None
+    if file < 0:
+        return None
+    fcntl.lockf(file, fcntl.LOCK_EX)
+    return file
+
+
+def _is_reserved(file: int, length: int) -> bool:
+    """Reserve a file's memory, and return whether that succeeded. Writing to unreserved memory can kill a process."""
+    try:
+        os.posix_fallocate(file, 0, length)
+    except OSError:
+        return False
+    return True
+
+
+def _open_file(place: str, name: str) -> int:
+    """Open another rank's memory. Raise OSError if `place` is missing, or is a different file."""
+    path = FOLDER / place
+    if os.readlink(path) != f"/memfd:{name} (deleted)":
+        raise FileNotFoundError(path)
+    return os.open(path, os.O_RDWR)

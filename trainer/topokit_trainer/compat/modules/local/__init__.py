@@ -1,0 +1,1 @@
+"""A released package, of which only these modules were documented."""

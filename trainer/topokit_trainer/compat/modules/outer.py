@@ -1,0 +1,5 @@
+"""A released import path."""
+
+from topokit.compat import redirect
+
+redirect(__name__, "topokit_trainer.common.outer")

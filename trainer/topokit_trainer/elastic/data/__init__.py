@@ -1,0 +1,1 @@
+"""A site's share of the batches."""

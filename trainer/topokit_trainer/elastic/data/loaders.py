@@ -1,0 +1,251 @@
+"""A site's share of the batches of a user's DataLoader, for map-style and for iterable datasets."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Generator, Iterator, Mapping
+from copy import deepcopy
+from dataclasses import dataclass
+from hashlib import sha256
+from typing import Any, TypeAlias
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    DistributedSampler,
+    IterableDataset,
+    RandomSampler,
+    SequentialSampler,
+)
+
+from topokit.errors import InputError
+from topokit_trainer.elastic.data.batches import OWN_DATA, BatchQueue
+from topokit_trainer.elastic.site.shares import samples_of
+from topokit_trainer.mixer.fingerprints import digest
+
+
+class IndexedSource:
+    """Loads this rank's batches of a map-style dataset, using a new DataLoader with the user's DataLoader settings.
+
+    Attributes
+    ----------
+    data : list
+        A description of the dataset and the batch size, which must be equal on all sites.
+    """
+
+    def __init__(self, loader: DataLoader[Any]) -> None:
+        if type(loader).__iter__ is not DataLoader.__iter__:
+            raise InputError(
+                f"sites load their shares with a plain DataLoader, which would ignore the __iter__ of "
+                f"{type(loader).__name__}; move that code into the dataset or collate_fn. {OWN_DATA}"
+            )
+        self.loader = loader
+        self._shuffle = _shuffles(loader)
+        self._samples = len(loader.dataset)  # type: ignore[arg-type]
+        if not self._samples:
+            raise InputError("the training dataset is empty")
+        assert loader.batch_size is not None
+        self._batch_size = loader.batch_size
+        self.data: list[int | str] = [self._samples, self._batch_size]
+        if not self._shuffle:
+            self.data.append("not shuffled")
+
+    def batches(self, queue: BatchQueue) -> Generator[Any]:
+        """Yield this rank's batches indefinitely."""
+        while True:
+            queue.restart(self.data)
+            for batch in self._loader_of(queue):
+                if queue.is_outdated():
+                    break
+                queue.use(queue.ranks.size)
+                yield batch
+
+    def _loader_of(self, queue: BatchQueue) -> DataLoader[Any]:
+        loader = self.loader
+        return DataLoader(
+            loader.dataset,
+            batch_sampler=self._indices(queue),
+            num_workers=loader.num_workers,
+            collate_fn=loader.collate_fn,
+            pin_memory=loader.pin_memory,
+            timeout=loader.timeout,
+            worker_init_fn=loader.worker_init_fn,
+            multiprocessing_context=loader.multiprocessing_context,
+            prefetch_factor=loader.prefetch_factor,
+            # With a separate generator, workers get site-specific seeds, and dropout in a resumed run is unaffected.
+            generator=torch.Generator().manual_seed(torch.initial_seed()),
+        )
+
+    def _indices(self, queue: BatchQueue) -> Iterator[list[int]]:
+        while True:
+            yield samples_of(_draw_for_rank(queue), self._batch_size, self._samples, shuffle=self._shuffle)
+
+
+class StreamSource:
+    """Loads this rank's batches of an iterable dataset.
+
+    Batches are numbered by their position in the stream. Every rank reads the whole stream, and yields only the batches
+    that are assigned to it. The stream restarts when it ends. A skipped batch stays in memory as long as it could still
+    be assigned to this site.
+
+    Attributes
+    ----------
+    data : list
+        A description of the stream and the batch size, which must be equal on all sites.
+    """
+
+    def __init__(self, loader: DataLoader[Any]) -> None:
+        if not getattr(loader, "in_order", True):
+            raise InputError("sites can share a stream only in a fixed order; pass in_order=True to the DataLoader")
+        self.loader = loader
+        self._rewind()
+        first = self._read()
+        self._skipped = {0: first}
+        # Each worker reads its own part of a stream, so the number of workers determines the order of batches.
+        workers = max(loader.num_workers, 1)
+        stream = f"a stream with {workers} readers whose first batch has the hash {hash_of(first)}"
+        self.data: list[int | str] = [stream, loader.batch_size or 1]
+
+    def batches(self, queue: BatchQueue) -> Generator[Any]:
+        """Yield this rank's batches indefinitely."""
+        if any(data != self.data for data in queue.ranks.gather(self.data)):
+            raise InputError(
+                f"the ranks of {queue.site} read different streams; seed the shuffling, and do not split the stream "
+                f"by rank. {OWN_DATA}"
+            )
+        queue.restart(self.data)
+        while True:
+            number = _draw_for_rank(queue)
+            queue.use(queue.ranks.size)
+            yield self._batch(number, queue)
+
+    def _batch(self, number: int, queue: BatchQueue) -> Any:
+        if number in self._skipped:
+            return self._skipped.pop(number)
+        may_return = queue.shares.may_return(queue.site)
+
+        def is_open(other: int) -> bool:
+            return other >= queue.shares.fresh or other in may_return
+
+        self._skipped = {other: batch for other, batch in self._skipped.items() if is_open(other)}
+        if number < self._position:  # this site lost its steps and rejoined, and was assigned an old batch again
+            self._rewind()
+        while self._position < number:
+            other = self._position
+            batch = self._read()
+            if is_open(other):
+                self._skipped[other] = deepcopy(batch)  # copy, since each worker tensor holds a file descriptor
+        return self._read()
+
+    def _rewind(self) -> None:
+        self._stream = self._passes()
+        self._position = 0
+        self._random_states = _RandomStates.seeded()
+
+    def _read(self) -> Any:
+        """Read the next batch with the stream's own random state, because the global state differs between sites."""
+        outside = _RandomStates.current()
+        self._random_states.restore()
+        try:
+            self._position += 1
+            return next(self._stream)
+        finally:
+            self._random_states = _RandomStates.current()
+            outside.restore()
+
+    def _passes(self) -> Iterator[Any]:
+        epoch = 0
+        while True:
+            if hasattr(self.loader.dataset, "set_epoch"):
+                self.loader.dataset.set_epoch(epoch)
+            is_empty = True
+            for batch in self.loader:
+                is_empty = False
+                yield batch
+            if is_empty:
+                raise InputError(
+                    f"the training stream has no batch in pass {epoch + 1}; its __iter__ must start from the beginning"
+                )
+            epoch += 1
+
+
+@dataclass(frozen=True)
+class _RandomStates:
+    """The states of the global random number generators."""
+
+    of_torch: Tensor
+    of_numpy: Any
+    of_python: Any
+
+    @staticmethod
+    def seeded() -> _RandomStates:
+        of_torch = torch.Generator().manual_seed(0).get_state()
+        return _RandomStates(of_torch, np.random.RandomState(0).get_state(), random.Random(0).getstate())
+
+    @staticmethod
+    def current() -> _RandomStates:
+        return _RandomStates(torch.get_rng_state(), np.random.get_state(), random.getstate())  # noqa: NPY002
+
+    def restore(self) -> None:
+        torch.set_rng_state(self.of_torch)
+        np.random.set_state(self.of_numpy)  # noqa: NPY002
+        random.setstate(self.of_python)
+
+
+Source: TypeAlias = IndexedSource | StreamSource
+
+
+def source_of(loader: Any) -> Source:
+    """Wrap a user's DataLoader in a `Source`. Raise InputError if sites cannot share the DataLoader."""
+    if not isinstance(loader, DataLoader):
+        raise InputError(f"sites can share the batches of one DataLoader, not of a {type(loader).__name__}. {OWN_DATA}")
+    if isinstance(loader.dataset, IterableDataset):
+        return StreamSource(loader)
+    return IndexedSource(loader)
+
+
+def _draw_for_rank(queue: BatchQueue) -> int:
+    """Reserve one batch for each rank of the site, and return the number of this rank's batch."""
+    numbers = [queue.draw() for _ in range(queue.ranks.size)]
+    return numbers[queue.ranks.rank]
+
+
+def _shuffles(loader: DataLoader[Any]) -> bool:
+    """Return whether a DataLoader shuffles. Raise InputError for a custom sampler, which would be ignored."""
+    sampler = loader.sampler
+    if loader.batch_size is not None and type(loader.batch_sampler) is BatchSampler:
+        if type(sampler) is SequentialSampler:
+            return False
+        if type(sampler) is DistributedSampler:
+            return sampler.shuffle
+        if type(sampler) is RandomSampler and len(sampler) == len(sampler.data_source):
+            return True
+    if loader.batch_sampler is None:
+        raise InputError(f"sites cannot share a DataLoader with batch_size=None; set a batch size. {OWN_DATA}")
+    custom = sampler if loader.batch_size is not None else loader.batch_sampler
+    raise InputError(
+        f"the run decides which site gets which samples, so it cannot use the sampler {type(custom).__name__}; create "
+        f"the DataLoader with batch_size= and shuffle= only, and do not let a Trainer group samples by length. "
+        f"{OWN_DATA}"
+    )
+
+
+def hash_of(batch: Any) -> str:
+    """Return a short hash of a batch. Of objects other than dense tensors and built-in types, only the type counts."""
+    return sha256(repr(_contents(batch)).encode()).hexdigest()[:8]
+
+
+def _contents(value: Any) -> Any:
+    """Return the contents of a batch in a form whose ``repr`` is complete, and the same in every process."""
+    if isinstance(value, Tensor) and value.layout == torch.strided and not value.is_nested:
+        return digest(value)
+    if isinstance(value, np.ndarray):
+        return _contents(value.tolist())
+    if isinstance(value, Mapping):
+        return [_contents(value[key]) for key in sorted(value, key=str)]
+    if isinstance(value, list | tuple):
+        return [_contents(item) for item in value]
+    return value if isinstance(value, str | bytes | int | float) else type(value).__name__

@@ -1,0 +1,1 @@
+"""What sites measure, and what ``topokit sites`` shows of it."""

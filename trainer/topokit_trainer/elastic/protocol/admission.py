@@ -1,0 +1,120 @@
+"""A site's part in deciding who may train: it describes itself on request, and reports or raises refusals.
+
+A description has a line for each tensor, so reports carry only its digest. If the digests in a quorum differ, the sites
+meet again at once, and one site for each digest sends the description.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from hashlib import sha256
+
+from topokit.errors import InputError
+from topokit_trainer.common.messages import logger
+from topokit_trainer.elastic.data.batches import OTHER_DATA
+from topokit_trainer.elastic.quorum.entries import Entry, printable
+from topokit_trainer.elastic.quorum.log import LogFile
+from topokit_trainer.elastic.quorum.reports import DATA, SiteReport
+from topokit_trainer.elastic.quorum.roles import NAME_TAKEN, Quorum
+from topokit_trainer.mixer.agreement import Description
+
+TIE_SECONDS = 30.0  # how long sites that disagree in equal numbers wait for another site to break the tie
+PAUSE = 0.2  # seconds between the quorums of sites that disagree
+
+
+class Admission:
+    """Holds this site's description, and acts on the refusals and disputes of each quorum.
+
+    Parameters
+    ----------
+    ask : callable
+        Sends this site's report, and returns the reports of all sites.
+    announce : bool
+        Whether this process prints events.
+    """
+
+    def __init__(
+        self, identity: SiteReport, ask: Callable[[SiteReport], list[SiteReport]], log: LogFile, *, announce: bool
+    ) -> None:
+        self._site = identity.site
+        self._replica = identity.replica
+        self._ask = ask
+        self._log = log
+        self._announce = announce
+        self._tied_since: float | None = None
+        self._name_was_taken = False
+        self._last_told: list[str] = []
+        self._unlogged: dict[str, tuple[str, str]] = {}  # the refusals in quorums that ran no round, by replica
+        self.describe(Description())
+
+    def describe(self, description: Description) -> None:
+        """Set the description of this site."""
+        self._description = description
+        self._digest = sha256(description.model_dump_json().encode()).hexdigest()[:16]
+
+    def adopt(self, quorum: Quorum) -> None:
+        """Take over the leader's description, because a site that takes part gets the run's state."""
+        if description := quorum.descriptions.get(quorum.leader.described):
+            self.describe(description)
+
+    def ask(self, report: SiteReport) -> list[SiteReport]:
+        """Send `report`, and return the reports of a quorum that has the descriptions of all sites that may differ."""
+        gives_up = self._tied_since is not None and time.monotonic() - self._tied_since >= TIE_SECONDS
+        report = report.model_copy(update={"described": self._digest, "gives_up": gives_up})
+        reports = self._ask(report)
+        while lack_descriptions(reports):
+            is_first = report.replica == min(r.replica for r in reports if r.described == self._digest)
+            reports = self._ask(report.model_copy(update={"description": self._description if is_first else None}))
+        return reports
+
+    def admits(self, quorum: Quorum) -> bool:
+        """Return whether this site may take part, or has to attend another quorum. Raise `InputError` if refused."""
+        if not quorum.tied:
+            self._tied_since = None
+        elif self._tied_since is None:
+            self._tied_since = time.monotonic()
+        if quorum.dispute:
+            self._tell([f"{self._site} waits for more sites to decide which is right: {quorum.dispute}"])
+            time.sleep(PAUSE)
+            return False
+        refusal = quorum.refused.get(self._replica)
+        if refusal is None:
+            return True
+        if refusal.subject == NAME_TAKEN and not self._name_was_taken:  # the namesake may be this site's old process
+            self._name_was_taken = True
+            return False
+        if quorum.tied:
+            self.tell_refusals(quorum)
+        advice = f"; {OTHER_DATA}" if refusal.subject == DATA else ""
+        raise InputError(f"{self._site} cannot join: {refusal.reason}{advice}")
+
+    def tell_refusals(self, quorum: Quorum) -> None:
+        """Report the refusals of a quorum that runs no round, and therefore gets no line in the log."""
+        refused = [r for r in quorum.reports if r.replica in quorum.refused and r.replica != self._replica]
+        reasons = {r.replica: (r.site, quorum.refused[r.replica].reason) for r in refused}
+        self._tell([f"{site} was refused: {reason}" for site, reason in reasons.values()])
+        self._unlogged |= reasons
+
+    def take_events(self, history: Sequence[str]) -> list[tuple[str, str]]:
+        """Return the refusals since the last line of `history`, as events for the next line."""
+        events = [(site, f"had been refused: {reason}") for site, reason in self._unlogged.values()]
+        if events and history:  # a site that has just joined has the line of its donor, which may have seen them too
+            logged = Entry.model_validate_json(history[-1]).events
+            events = [event for event in events if event not in logged]
+        self._unlogged = {}
+        return events
+
+    def _tell(self, lines: list[str]) -> None:
+        if lines and lines != self._last_told:
+            self._last_told = lines
+            text = "\n".join(map(printable, lines))
+            self._log.note(text)
+            if self._announce:
+                logger.info(text)
+
+
+def lack_descriptions(reports: Sequence[SiteReport]) -> bool:
+    """Return whether the sites have to meet again, because they differ and have not all been described."""
+    digests = {report.described for report in reports if report.described}
+    return len(digests) > 1 and digests != {report.described for report in reports if report.description}

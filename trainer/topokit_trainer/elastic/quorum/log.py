@@ -1,0 +1,157 @@
+"""Write a site's log file, and read a log while it grows."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from topokit.errors import InputError
+from topokit.files import read_bytes, write_text
+from topokit_trainer.elastic.quorum.entries import NOTES, Entry, first_number, log_files, parse_entries, quorum_of
+
+EARLIER = "earlier"  # the subfolder for logs that a returning site cannot continue
+
+
+class LogFile:
+    """Writes a run's history to a log file, one line per quorum. If `path` is None, nothing is written."""
+
+    def __init__(self, path: Path | None) -> None:
+        self._path = path
+        self._written = 0
+
+    def require_new(self) -> None:
+        """Raise `InputError` if starting a new run would overwrite an existing log."""
+        if self._path is not None and not self._written and self._path.exists():
+            raise InputError(f"a new run would replace {self._path}; use another log folder, or load a checkpoint")
+
+    def note(self, text: str) -> None:
+        """Append `text` to the notes that ``topokit sites`` shows as long as the run has no log."""
+        if self._path is not None:
+            self._path.parent.mkdir(parents=True, exist_ok=True)
+            with self._path.with_suffix(NOTES).open("a", encoding="utf-8") as file:
+                file.write(f"{text}\n")
+
+    def write(self, history: Sequence[str], *, anew: bool = False) -> None:
+        """Append the lines of `history` that have not been written yet.
+
+        With `anew`, write all lines of `history`, as is needed when the history was downloaded from another site.
+        """
+        if self._path is None:
+            return
+        if anew or not self._written:
+            self._path.parent.mkdir(parents=True, exist_ok=True)
+            write_text(self._path, _keep_earlier_lines(self._path, history[0]) + "".join(history))
+            self._path.with_suffix(NOTES).unlink(missing_ok=True)
+        else:
+            with self._path.open("a", encoding="utf-8") as file:
+                file.writelines(history[self._written :])
+        self._written = len(history)
+
+
+def _keep_earlier_lines(path: Path, first_line: str) -> str:
+    """Return the lines of the log at `path` that precede `first_line`.
+
+    If the log does not lead up to that line, move the file to a subfolder, because it may be the only copy of its
+    quorums.
+    """
+    leader = quorum_of(first_line).leader
+    if not leader.quorums or not path.exists():
+        return ""
+    lines = read_bytes(path).decode(errors="replace").split("\n")[:-1]
+    start = first_number(lines)
+    if start >= leader.quorums:
+        return ""
+    earlier = lines[: leader.quorums - start]
+    if earlier and _digest_of(earlier[-1]) == leader.head:
+        return "".join(f"{line}\n" for line in earlier)
+    (path.parent / EARLIER).mkdir(exist_ok=True)
+    path.replace(path.parent / EARLIER / f"{path.stem}-{start}-{start + len(lines)}.jsonl")
+    return ""
+
+
+def _digest_of(line: str) -> str | None:
+    try:
+        return quorum_of(line).digest
+    except ValueError:
+        return None
+
+
+class LogFollower:
+    """Reads a growing log incrementally, like ``tail -f``. The log need not exist yet.
+
+    If `path` is a folder, the log that reaches the latest quorum is followed.
+
+    Attributes
+    ----------
+    lines : int
+        The number of the run's quorums up to the last line that has been read.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.lines = 0
+        self._path = path
+        self._cursors: dict[Path, _Cursor] = {}
+        self._longest: _Cursor | None = None
+
+    @property
+    def writers(self) -> list[str]:
+        """The names of the sites whose log files are being read."""
+        return [file.stem for file in self._cursors]
+
+    def read(self) -> tuple[list[Entry], bool]:
+        """Return the entries added since the last call, and whether they start at the first line of the log.
+
+        Reading restarts at the first line if the log has been replaced.
+        """
+        if self._longest is not None and self._longest.is_replaced():
+            self.lines = 0
+            self._cursors = {}
+            self._longest = None
+        from_start = not self.lines
+        self._cursors = {file: self._cursors.get(file) or _Cursor(file) for file in log_files(self._path)}
+        new: list[bytes] = []
+        added = {cursor: cursor.read() for cursor in self._cursors.values()}
+        for cursor in sorted(added, key=lambda cursor: cursor.lines - len(added[cursor])):
+            lines = added[cursor]
+            if cursor.lines > self.lines:  # the logs of all sites have the same quorums
+                new += lines[self.lines - cursor.lines :]
+                self.lines = cursor.lines
+                self._longest = cursor
+        return parse_entries(new, self._path), from_start
+
+
+class _Cursor:
+    """The read position in a log file, which is always at the end of a complete line."""
+
+    def __init__(self, file: Path) -> None:
+        self.lines = 0
+        self._file = file
+        self._offset = 0
+        self._last_line = b""
+
+    def is_replaced(self) -> bool:
+        """Return whether the file was rewritten, which shows as a change in the last line that was read."""
+        return self._bytes(self._offset - len(self._last_line), len(self._last_line)) != self._last_line
+
+    def read(self) -> list[bytes]:
+        """Return the complete lines after the position, or all lines of a file that was replaced."""
+        if self.is_replaced():
+            self.lines = 0
+            self._offset = 0
+            self._last_line = b""
+        lines = self._bytes(self._offset).split(b"\n")[:-1]
+        if lines:
+            if not self._offset:  # the log of a site that joined late lacks the first quorums
+                self.lines = first_number(lines)
+            self.lines += len(lines)
+            self._offset += sum(len(line) + 1 for line in lines)
+            self._last_line = lines[-1] + b"\n"
+        return lines
+
+    def _bytes(self, offset: int, size: int = -1) -> bytes:
+        try:
+            with self._file.open("rb") as file:
+                file.seek(offset)
+                return file.read(size)
+        except FileNotFoundError:
+            return b""

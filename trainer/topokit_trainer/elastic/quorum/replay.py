@@ -1,0 +1,157 @@
+"""Replay: the script runs once for each site on one machine, and the log replaces the lighthouse.
+
+Each site looks up its next report in the log, to learn how many steps to take and which messages to treat as lost.
+Steps whose result was lost in the recorded run are skipped.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack
+from datetime import timedelta
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import torch.distributed as dist
+
+from topokit.errors import CheckError, InputError, TopokitError
+from topokit_trainer.elastic.quorum.entries import Entry, read_log
+from topokit_trainer.elastic.quorum.reports import FINISHED, SiteReport
+from topokit_trainer.elastic.quorum.roles import Quorum
+
+REPLAY = "TOPOKIT_REPLAY"  # an environment variable: the folder with the log and the sites' rendezvous store
+
+
+class Replay:
+    """Replaces the lighthouse for one site during a replay, by returning the quorums recorded in a log."""
+
+    def __init__(self, folder: Path, site: str) -> None:
+        self._folder = folder
+        self._site = site
+        self._next = 0  # the index of the next quorum
+        self._quorums = [Quorum(entry.reports) for entry in read_log(folder)]
+        self._sites = sorted({site for quorum in self._quorums for site in quorum.members})
+        self._last = max(k for k, quorum in enumerate(self._quorums) if site in quorum.members)
+        self._store = dist.FileStore(str(folder / "store"), -1)  # type: ignore[attr-defined]
+        self._store.set_timeout(timedelta(days=1))
+
+    @property
+    def ahead(self) -> SiteReport | None:
+        """The report that this site sent next in the recorded run. None if its steps before then were discarded."""
+        if self._next == len(self._quorums):
+            return None
+        quorum = self._quorums[self._next]
+        if self._next <= self._last:
+            return quorum.current.get(self._site)
+        ends = (self._site, FINISHED, self._quorums[self._last].digest)
+        return next((r for r in quorum.reports if (r.site, r.leaves, r.head) == ends), None)
+
+    @property
+    def protocol(self) -> int:
+        """The protocol of the recorded run."""
+        return self._quorums[0].leader.protocol
+
+    def is_due(self, steps: int) -> bool:
+        """Return whether, in the recorded run, this site's next regular round came after `steps` local steps."""
+        ahead = self.ahead
+        return ahead is None or (ahead.steps == steps and not ahead.leaves and not ahead.closing)
+
+    def closes(self, steps: int) -> bool:
+        """Return whether, in the recorded run, this site requested a closing round after `steps` local steps.
+
+        A site requests a closing round when it saves the averaged model, or before it leaves the run.
+        """
+        return self.ahead is not None and self.ahead.closing and self.ahead.steps == steps
+
+    def has_lost(self, what: str, peer: str) -> bool:
+        """Return whether, in the recorded run, the item `what` from `peer` failed to arrive in the current round."""
+        return self.ahead is not None and not self.ahead.fetched.get(what, {}).get(peer, True)
+
+    def lost_at(self) -> dict[str, int]:
+        """Map each peer whose stream broke in this recorded round to the index of the first lost transfer."""
+        if self.ahead is None:
+            return {}
+        lost = [peer for peer, arrived in self.ahead.fetched.get("message", {}).items() if not arrived]
+        return {peer: self.ahead.lost_at.get(peer, 0) for peer in lost}
+
+    def quorum(self, report: SiteReport) -> list[SiteReport]:
+        """Return the recorded reports of this site's next quorum, once all replaying sites have reached it.
+
+        Raise `CheckError` if the parameter fingerprint in `report` differs from the one in the log.
+        """
+        known = self.ahead
+        if known and not (known.leaves and known.steps) and known.fingerprint != report.fingerprint:
+            why = (
+                f"{self._site} has parameters that differ from line {self._next + 1} of the log; a replay needs the "
+                "same script, seed, data and kind of processor"
+            )
+            (self._folder / "differs").write_text(why)
+            raise CheckError(why)
+        while True:
+            self._store.set(f"{self._next} {self._site}", json.dumps(report.addresses))
+            addresses = {site: json.loads(self._store.get(f"{self._next} {site}")) for site in self._sites}
+            if self._next == len(self._quorums):
+                (self._folder / f"{self._site}.done").touch()
+                if report.leaves:
+                    return [report]
+                raise SystemExit(0)
+            quorum = self._quorums[self._next]
+            self._next += 1
+            if self._site in quorum.accepted:
+                return [SiteReport(**dict(r, addresses=addresses.get(r.site, []))) for r in quorum.reports]
+
+
+def replay(entries: Sequence[Entry], script: Sequence[str]) -> None:
+    """Replay a log by running `script`, a path and its arguments, once for each site.
+
+    Raise `CheckError` if any site's parameters differ from the fingerprints in the log.
+    """
+    if entries[0].number:
+        raise InputError(
+            f"the log begins at round {entries[0].round}, because its site joined late, and a replay needs all rounds; "
+            "copy the logs of the sites that were there before into the same folder"
+        )
+    sites = {site: report for entry in entries for site, report in Quorum(entry.reports).members.items()}
+    with TemporaryDirectory() as folder, ExitStack() as stack:
+        Path(folder, "log.jsonl").write_text("".join(f"{e.model_dump_json()}\n" for e in entries), encoding="utf-8")
+        running = {}
+        errors = Path(folder, "stderr")
+        stderr = stack.enter_context(errors.open("ab"))
+        # Show stderr only once a site has created its mixer, which opens the store. Earlier errors get one line.
+        started = Path(folder, "store").exists
+        unread = stack.enter_context(errors.open(errors="replace"))
+
+        @stack.callback
+        def show_stderr() -> None:
+            if started():
+                sys.stderr.write(unread.read())
+
+        for site, report in sites.items():
+            ranks = len(report.addresses)
+            torchrun = ["-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={ranks}"]
+            command = [sys.executable, *(torchrun if report.grouped else []), *script]
+            environment = os.environ | {REPLAY: folder, "TOPOKIT_SITE": site, "OMP_NUM_THREADS": str(report.threads)}
+            process = subprocess.Popen(command, env=environment, stderr=stderr)
+            running[site] = stack.enter_context(process)
+            stack.callback(running[site].terminate)
+        while running:
+            time.sleep(0.05)
+            show_stderr()
+            for site in [site for site, process in running.items() if process.poll() is not None]:
+                if (differs := Path(folder, "differs")).exists():
+                    raise CheckError(differs.read_text())
+                if (status := running.pop(site).returncode) or not Path(folder, f"{site}.done").exists():
+                    why = f"{site} did not complete the replay: {script[0]} ended with status {status}"
+                    raise TopokitError(why if started() else why + _before_start(errors.read_text(errors="replace")))
+
+
+def _before_start(stderr: str) -> str:
+    """Return the error text for a script that exited before creating its mixer. It quotes the script's first error."""
+    error = re.search(r"\b(\w+Error|error): .*", stderr)
+    return f" before it trained{f' ({error[0]})' if error else ''}; pass the run's arguments after --"

@@ -1,0 +1,191 @@
+"""Build each quorum's schedule: either a gossip topology for its number of sites, or trees for the exact mean."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from fractions import Fraction
+from functools import cache
+
+from scipy.sparse.csgraph import connected_components
+
+from topokit.designer import design
+from topokit.errors import GraphError, InputError, LinkError
+from topokit.learned import place
+from topokit.names import as_schedule
+from topokit.network import Network, without_hosts
+from topokit.network.names import node_names, of_nodes
+from topokit.registry import TOPOLOGIES
+from topokit.schedule import Schedule
+from topokit.trees import Tree, gather_seconds, pack_trees, tree_seconds
+from topokit_trainer.common.averaging.tree_routes import shallowest_trees
+from topokit_trainer.elastic.quorum.reports import Routes
+from topokit_trainer.elastic.quorum.roles import Quorum
+from topokit_trainer.elastic.routing.links import Pair, host_name, relayed_pairs, site_of_host, usable_links, with_links
+from topokit_trainer.mixer.settings import schedule_for
+
+PREPARED = 16  # schedules for up to this many sites are designed in advance
+ASSUMED_LATENCY = 0.02  # seconds, used without a links file; it keeps trees shallow, which suits high-latency links
+
+
+@cache
+def schedule_of(topology: str, sites: int) -> Schedule:
+    """Return the schedule of a named topology for `sites` nodes, falling back to the ``euclid`` topology.
+
+    The fallback is used if the topology does not exist at this size, or if it normally averages exactly but does not at
+    this size.
+    """
+    with suppress(GraphError):
+        schedule = as_schedule(topology, sites)
+        schedule_for(schedule, sites)
+        if schedule.claims.exact_averaging or not as_schedule(topology, PREPARED).claims.exact_averaging:
+            return schedule
+    return design("euclid", sites)
+
+
+class QuorumSchedules:
+    """Provides the gossip weights, or the trees for an exact mean, for whichever sites are in a quorum.
+
+    Parameters
+    ----------
+    gathers : bool
+        Whether the trees forward each site's sparse message, instead of carrying sums.
+    """
+
+    def __init__(self, topology: str, network: Network | None, message_bytes: int, gathers: bool = False) -> None:
+        TOPOLOGIES.read(topology)  # only registered names: text from an invitation must never import a module
+        if network is not None and len(network.hosts) != network.nodes:
+            raise InputError("the links file has a host with several nodes; each site must be one host with one node")
+        self._topology = topology
+        self._network = None if network is None else _without_window(network)
+        self._gathers = gathers
+        self.message_bytes = message_bytes
+        self._order = cache(self._placed)
+        self._default_trees = cache(self._designed)
+
+    def prepare_gossip(self) -> None:
+        """Design the schedules that are likely to be needed, so that a bad topology is refused before the run."""
+        for sites in range(2, 1 + (self._network.nodes if self._network else PREPARED)):
+            schedule_of(self._topology, sites)
+        if self._network is not None:
+            self._order(tuple(sorted(_sites_of(self._network))))
+
+    def all_weights(self, number: int, steps: Mapping[str, int]) -> dict[str, dict[str, float]]:
+        """Return the mixing weights that each site gives to its peers in round `number`.
+
+        Sites that took more local steps count more: site i gives peer j the weight ``W_ij h_j / sum_k W_ik h_k``, where
+        W is the round's mixing matrix and h_j is ``steps[j]``, or at least 1.
+        """
+        if len(steps) == 1:
+            return {site: {} for site in steps}
+        order = self._order(tuple(sorted(steps)))
+        found = {}
+        for site, row in zip(order, schedule_of(self._topology, len(order)).round(number).to_dense(), strict=True):
+            weights = {peer: float(w) * max(steps[peer], 1) for peer, w in zip(order, row, strict=True) if w}
+            total = sum(weights.values())
+            found[site] = {peer: weight / total for peer, weight in weights.items() if peer != site}
+        return found
+
+    def knows_links(self, sites: Collection[str]) -> bool:
+        """Return whether the links file can guide the design: it lists all `sites`, and there are at least three."""
+        return self._network is not None and len(sites) >= 3 and set(sites) <= set(_sites_of(self._network))
+
+    def _network_of(self, sites: Collection[str]) -> Network:
+        assert self._network is not None
+        return without_hosts(self._network, {host.name for host in self._network.hosts} - set(map(host_name, sites)))
+
+    def _placed(self, sites: tuple[str, ...]) -> tuple[str, ...]:
+        """Return the site of each node. Sites are sorted by name, unless the links file lists all sites."""
+        if not self.knows_links(sites):
+            return sites
+        network = self._network_of(sites)
+        try:
+            found = place(schedule_of(self._topology, len(sites)), network, self.message_bytes, restarts=2)
+        except LinkError:
+            return sites
+        names = _sites_of(network)
+        return tuple(names[node] for node in found.permutation)
+
+    # Trees. In every tree, node k is the k-th of the sorted sites.
+
+    def trees(self, sites: tuple[str, ...], relayed: frozenset[Pair] = frozenset()) -> tuple[Tree, ...]:
+        """Return the default trees for `sites`.
+
+        They are designed for the links file if it covers these sites. Otherwise they are the trees of least depth, with
+        equal shares.
+        """
+        return self._default_trees(sites, relayed)
+
+    def seconds(self, trees: Sequence[Tree], network: Network) -> float:
+        """Predict the time of one exchange along `trees`."""
+        predict = gather_seconds if self._gathers else tree_seconds
+        return predict(trees, network, self.message_bytes)
+
+    def rerouted(self, quorum: Quorum) -> tuple[Tree, ...] | None:
+        """Return the adapted trees that a site has proposed for a quorum, or None if the default trees apply."""
+        routes = quorum.routes
+        if routes is None or routes.retry == quorum.leader.quorums:
+            return None
+        if not self.can_follow(routes, tuple(sorted(quorum.current)), relayed_pairs(quorum.current.values())):
+            return None
+        return routes_as_trees(routes)
+
+    def can_follow(self, routes: Routes, sites: tuple[str, ...], relayed: frozenset[Pair]) -> bool:
+        """Return whether `routes` contains trees for exactly these sites, and all their edges are still usable."""
+        if not routes.trees or tuple(routes.sites) != sites:
+            return False
+        usable = self.network(sites, relayed).linked
+        return all(usable[node, parent] for _, tree in routes.trees for node, parent in enumerate(tree) if parent >= 0)
+
+    def network(self, sites: tuple[str, ...], relayed: frozenset[Pair]) -> Network:
+        """Return the usable links of these sites, with the rates of the links file, or else with unlimited rates."""
+        described = self._described(sites, relayed)
+        if described is not None:
+            names = _sites_of(described)
+            return of_nodes(described, [names.index(site) for site in sites])
+        unlimited = _without_window(Network.uniform(len(sites), math.inf, ASSUMED_LATENCY))
+        return with_links(unlimited, usable_links(sites, relayed))
+
+    def _described(self, sites: tuple[str, ...], relayed: frozenset[Pair]) -> Network | None:
+        """Return the usable links of the links file, in its order of hosts; None unless they connect these sites."""
+        if not self.knows_links(sites):
+            return None
+        network = self._network_of(sites)
+        if connected_components(network.linked, directed=False)[0] > 1:
+            return None
+        if not relayed:
+            return network
+        return with_links(network, usable_links(_sites_of(network), relayed, network.linked))
+
+    def _designed(self, sites: tuple[str, ...], relayed: frozenset[Pair]) -> tuple[Tree, ...]:
+        network = self._described(sites, relayed)
+        if network is None:
+            usable = usable_links(sites, relayed)
+            return shallowest_trees(len(sites), lambda i, j: usable[i, j] or usable[j, i], central=True)
+        place_of = [sites.index(name) for name in _sites_of(network)]
+        return tuple(_renumbered(tree, place_of) for tree in pack_trees(network, self.message_bytes).trees)
+
+
+def _sites_of(network: Network) -> list[str]:
+    """Return the site of each node of a links file."""
+    return [site_of_host(name) for name in node_names(network)]
+
+
+def _without_window(network: Network) -> Network:
+    """Remove the window limit of one TCP connection. Sites open several connections, and so can be faster."""
+    return replace(network, window=math.inf)
+
+
+def routes_as_trees(routes: Routes) -> tuple[Tree, ...]:
+    """Convert the trees in `routes` to `Tree` objects."""
+    return tuple(Tree(Fraction(share), tuple(parents)) for share, parents in routes.trees)
+
+
+def _renumbered(tree: Tree, place_of: Sequence[int]) -> Tree:
+    parents = [-1] * len(place_of)
+    for node, parent in enumerate(tree.parents):
+        if parent >= 0:
+            parents[place_of[node]] = place_of[parent]
+    return Tree(tree.share, tuple(parents))

@@ -1,0 +1,1 @@
+"""One site: its network settings, its ranks, and its training state."""

@@ -1,0 +1,142 @@
+"""A site's `Replica`, with the parts of the model that only sites download or save: buffers and frozen parameters."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from topokit.errors import InputError
+from topokit_trainer.common.averaging.interface import Averaging
+from topokit_trainer.common.outer import OuterSteps
+from topokit_trainer.common.parameters.rows import real_values, writable
+from topokit_trainer.elastic.transfers import encoding
+from topokit_trainer.mixer.fingerprints import digest, plain_tensors
+from topokit_trainer.mixer.master_weights import MasterWeights
+from topokit_trainer.mixer.model_tensors import ModelTensors
+from topokit_trainer.mixer.replica import Replica
+from topokit_trainer.mixer.settings import Settings
+
+
+class SiteReplica(Replica):
+    """A replica that always takes outer steps, even if its site is alone.
+
+    Parameters
+    ----------
+    averaging : Averaging
+        The averaging of a site that is alone. It determines the sizes of the blocks, so all sites' blocks agree.
+    """
+
+    outer: OuterSteps
+
+    def __init__(
+        self, tensors: ModelTensors, master_weights: MasterWeights | None, settings: Settings, averaging: Averaging
+    ) -> None:
+        super().__init__(tensors, master_weights, settings)
+        self._averaging = averaging
+        self.start_outer_steps(averaging, self.rows.gather())
+
+    def unfreeze(self, indices: Iterable[int]) -> bool:
+        """Include the parameters at `indices` in outer steps. Their slow weights start at their current values."""
+        changed = super().unfreeze(indices)
+        if changed:
+            self.start_outer_steps(self._averaging, self.rows.gather())
+        return changed
+
+    # Values
+
+    def values(self) -> list[Tensor]:
+        """Return the rows and the saved buffers, which `put` overwrites. The tensors are not copied."""
+        return [*self.stacks(), *self.buffers()]
+
+    @torch.no_grad()
+    def put(self, values: Sequence[Tensor]) -> None:
+        """Overwrite the flat parameter rows and the buffers with `values`."""
+        for tensor, value in zip([*self.rows.stacks, *self.buffers()], values, strict=True):
+            tensor.copy_(value)
+        self.write_back()
+
+    def buffers(self) -> list[Tensor]:
+        """Return views of this rank's part of the saved buffers. The other buffers are part of `extra_states`."""
+        return list(self._buffer_views(saved=True).values())
+
+    def _buffer_views(self, *, saved: bool) -> dict[str, Tensor]:
+        return {name: writable(real_values(x)) for name, x in self.tensors.named_buffers(saved=saved).items()}
+
+    def has_slow_weights(self) -> bool:
+        """Return whether the parameters equal the slow weights, rounded to the parameters' dtype."""
+        self.outer.wait_for_device()
+        return all(torch.equal(x, slow.to(x)) for x, slow in zip(self.stacks(), self.outer.slow, strict=True))
+
+    def extra_states(self) -> dict[str, Any]:
+        """Return the result of each module's ``get_extra_state``, omitting results that cannot be serialized.
+
+        Buffers that the model does not save are included by name, because they vary between versions of a library.
+        """
+        states: dict[str, Any] = self._buffer_views(saved=False)
+        for name, module in self._with_extra_state().items():
+            state = module.get_extra_state()
+            with suppress(TypeError):
+                encoding.encode(state)
+                states[name] = state
+        return states
+
+    def load_extra_states(self, states: dict[str, Any]) -> None:
+        """Restore the modules' extra state from the result of `extra_states`."""
+        for name, module in self._with_extra_state().items():
+            if name in states:
+                module.set_extra_state(states[name])
+        for name, buffer in self._buffer_views(saved=False).items():
+            if isinstance(states.get(name), Tensor) and states[name].shape == buffer.shape:
+                buffer.copy_(states[name])
+
+    def _with_extra_state(self) -> dict[str, nn.Module]:
+        assert self.tensors.model is not None
+        modules = self.tensors.model.named_modules()
+        return {name: one for name, one in modules if type(one).get_extra_state is not nn.Module.get_extra_state}
+
+    # Frozen parameters
+
+    def frozen_tensors(self, indices: Iterable[int] | None = None) -> list[Tensor]:
+        """Return writable views of the tensors of the initially frozen parameters, or only of those at `indices`."""
+        tensors = plain_tensors(self.frozen.values())
+        return tensors if indices is None else [tensors[index] for index in indices]
+
+    def frozen_fingerprints(self) -> list[str]:
+        """Return a fingerprint of each of `frozen_tensors`, or an empty string for those that are now averaged."""
+        return [
+            "" if k in self.unfrozen else digest(tensor).hex()
+            for k, parameter in self.frozen.items()
+            for tensor in plain_tensors([parameter])
+        ]
+
+    def saved_frozen(self, *, whole: bool) -> list[Tensor | str]:
+        """Return the checkpoint's entry for each of `frozen_tensors`.
+
+        The entry is the tensor itself if `whole` is set, or if it now requires gradients, and otherwise its
+        fingerprint. It is an empty string for a tensor that is already saved with the averaged parameters.
+        """
+        saved: list[Tensor | str] = []
+        for k, parameter in self.frozen.items():
+            for tensor in plain_tensors([parameter]):
+                if k in self.unfrozen:  # already saved with the flat parameter rows
+                    saved.append("")
+                else:
+                    saved.append(tensor if whole or parameter.requires_grad else digest(tensor).hex())
+        return saved
+
+    @torch.no_grad()
+    def load_frozen(self, saved: Sequence[Tensor | str]) -> None:
+        """Load the result of `saved_frozen`. Raise `InputError` if a saved fingerprint does not match the model."""
+        pairs = list(zip(self.frozen_tensors(), saved, strict=True))
+        if any(isinstance(value, str) and value not in ("", digest(tensor).hex()) for tensor, value in pairs):
+            raise InputError(
+                "the checkpoint was saved without its frozen parameters, and this model's frozen parameters differ; "
+                "first load the pretrained weights that the run began with"
+            )
+        for tensor, value in pairs:
+            if isinstance(value, Tensor):
+                tensor.copy_(value)

@@ -1,0 +1,68 @@
+"""Advance a site's learning-rate schedulers over the steps that only faster sites have taken."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+
+from topokit_trainer.common import torch_private
+from topokit_trainer.common.messages import warn
+
+
+@dataclass
+class PeriodicScheduler:
+    """Wraps a learning-rate scheduler that steps once every `period` training steps, such as once per epoch.
+
+    `period` is 0 if the interval is unknown.
+    """
+
+    scheduler: Any
+    period: int
+
+    def state_dict(self) -> Any:
+        """Return the scheduler's state."""
+        return self.scheduler.state_dict()
+
+    def load_state_dict(self, state: Any) -> None:
+        """Load the scheduler's state."""
+        self.scheduler.load_state_dict(state)
+
+
+def advance_schedulers(objects: Sequence[Any], now: int, steps: int) -> None:
+    """Advance the schedulers among `objects` from step `now` by `steps` steps."""
+    for one in objects:
+        if not isinstance(one, PeriodicScheduler):
+            _step_scheduler(one, steps)
+        elif one.period:
+            _step_scheduler(one.scheduler, (now + steps) // one.period - now // one.period)
+
+
+def _step_scheduler(scheduler: Any, steps: int) -> None:
+    """Advance `scheduler` by `steps` training steps. Do nothing for other objects, or for a schedule by a metric."""
+    accelerate = sys.modules.get("accelerate.scheduler")
+    if accelerate is not None and isinstance(scheduler, accelerate.AcceleratedScheduler):
+        if scheduler.step_with_optimizer and not scheduler.split_batches:  # it then steps once for each process
+            steps *= accelerate.AcceleratorState().num_processes
+        scheduler = scheduler.scheduler
+    if isinstance(scheduler, ReduceLROnPlateau | Optimizer):
+        return
+    if isinstance(scheduler, LRScheduler):
+        torch_private.mark_as_stepped(scheduler.optimizer)  # avoids a warning: only the donor's optimizer has stepped
+        for _ in range(steps):
+            scheduler.step()
+    elif steps and _looks_like_scheduler(scheduler):
+        warn(
+            f"this site skips steps to catch up with a faster site, but cannot advance its {type(scheduler).__name__}, "
+            "so its learning rate may fall behind; use an LRScheduler of torch.optim, or set the rate from mixer.step"
+        )
+
+
+def _looks_like_scheduler(one: Any) -> bool:
+    """Return whether an object steps and drives an optimizer or a scheduler, without being an optimizer's wrapper."""
+    drives = hasattr(one, "optimizer") or hasattr(one, "scheduler")
+    return drives and hasattr(one, "step") and not hasattr(one, "zero_grad")

@@ -1,0 +1,201 @@
+"""The training state of a site, which checkpoints store and joining sites download."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Sequence
+from copy import deepcopy
+from dataclasses import asdict, astuple, dataclass, field, replace
+from typing import Any
+
+import torch
+
+from topokit_trainer.common.averaging.interface import Averaging
+from topokit_trainer.common.outer import OuterSteps
+from topokit_trainer.elastic.quorum.entries import Entry, first_number, run_of
+from topokit_trainer.elastic.quorum.roles import Quorum
+from topokit_trainer.elastic.site.replica import SiteReplica
+from topokit_trainer.elastic.site.schedulers import advance_schedulers
+from topokit_trainer.elastic.site.shares import Shares
+
+
+@dataclass
+class Position:
+    """The progress of a run, as seen by one site.
+
+    Attributes
+    ----------
+    rounds : int
+        The number of outer steps that have begun.
+    earlier_steps : int
+        The run's steps up to the last quorum. Each round counts the steps of its fastest site.
+    local_steps : int
+        This site's steps since the last quorum.
+    seed : int
+        The random seed of the site that began the run.
+    data : list
+        A description of the dataset and the batch size. Empty until the site requests batches.
+    used_batches : int
+        The number of batches that this site has trained on since the last quorum.
+    """
+
+    rounds: int = 0
+    earlier_steps: int = 0
+    local_steps: int = 0
+    seed: int = field(default_factory=torch.initial_seed)
+    data: list[int | str] = field(default_factory=list)
+    used_batches: int = 0
+
+    @property
+    def step(self) -> int:
+        """The run's current step count."""
+        return self.earlier_steps + self.local_steps
+
+
+class RunState:
+    """A site's training state: the replica, the user's objects, and the run's progress.
+
+    Attributes
+    ----------
+    objects : sequence
+        The objects that the user passed as ``state``, such as the optimizer and the scheduler.
+    history : list of str
+        The run's log, with one line per quorum. On a site that joined a long run, the oldest lines are missing.
+    prefetched : list of int
+        The numbers of the batches that this process has reserved but not yet used. Checkpoints omit them.
+    last_step : int
+        The step at which the run ends, or 0 if that is unknown.
+    """
+
+    def __init__(self, replica: SiteReplica, objects: Sequence[Any]) -> None:
+        self.replica = replica
+        self.objects = objects
+        self.position = Position()
+        self.shares = Shares()
+        self.history: list[str] = []
+        self.prefetched: list[int] = []
+        self.last_step = 0
+        self._stepped_batches = 0  # the number of batches in the current round's completed steps
+
+    @property
+    def outer(self) -> OuterSteps:
+        """The slow weights and the outer optimizer."""
+        return self.replica.outer
+
+    @property
+    def run(self) -> str:
+        """The identity of the run: the digest of its first quorum. Empty until that quorum has happened."""
+        return run_of(self.history)
+
+    @property
+    def quorums(self) -> int:
+        """The number of quorums that this state includes."""
+        return first_number(self.history) + len(self.history)
+
+    @property
+    def has_finished(self) -> bool:
+        """Whether the run has reached its last step."""
+        return 0 < self.last_step <= self.position.step
+
+    # Progress
+
+    def begin_at(self, step: int) -> None:
+        """Set the step at which the run begins, unless this site joins a run that has begun."""
+        self.position.earlier_steps = step
+
+    def end_at(self, step: int) -> None:
+        """Set `last_step`."""
+        self.last_step = step
+
+    def count_step(self) -> None:
+        """Count a local step."""
+        self.position.local_steps += 1
+        self._stepped_batches = self.position.used_batches
+
+    def advance_schedulers(self, steps: int) -> None:
+        """Step the learning-rate schedulers without training."""
+        advance_schedulers(self.objects, self.position.step, steps)
+
+    def end_local_steps(self, steps: int) -> None:
+        """Close a round in which the fastest site has taken `steps` steps."""
+        self.advance_schedulers(steps - self.position.local_steps)
+        self.position.earlier_steps += steps
+        self.position.local_steps = 0
+        self.position.used_batches = 0
+        self._stepped_batches = 0
+
+    def begin_exchange(self, averaging: Averaging) -> None:
+        """Begin the next outer step. Without an overlap, it is complete when this method returns."""
+        self.position.rounds += 1
+        self.outer.averaging = averaging
+        self.outer.after(self.position.rounds * self.outer.pace, self.replica.stacks())
+
+    def record(self, quorum: Quorum, earlier_events: list[tuple[str, str]]) -> Entry:
+        """Add a quorum to the history, and return its entry."""
+        events = earlier_events + quorum.events(list(self.shares.dealt))
+        position = self.position
+        entry = Entry(
+            time=time.time(), round=position.rounds, step=position.step, events=events, reports=quorum.reports
+        )
+        self.history.append(entry.model_dump_json(exclude_defaults=True) + "\n")
+        return entry
+
+    # Saving and loading
+
+    def books(self) -> dict[str, Any]:
+        """Return the run's bookkeeping: batch assignments, progress, log, and the indices of unfrozen parameters."""
+        # Gradients that are only accumulated are not saved, so their batches do not count as used.
+        position = replace(self.position, used_batches=min(self.position.used_batches, self._stepped_batches))
+        return {
+            "shares": asdict(self.shares),
+            "position": list(astuple(position)),
+            "history": self.history,
+            "unfrozen": self.replica.unfrozen,
+        }
+
+    def _load_books(self, saved: dict[str, Any]) -> None:
+        data = self.position.data
+        self.position = Position(*saved["position"])
+        self.position.data = self.position.data or data
+        self._stepped_batches = self.position.used_batches
+        self.shares = Shares(**deepcopy(saved["shares"]))
+        self.history = list(saved["history"])
+
+    def saved(self) -> dict[str, Any]:
+        """Return the whole state except the frozen parameters. The tensors are not copied."""
+        return self.books() | {
+            "model": self.replica.values(),
+            "extra": self.replica.extra_states(),
+            "outer": self.outer.state_dict(copy=False),
+            "state": [one.state_dict() for one in self.objects],
+        }
+
+    def load(self, saved: dict[str, Any]) -> None:
+        """Restore the training state from the result of `saved`."""
+        self.replica.unfreeze(saved["unfrozen"])
+        self.replica.put(saved["model"])
+        self.replica.load_extra_states(saved["extra"])
+        self.outer.load_state_dict(saved["outer"])
+        for one, state in zip(self.objects, saved["state"], strict=True):
+            one.load_state_dict(state)
+        self.advance_schedulers(0)
+        self._load_books(saved)
+
+    @torch.no_grad()
+    def catch_up(self, missed: Iterable[Averaging], update: dict[str, Any]) -> None:
+        """Repeat the rounds that were `missed` during a download, and load the donor's `update` of the rest."""
+        outer = self.outer
+        stacks = self.replica.stacks()
+        outer.finish(stacks)
+        for averaging in missed:
+            self.begin_exchange(averaging)
+            outer.finish(stacks)
+        for error in outer.errors:
+            error.zero_()
+        if update["slow"] is not None:  # this resets the outer momentum, which belongs to the older weights
+            outer.follow(update["slow"])
+        outer.wait_for_device()
+        self.replica.put([*outer.slow, *update["buffers"]])
+        self.replica.load_extra_states(update["extra"])
+        self._load_books(update)
+        outer.rounds = self.position.rounds

@@ -1,0 +1,1 @@
+"""Tensors between sites: their encoding, a site's offers, and their download."""

@@ -1,0 +1,157 @@
+"""Select the parameters and buffers of a model that are mixed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from inspect import getgeneratorlocals, isgenerator
+from itertools import chain, zip_longest
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from topokit.errors import InputError
+from topokit_trainer.common import torch_private
+from topokit_trainer.common.parameters.rows import local_part
+
+# What DDP, torch.compile and activation checkpointing insert into the names of a model's tensors.
+WRAPPERS = frozenset({"module", "_orig_mod", "_checkpoint_wrapped_module"})
+
+
+class ModelTensors:
+    """The parameters and buffers that ranks keep in sync. Tensors that DistributedDataParallel ignores are excluded.
+
+    Attributes
+    ----------
+    model : nn.Module or None
+        The model, or None if only parameters were passed.
+    owner : nn.Module or None
+        The model, or the module whose ``parameters()`` were passed, if that module can be identified.
+    given : list of nn.Parameter
+        All parameters that were passed.
+    parameters : list of nn.Parameter
+        The synchronized parameters, both trainable and frozen, without duplicates.
+    frozen : list of nn.Parameter
+        The synchronized parameters that were frozen when this object was created.
+    device : torch.device
+        The device of the first synchronized parameter.
+
+    Examples
+    --------
+    >>> model = nn.Linear(4, 2)
+    >>> model._ddp_params_and_buffers_to_ignore = ["bias"]
+    >>> [tuple(parameter.shape) for parameter in ModelTensors(model).parameters]
+    [(2, 4)]
+    """
+
+    def __init__(self, given: nn.Module | Iterable[nn.Parameter]) -> None:
+        self.model = given if isinstance(given, nn.Module) else None
+        self.owner = _owner_of(given)
+        modules = [] if self.owner is None else self.owner.modules()
+        self._sharded: list[Any] = [module for module in modules if _is_fsdp(module)]
+        self.reshard()  # otherwise model.parameters() may return FSDP's temporary unsharded copies
+        self.given = _parameters_of(given)
+        self.parameters: list[nn.Parameter] = self._common(self.given)
+        self.frozen = [parameter for parameter in self.parameters if not parameter.requires_grad]
+        self.device = local_part(self.parameters[0]).device if self.parameters else torch.device("cpu")
+
+    def _common(self, tensors: Iterable[Any]) -> list[Any]:
+        own = set() if self.owner is None else _ignored_tensors(self.owner)
+        return [x for x in dict.fromkeys(tensors) if x not in own and not torch_private.is_ignored_by_ddp(x)]
+
+    def buffers(self) -> list[Tensor]:
+        """Return the model's current buffers. Modules may replace their buffers at any time."""
+        return [] if self.model is None else self._common(self.model.buffers())
+
+    def named_parameters(self) -> dict[str, nn.Parameter]:
+        """Return `parameters` by their names without wrappers, or by their numbers if the model is unknown."""
+        self.reshard()
+        names = {} if self.owner is None else {p: name for name, p in self.owner.named_parameters()}
+        return _by_short_name({names.get(p, f"number {k}"): p for k, p in enumerate(self.parameters)})
+
+    def named_buffers(self, *, saved: bool) -> dict[str, Tensor]:
+        """Return the buffers that the model's ``state_dict`` has if `saved` is set, and otherwise the other buffers."""
+        if self.model is None:
+            return {}
+        common = set(self.buffers())
+        persistent = {x for module in self.model.modules() for x in torch_private.persistent_buffers(module)}
+        named = self.model.named_buffers()
+        return _by_short_name({name: x for name, x in named if x in common and (x in persistent) == saved})
+
+    def buffers_left_out(self) -> list[Tensor]:
+        """Return the buffers that would be mixed if the model had been passed instead of its ``parameters()``."""
+        if self.model is not None or self.owner is None:
+            return []
+        return self._common(self.owner.buffers())
+
+    def reshard(self) -> None:
+        """Make FSDP2 drop its gathered parameters; call this whenever the shards are changed.
+
+        After a forward pass without a backward pass, FSDP2 keeps the gathered parameters and would reuse them.
+        """
+        for module in self._sharded:
+            module.reshard()
+
+    def require_same(self) -> None:
+        """Raise `InputError` if the model's parameters have been replaced."""
+        if self.model is None:
+            return
+        if any(hasattr(parameter, "to_local") for parameter in self.given):
+            return  # FSDP changes the parameters of a module around each forward pass
+        if not all(now is then for now, then in zip_longest(self.model.parameters(), self.given)):
+            raise InputError(
+                "the model's parameters were replaced after the mixer was created; create the mixer after any such "
+                "change (a new layer, fully_shard, load_state_dict with assign=True), and before the optimizer"
+            )
+
+
+def unwrapped(name: str) -> str:
+    """Return the name that a module or tensor has in the model without `WRAPPERS`.
+
+    Examples
+    --------
+    >>> unwrapped("_orig_mod.module.head.weight")
+    'head.weight'
+    """
+    return ".".join(part for part in name.split(".") if part not in WRAPPERS)
+
+
+def _by_short_name(named: dict[str, Any]) -> dict[str, Any]:
+    short = {unwrapped(name): tensor for name, tensor in named.items()}
+    return short if len(short) == len(named) else named  # a user's own submodule may be called "module"
+
+
+def _is_fsdp(module: nn.Module) -> bool:
+    # Compare class names instead of using isinstance, because importing FSDP takes a second.
+    return any(kind.__name__ == "FSDPModule" for kind in type(module).__mro__)
+
+
+def _owner_of(given: Any) -> nn.Module | None:
+    if isinstance(given, nn.Module):
+        return given
+    if isgenerator(given) and given.gi_code is nn.Module.parameters.__code__:
+        return getgeneratorlocals(given).get("self")
+    return None
+
+
+def _parameters_of(given: Any) -> list[nn.Parameter]:
+    if isinstance(given, nn.Module):
+        return list(given.parameters())
+    parameters = list(given) if isinstance(given, Iterable) else [given]
+    for parameter in parameters:
+        if not isinstance(parameter, nn.Parameter):
+            raise InputError(
+                f"the first argument must be the model, or its parameters(); got {type(parameter).__name__}"
+            )
+    return parameters
+
+
+def _ignored_tensors(model: nn.Module) -> set[Tensor]:
+    """Return the tensors that the model, or any of its submodules, tells DistributedDataParallel to ignore."""
+    found: set[Tensor] = set()
+    for module in model.modules():
+        names = {name.removeprefix(".") for name in torch_private.names_ignored_by_ddp(module)}
+        if names:
+            named = chain(module.named_parameters(remove_duplicate=False), module.named_buffers(remove_duplicate=False))
+            found.update(tensor for name, tensor in named if name in names)
+    return found

@@ -1,0 +1,112 @@
+"""The training algorithms. `make_algorithm` builds an algorithm, and `algorithm_for` picks a schedule's default."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from inspect import signature
+from typing import cast
+
+from topokit.errors import InputError
+from topokit.own_code import import_object
+from topokit.schedule import Schedule
+from topokit_trainer.runner.algorithms.algorithm import (
+    Algorithm,
+    refuse_closures,
+    require_mean_preserving,
+    require_one_state,
+    require_rounds,
+)
+from topokit_trainer.runner.algorithms.momentum import OuterMomentum
+from topokit_trainer.runner.catalog import ALGORITHMS
+from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.option_values import parse_algorithm
+
+__all__ = [
+    "Algorithm",
+    "algorithm_for",
+    "make_algorithm",
+    "refuse_closures",
+    "require_mean_preserving",
+    "require_one_state",
+    "require_rounds",
+]
+
+
+def algorithm_for(schedule: Schedule) -> str:
+    """Return the name of the default algorithm for a schedule, based on its kind and its matrices' row and column sums.
+
+    Examples
+    --------
+    >>> from topokit.designer import design
+    >>> [algorithm_for(design(name, 6)) for name in ("ring", "ceca-2p", "tree-push-pull", "pairwise")]
+    ['dsgd', 'ceca', 'push-pull', 'async-gossip']
+    """
+    if schedule.kind == "pairwise":
+        return "async-gossip"
+    if schedule.kind == "teleport":
+        return "teleportation"
+    if schedule.kind == "trees":
+        return "local-sgd"
+    if schedule.mixing == "push-pull":
+        return "push-pull"
+    if schedule.copies == 2:
+        return "ceca"
+    return "push-sum" if schedule.mixing == "column-stochastic" else "dsgd"
+
+
+def with_algorithm(config: TrainConfig, schedule: Schedule) -> TrainConfig:
+    """Return the configuration with the algorithm ``auto`` replaced by the default for the schedule."""
+    return replace(config, algorithm=algorithm_for(schedule)) if config.algorithm == "auto" else config
+
+
+def make_algorithm(config: TrainConfig) -> Algorithm:
+    """Build the configured algorithm: a built-in one, or a user-defined class.
+
+    Raises
+    ------
+    InputError
+        If the class does not exist, or does not accept the settings.
+
+    Examples
+    --------
+    >>> make_algorithm(TrainConfig(algorithm="dsgd", order="awc", local_steps=4)).local_steps
+    4
+    """
+    config = config.canonical()
+    if config.algorithm in ALGORITHMS:
+        made = import_object(f"{__name__}.{ALGORITHMS[config.algorithm].home}", "--algorithm")
+    else:
+        made = _checked_class(config)
+    algorithm: Algorithm = made.of(config)
+    if config.outer_every == 0:
+        return algorithm
+    lr, momentum = config.outer_constants()
+    assert lr is not None  # `canonical` sets both if --outer-every is used
+    assert momentum is not None
+    return cast(Algorithm, OuterMomentum(algorithm, config.outer_every, momentum, lr))
+
+
+def own_class(algorithm: str) -> type[Algorithm]:
+    """Import the class that ``--algorithm package.module:Class`` names."""
+    path, _ = parse_algorithm(algorithm)
+    made = import_object(path, "--algorithm")
+    if not isinstance(made, type) or not issubclass(made, Algorithm):
+        raise InputError(f"--algorithm {path} must be a class derived from {__name__}.Algorithm, not {made!r}")
+    if unwritten := sorted(getattr(made, "__abstractmethods__", ())):
+        raise InputError(f"--algorithm {path} is abstract: it must implement {' and '.join(unwritten)}")
+    return made
+
+
+def _checked_class(config: TrainConfig) -> type[Algorithm]:
+    """Import the user's class, and check that it accepts the settings of this run."""
+    path, given = parse_algorithm(config.algorithm)
+    made = own_class(config.algorithm)
+    config.refuse_ignored(made.options)
+    parameters = [p for p in signature(made).parameters.values() if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]
+    own = {p.name: p.default is p.empty for p in parameters if p.name not in made.options}
+    unknown = [name for name in given if name not in own]
+    missing = [name for name, needed in own.items() if needed and name not in given]
+    if unknown or missing:
+        fault = f"has no setting {unknown[0]!r}" if unknown else f"needs a value for {missing[0]!r}"
+        raise InputError(f"--algorithm {path} {fault}; its settings are: {', '.join(own) or 'none'}")
+    return made

@@ -1,0 +1,127 @@
+"""All-reduce SGD, the baseline: every node takes the same step, with the mean of all gradients.
+
+DistributedDataParallel averages the gradients in buckets while the backward pass is still running. Most training runs
+use this all-reduce, so it is the baseline for the other algorithms.
+"""
+
+from __future__ import annotations
+
+import copy
+import random
+import warnings
+import weakref
+
+import torch
+from torch import Tensor, fx, nn
+from torch.nn.parallel import DistributedDataParallel
+
+from topokit.schedule import Schedule
+from topokit_trainer.common.torch_private import set_names_ignored_by_ddp
+from topokit_trainer.runner.algorithms.algorithm import Configured, refuse_closures
+from topokit_trainer.runner.local.gradients import LoopGradients
+from topokit_trainer.runner.local.optimizers import NodeOptimizer
+from topokit_trainer.runner.local.pace import speeds_of
+from topokit_trainer.runner.nodes import Nodes
+
+
+class ReducedGradients(LoopGradients):
+    """A gradient engine for one node per rank, which returns the mean gradient over all ranks.
+
+    Creating it (which runs a trial batch) and calling it are collective operations: all ranks must do so together.
+    """
+
+    def __init__(self, nodes: Nodes, step: int) -> None:
+        assert isinstance(nodes.engine, LoopGradients)
+        super().__init__(nodes.stacks, nodes.engine.loss, nodes.engine.random_key)
+        inputs, targets = nodes.batches(step)
+        here = self._reaches_all(inputs[0], targets[0])
+        # A parameter may be unused on some ranks only, and all ranks must still wait for the same messages.
+        everywhere = all(nodes.world.gather(here))
+        module = self.stacks.modules[0]
+        # Each node keeps its own BatchNorm statistics, as in the other algorithms.
+        left_alone = [name for name, _ in module.named_buffers(remove_duplicate=False)]
+        parameters = dict(module.named_parameters())
+        trained = {id(parameters[slot.name]) for slot in self.stacks.slots}
+        for name, parameter in module.named_parameters(remove_duplicate=False):
+            if id(parameter) not in trained:
+                left_alone += [name, f".{name}"]  # DDP looks up top-level parameters as both "name" and ".name"
+        set_names_ignored_by_ddp(module, left_alone)
+        self.wrapper = DistributedDataParallel(
+            module,
+            init_sync=False,  # each node keeps its own initial weights
+            find_unused_parameters=not everywhere,
+            gradient_as_bucket_view=False,  # the gradients must remain views of the gradient stacks
+        )
+        # Dropping the last reference to a process group joins its threads. DDP's reducer would do that while holding
+        # the GIL, and deadlock with a thread that needs the GIL. The group's Python object releases the GIL first, so
+        # keep that object alive for longer than the reducer.
+        weakref.finalize(self.wrapper.reducer, lambda group: None, self.wrapper.process_group)
+        if everywhere:
+            # DDP rebuilds its buckets after the first backward pass, which changes the order of summation. Run that
+            # pass now, so that a resumed run gives the same bits as an uninterrupted one.
+            buffers = {name: buffer.clone() for name, buffer in self.stacks.buffers.items()}
+            self(inputs, targets, step)
+            for name, buffer in buffers.items():
+                self.stacks.buffers[name].copy_(buffer)
+
+    def _reaches_all(self, x: Tensor, y: Tensor) -> bool:
+        """Return whether every batch is known to produce a gradient for every parameter."""
+        model = copy.deepcopy(self.stacks.template)
+        parameters = dict(model.named_parameters())
+        trained = [parameters[slot.name] for slot in self.stacks.slots]
+        with torch.random.fork_rng(devices=[y.device] if y.is_cuda else []):
+            if not _has_static_graph(model):
+                return False
+            with torch.enable_grad():
+                gradients = torch.autograd.grad(self.loss(model(x), y), trained, allow_unused=True)
+        return all(gradient is not None for gradient in gradients)
+
+
+def _has_static_graph(model: nn.Module) -> bool:
+    """Return whether the model's control flow depends neither on the data nor on random numbers."""
+    drawn = torch.get_rng_state(), random.getstate()
+    try:
+        with warnings.catch_warnings(action="ignore"):
+            fx.symbolic_trace(model)  # fails if the control flow depends on the data; layers are not run
+        # Random numbers drawn during tracing could affect the control flow.
+        return torch.equal(torch.get_rng_state(), drawn[0]) and random.getstate() == drawn[1]
+    except Exception:  # a model can raise anything when it gets proxies instead of tensors
+        return False
+    finally:
+        random.setstate(drawn[1])
+
+
+def reducible(nodes: Nodes) -> bool:
+    """Return whether DDP can be used: one node per rank, dense gradients, and no firewall between ranks."""
+    sparse = any(getattr(m, "sparse", False) for m in nodes.stacks.template.modules())
+    alone = nodes.stacks.rows == 1 and nodes.world.size == nodes.schedule.nodes > 1
+    return alone and isinstance(nodes.engine, LoopGradients) and not sparse and nodes.world.firewalled is None
+
+
+class GradientAllReduce(Configured):
+    """Synchronous data-parallel SGD. With one node per rank, it uses DistributedDataParallel."""
+
+    name = "all-reduce"
+    reduced: ReducedGradients | None = None
+
+    def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
+        """Accept any schedule, and any optimizer that needs no closure."""
+        refuse_closures(optimizer, self.name)
+
+    def rounds(self, steps: int) -> int:
+        """Return 0, since there are no gossip rounds."""
+        return 0
+
+    def step(self, nodes: Nodes, step: int) -> None:
+        """Compute the gradients, average them over all nodes, and step the optimizer."""
+        # A simulated straggler cannot use DDP: its slowdown would also stretch the wait inside the backward pass.
+        if self.reduced is None and reducible(nodes) and speeds_of(self.config.speeds, nodes.schedule.nodes).min() == 1:
+            self.reduced = ReducedGradients(nodes, step)
+        if self.reduced is not None:
+            nodes.losses += self.reduced(*nodes.batches(step), step)
+        else:
+            nodes.compute_gradients(step)
+            for gradient in nodes.stacks.gradients:
+                gradient.copy_(nodes.world.sum(gradient.sum(0)) / nodes.living)
+        nodes.count_all_reduce()
+        nodes.apply_gradients()

@@ -1,0 +1,206 @@
+"""Asynchronous gossip with a simulated clock, optionally with A²CiD². Each node runs at its own speed.
+
+Node i computes gradients at the ticks of a Poisson clock whose rate is its speed. Neighbours i and j average at the
+ticks of another clock, whose rate is that of their edge. The unit of time is one gradient at speed 1. With u the update
+direction of the node's optimizer and gamma the learning rate,
+
+    gradient of i       x_i <- x_i - gamma u(x_i)
+    averaging of i, j   x_i, x_j <- (x_i + x_j) / 2
+
+With acceleration (A²CiD²), every node has a second copy of its parameters; `pairwise.dynamics` has the equations. Each
+node has its own optimizer state, which is never averaged.
+
+One trainer step is one unit of time. The learning rate is the same for all nodes, and changes after each unit. A node
+uses the next batch of its own data for each gradient. At the end of each unit, both copies are brought up to date, and
+that state is evaluated and saved. The averaged model is the mean of the first copies.
+
+Events on disjoint nodes commute, so they are grouped into waves (`pairwise.events`), and the
+gradients of a wave are computed together. The random draws depend neither on this grouping nor on the number of ranks.
+Pairs that span two ranks exchange their parameters.
+
+S. Boyd, A. Ghosh, B. Prabhakar, D. Shah, Randomized gossip algorithms, IEEE Transactions on Information Theory 52(6),
+2006.
+A. Nabli, E. Belilovsky, E. Oyallon, A²CiD²: Accelerating asynchronous communication in decentralized deep learning,
+NeurIPS 2023.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import nan
+from typing import cast
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from topokit.errors import InputError
+from topokit.kinds import Pairwise
+from topokit.matrix import IntArray
+from topokit.schedule import Schedule
+from topokit_trainer.common.mixing.rounds import Route
+from topokit_trainer.common.outer import OuterStep
+from topokit_trainer.runner.algorithms.algorithm import Configured, refuse_closures
+from topokit_trainer.runner.algorithms.pairwise.dynamics import Pair, dynamics_of
+from topokit_trainer.runner.algorithms.pairwise.events import Clocks, Events, waves
+from topokit_trainer.runner.algorithms.pairwise.row_optimizer import advance, row_optimizer
+from topokit_trainer.runner.local.optimizers import NodeOptimizer
+from topokit_trainer.runner.local.pace import speeds_of
+from topokit_trainer.runner.nodes import Nodes
+
+GRADIENTS, AVERAGINGS = 0, 1  # the columns of `tally`, which counts these events for each local node
+
+
+class AsyncGossip(Configured):
+    """Asynchronous gossip on a pairwise schedule. Real-clock runs also use its rates and equations."""
+
+    name = "asynchronous gossip"
+    # Whether a node averages after each gradient (AD-PSGD), instead of at the ticks of its edges' clocks.
+    partners = False
+    outer_step: OuterStep | None = None
+
+    def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
+        """Reject schedules that are not pairwise, speeds for unknown nodes, and optimizers that need a closure."""
+        if not isinstance(schedule.rule, Pairwise):
+            raise InputError(
+                f"{self.name} runs pairwise schedules; {schedule.name} is a {schedule.kind} schedule (design one with "
+                "--topology pairwise)"
+            )
+        refuse_closures(optimizer, self.name)
+        speeds = speeds_of(self.config.speeds, schedule.nodes)
+        self.clocks = Clocks(schedule.rule, speeds, self.config.seed, self.partners, self.local_steps)
+        self.dynamics = dynamics_of(schedule, self.config.acid, self.local_steps)
+
+    def activity(self, schedule: Schedule) -> float:
+        """Return the mean number of gradients per node and unit of time."""
+        return float(self.clocks.speeds.mean())
+
+    def prepare(self, nodes: Nodes, step: int) -> None:
+        """Create an optimizer that steps nodes individually, A²CiD²'s second parameter copies, and event counters."""
+        if self.config.clock == "real":
+            raise InputError(
+                f"--clock real needs one process per node (--processes {nodes.schedule.nodes}); in a single process, "
+                "use --clock simulated"
+                if nodes.world.size == 1
+                else "Trainer only simulates the clock; for --clock real, use topokit_trainer.train or topokit train"
+            )
+        self.nodes, stacks = nodes, nodes.parameters
+        self.optimizer = nodes.optimizer = row_optimizer(nodes.stacks, nodes.optimizer)
+        rows = range(nodes.stacks.rows)
+        leads, scales = [], torch.ones((len(rows), 1), dtype=torch.float64)
+        if self.dynamics.accelerated:
+            leads = nodes.keep_zeros("lead")
+            nodes.keep("scale", [scales])
+        self.pairs = [
+            Pair(self.dynamics, [x[row] for x in stacks], [lead[row] for lead in leads], scales.numpy()[row])
+            for row in rows
+        ]
+        (tally,) = nodes.keep("tally", [torch.zeros((len(rows), 2), dtype=torch.int64)])
+        self.tally = tally.numpy()  # a NumPy view of the tensor that checkpoints save
+        # For each node, the time within the current step up to which its two parameter copies have been mixed.
+        self.mixed = np.zeros(len(rows))
+
+    def notes(self) -> list[str]:
+        """Return notes on the clock and the constants of A²CiD²."""
+        lines = ["the clock is simulated: a step is one unit of time, in which a node of speed 1 computes one gradient"]
+        eta, alpha_tilde = self.dynamics.eta, self.dynamics.alpha_tilde
+        if self.dynamics.accelerated:
+            chi1, chi2 = alpha_tilde / eta, 1 / (4 * alpha_tilde * eta)  # inverts the formulas for eta and alpha~
+            lines.append(f"A2CiD2: eta {eta:.6g}, alpha~ {alpha_tilde:.6g}, from chi_1 {chi1:.6g} and chi_2 {chi2:.6g}")
+            if alpha_tilde < 0.5 * (1 + 1e-6):
+                lines.append("chi_1 and chi_2 are equal here: A2CiD2 has nothing to gain on this graph")
+        elif not self.partners:
+            chi1, chi2 = self.nodes.schedule.claims.chi1 or nan, self.nodes.schedule.claims.chi2 or nan
+            lines.append(f"no acceleration: eta 0, alpha~ 0.5; chi_1 is {chi1:.6g} and chi_2 {chi2:.6g}")
+        return lines
+
+    def step(self, nodes: Nodes, step: int) -> None:
+        """Process all events between the times ``step`` and ``step + 1``."""
+        events = self.clocks.events(step)
+        self.mixed[:] = 0
+        for wave in waves(events, nodes.schedule.nodes):
+            if wave.averagings:
+                self._average(nodes, wave)
+            else:
+                self._gradients(nodes, wave)
+        self._mix(range(len(self.pairs)), [1.0] * len(self.pairs))
+        nodes.count_messages(2 * events.averagings, nodes.parameters)
+        advance(nodes.optimizer)
+
+    def rounds(self, steps: int) -> int:
+        """Return the total number of pairwise averagings so far; each counts as one round."""
+        return int(self._totals()[AVERAGINGS]) // 2
+
+    def figures(self) -> dict[str, float]:
+        """Return the gradients per node, and the averagings per gradient."""
+        gradients, averagings = self._totals().tolist()
+        return {
+            "gradients": gradients / self.nodes.schedule.nodes,
+            "averagings_per_gradient": averagings / gradients if gradients else nan,
+        }
+
+    def _totals(self) -> IntArray:
+        totals: IntArray = np.sum(self.nodes.world.gather(self.tally.sum(axis=0)), axis=0)
+        return totals
+
+    def _mix(self, rows: Sequence[int], times: Sequence[float]) -> None:
+        """Mix the two A²CiD² copies of each node in `rows`, up to that node's time within the current step."""
+        for row, time in zip(rows, times, strict=True):
+            self.pairs[row].mix(time - float(self.mixed[row]))
+            self.mixed[row] = time
+
+    def _gradients(self, nodes: Nodes, wave: Events) -> None:
+        """Take this rank's gradient steps in a wave, which is a group of events on disjoint nodes."""
+        rows = wave.node - nodes.batches.local.start
+        here = (rows >= 0) & (rows < len(self.pairs))
+        if here.any():
+            chosen = rows[here].tolist()
+            self._mix(chosen, wave.times[here].tolist())
+            self._descend(nodes, chosen)
+
+    def _descend(self, nodes: Nodes, rows: list[int]) -> None:
+        """Compute and apply gradients at the present parameters."""
+        self._compute(nodes, rows)
+        self._apply(nodes, rows)
+
+    def _compute(self, nodes: Nodes, rows: list[int]) -> None:
+        """Compute and store the gradients of the nodes in `rows`, each on its own next batch."""
+        numbers = self.tally[rows, GRADIENTS].tolist()
+        inputs, targets = nodes.batches.of([nodes.batches.local[row] for row in rows], numbers)
+        nodes.losses += nodes.engine.some(rows, inputs, targets, numbers)
+        for row in rows:
+            nodes.clip_gradients(slice(row, row + 1))
+
+    def _apply(self, nodes: Nodes, rows: list[int]) -> None:
+        """Step the optimizer with the stored gradients. A²CiD²'s second copy moves by the same amount."""
+        self.optimizer.step_rows(rows)
+        self.tally[rows, GRADIENTS] += 1
+
+    @torch.no_grad()
+    def _average(self, nodes: Nodes, wave: Events) -> None:
+        """Average each pair of nodes in a wave. Each node first mixes its two copies up to the time of its event."""
+        share, first, rank = len(self.pairs), nodes.batches.local.start, nodes.world.rank
+        inside: list[tuple[int, int]] = []
+        across: dict[int, list[tuple[int, int]]] = {}  # for each other rank: pairs of (local row, row on that rank)
+        for time, i, j in zip(wave.times.tolist(), wave.node.tolist(), wave.partner.tolist(), strict=True):
+            here = [node - first for node in (i, j) if node // share == rank]
+            self._mix(here, [time] * len(here))
+            self.tally[here, AVERAGINGS] += 1
+            if len(here) == 2:
+                inside.append((here[0], here[1]))
+            elif here:
+                other = j if i - first == here[0] else i
+                across.setdefault(other // share, []).append((here[0], other % share))
+        # Both ranks go through the pairs in the order of the wave.
+        sends, receives = (
+            {peer: np.array([pair[side] for pair in pairs]) for peer, pairs in across.items()} for side in (0, 1)
+        )
+        messages = nodes.exchange.start([(Route(sends, receives), nodes.parameters)]) if across else None
+        for a, b in inside:
+            differences = [x - y for x, y in zip(self.pairs[a].x, self.pairs[b].x, strict=True)]
+            self.pairs[a].average(differences)
+            self.pairs[b].average(differences, sign=-1)
+        if messages is not None:
+            received = cast(list[Tensor], messages.wait())
+            for k, row in enumerate(row for _, pairs in sorted(across.items()) for row, _ in pairs):
+                self.pairs[row].average([x - rows[k] for x, rows in zip(self.pairs[row].x, received, strict=True)])

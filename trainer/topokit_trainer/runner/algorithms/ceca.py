@@ -1,0 +1,101 @@
+"""DSGD-CECA: exact averaging for any n in ceil(log2 n) rounds, with one message per node and two model copies.
+
+Node i stores x_i (copy 0) and x^_i (copy 1). A round computes the gradients at the copy that it sends, z = x or z = x^,
+applies them to both copies, and mixes the 2 n rows with the round's matrix W:
+
+    (x, x^)+ = W (x - eta u(z), x^ - eta u(z))
+
+u is the optimizer's update direction. Both copies share one optimizer state, and weight decay is computed from z. x^
+starts as a copy of x.
+
+The rows of W sum to one, but its columns need not. A round preserves each copy's mean over the nodes. The two means are
+always equal, and only the mean of the updates -eta u moves them. Without gradients, copy 0 of every node equals the
+initial mean after each period.
+
+L. Ding, K. Jin, B. Ying, K. Yuan, W. Yin, DSGD-CECA: Decentralized SGD with communication-optimal exact consensus
+algorithm, ICML 2023.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+import torch
+
+from topokit.errors import InputError
+from topokit.matrix import MixingMatrix
+from topokit.schedule import Schedule
+from topokit_trainer.runner.algorithms.algorithm import Algorithm
+from topokit_trainer.runner.local.optimizers import NodeOptimizer
+from topokit_trainer.runner.nodes import Nodes
+
+
+class Ceca(Algorithm):
+    """DSGD-CECA: decentralized SGD with two model copies per node, x and x^.
+
+    A step is ``(x, x^)+ = W (x - eta u(z), x^ - eta u(z))``, where z is the copy that the round sends, and u is the
+    optimizer's update direction.
+    """
+
+    name = "DSGD-CECA"
+
+    def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
+        """Require cyclic, row-stochastic rounds on two copies, which preserve each copy's mean over the nodes."""
+        found = (schedule.kind, schedule.copies, schedule.mixing)
+        if found != ("cyclic", 2, "row-stochastic"):
+            copies = "one copy" if schedule.copies == 1 else f"{schedule.copies} copies"
+            raise InputError(
+                f"{self.name} needs a cyclic, row-stochastic schedule with two copies per node, such as the topology "
+                f"'ceca-2p'; {schedule.name} is {schedule.kind} and {schedule.mixing}, with {copies} per node"
+            )
+        for t, matrix in enumerate(schedule.rounds):
+            _require_even(matrix, f"round {t} of {schedule.name}")
+
+    def copies(self, schedule: Schedule) -> int:
+        """Return 2, the number of model copies per node."""
+        return 2
+
+    def prepare(self, nodes: Nodes, step: int) -> None:
+        """Initialize copy 1 from copy 0, and determine which copy each round sends."""
+        self._below = nodes.keep("copy 1", [wide[nodes.stacks.rows :] for wide in nodes.stacks.wide])
+        for x, below in zip(nodes.parameters, self._below, strict=True):
+            below.copy_(x)
+        self._sent = [sent_copy(matrix) for matrix in nodes.schedule.rounds]
+
+    def step(self, nodes: Nodes, step: int) -> None:
+        """Step the optimizer on the copy that is sent, apply the same change to the other copy, and mix."""
+        sent, pairs = self._sent[step % len(self._sent)], list(zip(nodes.parameters, self._below, strict=True))
+        kept = [x.clone() for x, _ in pairs]
+        if sent == 1:
+            for x, below in pairs:
+                x.copy_(below)
+        nodes.descend(step)
+        for (x, below), before in zip(pairs, kept, strict=True):
+            if sent == 0:
+                below.add_(torch.sub(x, before, out=before))
+            else:
+                below.add_(x.sub_(below))  # x now holds the optimizer's change
+                x.add_(before)
+        nodes.combine((nodes.plans(step), nodes.stacks.wide))
+
+
+def sent_copy(matrix: MixingMatrix) -> int:
+    """Return which copy (0 or 1) the nodes send in a round. Return 0 if they send both copies or neither."""
+    n = matrix.nodes // 2
+    travels = (matrix.target % n != matrix.source % n) & (matrix.weight != 0)
+    return int(set((matrix.source[travels] // n).tolist()) == {1})
+
+
+def _require_even(matrix: MixingMatrix, where: str) -> None:
+    """Raise `InputError` unless all nodes have the same weight in each copy's mean after the round."""
+    n = matrix.nodes // 2
+    place = matrix.target // n * matrix.nodes + matrix.source
+    counts = np.bincount(place, weights=matrix.weight, minlength=4 * n).reshape(2, 2, n) / n
+    # The tolerance that schedules use for sums of weights.
+    off = np.argwhere(np.abs(counts - counts[:, :, :1]) > 1e-9 / n)
+    if off.size:
+        into, copy, node = off[0].tolist()
+        here, first = counts[into, copy, node], counts[into, copy, 0]
+        raise InputError(
+            f"{Ceca.name} needs rounds that weight all nodes equally; in {where}, copy {copy} of node {node} has a "
+            f"share of {here:.3g} in the new mean of copy {into}, but the same copy of node 0 has {first:.3g}"
+        )

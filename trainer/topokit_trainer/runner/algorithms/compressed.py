@@ -1,0 +1,145 @@
+"""CHOCO-SGD, SPARQ-SGD and SQuARM-SGD: D-SGD whose messages are compressed, and may be skipped.
+
+x_i is the model of node i, and hat x_i is its public estimate: the approximation of x_i that its neighbours hold. Every
+node takes H optimizer steps, from x_i to x_i^half. Then, with the threshold c_t, the learning rate eta, the compressor
+C and the consensus step size gamma,
+
+    q_i = C(x_i^half - hat x_i) if ||x_i^half - hat x_i||^2 > c_t eta^2, else nothing
+    hat x_j += q_j             for all neighbours j and for i itself
+    x_i = x_i^half + gamma sum_j w_ij (hat x_j - hat x_i)
+
+SQuARM-SGD is this update with Nesterov momentum, and SPARQ-SGD has no momentum. CHOCO-SGD has H = 1 and no trigger;
+here it updates the public estimates before mixing them, as SPARQ-SGD does. Only the gradients change the mean of the
+x_i, whatever the compressor. The public estimates start at the initial model.
+
+If the mixing matrix changes between rounds, a node keeps one public estimate per channel
+(`topokit_trainer.common.averaging.channels`).
+
+A. Koloskova, S. Stich, M. Jaggi, Decentralized stochastic optimization and gossip algorithms with compressed
+communication, ICML 2019 (CHOCO-SGD).
+N. Singh, D. Data, J. George, S. Diggavi, SPARQ-SGD: event-triggered and compressed communication in decentralized
+optimization, arXiv:1910.14280.
+N. Singh, D. Data, J. George, S. Diggavi, SQuARM-SGD: communication-efficient momentum SGD for decentralized
+optimization, IEEE JSAIT 2021, arXiv:2005.07041.
+"""
+
+from __future__ import annotations
+
+import torch
+
+from topokit.errors import InputError
+from topokit.schedule import Schedule
+from topokit_trainer.common.averaging.channels import ChannelPlans, require_channels
+from topokit_trainer.common.averaging.compressed import theoretical_step, tuned_step
+from topokit_trainer.common.averaging.replicas import Replicas
+from topokit_trainer.common.compression import Codec, make_compressor
+from topokit_trainer.common.compression.codec import Piece, whole_rows
+from topokit_trainer.runner.algorithms.algorithm import Configured, require_mean_preserving
+from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.local.optimizers import NodeOptimizer, StackedOptimizer
+from topokit_trainer.runner.local.stacks import NodeStacks
+from topokit_trainer.runner.nodes import Nodes
+from topokit_trainer.runner.option_values import parse_consensus_step, parse_trigger
+
+NAMES = {"choco-sgd": "CHOCO-SGD", "sparq-sgd": "SPARQ-SGD", "squarm-sgd": "SQuARM-SGD"}
+
+
+def pieces_of(stacks: NodeStacks, by: str) -> list[Piece]:
+    """Return what is compressed separately: each parameter ``"tensor"``, or each stack of the ``"model"``."""
+    if by == "model":
+        return whole_rows(stacks.stacks)
+    return [Piece(slot.stack, slot.columns, slot.shape, stacks.stacks[slot.stack].dtype) for slot in stacks.slots]
+
+
+class CompressedGossip(Configured):
+    """CHOCO-SGD, SPARQ-SGD or SQuARM-SGD, as configured. `compressor` overrides the configured compressor."""
+
+    packs = True
+
+    def __init__(self, config: TrainConfig, compressor: str | None = None) -> None:
+        super().__init__(config)
+        self.name, self.compressor = NAMES.get(config.algorithm, config.algorithm), compressor or config.compressor
+        self.trigger = parse_trigger(config.trigger)
+        self.resumed = self.settled = False
+        self.gamma = 0.0
+
+    def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
+        """Reject asymmetric schedules and incompatible settings."""
+        require_mean_preserving(schedule, self.name)
+        require_channels(schedule, self.name)
+        nesterov = all(g.get("momentum") and g.get("nesterov") for g in optimizer.optimizer.param_groups)
+        if self.config.algorithm == "squarm-sgd" and not (nesterov and isinstance(optimizer, StackedOptimizer)):
+            raise InputError(
+                "squarm-sgd needs Nesterov momentum: --momentum (0.9 is usual) or, from Python, an SGD with momentum "
+                "and nesterov=True; the algorithm 'sparq-sgd' accepts any optimizer"
+            )
+        if self.config.compress_by == "model" and make_compressor(self.compressor)((1,), torch.float32).needs_matrices:
+            raise InputError("--compressor low-rank works on the matrices of a model: it needs --compress-by tensor")
+        if self.config.consensus_step == "theory" and schedule.period != 1:
+            raise InputError(
+                f"--consensus-step theory needs the same matrix in all rounds, but {schedule.name} has several; use "
+                "'tuned' or a number"
+            )
+
+    def prepare(self, nodes: Nodes, step: int) -> None:
+        """Create the public estimates, and determine the consensus step size."""
+        self.nodes, schedule, config = nodes, nodes.schedule, self.config
+        make = make_compressor(self.compressor)
+        plans = ChannelPlans(schedule, nodes.world)
+        codec = Codec(pieces_of(nodes.stacks, config.compress_by), make, config.seed)
+        self.replicas = Replicas(plans, codec, nodes, nodes.stacks.start(), self.trigger.name != "none")
+        share = len(plans.local)
+        nodes.keep("hat", self.replicas.own, [slice(row, None, share) for row in range(share)])
+        self.resumed = step > 0
+        given = parse_consensus_step(config.consensus_step)
+        if given is not None:
+            self.gamma = given
+        elif config.consensus_step == "theory":
+            self.gamma = theoretical_step(schedule.round(0), codec.contraction)
+        elif not self.resumed and nodes.world.rank == 0:  # `_settle` broadcasts the result
+            self.gamma = tuned_step(schedule, codec, make, config.seed)
+        (self.kept_gamma,) = nodes.keep("consensus step", [torch.full((share, 1), self.gamma, dtype=torch.float64)])
+
+    def notes(self) -> list[str]:
+        """Return a note with the consensus step size, if it was not given as a number."""
+        how = self.config.consensus_step
+        if how not in ("tuned", "theory") or not self.gamma:
+            return []
+        small = "; with such a small step, the nodes hardly mix" if self.gamma < 1e-3 else ""
+        small += ", --consensus-step tuned may find a larger one" if small and how == "theory" else ""
+        return [f"the consensus step size is {self.gamma:.3g} ({how}){small}"]
+
+    def step(self, nodes: Nodes, step: int) -> None:
+        """Take a local step. After a round's last local step, update the public estimates and mix."""
+        eta = nodes.optimizer.lr  # read before the step, because the scheduler changes it afterwards
+        nodes.descend(step)
+        if (step + 1) % self.local_steps == 0:
+            self._mix(nodes, step // self.local_steps, self.trigger.threshold(step) * eta**2)
+
+    def _mix(self, nodes: Nodes, round_number: int, threshold: float) -> None:
+        with nodes.measured():
+            changes = self.ready()[0].exchange(nodes.parameters, round_number, threshold)
+            for x, change in zip(nodes.parameters, changes, strict=True):
+                x.add_(change, alpha=self.gamma)
+
+    def ready(self) -> tuple[Replicas, float]:
+        """Return the public estimates and the step size. The first call synchronizes them between ranks."""
+        if not self.settled:
+            self._settle(self.nodes)
+        return self.replicas, self.gamma
+
+    def _settle(self, nodes: Nodes) -> None:
+        """Broadcast rank 0's step size and, in a resumed run, exchange the public estimates."""
+        # Only rank 0 tunes the step size. In a resumed run, it comes from the checkpoint, which is read after
+        # `prepare`.
+        self.gamma = nodes.world.first(float(self.kept_gamma[0, 0]))
+        self.kept_gamma.fill_(self.gamma)
+        if self.resumed:
+            sent = nodes.exchange.bytes_sent
+            self.replicas.fetch()
+            nodes.exchange.bytes_sent = sent  # a resumed run must report the same traffic as an uninterrupted run
+        self.settled = True
+
+    def figures(self) -> dict[str, float]:
+        """Return the consensus step size as a metric."""
+        return {"consensus_step": float(self.kept_gamma[0, 0])}

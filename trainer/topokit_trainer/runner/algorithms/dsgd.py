@@ -1,0 +1,99 @@
+"""Decentralized SGD.
+
+x_i is the model of node i, u(x) the update direction of its optimizer, eta the learning rate, W the round's matrix:
+
+- ATC, adapt then combine:  x+ = W (x - eta u(x))
+- AWC, adapt with combine:  x+ = W x - eta u(x), whose exchange overlaps the gradient (D-PSGD)
+- CTA, combine then adapt:  y = W x,  x+ = y - eta u(y)
+
+With H local steps, there are H optimizer steps between two rounds. CTA's first round comes before the first step, and
+mixes the initial models.
+
+SGD's momentum is either local to each node or shared. Mixed momentum (DmSGD) is sent in the same messages as the
+parameters. With m the momentum buffer, beta the momentum and g the gradient at x, ATC computes
+
+    m+ = W (beta m + g),  x+ = W (x - eta (beta m + g))
+
+With CTA, the step starts from W m and W x. The parameters move along the new momentum, as in PyTorch's SGD. (Another
+form of the method, x+ = W (x - eta m), uses the old momentum, which lags by one step.) Quasi-global momentum is in
+`topokit_trainer.runner.algorithms.momentum`.
+
+X. Lian et al., Can decentralized algorithms outperform centralized algorithms? NeurIPS 2017 (D-PSGD).
+B. Ying et al., Exponential graph is provably efficient for decentralized deep training, NeurIPS 2021 (one-peer rounds,
+DmSGD).
+"""
+
+from __future__ import annotations
+
+from typing import cast
+
+from topokit.errors import InputError
+from topokit.schedule import Schedule
+from topokit_trainer.runner.algorithms.algorithm import Algorithm, Configured, require_mean_preserving
+from topokit_trainer.runner.algorithms.momentum import QuasiGlobalMomentum, momentum_buffers, require_momentum
+from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.local.optimizers import NodeOptimizer
+from topokit_trainer.runner.nodes import Nodes, Overlap
+
+
+class Dsgd(Configured):
+    """D-SGD in ATC, AWC or CTA order, with local or mixed momentum."""
+
+    name = "D-SGD"
+
+    def __init__(self, config: TrainConfig) -> None:
+        super().__init__(config)
+        self.order, self.mixed = config.order, config.momentum_mixing == "mixed"
+        if self.mixed and self.order == "awc":
+            raise InputError(
+                "--momentum-mixing mixed needs --order 'atc' or 'cta': 'awc' sends before the new momentum is computed"
+            )
+        self.under_way: Overlap | None = None
+
+    @classmethod
+    def of(cls, config: TrainConfig) -> Algorithm:
+        """Build D-SGD, with quasi-global momentum if that is configured."""
+        made = super().of(config)
+        return cast(Algorithm, QuasiGlobalMomentum(made)) if config.momentum_mixing == "quasi-global" else made
+
+    def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
+        """Reject schedules that would change the mean, and mixed momentum for an optimizer without momentum."""
+        require_mean_preserving(schedule, self.name)
+        if self.mixed:
+            require_momentum(optimizer, "mixed")
+
+    def step(self, nodes: Nodes, step: int) -> None:
+        """Take a local step, and mix if a round is due.
+
+        CTA mixes before the round's first local step, and ATC after its last. AWC communicates during the local steps.
+        """
+        round_number = step // self.local_steps
+        if step % self.local_steps == 0:
+            if self.order == "cta":
+                self._mix(nodes, round_number)
+            elif self.order == "awc":
+                self.under_way = nodes.start_mixing(round_number)
+        nodes.descend(step)
+        if (step + 1) % self.local_steps == 0:
+            if self.order == "atc":
+                self._mix(nodes, round_number)
+            self.finish()
+
+    def _mix(self, nodes: Nodes, round_number: int) -> None:
+        nodes.mix(round_number, momentum_buffers(nodes) if self.mixed else ())
+
+    def at_rest(self, steps: int) -> bool:
+        """Return False between the local steps of an AWC round, while its messages are in flight."""
+        return self.under_way is None
+
+    def rounds(self, steps: int) -> int:
+        """Return the number of completed rounds. With CTA and AWC, a partial group of local steps also has a round."""
+        if self.order == "atc":
+            return steps // self.local_steps
+        return -(-steps // self.local_steps) - (self.under_way is not None)
+
+    def finish(self) -> None:
+        """Finish the round in flight, if there is one."""
+        if self.under_way is not None:
+            self.under_way.finish()
+            self.under_way = None

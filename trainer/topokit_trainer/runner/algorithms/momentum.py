@@ -1,0 +1,183 @@
+"""Ways to share momentum between nodes: mixed with the parameters, quasi-global, or in outer steps (SlowMo)."""
+
+from __future__ import annotations
+
+import copy
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from topokit.errors import InputError
+from topokit.schedule import Schedule
+from topokit_trainer.common.mixing.consensus import node_mean, sum_type
+from topokit_trainer.runner.algorithms.algorithm import Algorithm
+from topokit_trainer.runner.local.optimizers import NodeOptimizer, StackedOptimizer
+from topokit_trainer.runner.nodes import Nodes
+
+BUFFER = "momentum_buffer"  # the key of the momentum in the state of torch's optimizers
+
+
+class Wrapper:
+    """Base class of algorithms that wrap another algorithm. Attributes that are not overridden come from `base`."""
+
+    def __init__(self, base: Algorithm) -> None:
+        self.base = base
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.base, name)
+
+
+class QuasiGlobalMomentum(Wrapper):
+    """D-SGD whose momentum tracks a node's total parameter change, including mixing (QG-DSGDm).
+
+    With beta the momentum of SGD, eta its learning rate and g the gradient (and weight decay), in its ATC form:
+
+        x+ = W (x - eta (beta m + g))
+        m+ = beta m + (1 - beta) (x - x+) / eta,  from m = 0
+
+    The orders AWC and CTA only change the first equation. Before each step, m is copied into the optimizer's momentum
+    buffer, so variants such as Nesterov's work as usual. With H local steps, each of them starts from the same m; x -
+    x+ is the change over all of them, and eta is the sum of their learning rates. If that sum is zero, m is unchanged.
+
+    T. Lin et al., Quasi-global momentum: accelerating decentralized deep learning on heterogeneous data, ICML 2021.
+    """
+
+    start: list[Tensor] | None = None  # the parameters at the start of the current round
+
+    def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
+        """Refuse optimizers without momentum."""
+        self.base.check(schedule, optimizer)
+        require_momentum(optimizer, "quasi-global")
+
+    def prepare(self, nodes: Nodes, step: int) -> None:
+        """Initialize the momentum to zero."""
+        self.base.prepare(nodes, step)
+        self.momentum = nodes.keep_zeros("quasi-global momentum")
+
+    def step(self, nodes: Nodes, step: int) -> None:
+        """Step with the quasi-global momentum, and update the momentum at the end of a round."""
+        if self.start is None:
+            self.start, self.rates = [x.clone() for x in nodes.parameters], [0.0] * len(self.momentum)
+        # Before the first step there are no buffers yet; the optimizer then creates them as if they had been zero.
+        for buffer, m in zip(momentum_buffers(nodes), self.momentum, strict=False):
+            buffer.copy_(m)
+        rates = _setting(nodes, "lr")  # read first, because the scheduler changes the rates during the step
+        self.base.step(nodes, step)
+        self.rates = [total + rate for total, rate in zip(self.rates, rates, strict=True)]
+        if (step + 1) % self.local_steps == 0:
+            start, betas = self.start, _setting(nodes, "momentum")
+            for m, x, now, eta, beta in zip(self.momentum, start, nodes.parameters, self.rates, betas, strict=True):
+                if eta > 0:
+                    m.mul_(beta).add_(x.sub_(now), alpha=(1 - beta) / eta)
+            self.start = None
+
+    def at_rest(self, steps: int) -> bool:
+        """Return False within a round, because checkpoints do not store the parameters at the round's start."""
+        return self.start is None and self.base.at_rest(steps)
+
+    def finish(self) -> None:
+        """End an incomplete round without updating the momentum."""
+        self.base.finish()
+        self.start = None
+
+
+class OuterMomentum(Wrapper):
+    """SlowMo: adds periodic outer steps with momentum to another algorithm.
+
+    An outer step follows every ``every`` steps of the inner algorithm. With xbar the exact mean of all nodes, gamma the
+    learning rate of the last inner step, and x_0 the common model after the previous outer step:
+
+        u+ = beta u + (x_0 - xbar) / gamma,  from u = 0
+        x+ = x_0 - alpha gamma u+, on every node
+
+    x_0 starts as the exact mean of the initial models. The nodes' optimizers keep their states. With beta = 0 and alpha
+    = 1, this is periodic exact averaging. If gamma is zero, u is unchanged and x+ is xbar.
+
+    J. Wang et al., SlowMo: improving communication-efficient distributed SGD with slow momentum, ICLR 2020.
+    """
+
+    def __init__(self, base: Algorithm, every: int, beta: float, alpha: float) -> None:
+        super().__init__(base)
+        self.every, self.beta, self.alpha = every, beta, alpha
+
+    def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
+        """Reject outer steps in the middle of a gossip round, because the round's messages may still be in flight."""
+        self.base.check(schedule, optimizer)
+        if self.every % self.local_steps:
+            raise InputError(
+                "an outer step must end a round: --outer-every must be a multiple of --local-steps "
+                f"{self.local_steps}, got {self.every}"
+            )
+
+    def prepare(self, nodes: Nodes, step: int) -> None:
+        """Initialize the outer momentum to zero."""
+        self.base.prepare(nodes, step)
+        self.anchor = nodes.keep_zeros("outer model")
+        self.slow = nodes.keep_zeros("outer momentum")
+
+    def step(self, nodes: Nodes, step: int) -> None:
+        """Take a step of the inner algorithm, followed by an outer step if one is due."""
+        if step == 0:
+            means = node_mean(nodes.parameters, self.averages(nodes)[""], nodes.world)
+            for x0, mean in zip(self.anchor, means, strict=True):
+                x0.copy_(mean)
+            nodes.count_all_reduce(sum(mean.nbytes for mean in means))
+        rates = _setting(nodes, "lr")  # read first, because the scheduler changes the rates during the step
+        self.base.step(nodes, step)
+        if (step + 1) % self.every == 0:
+            self._outer_step(nodes, rates)
+
+    def _outer_step(self, nodes: Nodes, rates: list[float]) -> None:
+        weights = self.averages(nodes)[""].unsqueeze(1)
+        for x0, u, x, gamma in zip(self.anchor, self.slow, nodes.parameters, rates, strict=True):
+            # Sum the differences from the common model: they are small, so rounding loses little.
+            apart = (x0 - x).to(sum_type(x.dtype))
+            way = nodes.world.sum(apart.mul_(weights).sum(0).to(x.dtype))
+            # Compute the result for one node and copy it to all, because kernels may round differently in different
+            # rows.
+            if gamma > 0:
+                momentum = u[0].mul(self.beta).add_(way, alpha=1 / gamma)
+                model = x0[0].sub(momentum, alpha=self.alpha * gamma)
+            else:
+                momentum, model = u[0].clone(), x0[0] - way
+            for rows, one in ((u, momentum), (x0, model), (x, model)):
+                rows.copy_(one)
+        nodes.count_all_reduce()
+
+
+def momentum_buffers(nodes: Nodes) -> list[Tensor]:
+    """Return the optimizer's momentum buffer for each stack. The list is empty before the first step."""
+    states = [nodes.optimizer.optimizer.state.get(stack, {}) for stack in nodes.stacks.stacks]
+    return [state[BUFFER] for state in states if BUFFER in state]
+
+
+def _setting(nodes: Nodes, name: str) -> list[float]:
+    """Return a hyperparameter of the optimizer for each stack, as the next step will use it."""
+    return [float(nodes.optimizer.optimizer.param_groups[group][name]) for group in nodes.stacks.group_of]
+
+
+def require_momentum(optimizer: NodeOptimizer, mixing: str) -> None:
+    """Raise `InputError` unless the optimizer has a momentum buffer that nodes can share."""
+    option = f"--momentum-mixing {mixing}"
+    if not isinstance(optimizer, StackedOptimizer):
+        raise InputError(
+            f"{option} needs an elementwise optimizer with momentum, such as SGD; this run has {optimizer.kind}"
+        )
+    if not _keeps_momentum(optimizer):
+        raise InputError(
+            f"{option} needs --optimizer sgd with --momentum above 0; this run's optimizer ({optimizer.kind}) keeps no "
+            "momentum buffer"
+        )
+
+
+def _keeps_momentum(optimizer: StackedOptimizer) -> bool:
+    """Return whether the optimizer has momentum buffers, by stepping a copy of it on one-element parameters."""
+    small = {id(stack): nn.Parameter(torch.zeros(1, 1).to(stack.detach())) for stack in optimizer.stacks}
+    # Copy the optimizer, with its parameters replaced by the one-element tensors.
+    trial = copy.deepcopy(optimizer.optimizer, dict(small))
+    for parameter in small.values():
+        parameter.grad = torch.zeros_like(parameter)
+    trial.step()
+    momentum = all(group.get("momentum") for group in trial.param_groups if group["params"])
+    return momentum and all(BUFFER in trial.state[parameter] for parameter in small.values())

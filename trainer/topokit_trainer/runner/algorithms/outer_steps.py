@@ -1,0 +1,132 @@
+"""Algorithms with outer steps: DiLoCo and its relatives.
+
+Every node takes ``--local-steps`` steps of its own optimizer, whose state stays local. Then it takes an outer step,
+whose result is either mixed by gossip or averaged exactly. `outer.methods` has the equations.
+"""
+
+from __future__ import annotations
+
+import warnings
+
+import torch
+
+from topokit.errors import InputError
+from topokit.schedule import Schedule
+from topokit_trainer.common.averaging.period import order_of_rounds
+from topokit_trainer.common.outer import OuterStep, OuterSteps
+from topokit_trainer.common.parameters.layout import Layout, Roles
+from topokit_trainer.runner.algorithms.algorithm import Configured, require_mean_preserving
+from topokit_trainer.runner.algorithms.compressed import CompressedGossip
+from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.local.optimizers import NodeOptimizer
+from topokit_trainer.runner.local.stacks import NodeStacks
+from topokit_trainer.runner.nodes import Nodes
+
+
+def layout_of(stacks: NodeStacks) -> Layout:
+    """Return the layout of the virtual nodes' parameters."""
+    roles = Roles(stacks.template)
+    entries = []
+    for slot in stacks.slots:
+        parameter = stacks.template.get_parameter(slot.name)
+        entries.append(roles.entry(parameter, slot.stack, slot.columns, torch.empty(slot.shape, device="meta")))
+    return Layout(entries)
+
+
+class OuterGossip(Configured):
+    """Runs DiLoCo or a related method with outer steps in the trainer.
+
+    Attributes
+    ----------
+    packed : CompressedGossip or None
+        The CHOCO-SGD instance that compresses the weights, if the method and the compressor need one.
+    """
+
+    uses_trees = True
+
+    def __init__(self, config: TrainConfig) -> None:
+        super().__init__(config)
+        if config.momentum_mixing == "quasi-global":
+            raise InputError(
+                "with outer steps, --momentum-mixing must be 'local' or 'mixed'; 'quasi-global' only applies to 'dsgd'"
+            )
+        lr, momentum = config.outer_constants()
+        mixed = config.momentum_mixing == "mixed"
+        self.name = config.algorithm
+        # `auto` is named outer-auto here, because --algorithm auto has another meaning.
+        method = self.name.removeprefix("outer-")
+        self.outer_step = OuterStep(method, lr, momentum, config.fragments, config.outer_overlap, mix_momentum=mixed)
+        self.compressor = None if config.outer_compressor == "none" else config.outer_compressor
+        self.packed: CompressedGossip | None = None
+        self._warned = False
+
+    def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
+        """Reject schedules that would change the mean, and compressors that do not fit the schedule."""
+        self.outer_step.check(self.local_steps, self.compressor, schedule)
+        if not self.outer_step.all_reduces:
+            require_mean_preserving(schedule, self.name)
+        if self.outer_step.kind.averaging == "period" and schedule.trees is None:
+            order_of_rounds(schedule)
+        self.packs = self.outer_step.packs_weights(self.compressor, schedule)
+        if self.packs:
+            self.packed = CompressedGossip(self.config, self.compressor)
+            try:
+                self.packed.check(schedule, optimizer)
+            except InputError as error:
+                raise InputError(
+                    f"--outer-compressor: {error}; the compressor 'bf16' works with all schedules"
+                ) from None
+
+    def prepare(self, nodes: Nodes, step: int) -> None:
+        """Initialize the slow weights from the parameters, or from their mean if all nodes must share them."""
+        self.nodes = nodes
+        packed = None if self.packed is None else self.packed.ready
+        averaging = self.outer_step.averaging(nodes.schedule, nodes, self.compressor, packed)
+        slow = nodes.parameters
+        if averaging.exact and self.config.perturb:
+            mean = [nodes.world.sum(x.sum(0, dtype=torch.float64)) / nodes.living for x in slow]
+            slow = [row.to(x.dtype).expand_as(x) for row, x in zip(mean, slow, strict=True)]
+        self.outer = OuterSteps(self.outer_step, self.local_steps, slow, averaging, layout_of(nodes.stacks))
+        if self.outer.errors:
+            nodes.keep("compression error", self.outer.errors)
+        nodes.keep("slow weights", self.outer.slow)
+        if self.outer_step.optimizer_class.has_state:
+            nodes.keep("outer momentum", self.outer.kept)
+        if self.packed is not None:
+            self.packed.prepare(nodes, step)
+
+    def notes(self) -> list[str]:
+        """Return the notes for the user, with a hint if `local_steps` is 1."""
+        usual = [] if self.local_steps > 1 else ["every step is an outer step: --local-steps 30 or more is usual"]
+        return usual + (self.packed.notes() if self.packed is not None else [])
+
+    def step(self, nodes: Nodes, step: int) -> None:
+        """Take a local step, and any outer step that is due."""
+        nodes.descend(step)
+        if (step + 1) % self.outer.pace == 0:
+            self._repair(nodes, step + 1)
+        if self.outer.is_due(step + 1):
+            with nodes.measured():
+                self.outer.after(step + 1, nodes.parameters)
+
+    def _repair(self, nodes: Nodes, steps: int) -> None:
+        """Reset nodes with NaN or Inf parameters to their last outer step, so that these values do not spread."""
+        broken = torch.nonzero(~self.outer.mend(nodes.parameters)[:, 0]).flatten().tolist()
+        for row in broken:
+            nodes.optimizer.forget_row(row)
+        if broken and not self._warned:
+            self._warned = True
+            warnings.warn(
+                f"node {nodes.keys[broken[0]]} had NaN or Inf parameters after step {steps}; such a node returns to "
+                "its last outer step, and its optimizer is reset; if this repeats, lower --lr or use --clip",
+                RuntimeWarning,
+                stacklevel=2,
+            )
+
+    def at_rest(self, steps: int) -> bool:
+        """Return False while an exchange is in flight, because a checkpoint cannot be saved during an exchange."""
+        return not self.outer.under_way
+
+    def finish(self) -> None:
+        """Apply the result of the exchange in flight."""
+        self.outer.finish(self.nodes.parameters)

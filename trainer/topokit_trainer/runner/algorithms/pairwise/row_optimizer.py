@@ -1,0 +1,75 @@
+"""Step the optimizer on selected nodes only. Each node has its own momentum, moments and step counter.
+
+A stacked optimizer has one step counter for all nodes. Here, each row of the stacks is a separate parameter of one
+torch optimizer. Optimizers skip parameters without a gradient, so only nodes that have one step. All nodes share the
+learning rates and their schedule.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Sequence
+from typing import Any
+
+from torch import Tensor, nn
+
+from topokit_trainer.runner.local.optimizers import NodeOptimizer, PerNodeOptimizer, StackedOptimizer
+from topokit_trainer.runner.local.stacks import NodeStacks
+
+
+class ElementwiseRows(NodeOptimizer):
+    """One elementwise optimizer in which each node's row is a separate parameter, so that nodes can step individually.
+
+    It is built from a `StackedOptimizer` that has not taken a step yet.
+    """
+
+    def __init__(self, stacks: NodeStacks, stacked: StackedOptimizer) -> None:
+        self.optimizers, self.schedulers, self.made_with = stacked.optimizers, stacked.schedulers, stacked.made_with
+        self.kind = f"{type(self.optimizer).__name__}, row by row"
+        # By stack and row; the same memory as the stacks.
+        self.parameters = [[nn.Parameter(row) for row in stack.detach()] for stack in stacks.stacks]
+        self.gradients = [list(gradient) for gradient in stacks.gradients]
+        for index, group in enumerate(self.optimizer.param_groups):
+            members = [rows for rows, g in zip(self.parameters, stacks.group_of, strict=True) if g == index]
+            group["params"] = [row for rows in members for row in rows]
+
+    def step_rows(self, rows: Sequence[int]) -> None:
+        """Step the optimizer on the selected nodes."""
+        chosen = [(p[row], g[row]) for p, g in zip(self.parameters, self.gradients, strict=True) for row in rows]
+        for parameter, gradient in chosen:
+            parameter.grad = gradient
+        self.optimizer.step()
+        for parameter, _ in chosen:
+            parameter.grad = None
+
+    def state_of(self, row: int) -> dict[str, Any]:
+        """Return the optimizer state of one node, including the state that all nodes share."""
+        state = [dict(self.optimizer.state.get(rows[row], {})) for rows in self.parameters]
+        return super().state_of(row) | {"state": state}
+
+    def load_states(self, states: Sequence[dict[str, Any]], example: dict[str, Any]) -> None:
+        """Load each node's optimizer state."""
+        super().load_states(states, example)
+        for row, state in enumerate(states):
+            for rows, entries in zip(self.parameters, state["state"], strict=True):
+                for key, value in entries.items():
+                    counter = not isinstance(value, Tensor) or value.shape != rows[row].shape  # stays on the CPU
+                    self.optimizer.state[rows[row]][key] = value if counter else value.to(rows[row].device)
+
+
+def row_optimizer(stacks: NodeStacks, optimizer: NodeOptimizer) -> ElementwiseRows | PerNodeOptimizer:
+    """Convert an optimizer for all nodes, before its first step, into one that can step nodes individually."""
+    if isinstance(optimizer, StackedOptimizer):
+        return ElementwiseRows(stacks, optimizer)
+    assert isinstance(optimizer, PerNodeOptimizer)
+    optimizer.kind += ", at its own pace"
+    return optimizer
+
+
+def advance(optimizer: NodeOptimizer) -> None:
+    """Take one step of the learning-rate schedules."""
+    with warnings.catch_warnings():
+        # The warning does not apply: there may have been no gradient in the first unit of time.
+        warnings.filterwarnings("ignore", message="Detected call of `lr_scheduler.step\\(\\)` before")
+        for scheduler in optimizer.schedulers:
+            scheduler.step()

@@ -1,0 +1,367 @@
+"""PowerGossip: neighbours exchange low-rank projections of their models, and refine them by power iteration.
+
+A parameter of node i is a matrix X_i of shape (a, b). The two ends i < j of a link store the same projection block V,
+which has r orthonormal columns. In a half step (one power iteration), i and j send X_i V and X_j V, and both compute
+
+    D   = (X_j - X_i) V
+    X_i <- X_i + w_ij D V^T,    X_j <- X_j - w_ij D V^T
+
+An orthonormal basis of D becomes the block of the next half step, which works on the transposes. This is power
+iteration on X_j - X_i, which changes little between half steps, so the blocks turn towards the directions in which the
+two models differ most. A round has s half steps, after the optimizer steps.
+
+As in the authors' code, every half step moves the models. If only the last half step of a round moved them, the
+consensus error would be larger for the same traffic.
+
+No step size is needed. On all models together, a half step is the symmetric map I - sum over links of w_ij (a_ij
+a_ij^T) x (V V^T), with a_ij = e_i - e_j. Projections lie between 0 and I and weights are nonnegative, so the map's
+eigenvalues lie between the smallest eigenvalue of W and 1. Node i gains exactly what node j loses, so the mean is
+preserved.
+
+A parameter with fewer than two dimensions, or with at most r rows or columns, is sent uncompressed: X <- W X. That
+happens once per round, in the messages of the first half step.
+
+Both ends compute a block from the same numbers with elementwise operations only, which give the same bits on all
+machines. Matrix products and sums would not, and the two ends would then disagree on directions in which their models
+barely differ. (A message's last bits may depend on the number of threads, but both ends use the values that were sent.
+The last bits matter: gossip keeps the largest singular values of the differences nearly equal, so rounding can decide
+which direction comes first.)
+
+T. Vogels, S. P. Karimireddy, M. Jaggi, Practical low-rank communication compression in decentralized deep learning,
+NeurIPS 2020.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from functools import reduce
+from itertools import accumulate, pairwise
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from topokit.errors import InputError
+from topokit.matrix import FloatArray, IntArray
+from topokit.schedule import Schedule
+from topokit_trainer.common.averaging.channels import LinkEnds, require_channels
+from topokit_trainer.common.compression.low_rank import as_matrix
+from topokit_trainer.common.mixing.consensus import sum_type
+from topokit_trainer.common.seeding import keyed_generator
+from topokit_trainer.common.transport.exchange import with_received
+from topokit_trainer.runner.algorithms.algorithm import LocalUpdates, require_mean_preserving
+from topokit_trainer.runner.local.optimizers import NodeOptimizer
+from topokit_trainer.runner.local.stacks import StackSlot
+from topokit_trainer.runner.nodes import Nodes
+
+RIGHT, LEFT = 0, 1  # the side from which a block multiplies X: X V, or X^T U
+NOISE = 64  # differences below this many units in the last place count as rounding noise
+
+
+class Blocks:
+    """The layout of the rank-r projection blocks of several matrices, in a tensor with one row per link.
+
+    Attributes
+    ----------
+    columns : list of slice
+        The columns that hold each matrix's block.
+    """
+
+    def __init__(self, rank: int, lengths: Sequence[int], device: torch.device | None = None) -> None:
+        ends = [0, *accumulate(rank * n for n in lengths)]
+        self.width = ends[-1]
+        self.columns = [slice(start, end) for start, end in pairwise(ends)]
+        # Blocks of similar length are processed together, padded with zeros to a power of two.
+        self._groups: list[tuple[Tensor, Tensor]] = []
+        padded = [1 << (n - 1).bit_length() for n in lengths]
+        for length in sorted(set(padded)):
+            members = [k for k, other in enumerate(padded) if other == length]
+            index = torch.full((len(members), rank, length), self.width)
+            for place, k in enumerate(members):
+                index[place, :, : lengths[k]] = torch.arange(ends[k], ends[k + 1]).view(rank, -1)
+            self._groups.append((index.to(device), index.to(device) < self.width))
+
+    def turned(self, first: Tensor, second: Tensor, old: Tensor) -> Tensor:
+        """Return an orthonormal basis of ``second - first`` for each link and matrix, computed by Gram-Schmidt.
+
+        All tensors have shape (links, width).
+
+        Parameters
+        ----------
+        first, second : Tensor
+            The messages from the two ends of each link. `first` is from the lower-numbered node.
+        old : Tensor
+            Orthonormal vectors that replace any direction in which the two ends differ only by rounding noise.
+        """
+        result = torch.empty_like(first)
+        zero = first.new_zeros((len(first), 1), dtype=torch.float64)
+        sides = [torch.cat((rows.double(), zero), dim=1) for rows in (first, second, old)]
+        for index, used in self._groups:
+            a, b, kept = (rows[:, index] for rows in sides)  # (rows, matrices, r, length)
+            size = reduce(torch.add, _norm(a).unbind(-2)) + reduce(torch.add, _norm(b).unbind(-2))
+            noise = size * (NOISE * torch.finfo(first.dtype).eps)
+            result[:, index[used]] = _basis(b - a, kept, noise)[:, used].to(first.dtype)
+        return result
+
+
+def _basis(vectors: Tensor, old: Tensor, noise: Tensor) -> Tensor:
+    """Orthonormalize vectors of shape (..., r, length). A vector with a residual below `noise` is replaced from `old`.
+
+    The replacement is the old vector at the same index, unless another old vector has a residual that is more than
+    twice as large. Among r orthonormal vectors, at least one has a distance of sqrt(1 / r) or more from the span of any
+    r - 1 vectors.
+    """
+    found: list[Tensor] = []
+    for k in range(vectors.shape[-2]):
+        v = _orthogonalized(vectors[..., k, :], found)
+        size = _norm(v)
+        weak = size <= noise
+        if k == 0 or bool(weak.any()):
+            best = _orthogonalized(old[..., k, :], found)
+            most = _norm(best)
+            for m in range(old.shape[-2] if k else 0):
+                other = _orthogonalized(old[..., m, :], found)
+                adds = _norm(other)
+                best, most = torch.where(adds > 2 * most, other, best), torch.where(adds > 2 * most, adds, most)
+            v, size = torch.where(weak, best, v), torch.where(weak, most, size)
+        found.append(v / size)
+    return torch.stack(found, dim=-2)
+
+
+def _orthogonalized(v: Tensor, found: Sequence[Tensor]) -> Tensor:
+    """Subtract from `v` its components along the orthonormal vectors `found`, twice to remove rounding errors."""
+    for _ in range(2 if found else 0):
+        shares = [_sum(q * v) for q in found]
+        for q, share in zip(found, shares, strict=True):
+            v = v - q * share
+    return v
+
+
+def _sum(values: Tensor) -> Tensor:
+    """Sum over the last dimension, whose size is a power of two. Adding halves fixes the order on all machines."""
+    while (half := values.shape[-1] // 2) > 0:
+        values = values[..., :half] + values[..., half:]
+    return values
+
+
+def _norm(values: Tensor) -> Tensor:
+    """Return the norms over the last dimension, with correctly rounded square roots.
+
+    On a CPU, this uses NumPy, because the last bits of PyTorch's square root (from MKL) depend on the processor.
+    """
+    squares = _sum(values * values)
+    return torch.from_numpy(np.sqrt(squares.numpy())) if squares.is_cpu else squares.sqrt()
+
+
+class HalfStep:
+    """One rank's plan for a half step of PowerGossip, for the active links that project from the same `side`."""
+
+    def __init__(self, side: int, links: LinkEnds, ends: IntArray, weights: FloatArray, device: torch.device) -> None:
+        self.side = side
+        self.route, partner = links.route(ends)
+        self.ends, self.partner = torch.from_numpy(ends).to(device), torch.from_numpy(partner).to(device)
+        owner, start = np.unique(links.owner[ends] - links.local.start, return_index=True)
+        bounds = pairwise([*start.tolist(), ends.size])
+        # For each local node with active links: its parameter row, and its slice of `ends`.
+        self.spans = [(row, slice(*own)) for row, own in zip(owner.tolist(), bounds, strict=True)]
+        lower = links.owner < links.neighbour  # whether each link end belongs to the link's lower-numbered node
+        self.weight, self.lower = (torch.from_numpy(x[ends]).unsqueeze(1).to(device) for x in (weights, lower))
+
+    def look(self, models: Tensor, directions: Tensor, seen: Tensor) -> None:
+        """Project each node's matrix onto the directions of each of its link ends, and write the result to `seen`.
+
+        `models` has shape (nodes, n, m), `directions` (ends, r * n), and `seen` (ends, r * m).
+        """
+        n, m = models.shape[1:]
+        kind = _product_type(directions.dtype)
+        for nodes, ends in self._batches(models):
+            vectors = directions[ends].reshape(models[nodes].shape[0], -1, n).to(kind)
+            product = vectors.new_empty((*vectors.shape[:2], m))
+            # Pass out=, because autocast would otherwise compute the product in half precision.
+            torch.bmm(vectors, models[nodes].to(kind), out=product)
+            seen[ends] = product.view(ends.stop - ends.start, -1)
+
+    def add(self, models: Tensor, left: Tensor, right: Tensor) -> None:
+        """Add the rank-r products of `left` (ends, r * a) and `right` (ends, r * b) to models (nodes, a, b)."""
+        a, b = models.shape[1:]
+        kind = _product_type(left.dtype)
+        for nodes, ends in self._batches(models):
+            several = models[nodes]
+            u, v = (rows[ends].reshape(len(several), -1, n).to(kind) for rows, n in ((left, a), (right, b)))
+            if several.dtype == kind:
+                several.baddbmm_(u.mT, v)
+            else:
+                several.add_(torch.bmm(u.mT, v, out=u.new_empty((len(several), a, b))))
+
+    def _batches(self, models: Tensor) -> Iterator[tuple[slice, slice]]:
+        """Yield slices of nodes and of their link ends. On a GPU, nodes with equally many ends form one batch.
+
+        Otherwise nodes are yielded one by one, because the last bits of a batched product depend on the batch size.
+        """
+        sizes = {ends.stop - ends.start for _, ends in self.spans}
+        if models.is_cpu or len(sizes) > 1 or len(self.spans) < len(models):
+            yield from ((slice(row, row + 1), ends) for row, ends in self.spans)
+        else:
+            yield slice(0, len(models)), slice(0, len(self.ends))
+
+
+def _product_type(dtype: torch.dtype) -> torch.dtype:
+    """Return float64 if float32 products use TensorFloat-32, which would lose small differences; else `dtype`."""
+    try:
+        return dtype if torch.get_float32_matmul_precision() == "highest" else torch.float64
+    except RuntimeError:  # the precision was set through PyTorch's newer API, which this getter cannot report
+        return torch.float64
+
+
+class PowerMatrices:
+    """PowerGossip's state for the compressed parameters of one dtype.
+
+    Parameters
+    ----------
+    normal : list of list of Generator
+        One random generator per link end and matrix, from which the initial blocks are drawn.
+
+    Attributes
+    ----------
+    kept : list of Tensor
+        The right and the left projection blocks of all link ends.
+    """
+
+    def __init__(
+        self, slots: Sequence[StackSlot], rank: int, like: Tensor, normal: list[list[np.random.Generator]]
+    ) -> None:
+        self.slots = slots
+        self.sides: list[Blocks] = []
+        self.kept: list[Tensor] = []
+        for side in (RIGHT, LEFT):
+            blocks = Blocks(rank, [as_matrix(slot.shape)[1 - side] for slot in slots], like.device)
+            drawn = np.empty((len(normal), blocks.width))
+            for row, generators in zip(drawn, normal, strict=True):
+                for generator, columns in zip(generators, blocks.columns, strict=True):
+                    generator.standard_normal(out=row[columns])
+            start = torch.from_numpy(drawn).to(like.device)
+            self.sides.append(blocks)
+            self.kept.append(blocks.turned(torch.zeros_like(start), start, start).to(sum_type(like.dtype)))
+
+    def _each(self, stacks: Sequence[Tensor]) -> Iterator[tuple[Tensor, list[slice]]]:
+        """Yield each matrix of all nodes, shape (nodes, a, b), and its columns in the blocks of both sides."""
+        for slot, *columns in zip(self.slots, self.sides[RIGHT].columns, self.sides[LEFT].columns, strict=True):
+            yield stacks[slot.stack][:, slot.columns].view(-1, *as_matrix(slot.shape)), columns
+
+    def seen(self, stacks: Sequence[Tensor], half: HalfStep) -> Tensor:
+        """Return the message of each link end: its node's matrices projected onto the end's current blocks."""
+        block = self.kept[half.side][half.ends]
+        result = block.new_empty((len(block), self.sides[1 - half.side].width))
+        for X, columns in self._each(stacks):
+            half.look(X if half.side == LEFT else X.mT, block[:, columns[half.side]], result[:, columns[1 - half.side]])
+        return result
+
+    def move(self, stacks: Sequence[Tensor], half: HalfStep, own: Tensor, other: Tensor) -> None:
+        """Apply a half step to the models, given each link's `own` and `other` message, and update the blocks.
+
+        With D = other - own and V the current block, each matrix gains w_ij D V^T. The next block is an orthonormal
+        basis of D.
+        """
+        block, change = self.kept[half.side][half.ends], (other - own) * half.weight.to(own)
+        right, left = (block, change) if half.side == RIGHT else (change, block)
+        for X, columns in self._each(stacks):
+            half.add(X, left[:, columns[LEFT]], right[:, columns[RIGHT]])
+        first, second = torch.where(half.lower, own, other), torch.where(half.lower, other, own)
+        kept = self.kept[1 - half.side]
+        kept[half.ends] = self.sides[1 - half.side].turned(first, second, kept[half.ends])
+
+
+class PowerGossip(LocalUpdates):
+    """PowerGossip: after the local steps, X_i <- X_i + sum_j w_ij (X_j - X_i) V V^T, with a rank-r V per link."""
+
+    name = "PowerGossip"
+    packs = True
+
+    def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
+        """Reject schedules that change the mean, have unknown or one-way links, or have negative weights."""
+        require_mean_preserving(schedule, self.name)
+        require_channels(schedule, self.name)
+        for W in schedule.rule.connections() or ():
+            least = float(W.weight[W.target != W.source].min(initial=0.0))
+            if least < -1e-9:  # the tolerance that schedules use for weights
+                raise InputError(
+                    f"{self.name} needs nonnegative weights between nodes, because with low-rank updates negative "
+                    f"ones can drive the nodes apart; {schedule.name} has a weight of {least:.3g}"
+                )
+
+    def prepare(self, nodes: Nodes, step: int) -> None:
+        """Draw each link's initial projection blocks, identically at both ends.
+
+        The blocks and each link's count of half steps are registered as state.
+        """
+        self._ends = ends = LinkEnds(nodes.schedule, nodes.world)
+        self._made: dict[tuple[int, bytes], list[HalfStep]] = {}
+        x, rank, seed = nodes.parameters, self.config.low_rank, self.config.seed
+        compressed: dict[torch.dtype, list[StackSlot]] = {}
+        whole: list[list[Tensor]] = [[] for _ in x]  # the columns of each stack that are sent uncompressed
+        for slot in nodes.stacks.slots:
+            if min(as_matrix(slot.shape)) <= rank:
+                whole[slot.stack].append(torch.arange(slot.columns.start, slot.columns.stop))
+            else:
+                compressed.setdefault(x[slot.stack].dtype, []).append(slot)
+        self._whole = {stack: torch.cat(parts).to(nodes.world.device) for stack, parts in enumerate(whole) if parts}
+        links = np.sort([ends.owner, ends.neighbour], axis=0).T.tolist()
+        self._matrices: list[PowerMatrices] = []
+        for slots in compressed.values():
+            first = sum(len(matrices.slots) for matrices in self._matrices)
+            numbers = range(first, first + len(slots))
+            normal = [[keyed_generator(seed, "power gossip", i, j, k) for k in numbers] for i, j in links]
+            self._matrices.append(PowerMatrices(slots, rank, x[slots[0].stack], normal))
+        for side, name in ((RIGHT, "right"), (LEFT, "left")):
+            nodes.keep(name, [matrices.kept[side] for matrices in self._matrices], ends.of_nodes)
+        (self._turns,) = nodes.keep("half steps", [torch.zeros((len(links), 1), dtype=torch.int64)], ends.of_nodes)
+
+    def _communicate(self, nodes: Nodes, round_number: int) -> None:
+        with nodes.measured():
+            for half in range(self.config.power_iterations):
+                self._half_step(nodes, round_number, first=half == 0)
+
+    @torch.no_grad()
+    def _half_step(self, nodes: Nodes, number: int, first: bool) -> None:
+        """Exchange projections on the active links, and update the models and the projection blocks.
+
+        In the `first` half step of a round, also mix the uncompressed parameters.
+        """
+        x, parts = nodes.parameters, self._open(nodes, number)
+        sent = [(half, matrices, matrices.seen(x, half)) for half in parts for matrices in self._matrices]
+        plan = nodes.plans(number)
+        whole = {stack: x[stack][:, columns] for stack, columns in self._whole.items()} if first else {}
+        routes = [(half.route, [values]) for half, _, values in sent]
+        received = iter(nodes.exchange.start([*routes, (plan.route, [*whole.values()])]).wait())
+        for half, matrices, values in sent:
+            matrices.move(x, half, values, with_received(values, next(received))[half.partner])
+        for stack, values in whole.items():
+            plan.mix_(values, next(received))
+            x[stack][:, self._whole[stack]] = values
+        # Each link end sends one message: its projections and any uncompressed parameters.
+        count = sum(len(half.ends) for half in parts)
+        size = sum(values.nbytes for *_, values in sent)
+        size += count * sum(values.shape[1] * values.element_size() for values in whole.values())
+        nodes.counts.bytes += size
+        nodes.counts.packed += size
+        nodes.counts.messages += count if size else 0
+        for half in parts:
+            self._turns[half.ends.cpu()] += 1
+
+    def _open(self, nodes: Nodes, number: int) -> list[HalfStep]:
+        """Group a round's active links by the side (left or right) from which they project next.
+
+        A link changes sides after each of its half steps.
+        """
+        period, sides, links = nodes.schedule.period, self._turns.numpy()[:, 0] % 2, self._ends
+        key = (number if period is None else number % period, sides.tobytes())
+        if key not in self._made:
+            if period is None or len(self._made) >= 1024:  # without a period, cached plans are never reused
+                self._made.clear()
+            W = nodes.schedule.round(key[0]).to_csr()
+            weights = W[links.owner, links.neighbour] if sides.size else np.zeros(0)
+            chosen = [(side, np.flatnonzero((weights != 0) & (sides == side))) for side in (RIGHT, LEFT)]
+            self._made[key] = [
+                HalfStep(side, links, ends, weights, nodes.world.device) for side, ends in chosen if ends.size
+            ]
+        return self._made[key]

@@ -1,0 +1,204 @@
+"""TELEPORTATION: k models (tokens) move among n nodes, train on their holders' data, and mix with each other.
+
+With a_t(j) the node that holds token j in round t, drawn without replacement by (seed, t), W the matrix of the small
+topology among the tokens, and u(x) the update of the optimizer on the holder's data:
+
+- x_j  <-  x_j - eta u(x_j), computed by node a_t(j), once or `local_steps` times
+- x_j  <-  sum_l W_jl x_l
+- node a_{t+1}(j) takes over token j
+
+The last two steps share one exchange. A mixed token is only needed at its next holder, so node a_t(l) sends its model
+directly to the next holders of all tokens whose mixing uses that model.
+
+The optimizer state (momentum, Adam's moments) either moves with the token, unmixed, or is reset at every holder. A node
+uses its next batch each time it is visited. Nodes without a token do nothing: a rank without tokens waits on the run's
+store until a model is sent to it.
+
+Y. Takezawa, S. U. Stich, Scalable decentralized learning with teleportation, ICLR 2025. (The paper leaves open how
+nodes agree on the sample, and what happens to momentum.)
+"""
+
+from __future__ import annotations
+
+from functools import cache
+from math import lcm
+from typing import cast
+
+import numpy as np
+import torch
+from scipy import sparse
+from torch import Tensor
+
+from topokit.errors import InputError
+from topokit.kinds import Teleport
+from topokit.matrix import IntArray, MixingMatrix
+from topokit.schedule import Schedule
+from topokit_trainer.common.mixing.operators import MixingOperator
+from topokit_trainer.common.mixing.rounds import RoundPlans, off_diagonal, route_rows
+from topokit_trainer.common.transport.exchange import with_received
+from topokit_trainer.runner.algorithms.algorithm import LocalUpdates
+from topokit_trainer.runner.local.optimizers import NodeOptimizer, StackedOptimizer
+from topokit_trainer.runner.nodes import Nodes
+from topokit_trainer.runner.record.evaluation import Averages
+
+
+class Relocation:
+    """One rank's plan for mixing the tokens (models) in a round, and for moving them to their next ranks.
+
+    `before` and `after` hold the rank of each token before and after the round. On each rank, tokens are stored in
+    ascending order.
+    """
+
+    def __init__(self, matrix: MixingMatrix, before: IntArray, after: IntArray, rank: int) -> None:
+        target, source, weight = off_diagonal(matrix)
+        every = np.arange(before.size)
+        row = np.empty_like(before)  # each token's parameter row on its current rank
+        for holder in np.unique(before).tolist():
+            here = before == holder
+            row[here] = np.arange(np.count_nonzero(here))
+        self.tokens, rows = np.flatnonzero(after == rank), int(np.count_nonzero(before == rank))
+        taken, into = np.concatenate((source, every)), np.concatenate((target, every))
+        # `mixed` routes the parameters, and `moved` routes the optimizer state and buffers, which are not mixed. For
+        # these two routes, `own` and `carried` index each token's own values: local rows first, then received rows.
+        self.mixed, place = route_rows(rank, before[taken], row[taken], after[into], rows)
+        self.moved, self.carried = route_rows(rank, before, row, after, rows)
+        mine = after[target] == rank
+        others, self.own = np.split(place, [np.count_nonzero(mine)])
+        indptr = np.searchsorted(np.searchsorted(self.tokens, target[mine]), np.arange(self.tokens.size + 1))
+        self.operator = MixingOperator(self.tokens.size, indptr, others + self.tokens.size, weight[mine])
+
+
+class Teleportation(LocalUpdates):
+    """TELEPORTATION on a teleport schedule.
+
+    The moving models are called tokens. Several independent groups of tokens (teams) can train on disjoint nodes.
+    """
+
+    name = "TELEPORTATION"
+    idles = True
+
+    def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
+        """Require an elementwise optimizer, whose state has one row per token."""
+        if not isinstance(optimizer, StackedOptimizer):
+            raise InputError(
+                f"{self.name} sends the optimizer's state along with the model, element by element, which cannot be "
+                f"done with {optimizer.kind}; use SGD, Adam or another elementwise optimizer"
+            )
+        if self.config.handover == "reset" and self.local_steps == 1:
+            self._notes = [
+                "with --handover reset and one step per round, the optimizer is reset after every step, so momentum "
+                "has no effect; use --local-steps above 1, or --handover travel"
+            ]
+
+    def capacity(self, schedule: Schedule, local: range) -> int:
+        """Return how many of this rank's nodes can be active at once. Require a teleport schedule."""
+        if not isinstance(schedule.rule, Teleport):
+            raise InputError(
+                f"{self.name} runs teleport schedules; {schedule.name} is a {schedule.kind} schedule (design one with "
+                "--topology teleportation --active K)"
+            )
+        self.kind = schedule.rule
+        return min(self.kind.active, len(local))
+
+    def activity(self, schedule: Schedule) -> float:
+        """Return the fraction of nodes that are active."""
+        return self.kind.active / schedule.nodes
+
+    def place(self, nodes: Nodes, step: int) -> None:
+        """Determine which node holds each token at `step`, by replaying the random draws of all earlier rounds."""
+        rounds = step // self.local_steps
+        # The number of gradients that each node has computed before this round.
+        self.visits = np.zeros(self.kind.nodes, dtype=np.int64)
+        for t in range(rounds):
+            self.visits[self._drawn(t)] += self.local_steps
+        self.holders = self._drawn(rounds)  # the node that holds each token, with the teams concatenated
+        nodes.draw = lambda now: nodes.batches.of(*self._work(nodes, now))
+        self._settle(nodes, np.flatnonzero(self._ranks(nodes, self.holders) == nodes.world.rank))
+
+    def prepare(self, nodes: Nodes, step: int) -> None:
+        """Cache the tokens' mixing matrices for one period."""
+        self._period = lcm(*(len(team.rounds) for team in self.kind.teams))
+        self._matrix = cache(self._token_matrix)
+        self._plans = RoundPlans(self._matrix, self._period, nodes.world)
+
+    def _token_matrix(self, t: int) -> MixingMatrix:
+        teams = sparse.block_diag([team.round(t).to_csr() for team in self.kind.teams])
+        return MixingMatrix.from_matrix(sparse.csr_array(teams))
+
+    def _descend(self, nodes: Nodes, step: int) -> None:
+        if nodes.stacks.rows:
+            nodes.descend(step)
+        else:
+            nodes.optimizer.step()  # this rank holds no token, but its scheduler and step counters must advance
+
+    def averages(self, nodes: Nodes) -> Averages:
+        """Return one averaged model per team: the weights of the uniform mean over that team's tokens."""
+        result: Averages = {}
+        first = 0
+        for team in self.kind.teams:
+            name = f"k={team.active}" if len(self.kind.teams) > 1 else ""
+            if name in result:
+                name += f" ({len(result)})"
+            shares = [1 / team.active if first <= key < first + team.active else 0.0 for key in nodes.keys]
+            result[name] = torch.tensor(shares, dtype=torch.float64, device=nodes.world.device)
+            first += team.active
+        return result
+
+    def _drawn(self, t: int) -> IntArray:
+        return np.concatenate(self.kind.holders(t))
+
+    def _ranks(self, nodes: Nodes, holders: IntArray) -> IntArray:
+        return holders // (self.kind.nodes // nodes.world.size)
+
+    def _work(self, nodes: Nodes, step: int) -> tuple[list[int], list[int]]:
+        """Return the nodes that hold this rank's tokens, and the number of gradients that each has computed so far."""
+        mine = self.holders[list(nodes.keys)]
+        return mine.tolist(), (self.visits[mine] + step % self.local_steps).tolist()
+
+    def _settle(self, nodes: Nodes, tokens: IntArray) -> None:
+        nodes.keys = tokens.tolist()
+        nodes.stacks.occupy(len(tokens))
+
+    def _communicate(self, nodes: Nodes, t: int) -> None:
+        """Mix the tokens, and move them to their next holders."""
+        matrix = self._matrix(t % self._period)
+        before, after = self.holders, self._drawn(t + 1)
+        self.visits[before] += self.local_steps
+        self.holders = after
+        optimizer = cast(StackedOptimizer, nodes.optimizer)
+        if self.config.handover == "reset":
+            optimizer.forget()
+        carried = [*optimizer.rows, *(b[: nodes.stacks.rows] for b in nodes.stacks.buffers.values())]
+        target, source, _ = off_diagonal(matrix)
+        nodes.count_messages(int(np.count_nonzero(before[source] != after[target])), nodes.parameters)
+        nodes.count_messages(int(np.count_nonzero(before != after)), [*nodes.parameters, *carried])
+        if nodes.world.size == 1:  # in a single process, no token has to move in memory
+            for stack in nodes.parameters:
+                self._plans(t).mix_(stack)
+            return
+        ranks = self._ranks(nodes, before), self._ranks(nodes, after)
+        self._relocate(nodes, Relocation(matrix, *ranks, nodes.world.rank), ranks[0], carried, t)
+
+    @torch.no_grad()
+    def _relocate(self, nodes: Nodes, plan: Relocation, holding: IntArray, carried: list[Tensor], t: int) -> None:
+        world, optimizer = nodes.world, cast(StackedOptimizer, nodes.optimizer)
+        # A rank without tokens waits without a timeout, until the ranks that send to it notify it.
+        for peer in plan.mixed.sends:
+            if peer not in holding:
+                world.notify(f"round {t}, {world.rank} to {peer}")
+        if world.rank not in holding:
+            for peer in plan.mixed.receives:
+                world.wait_for(f"round {t}, {peer} to {world.rank}")
+        parameters, mixed = nodes.parameters, []
+        received = nodes.exchange.start([(plan.mixed, parameters), (plan.moved, carried)]).wait()
+        for x, arrived in zip(parameters, received, strict=False):
+            values = with_received(x, arrived)
+            mixed.append(plan.operator.mix_(values[plan.own], values))
+        arrivals = zip(carried, received[len(parameters) :], strict=True)
+        moved = [with_received(x, rows)[plan.carried] for x, rows in arrivals]
+        self._settle(nodes, plan.tokens)
+        for stack, rows in zip(nodes.parameters, mixed, strict=True):
+            stack.copy_(rows)
+        optimizer.take_rows(moved)
+        for buffer, rows in zip(nodes.stacks.buffers.values(), moved[len(optimizer.rows) :], strict=True):
+            buffer[: len(rows)].copy_(rows)

@@ -1,0 +1,231 @@
+"""Build this rank's nodes from the settings: data, model, optimizer and gradient engine."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import torch
+from torch import nn
+
+from topokit.errors import InputError
+from topokit.own_code import import_object
+from topokit.schedule import Schedule
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.seeding import keyed_seed
+from topokit_trainer.runner.algorithms import Algorithm
+from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.local.calls import NamedTensors, take_by_name
+from topokit_trainer.runner.local.data import Data, NodeBatches, given_data, load_data, split_validation
+from topokit_trainer.runner.local.gpt import GPT
+from topokit_trainer.runner.local.gradients import GradientEngine, choose_engine
+from topokit_trainer.runner.local.losses import cross_entropy, loss_of_logits
+from topokit_trainer.runner.local.models import ModelFactory, cnn, mlp
+from topokit_trainer.runner.local.optimizers import (
+    NodeOptimizer,
+    OptimizerFactory,
+    PerNodeOptimizer,
+    SchedulerFactory,
+    StackedOptimizer,
+    configured_optimizer,
+    configured_scheduler,
+    group_names,
+    is_elementwise,
+)
+from topokit_trainer.runner.local.stacks import LossFunction, ModelTraits, NodeStacks, model_traits
+from topokit_trainer.runner.nodes import Nodes
+from topokit_trainer.runner.record.evaluation import EvaluationFunction, Evaluator
+from topokit_trainer.runner.record.telemetry import Observer
+
+
+@dataclass(frozen=True)
+class Overrides:
+    """The objects that a script passes in place of the configured data, model, optimizer and so on.
+
+    The parameters of `topokit_trainer.Trainer` describe them.
+    """
+
+    data: Data | tuple[Any, Any] | Callable[[], Any] | None = None
+    model: ModelFactory | None = None
+    optimizer: OptimizerFactory | None = None
+    scheduler: SchedulerFactory | None = None
+    loss: LossFunction = cross_entropy
+    evaluate: EvaluationFunction | None = None
+    on_evaluation: Observer | None = None
+    on_step: Callable[[int], None] | None = None
+
+
+@dataclass(frozen=True)
+class Assembly:
+    """The result of `assemble`: this rank's data, nodes and evaluator. All nodes start from the same model."""
+
+    data: Data
+    nodes: Nodes
+    evaluator: Evaluator
+    engine_for: Callable[[str], tuple[GradientEngine, str]]  # returns a gradient engine by name, and why it was chosen
+    reason: str
+    notes: list[str]
+    given: dict[str, str]  # names of the objects that the script passed
+
+
+def misplaced(schedule: Schedule, world: World) -> str | None:
+    """Return a warning if a node runs on a different rank than the schedule assigns to it, and otherwise None.
+
+    Examples
+    --------
+    >>> from topokit import design
+    >>> from topokit.schedule import Place
+    >>> ring = design("ring", 4)
+    >>> there = Schedule.of(ring.rule, placement=[Place(node=k, rank=k) for k in range(4)])
+    >>> misplaced(there, World(size=4)) is None
+    True
+    >>> misplaced(there, World(size=2))
+    'the schedule places node 1 on rank 1, but it runs on rank 0 of 2: the predicted seconds assume 4 ranks'
+    """
+    if schedule.placement is None or world.size == 1:
+        return None
+    wanted = {place.node: place.rank for place in schedule.placement if place.rank is not None}
+    share = schedule.nodes // world.size
+    for node, rank in sorted(wanted.items()):
+        if node // share != rank:
+            return (
+                f"the schedule places node {node} on rank {rank}, but it runs on rank {node // share} of "
+                f"{world.size}: the predicted seconds assume {max(wanted.values()) + 1} ranks"
+            )
+    return None
+
+
+def assemble(
+    schedule: Schedule, config: TrainConfig, world: World, given: Overrides, algorithm: Algorithm, engine: str = ""
+) -> Assembly:
+    """Build this rank's nodes, without communicating with other ranks.
+
+    Pass `engine`, the name of a gradient engine, to override ``config.gradients``, as a resumed run does.
+    """
+    data = load_data(config) if given.data is None else given_data(given.data)
+    make_optimizer = given.optimizer or configured_optimizer(config, schedule.nodes)
+    make_scheduler = given.scheduler or configured_scheduler(config)
+    local = world.nodes_of(world.rank, schedule.nodes)
+    if world.rank == 0:
+        _warn_about(schedule, world)
+    dtype = getattr(torch, config.dtype)
+    split = split_validation(data) if config.validate else data
+    batches = NodeBatches(split.train, schedule.nodes, local, config, world.device, dtype)
+    rows = algorithm.capacity(schedule, local)
+    first_batch = batches.of(local[:rows], [0] * rows)
+
+    inputs = first_batch[0][0]
+    model = _fresh(given.model or _named_model(config.model, data, inputs), config, world.device, dtype)
+    if isinstance(inputs, NamedTensors):
+        take_by_name(model)
+    traits = _traits(model, inputs)
+    loss = loss_of_logits(given.loss)
+    template = make_optimizer(model)
+    groups, copies = group_names(model, template), algorithm.copies(schedule)
+    stacks = NodeStacks(model, rows, groups, traits.changing_buffers, copies)
+    # Built-in optimizers other than Muon are known to be elementwise. Skip `is_elementwise` for them, because it makes
+    # several float64 copies of the model.
+    known = given.optimizer is None and config.optimizer != "muon"
+    if known or is_elementwise(stacks, make_optimizer):
+        optimizer: NodeOptimizer = StackedOptimizer(stacks, template, make_scheduler)
+    else:
+        optimizer = PerNodeOptimizer(stacks, make_optimizer, make_scheduler)
+    algorithm.check(schedule, optimizer)
+
+    def random_key(row: int, step: int) -> int:
+        return keyed_seed(config.seed, "forward", nodes.keys[row], step)
+
+    def engine_for(name: str) -> tuple[GradientEngine, str]:
+        return choose_engine(name, stacks, loss, traits, first_batch, random_key, optimizer.needs_closure)
+
+    chosen, reason = engine_for(engine or config.gradients)
+    # Lost ranks are detected by their broken connections, so runs that survive a lost rank cannot use shared memory.
+    sharing = None if config.on_failure == "reweight" else config.timeout
+    nodes = Nodes(stacks, chosen, optimizer, batches, schedule, world, config.clip, sharing)
+    evaluator = Evaluator(stacks, loss, data.test, world, dtype)
+    evaluator.own, evaluator.average_only = given.evaluate, config.average_only
+    evaluator.validation = split.test if config.validate else None
+    notes = []
+    if traits.changing_buffers:
+        buffer = traits.changing_buffers[0]
+        notes.append(f"each node keeps its own {buffer} (BatchNorm); the averaged model uses their mean")
+    used = {"data": data.train, "model": model, "optimizer": template, "scheduler": given.scheduler, "loss": given.loss}
+    names = {what: _name(part) for what, part in used.items() if getattr(given, what) is not getattr(Overrides, what)}
+    return Assembly(data, nodes, evaluator, engine_for, reason, notes, names)
+
+
+def _warn_about(schedule: Schedule, world: World) -> None:
+    """Warn if the ranks do not match the schedule's placement, or if its rounds amplify the consensus error."""
+    doubt = misplaced(schedule, world)
+    if doubt is not None:
+        warnings.warn(doubt, RuntimeWarning, stacklevel=3)
+    amplification = schedule.provenance.get("search", {}).get("amplification", 1.0)
+    if amplification > 1 + 1e-9:
+        warnings.warn(
+            f"single rounds of this schedule amplify the consensus error up to {amplification:.3g}-fold, including "
+            "the error that gradient steps add: use a smaller --lr, or nonnegative weights (design --learn --weights "
+            "fmmc)",
+            RuntimeWarning,
+            stacklevel=3,
+        )
+
+
+def _traits(model: nn.Module, inputs: Any) -> ModelTraits:
+    """Run the model on one batch and return its traits. Raise `InputError` if the forward pass fails."""
+    try:
+        return model_traits(model, inputs)
+    except (RuntimeError, TypeError, ValueError) as error:
+        named = isinstance(inputs, NamedTensors)
+        batch = f"with {', '.join(inputs.tensors)}" if named else f"of shape {tuple(inputs.shape)}"
+        raise InputError(f"the model cannot process a batch {batch}: {str(error).splitlines()[0]}") from error
+
+
+def _name(part: Any) -> str:
+    """Return the qualified name of a function or class. For any other object, return the name of its class."""
+    named = part if hasattr(part, "__qualname__") else type(part)
+    return f"{named.__module__}.{named.__qualname__}"
+
+
+def _named_model(name: str, data: Data, inputs: Any) -> ModelFactory:
+    """Return a function that creates the model that ``--model`` names."""
+    if ":" in name:
+        return import_object(name, "--model")  # type: ignore[no-any-return]
+    if isinstance(inputs, NamedTensors) or inputs.is_floating_point() == (name == "gpt"):
+        wanted, other = (
+            ("tokens", "no tokens; try --data text") if name == "gpt" else ("images", "tokens; try --model gpt")
+        )
+        found = "several inputs" if isinstance(inputs, NamedTensors) else other
+        raise InputError(f"--model {name} expects {wanted}, but the data has {found}")
+    shape, classes = data.sample_shape, data.classes
+    if name == "cnn" and len(shape) != 3:
+        raise InputError(f"--model cnn needs images (channels, height, width); the data has shape {shape}")
+    if name == "gpt" and len(shape) != 1:
+        raise InputError(f"--model gpt needs sequences of tokens, as --data text has; the data has shape {shape}")
+    if name == "gpt":
+        return partial(GPT, classes, shape[0])
+    return partial(cnn if name == "cnn" else mlp, shape, classes)
+
+
+def _fresh(make: ModelFactory, config: TrainConfig, device: torch.device, dtype: torch.dtype) -> nn.Module:
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(keyed_seed(config.seed, "model"))
+        model = make()
+    if not isinstance(model, nn.Module):
+        raise InputError(f"the model factory returned {type(model).__name__}, not a torch module")
+    if not any(p.requires_grad for p in model.parameters()):
+        raise InputError("the model has no parameters to train")
+    return model.to(device, dtype).train()
+
+
+def perturb(nodes: Nodes, config: TrainConfig) -> None:
+    """Add the noise of ``--perturb`` to each node's initial parameters, with a separate seed per node."""
+    if not config.perturb:
+        return
+    for row, key in enumerate(nodes.keys):
+        generator = torch.Generator().manual_seed(keyed_seed(config.seed, "perturb", key))
+        for stack in nodes.parameters:
+            noise = torch.randn(stack.shape[1], generator=generator, dtype=torch.float64) * config.perturb
+            stack[row].add_(noise.to(stack.device, stack.dtype))

@@ -1,0 +1,200 @@
+"""Average one node's parameters with its neighbours, one free neighbour at a time.
+
+Neighbours pair up without a coordinator. A node asks one neighbour, drawn in proportion to the rates of its edges. The
+neighbour answers at once, and declines if it is itself asking or averaging, or has run out of credits. So no node waits
+for a node that is waiting, and no graph can deadlock. If all neighbours decline, the node pauses for a random time,
+which doubles whenever all decline again. The node can still be asked during the pause.
+
+Credits control the ratio of averagings to gradients: each gradient earns credits, and each averaging costs both
+partners one credit. A node with credit asks its neighbours. A node without credit may still accept one request, and go
+into debt for it. In AD-PSGD, only the asking node pays, and any free node accepts. Unused credits are capped, so they
+do not pile up on a slow network.
+"""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, nullcontext, suppress
+from threading import Condition, Thread
+
+import numpy as np
+import torch
+
+from topokit_trainer.runner.asynchronous.links import PeerLink
+from topokit_trainer.runner.asynchronous.state import NodeState
+from topokit_trainer.runner.ranks.liveness import Peers
+
+ANSWER = 1.0  # seconds that a neighbour has to answer
+SILENCE = 4.0  # an exchange is abandoned after this many seconds without traffic
+FIRST_BACKOFF, LONGEST_BACKOFF = 0.001, 0.05  # seconds to pause after all neighbours have declined
+AVOIDED = 1.0  # after a connection breaks, that neighbour is not asked for this many seconds
+
+
+class Gossip:
+    """Averages a node's state with its neighbours' states, in background threads."""
+
+    def __init__(
+        self, peers: Peers, state: NodeState, rates: dict[int, float], draw: np.random.Generator, late: bool = False
+    ) -> None:
+        self.peers, self.state, self.draw = peers, state, draw
+        self.rates = rates  # for each neighbour, the expected averagings with it in the time of one gradient
+        self.late = late  # whether an averaging costs only the asking node a credit, as in AD-PSGD
+        self.averagings = 0
+        self.error: Exception | None = None  # the exception that ended a background thread
+        self._stream = torch.cuda.Stream(state.device) if state.device.type == "cuda" else None
+        self._turn = Condition()
+        self._credit = 0.0
+        self._engaged = self._stopping = False
+        self._refused: set[int] = set()
+        self._avoided: dict[int, float] = {}
+        self._backoff, self._resume_at = FIRST_BACKOFF, 0.0
+
+    def start(self) -> None:
+        """Start the threads that ask and answer neighbours."""
+        self._begin(self._accept)
+        self._begin(self._ask_neighbours)
+
+    def credit(self, averagings: float) -> None:
+        """Allow this node to take part in `averagings` more averagings. Call this after each gradient."""
+        with self._turn:
+            self._credit = min(self._credit + averagings, max(4.0, 2 * averagings))  # the cap on unused credit
+            self._turn.notify_all()
+
+    def stop(self) -> None:
+        """Stop averaging, and wait for the current exchange to finish."""
+        with self._turn:
+            self._stopping = True
+            self._turn.notify_all()
+            self._turn.wait_for(lambda: not self._engaged)
+
+    def fetch_from(self, rank: int) -> None:
+        """Replace this node's state with another node's. Raise `OSError` if that node is unreachable."""
+        with self._turn:
+            self._turn.wait_for(lambda: not self._engaged)
+            self._engaged = True
+        with self._engagement(), self._ask(rank, "fetch") as (_, link):
+            x, tilde = self.state.pair()
+            self.state.adopt(link.receive(x), link.receive(tilde))
+
+    # Threads
+
+    def _begin(self, act: Callable[..., None], *arguments: object) -> None:
+        def run() -> None:
+            try:
+                with torch.cuda.stream(self._stream) if self._stream else nullcontext():
+                    act(*arguments)
+            except Exception as error:  # the main thread re-raises the error
+                self.error = error
+
+        Thread(target=run, name="topokit gossip", daemon=True).start()
+
+    @contextmanager
+    def _engagement(self) -> Iterator[None]:
+        """Mark this node as free again when the exchange with a neighbour ends."""
+        try:
+            yield
+        finally:
+            with self._turn:
+                self._engaged = False
+                self._turn.notify_all()
+
+    def _average(self, link: PeerLink, pays: bool) -> None:
+        shown = self.state.snapshot()
+        seen = link.exchange(shown)
+        self.state.average(shown, seen)
+        with self._turn:
+            self.averagings += 1
+            self._credit -= pays
+            self._refused.clear()
+            self._backoff, self._resume_at = FIRST_BACKOFF, 0.0
+
+    # Asking
+
+    def _ask_neighbours(self) -> None:
+        while (rank := self._next()) is not None:
+            with self._engagement():
+                try:
+                    with self._ask(rank, "average") as (accepted, link):
+                        if accepted:
+                            self._average(link, pays=True)
+                        else:
+                            self._refused.add(rank)
+                except OSError:
+                    self._avoided[rank] = time.monotonic() + AVOIDED
+                    self.peers.probe(rank)
+
+    @contextmanager
+    def _ask(self, rank: int, purpose: str) -> Iterator[tuple[bool, PeerLink]]:
+        """Connect to a rank and send a request. Yield whether it accepted, and the link."""
+        with closing(PeerLink(socket.create_connection(self.peers.address_of(rank), ANSWER))) as link:
+            link.send_json({"token": self.peers.token, "rank": self.peers.rank, "purpose": purpose})
+            accepted = link.receive_json()["accepted"]
+            link.connection.settimeout(SILENCE)
+            yield accepted, link
+
+    def _next(self) -> int | None:
+        """Wait for credit, mark this node as busy, and return the neighbour to ask. Return None once stopped."""
+        with self._turn:
+            while not self._stopping:
+                pause = self._resume_at - time.monotonic()
+                if self._engaged or self._credit <= 0:
+                    self._turn.wait()
+                elif pause > 0:
+                    self._turn.wait(pause)
+                elif (rank := self._choose()) is not None:
+                    self._engaged = True
+                    return rank
+                else:  # all neighbours have declined
+                    self._refused.clear()
+                    self._resume_at = time.monotonic() + self._backoff * self.draw.uniform(0.5, 1.5)
+                    self._backoff = min(2 * self._backoff, LONGEST_BACKOFF)
+        return None
+
+    def _choose(self) -> int | None:
+        """Draw a live neighbour that has not yet declined in this series of requests. Return None if there is none."""
+        now, living = time.monotonic(), self.peers.living() - self._refused
+        candidates = [rank for rank in self.rates if rank in living and self._avoided.get(rank, 0.0) <= now]
+        if not candidates:
+            return None
+        weights = np.array([self.rates[rank] for rank in candidates])
+        return int(self.draw.choice(candidates, p=weights / weights.sum()))
+
+    # Answering
+
+    def _accept(self) -> None:
+        while True:
+            try:
+                connection, _ = self.peers.listener.accept()
+            except TimeoutError:
+                continue
+            except OSError:  # the listener is closed
+                return
+            connection.settimeout(SILENCE)
+            self._begin(self._answer, connection)
+
+    def _answer(self, connection: socket.socket) -> None:
+        with suppress(OSError), closing(PeerLink(connection)) as link:
+            question = link.receive_json()
+            if question.get("token") != self.peers.token:
+                return
+            if question["purpose"] == "fetch":
+                link.send_json({"accepted": True})
+                x, tilde = self.state.pair()
+                link.send([*x, *tilde])
+            elif not self._engage_with(question["rank"]):
+                link.send_json({"accepted": False})
+            else:
+                with self._engagement():
+                    link.send_json({"accepted": True})
+                    self._average(link, pays=not self.late)
+
+    def _engage_with(self, rank: int) -> bool:
+        """Mark this node as busy with `rank` and return True. Return False if the node is busy or out of credit."""
+        with self._turn:
+            busy, spent = self._engaged or self._stopping, not self.late and self._credit <= -1
+            if busy or spent or rank not in self.rates:
+                return False
+            self._engaged = True
+            return True

@@ -1,0 +1,136 @@
+"""Train one node of an asynchronous run: take local steps, update the state that its threads share, and save it.
+
+The node's parameter stacks are working copies. Local steps start from a copy of the shared state (`NodeState`). Their
+total change is then added to the shared state, which averagings may have changed in the meantime.
+"""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+from topokit.errors import InputError
+from topokit_trainer.common.timing import seconds_when_done
+from topokit_trainer.runner.algorithms.async_gossip import AsyncGossip
+from topokit_trainer.runner.assembly import Assembly
+from topokit_trainer.runner.asynchronous.snapshots import Snapshot
+from topokit_trainer.runner.asynchronous.state import NodeState
+from topokit_trainer.runner.nodes import Losses
+from topokit_trainer.runner.record.checkpoint import load_node_states, state_of_node
+from topokit_trainer.runner.record.evaluation import MEASURED
+
+
+class Learner:
+    """Trains this rank's node: takes local steps, and adds their result to the state that the averaging threads share.
+
+    With outer steps, the outer optimizer transforms the change of the local steps first.
+    """
+
+    def __init__(self, assembly: Assembly, algorithm: AsyncGossip) -> None:
+        self.nodes, self.evaluator = assembly.nodes, assembly.evaluator
+        self.outer_step, self.local_steps = algorithm.outer_step, algorithm.local_steps
+        self.state = NodeState(self._fast, algorithm.dynamics)
+        self.momentum = [torch.zeros_like(values) for values in self._fast] if self.outer_step else []
+        self.count = 0  # the number of gradients that this node has computed, including before restarts
+        self._began: list[Tensor] = []  # the shared parameters before the first of the current local steps
+        self._taken = 0  # the number of local steps since `_began`
+        # Learning-rate schedules follow the whole run, not the steps of one node.
+        self._schedulers, self.nodes.optimizer.schedulers = self.nodes.optimizer.schedulers, []
+        self._scheduled = 0
+
+    @property
+    def _fast(self) -> list[Tensor]:
+        """The parameters that local steps change."""
+        return [stack[0] for stack in self.nodes.parameters]
+
+    def gradient(self) -> None:
+        """Take one local step. After every `local_steps` steps, apply their total change to the shared state."""
+        if not self._began:
+            self._began = self.state.snapshot()
+            self._show(self._began)
+        self.nodes.compute_gradients(self.count)
+        self.nodes.apply_gradients()
+        seconds_when_done()  # otherwise queued GPU work would delay averagings on the updated state
+        self.count += 1
+        self._taken += 1
+        if self._taken == self.local_steps:
+            self.state.step(self._move)
+            self._began, self._taken = [], 0
+
+    @torch.no_grad()
+    def _show(self, x: list[Tensor]) -> None:
+        for fast, values in zip(self._fast, x, strict=True):
+            fast.copy_(values)
+
+    def _move(self, x: list[Tensor]) -> None:
+        """Add the change of the local steps to the shared parameters x, which averagings may have changed meanwhile."""
+        after = self._fast
+        if self.outer_step is not None:
+            for place, (began, momentum) in enumerate(zip(self._began, self.momentum, strict=True)):
+                after[place], kept = self.outer_step.message(began, after[place], momentum)
+                momentum.copy_(kept)
+        for values, began, moved in zip(x, self._began, after, strict=True):
+            values.add_(moved - began)
+
+    def advance(self, steps: int) -> None:
+        """Advance the learning-rate schedulers to the point where the average node has taken `steps` steps."""
+        while self._scheduled < steps:
+            for scheduler in self._schedulers:
+                scheduler.step()
+            self._scheduled += 1
+
+    def forget(self) -> None:
+        """Reset the optimizer and discard unfinished local steps, after the parameters were replaced.
+
+        The learning rate is kept.
+        """
+        self.nodes.optimizer.forget()
+        self._began, self._taken = [], 0
+        for momentum in self.momentum:
+            momentum.zero_()
+
+    def snapshot(self) -> Snapshot:
+        """Return the node's state to save, with its test metrics, and reset the running training loss."""
+        nodes, fast = self.nodes, [values.clone() for values in self._fast]
+        x, tilde = self.state.pair()
+        self._show(x)
+        quality = self.evaluator.measure(self.evaluator.nodes).flatten()
+        losses, nodes.losses = nodes.losses, Losses()
+        saved = state_of_node(nodes, 0) | {
+            "count": self.count,
+            "x": [values.cpu() for values in x],
+            "tilde": [values.cpu() for values in tilde],
+            "schedulers": [scheduler.state_dict() for scheduler in self._schedulers],
+            "scheduled": self._scheduled,
+            "lr": nodes.optimizer.lr,
+            **dict(zip(MEASURED, quality.tolist(), strict=False)),
+            "train_total": float(losses.total),
+            "train_count": losses.count,
+        }
+        del saved["parameters"]  # the entry "x" already holds the parameters
+        if self.outer_step is not None:
+            tensors = {"momentum": self.momentum, "began": self._began, "fast": fast}
+            outer = {name: [values.cpu() for values in given] for name, given in tensors.items()}
+            saved["outer"] = outer | {"taken": self._taken}
+        self._show(fast)
+        return saved
+
+    def restore(self, snapshot: Snapshot) -> None:
+        """Resume from a snapshot of this node."""
+        load_node_states(self.nodes, [snapshot | {"parameters": snapshot["x"]}])
+        if len(self._schedulers) != len(snapshot["schedulers"]):
+            raise InputError(
+                "the run was started with a different scheduler; pass the original scheduler to resume the run, or a "
+                "different --out or --overwrite to start a new one"
+            )
+        for scheduler, state in zip(self._schedulers, snapshot["schedulers"], strict=True):
+            scheduler.load_state_dict(state)
+        self._scheduled, self.count = snapshot["scheduled"], snapshot["count"]
+        self.state.adopt(snapshot["x"], snapshot["tilde"])
+        if self.outer_step is not None:
+            saved = snapshot["outer"]
+            self._taken = saved["taken"]
+            self._began = [values.to(fast.device) for values, fast in zip(saved["began"], self._fast, strict=False)]
+            self._show(saved["fast"])
+            for own, values in zip(self.momentum, saved["momentum"], strict=True):
+                own.copy_(values)

@@ -1,0 +1,212 @@
+"""The outputs of an asynchronous run other than snapshots: evaluations, a log of lost ranks, and a summary.
+
+One rank evaluates at a time. Another rank can take over at any moment, because all state is in the run's folder. Each
+rank logs when it sees other ranks leave or return, in a file such as ``ranks/rank-00003.jsonl``.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import time
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.distributed import Store  # type: ignore[attr-defined]
+
+from topokit.errors import InputError, TopokitError
+from topokit.schedule import Schedule
+from topokit_trainer.common.parameters.state_dicts import full_state_dict, write_state_dict
+from topokit_trainer.common.ranks.world import reason_of
+from topokit_trainer.runner.asynchronous.snapshots import Snapshot, Snapshots
+from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.record.code_hashes import require_same_code
+from topokit_trainer.runner.record.evaluation import MEASURED, Evaluator, figures
+from topokit_trainer.runner.record.telemetry import (
+    Metrics,
+    RunFolder,
+    append_line,
+    read_lines,
+    read_metrics,
+    write_json,
+)
+
+SENTENCES = {
+    "lost": "was lost after {gradients} gradients",
+    "back": "came back",
+    "rejoined": "was restarted and has rejoined",
+    "left": "left after {gradients} gradients",
+    "fetched": "continues with the parameters of rank {of}",
+    "kept": "could not fetch newer parameters from any rank, and continues with its own",
+}
+
+
+class Recorder:
+    """Evaluates the snapshots in a folder. ``epoch`` is the number of batches per epoch of a node."""
+
+    def __init__(self, schedule: Schedule, config: TrainConfig, out: Path, evaluator: Evaluator, epoch: int) -> None:
+        self.schedule, self.config, self.out, self.evaluator, self.epoch = schedule, config, out, evaluator, epoch
+        self.snapshots, self.folder = Snapshots(out), RunFolder(out)
+        self._averaged = -1  # the step of the snapshots that `evaluator.average` was last computed from
+
+    def open(self, store: Store, rank: int, engine: str, given: Mapping[str, str]) -> bool:
+        """Let rank 0 prepare the folder, only once even if ranks restart. Return whether the run is resumed."""
+        try:
+            if rank == 0 and not store.check(["folder"]):
+                store.set("folder", json.dumps(self._prepare(engine, given)))
+            found = json.loads(store.get("folder"))
+        except RuntimeError as error:
+            raise TopokitError(f"rank 0 did not join the rendezvous: {reason_of(error)}") from error
+        if "refused" in found:
+            raise InputError(found["refused"])
+        if found["schedule"] != self.schedule.content_hash:
+            raise InputError(
+                f"rank {rank} has schedule {self.schedule.content_hash}, rank 0 has {found['schedule']}; pass the "
+                "same files to all ranks, and use a shared folder"
+            )
+        if not (self.out / "config.json").exists():
+            raise InputError(
+                f"rank {rank} does not see what rank 0 wrote in --out {self.out}: all ranks must share this folder"
+            )
+        return bool(found["resumed"])
+
+    def _prepare(self, engine: str, given: Mapping[str, str]) -> dict[str, Any]:
+        config, schedule = self.config, self.schedule
+        try:
+            require_same_code(self.out, config)
+            resumed = self.snapshots.begin(config.trajectory() | {"schedule": schedule.content_hash}, config.overwrite)
+            self.folder.open(config, schedule, config.steps if resumed else 0, engine, given, schedule.nodes)
+        except TopokitError as error:
+            return {"refused": str(error)}
+        return {"schedule": schedule.content_hash, "resumed": resumed}
+
+    @property
+    def finished(self) -> bool:
+        """Whether the run's summary has been written."""
+        return (self.out / "summary.json").exists()
+
+    def rows(self) -> list[Metrics]:
+        """Return the evaluations so far, including those by other ranks."""
+        return read_metrics(self.out) if (self.out / "metrics.jsonl").exists() else []
+
+    def last(self) -> int:
+        """Return the last evaluated step, or -1 if there has been no evaluation."""
+        rows = self.rows()
+        return rows[-1]["step"] if rows else -1
+
+    def evaluate(self, step: int, ranks: Sequence[int]) -> Metrics | None:
+        """Evaluate the mean of the snapshots of `ranks` at `step`, record the metrics, and return them.
+
+        Return None if another rank has already evaluated this step, or if there is no snapshot.
+        """
+        row = self._row(step, ranks)
+        if row is None or self.last() >= step:  # another rank may have taken over while this one was suspended
+            return None
+        self.folder.take_over(self.out)
+        self.folder.add(row | {"ranks": self.schedule.nodes})
+        self.snapshots.prune(self.config.keep_checkpoints, step)
+        return self.folder.rows[-1]
+
+    def _row(self, step: int, ranks: Sequence[int]) -> Metrics | None:
+        distance, snapshots = self._average(step, ranks)
+        if not snapshots:
+            return None
+        nodes = torch.tensor([[s.get(name, math.nan) for name in MEASURED] for s in snapshots], dtype=torch.float64)
+        quality = figures(self.evaluator.measure([self.evaluator.average])[0], nodes)
+        here = [s for s in snapshots if s["mark"] == step] or snapshots
+        # Use the largest time, because a restarted rank has not counted the time while it was down.
+        seconds, gradients = max(s["seconds"] for s in here), sum(s["count"] for s in snapshots)
+        samples = sum(s["train_count"] for s in here)
+        before = (self.rows() or [{"seconds": seconds, "step": step}])[-1]
+        since, steps = seconds - before["seconds"], step - before["step"]
+        averagings = sum(s["averagings"] for s in snapshots)
+        row = {
+            "step": step,
+            "round": None,
+            "epoch": step / self.epoch,
+            "train_loss": sum(s["train_total"] for s in here) / samples if samples else None,
+            **quality,
+            "consensus_distance": distance,
+            "lr": here[0]["lr"],
+            "contraction": None,
+            "contraction_bound": None,
+            "contraction_expected": None,
+            "bytes_sent_per_node": round(sum(s["bytes"] for s in snapshots) / len(snapshots)),
+            "bytes_on_the_wire": sum(s["bytes"] for s in snapshots),
+            "seconds": seconds,
+            "gradients_per_second": steps * self.schedule.nodes / since if since > 0 and steps else None,
+            "averagings_per_gradient": averagings / gradients if gradients else None,
+            "living": len(ranks),
+        }
+        return row | self.evaluator.own_figures(row)
+
+    @torch.no_grad()
+    def _average(self, step: int, ranks: Sequence[int]) -> tuple[float, list[Snapshot]]:
+        """Load the nodes' mean into the averaged model. Return the consensus distance and the snapshots' metrics.
+
+        Welford's recurrence computes the mean and the squared deviations with only one snapshot in memory at a time.
+        """
+        means: list[Tensor] = []
+        squares = 0.0
+        found: list[Snapshot] = []
+        for snapshot in filter(None, (self.snapshots.at(rank, step) for rank in ranks)):
+            found.append({k: v for k, v in snapshot.items() if k == "buffers" or not isinstance(v, list | dict)})
+            values = [x.to(self.evaluator.world.device, torch.float64) for x in snapshot["x"]]
+            means = means or [torch.zeros_like(x) for x in values]
+            for mean, x in zip(means, values, strict=True):
+                difference = x - mean
+                mean.add_(difference / len(found))
+                squares += float((difference * (x - mean)).sum())
+        if not found:
+            return 0.0, found
+        stacked = {name: torch.stack([one["buffers"][name] for one in found]) for name in found[0]["buffers"]}
+        buffers = {name: x.double().mean(0) if x.is_floating_point() else x.amax(0) for name, x in stacked.items()}
+        self.evaluator.stacks.load_average(self.evaluator.average, means, buffers)
+        self._averaged = step
+        return math.sqrt(squares / len(found)), found
+
+    def finish(self, ranks: Sequence[int], engine: str, gradients: Sequence[int]) -> None:
+        """Write the averaged model of the given ranks, and then the summary of all ranks."""
+        step, size = self.config.steps, self.schedule.nodes
+        if self._averaged != step:
+            self._average(step, ranks)
+        write_state_dict(self.out / "averaged-model.pt", full_state_dict(self.evaluator.average))
+        newest = (self.snapshots.at(rank, step) for rank in range(size))
+        summary = {
+            "finished": True,
+            "engine": engine,
+            "gradients": list(gradients),
+            "averagings": [snapshot["averagings"] if snapshot else 0 for snapshot in newest],
+            "events": merged_log(self.out, window=2 * self.config.lost_after),
+        }
+        write_json(self.out / "summary.json", self.rows()[-1] | summary)
+
+    def load_average(self) -> None:
+        """Load the averaged model that the run has saved."""
+        state = torch.load(self.out / "averaged-model.pt", map_location=self.evaluator.world.device, weights_only=True)
+        self.evaluator.average.load_state_dict(state)
+
+    def log(self, by: int, kind: str, rank: int, **details: int) -> str:
+        """Log that rank `by` observed an event of the given `kind` for `rank`. Return the event as a sentence."""
+        (self.out / "ranks").mkdir(exist_ok=True)
+        entry = {"time": round(time.time(), 3), "kind": kind, "rank": rank, "by": by, **details}
+        append_line(self.out / "ranks" / f"rank-{by:05d}.jsonl", entry)
+        return f"rank {rank} {SENTENCES[kind].format_map(details)}"
+
+
+def merged_log(out: Path, window: float) -> list[dict[str, Any]]:
+    """Merge the logs of all ranks. Reports of the same event within ``window`` seconds become one entry."""
+    entries = [entry for path in (out / "ranks").glob("rank-*.jsonl") for entry in read_lines(path)]
+    merged: list[dict[str, Any]] = []
+    for entry in sorted(entries, key=lambda entry: entry["time"]):
+        for before in merged:
+            same = (before["kind"], before["rank"]) == (entry["kind"], entry["rank"])
+            if same and entry["time"] - before["time"] <= window:
+                before["by"] = sorted({*before["by"], entry["by"]})
+                break
+        else:
+            merged.append(entry | {"by": [entry["by"]]})
+    return merged

@@ -1,0 +1,114 @@
+"""Snapshots of each rank's node at regular steps, for evaluation and for resuming.
+
+The step number is the mean number of gradients per node. ``marks/00000050/rank-00003.pt`` is rank 3's snapshot at step
+50, and ``marks/stopped/rank-00003.pt`` is the snapshot that rank 3 wrote when it was asked to stop. Ranks do not wait
+for each other, so a slow rank may skip a snapshot.
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from topokit.errors import InputError
+from topokit.files import replacing
+from topokit_trainer.runner.record.checkpoint import read_header, read_state, require_same_settings
+from topokit_trainer.runner.record.telemetry import make_folder, refuse_search, write_json
+
+VERSION = 1
+Snapshot = dict[str, Any]
+
+
+class Snapshots:
+    """The snapshots of an asynchronous run, stored in ``out/marks``.
+
+    Attributes
+    ----------
+    planned : int
+        For a resumed run, the number of steps that it was configured with before resuming.
+    """
+
+    def __init__(self, out: Path) -> None:
+        self.out, self.folder, self.planned = out, out / "marks", 0
+
+    def begin(self, trajectory: dict[str, Any], overwrite: bool) -> bool:
+        """Prepare the folder for these settings, and return whether the run resumes. Call this on one rank only."""
+        make_folder(self.out)
+        refuse_search(self.out)
+        header, resumed = self.folder / "run.json", False
+        if overwrite:
+            for folder in (self.folder, self.out / "checkpoints", self.out / "ranks"):
+                shutil.rmtree(folder, ignore_errors=True)
+            for name in ("summary.json", "averaged-model.pt", "plot.png"):
+                (self.out / name).unlink(missing_ok=True)
+        elif resumed := header.exists():
+            saved = read_header(header, VERSION, ("trajectory",), "use another --out or --overwrite")
+            self.planned = require_same_settings(self.out, saved["trajectory"], trajectory)
+            if self.planned < trajectory["steps"]:
+                (self.out / "summary.json").unlink(missing_ok=True)
+        elif (self.out / "checkpoints").exists() or (self.out / "metrics.jsonl").exists():
+            raise InputError(
+                f"{self.out} holds a run that was not asynchronous, so an asynchronous run cannot resume it; use "
+                "another --out or --overwrite"
+            )
+        self.folder.mkdir(parents=True, exist_ok=True)
+        write_json(header, {"version": VERSION, "trajectory": trajectory})
+        return resumed
+
+    def steps(self) -> list[int]:
+        """Return all steps with snapshots, in order."""
+        return sorted(int(path.name) for path in self.folder.glob("*") if re.fullmatch(r"\d{8,}", path.name))
+
+    def write(self, rank: int, step: int | None, snapshot: Snapshot) -> None:
+        """Write a rank's snapshot at a step. The step is None for a rank that stops between two snapshots."""
+        path = self._file(rank, step)
+        for last in (False, True):
+            path.parent.mkdir(parents=True, exist_ok=True)
+            try:
+                with replacing(path) as file:
+                    torch.save(snapshot, file)
+                break
+            except InputError:  # another rank may have just removed the empty folder
+                if last or path.parent.exists():
+                    raise
+        if step is not None:
+            self._file(rank, None).unlink(missing_ok=True)  # a "stopped" file must always be the newest snapshot
+
+    def newest(self, rank: int) -> Snapshot | None:
+        """Return a rank's newest snapshot, or None if there is none."""
+        path = self._file(rank, None) if self._file(rank, None).exists() else self._newest_file(rank)
+        return None if path is None else read_state(path, "remove that file to resume from an older one")
+
+    def at(self, rank: int, step: int) -> Snapshot | None:
+        """Return a rank's snapshot at a step, falling back to its newest. Return None if neither can be read."""
+        for path in (self._file(rank, step), self._newest_file(rank)):
+            with suppress(InputError):  # another rank may be deleting the file right now
+                if path is not None:
+                    return read_state(path, "")
+        return None
+
+    def prune(self, keep: int, evaluated: int) -> None:
+        """Delete the snapshots of the steps up to `evaluated`, except for the last `keep` of those steps.
+
+        Each rank's newest snapshot is never deleted.
+        """
+        old = [step for step in self.steps() if step <= evaluated][:-keep]
+        for step in old:
+            folder = self.folder / f"{step:08d}"
+            for path in folder.glob("rank-*.pt"):
+                if self._newest_file(int(path.stem.removeprefix("rank-"))) != path:
+                    path.unlink(missing_ok=True)
+            with suppress(OSError):  # the folder still holds some rank's newest snapshot
+                folder.rmdir()
+
+    def _newest_file(self, rank: int) -> Path | None:
+        paths = (self._file(rank, step) for step in reversed(self.steps()))
+        return next((path for path in paths if path.exists()), None)
+
+    def _file(self, rank: int, step: int | None) -> Path:
+        return self.folder / ("stopped" if step is None else f"{step:08d}") / f"rank-{rank:05d}.pt"

@@ -1,0 +1,314 @@
+"""Asynchronous training on a real clock, with one node per rank. The run survives the loss of any rank.
+
+The main thread runs the gradient loop, and never waits for another rank. Other threads average (`Gossip`) and exchange
+heartbeats (`Peers`). The run ends when all ranks together have computed the requested number of gradients. Fast ranks
+compute more gradients, and the surviving ranks make up for a lost rank.
+
+Every rank writes snapshots at regular steps (`Snapshots`). The lowest living rank evaluates them and writes the run's
+outputs (`Recorder`). If that rank is lost, the next lowest rank takes over.
+"""
+
+from __future__ import annotations
+
+import signal
+import time
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+from typing import cast
+
+from topokit.errors import InputError
+from topokit.schedule import Schedule
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.seeding import keyed_generator
+from topokit_trainer.runner.algorithms import algorithm_for, make_algorithm, with_algorithm
+from topokit_trainer.runner.algorithms.async_gossip import AsyncGossip
+from topokit_trainer.runner.assembly import Overrides, assemble, perturb
+from topokit_trainer.runner.asynchronous.gossip import Gossip
+from topokit_trainer.runner.asynchronous.learner import Learner
+from topokit_trainer.runner.asynchronous.recorder import Recorder
+from topokit_trainer.runner.asynchronous.snapshots import Snapshot
+from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
+from topokit_trainer.runner.local.pace import pace_of
+from topokit_trainer.runner.ranks.liveness import Peers
+from topokit_trainer.runner.ranks.signals import stop_request
+from topokit_trainer.runner.record.checkpoint import notes_on_more_steps
+from topokit_trainer.runner.record.telemetry import Reporter, RunResult, describe, interruption, observers
+
+POLL = 0.2  # seconds between checks on the other ranks while idle
+SNAPSHOT_TIMEOUT = 10.0  # seconds to wait for a slow rank's snapshot, before its older snapshot is used
+
+
+def on_real_clock(schedule: Schedule, config: TrainConfig, ranks: int) -> bool:
+    """Return whether a run is asynchronous on a real clock, with one node per rank."""
+    name = algorithm_for(schedule) if config.algorithm == "auto" else config.algorithm
+    return name in ASYNCHRONOUS and (config.clock == "real" or (config.clock == "auto" and ranks > 1))
+
+
+def check_real_clock(schedule: Schedule, config: TrainConfig, ranks: int) -> Path:
+    """Raise `InputError` if the run cannot use a real clock. Return the run's folder."""
+    if ranks != schedule.nodes:
+        are = "is 1 process" if ranks == 1 else f"are {ranks} processes"
+        raise InputError(
+            f"a real clock needs one process per node: the schedule has {schedule.nodes} nodes, but there {are}; "
+            f"start it with --processes {schedule.nodes}, or use --clock simulated"
+        )
+    if config.backend == "nccl":
+        raise InputError(
+            "a real clock needs --backend gloo, because pairwise exchanges must be able to fail individually"
+        )
+    if config.out is None:
+        raise InputError("a real clock needs --out, a folder that all ranks share")
+    return config.out
+
+
+class Worker:
+    """One rank of an asynchronous run.
+
+    `world` must have no process group: create it with ``open_world(config, grouped=False)``.
+    """
+
+    def __init__(
+        self, schedule: Schedule, config: TrainConfig, world: World, given: Overrides, report: Reporter | None
+    ) -> None:
+        self.out = check_real_clock(schedule, config, world.size)
+        self.observers = observers(config, given.on_evaluation)
+        config = with_algorithm(config, schedule)
+        self.schedule, self.config, self.world = schedule, config, world
+        self.report = report or (lambda line: None)
+        self.rank, self.goal = world.rank, config.steps * schedule.nodes
+        algorithm = cast(AsyncGossip, make_algorithm(config))
+        assembly = assemble(schedule, config, world, given, algorithm)
+        assembly.nodes.pace = pace_of(config, schedule.nodes, world)
+        perturb(assembly.nodes, config)
+        self.learner = Learner(assembly, algorithm)
+        self.engine = f"{assembly.nodes.engine.name} ({assembly.reason})"
+        self.notes, self.given = assembly.notes, assembly.given
+        self.on_step = given.on_step if world.rank == 0 else None
+        rule, self.late = algorithm.clocks.kind, algorithm.partners
+        edges = zip(rule.edges.tolist(), map(float, rule.rates), strict=True)
+        self.near = dict(sorted((u + v - self.rank, rate) for (u, v), rate in edges if self.rank in (u, v)))
+        # The target number of averagings per gradient, for an average node.
+        self.rate = 2.0 if self.late else 2 * float(sum(rule.rates)) / schedule.nodes / algorithm.local_steps
+        epoch = assembly.nodes.batches.batches_per_epoch
+        self.recorder = Recorder(schedule, config, self.out, assembly.evaluator, epoch)
+        self.snapshots = self.recorder.snapshots
+        self.counts = [0] * world.size  # the number of gradients of each rank, including lost ranks
+        self.step = -1  # the step of this rank's last snapshot
+        self.seconds, self.averagings = 0.0, 0  # a restarted rank restores these totals from its snapshot
+        self._known = 0  # the total number of gradients of all ranks, as far as this rank knows
+        self._looked = 0.0  # the time at which this rank last checked for summary.json
+
+    def run(self, finish: Callable[[Path], None] | None = None) -> RunResult:
+        """Join the other ranks and train. The rank that writes the summary then calls ``finish`` with the folder."""
+        config, store = self.config, self.world.store
+        assert store is not None
+        resumed = self.recorder.open(store, self.rank, self.learner.nodes.engine.name, self.given)
+        if self.recorder.finished:
+            if self.rank == 0:
+                self.report(f"the run is already finished, with {config.steps} steps")
+            return self._result()
+        saved = self.snapshots.newest(self.rank)
+        if saved is not None:
+            self.learner.restore(saved)
+            self.step, self.seconds, self.averagings = saved["mark"], saved["seconds"], saved["averagings"]
+        self.peers = Peers(self.rank, self.world.size, store, lost_after=config.lost_after, timeout=config.timeout)
+        with closing(self.peers), stop_request(signal.SIGINT, signal.SIGTERM) as self.stop:
+            self._join(resumed)
+            try:
+                self._train()
+            finally:
+                self.gossip.stop()
+            led = self._end()
+        if led and finish is not None:
+            finish(self.out)
+        return self._result()
+
+    def _join(self, resumed: bool) -> None:
+        """Announce this rank to the others, and start averaging."""
+        config, count = self.config, self.learner.count
+        self.evaluated, self._since = self.recorder.last(), time.monotonic()
+        self.peers.publish(count=count, step=self.step, phase="training")
+        key = self.rank, count, self.peers.incarnation
+        partners, credits = (keyed_generator(config.seed, what, *key) for what in ("partners", "averagings"))
+        self.gossip = Gossip(self.peers, self.learner.state, self.near, partners, self.late)
+        # Each gradient earns a Poisson number of credits, whose mean is the sum of the edge rates. In AD-PSGD it earns
+        # exactly one, because each gradient comes with one averaging.
+        rate = sum(self.near.values()) / self.learner.local_steps
+        self.credit = (lambda: 1.0) if self.late else (lambda: float(credits.poisson(rate)))
+        if self.peers.incarnation:
+            self._catch_up()  # a restarted rank's parameters may be stale, so replace them before averaging
+        elif self.rank == 0:
+            more = notes_on_more_steps(self.snapshots.planned, config, self.given) if resumed else []
+            for note in (*self.notes, *more):
+                self.report(f"note: {note}")
+            self.report(f"gradients: {self.engine}")
+            if resumed:
+                self.report(f"resuming after step {max(self.step, 0)}")
+        self._started = time.perf_counter()
+        if not self.peers.incarnation:
+            self._save_if_due()  # save step 0 before a faster neighbour can average with this node
+        self.gossip.start()
+
+    def _train(self) -> None:
+        while not self._over():
+            if self.stop.is_set():
+                self._leave()
+            if self.gossip.error is not None:
+                raise self.gossip.error
+            with self.learner.state.paused():
+                self._save_if_due()
+                self._evaluate()
+            before = time.perf_counter()
+            self.learner.gradient()
+            self.gossip.credit(self.credit())
+            self.peers.publish(count=self.learner.count)
+            done = min(self._known // self.schedule.nodes, self.config.steps)
+            self.learner.advance(done)
+            if self.on_step is not None:
+                self.on_step(done)
+            self._log_events()
+            if self.peers.was_dropped():
+                self._catch_up()
+            self.learner.state.took(time.perf_counter() - before)
+
+    def _over(self) -> bool:
+        self.counts = [max(n, self.peers.status_of(rank).get("count", 0)) for rank, n in enumerate(self.counts)]
+        self._known = sum(self.counts)
+        # Another rank has reached the goal, counting gradients that this rank has not heard of.
+        if self._reached("trained"):
+            self._known = max(self._known, self.goal)
+        return self._known >= self.goal or self._finished_elsewhere()
+
+    def _finished_elsewhere(self) -> bool:
+        """Return whether the other ranks have finished the run. If some are unreachable, check for the summary."""
+        if self._reached("done"):
+            return True
+        now = time.monotonic()
+        if len(self._living()) == self.world.size or now - self._looked < self.config.lost_after:
+            return False
+        self._looked = now
+        return self.recorder.finished
+
+    def _end(self) -> bool:
+        """Write the last snapshot, and wait for the final evaluation. Return whether this rank wrote the summary."""
+        self._save_if_due()
+        self.peers.publish(phase="trained")
+        while not (self._reached("done") or self.recorder.finished):
+            if self.stop.is_set():
+                self._leave()
+            self._log_events()
+            self._evaluate()
+            if self._leads() and self.evaluated >= self.config.steps:
+                self.recorder.finish(self._living(), self.engine, self.counts)
+                self._tell_of_averagings()
+                self.peers.publish(phase="done")
+                return True
+            self.peers.wait(lambda: self.stop.is_set() or self._reached("done"), POLL)
+        return False
+
+    def _living(self) -> list[int]:
+        return sorted((*self.peers.living(), self.rank))
+
+    def _leads(self) -> bool:
+        return self._living()[0] == self.rank
+
+    def _reached(self, phase: str) -> bool:
+        """Return whether any rank has reported this phase, such as "trained" or "done"."""
+        return any(self.peers.status_of(rank).get("phase") == phase for rank in range(self.world.size))
+
+    def _log(self, kind: str, rank: int, **details: int) -> None:
+        sentence = self.recorder.log(self.rank, kind, rank, **details)
+        if self._leads():
+            self.report(sentence)
+
+    def _log_events(self) -> None:
+        while self.peers.events:
+            kind, rank = self.peers.events.pop(0)
+            if kind != "left" or self.peers.status_of(rank).get("phase") not in ("trained", "done"):
+                self._log(kind, rank, gradients=self.counts[rank])
+
+    def _tell_of_averagings(self) -> None:
+        """Report if there were far fewer averagings than requested; gradients never wait for averagings."""
+        found = self.recorder.rows()[-1]["averagings_per_gradient"]
+        if found is not None and found < 0.8 * self.rate:
+            self.report(
+                f"note: {found:.2g} averagings per gradient, against a target of {self.rate:.2g}: averaging could not "
+                "keep up with the gradients, which happens with small models or when processes share few cores"
+            )
+
+    def _result(self) -> RunResult:
+        self.recorder.load_average()
+        rows = self.recorder.rows()
+        return RunResult(rows, self.recorder.evaluator.average, rows[-1]["seconds"], self.engine)
+
+    def _save_if_due(self) -> None:
+        """Write a snapshot if one is due. A snapshot includes this node's metrics on the test set."""
+        done = self._known // self.schedule.nodes
+        due = self.config.steps if self._known >= self.goal else done - done % self.config.eval_every
+        if due > self.step:
+            self.step = due
+            self.snapshots.write(self.rank, due, self._snapshot())
+            self.peers.publish(step=due)
+
+    def _snapshot(self) -> Snapshot:
+        averagings = self.averagings + self.gossip.averagings
+        self.seconds, self._started = self.seconds + time.perf_counter() - self._started, time.perf_counter()
+        return self.learner.snapshot() | {
+            "rank": self.rank,
+            "mark": self.step,
+            "seconds": self.seconds,
+            "averagings": averagings,
+            "bytes": averagings * self.learner.nodes.stacks.bytes_per_node,
+        }
+
+    def _evaluate(self) -> None:
+        """Run the next evaluation, if its snapshots exist and this rank is the lowest living rank."""
+        every, steps = self.config.eval_every, self.config.steps
+        heard = max(self.peers.status_of(rank).get("evaluated", -1) for rank in range(self.world.size))
+        if heard > self.evaluated:
+            self.evaluated, self._since = heard, time.monotonic()
+        step = min(self.evaluated - self.evaluated % every + every, steps) if self.evaluated >= 0 else 0
+        if step > self.step:
+            self._since = time.monotonic()
+        elif self.evaluated < steps and self._leads() and self._is_ready(step):
+            row = self.recorder.evaluate(step, self._living())
+            self.evaluated, self._since = step, time.monotonic()
+            self.peers.publish(evaluated=step)
+            if row is not None:
+                self.report(describe(row))
+                for observe in self.observers:
+                    observe(dict(row))
+
+    def _is_ready(self, step: int) -> bool:
+        """Return whether all living ranks have written their snapshots of a step, or the wait has timed out."""
+        living, size, waited = self._living(), self.world.size, time.monotonic() - self._since
+        # If this rank reaches fewer than half of the ranks, it may be cut off from a majority that is still evaluating.
+        if 2 * len(living) < size or (2 * len(living) == size and living[0] > 0):
+            return waited > 2 * self.config.lost_after
+        return waited > SNAPSHOT_TIMEOUT or all(self.peers.status_of(rank).get("step", -1) >= step for rank in living)
+
+    def _catch_up(self) -> None:
+        """After this rank was restarted or considered lost, copy a neighbour's parameters and reset the optimizer."""
+        order = [*self.near, *(rank for rank in range(self.world.size) if rank not in self.near)]
+        # A restarted rank discovers the live ranks one at a time, so wait until it has found a neighbour.
+        self.peers.wait(lambda: not self.peers.living().isdisjoint(self.near), self.config.lost_after)
+        for rank in order:
+            if rank in self.peers.living():
+                try:
+                    self.gossip.fetch_from(rank)
+                except OSError:  # that rank has exited, or was restarted too
+                    continue
+                self.learner.forget()
+                self._log("fetched", self.rank, of=rank)
+                return
+        self._log("kept", self.rank)
+
+    def _leave(self) -> None:
+        """Save a snapshot and raise `KeyboardInterrupt`, after this process has received SIGINT or SIGTERM."""
+        self.gossip.stop()
+        self.snapshots.write(self.rank, None, self._snapshot())
+        self.peers.publish(phase="stopped")
+        if self.rank == 0:
+            self.report(f"interrupted after {self.learner.count} gradients: {interruption(self.config)}")
+        raise KeyboardInterrupt

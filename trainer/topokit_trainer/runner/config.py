@@ -1,0 +1,216 @@
+"""The settings of a training run: one frozen dataclass, shared by the command line, `torchrun` and Python.
+
+Importing this module loads no PyTorch, so that `--help` and validation stay quick.
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import Field, asdict, dataclass, fields, replace
+from numbers import Real
+from pathlib import Path
+from typing import Any, Literal, get_args, get_origin, get_type_hints
+
+from topokit.errors import InputError
+from topokit_trainer.runner import config_groups as groups
+from topokit_trainer.runner.catalog import ALGORITHMS
+from topokit_trainer.runner.option_values import (
+    parse_outer_step,
+)
+from topokit_trainer.runner.settings import checked, flag
+
+__all__ = ["ASYNCHRONOUS", "TrainConfig", "add_arguments", "config_from_arguments"]
+
+ASYNCHRONOUS = tuple(name for name, facts in ALGORITHMS.items() if "clock" in facts.options)
+DILOCO_KIND = tuple(name for name, facts in ALGORITHMS.items() if "outer_step" in facts.options)
+SLOWMO = {"outer_lr": 1.0, "outer_momentum": 0.5}  # the defaults of the outer steps that --outer-every adds
+FEW = 5  # an option's help text names the algorithms that use it, if there are at most this many
+
+
+def listed(names: Sequence[str]) -> str:
+    """Join names as in a sentence: "a, b and c"."""
+    return " and ".join(filter(None, (", ".join(names[:-1]), names[-1])))
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainConfig(  # dataclasses take the fields of the last base first
+    groups.MachineSettings,
+    groups.FailureSettings,
+    groups.ClockSettings,
+    groups.CompressionSettings,
+    groups.AlgorithmSettings,
+    groups.OptimizerSettings,
+    groups.DataSettings,
+    groups.RunSettings,
+):
+    """Settings of one training run; each is also an option of `topokit train` and `python -m topokit_trainer`.
+
+    Raises
+    ------
+    InputError
+        When a value cannot be used; the message names the option.
+
+    Examples
+    --------
+    >>> TrainConfig(steps=10).batch_size
+    32
+    >>> TrainConfig(lr=-1)
+    Traceback (most recent call last):
+    ...
+    topokit.errors.InputError: --lr must be at least 0, got -1.0
+    """
+
+    def __post_init__(self) -> None:
+        """Validate the values, and convert them to the types of their fields."""
+        if isinstance(self.consensus_step, Real) and not isinstance(self.consensus_step, bool):
+            vars(self)["consensus_step"] = repr(float(self.consensus_step))
+        for f in fields(self):
+            vars(self)[f.name] = checked(f, getattr(self, f.name), TYPES[f.name], CHOICES.get(f.name, ()))
+        self._check_data()
+        self._check_optimizer()
+        if self.algorithm == "squarm-sgd" and self.optimizer != "sgd":
+            raise InputError(
+                f"squarm-sgd is SGD with Nesterov momentum; with {self.optimizer}, use the algorithm 'sparq-sgd'"
+            )
+        if self.algorithm in DILOCO_KIND:
+            self._check_diloco()
+        else:
+            self._check_slowmo()
+        if self.algorithm in ALGORITHMS:  # a user-defined algorithm declares its own options
+            self.refuse_ignored(ALGORITHMS[self.algorithm].options)
+
+    def _check_diloco(self) -> None:
+        if self.outer_every and self.local_steps not in (1, self.outer_every):
+            raise InputError(
+                f"--local-steps {self.local_steps} and --outer-every {self.outer_every} both set the interval of "
+                f"the outer steps of {self.algorithm}: pass only one of them"
+            )
+        for name in SLOWMO:
+            if getattr(self, name) is not None and self.outer_step != "auto":
+                raise InputError(
+                    f"--outer-step {self.outer_step} already sets the learning rate and the momentum: omit either "
+                    f"--outer-step or {flag(name)}"
+                )
+        if self.outer_lr == 0:
+            raise InputError(f"--outer-lr of {self.algorithm} must be above 0, got 0")
+
+    def _check_slowmo(self) -> None:
+        if self.outer_every > self.steps:
+            raise InputError(f"--outer-every {self.outer_every} is more than the {self.steps} --steps of the run")
+        for name, default in SLOWMO.items():
+            if not self.outer_every and getattr(self, name) not in (None, default):
+                raise InputError(
+                    f"{flag(name)} only applies to outer steps: pass --outer-every, or an --algorithm such as 'diloco'"
+                )
+
+    def _derived(self) -> dict[str, Any]:
+        """Return the values in which `canonical` differs from what was passed."""
+        if self.algorithm not in DILOCO_KIND:
+            passed = {name: getattr(self, name) for name in SLOWMO if getattr(self, name) is not None}
+            return SLOWMO | passed if self.outer_every else dict.fromkeys(SLOWMO)
+        derived: dict[str, Any] = {"local_steps": self.outer_every or self.local_steps, "outer_every": 0}
+        if self.outer_lr is not None and self.outer_momentum is not None:
+            derived |= {"outer_step": f"{self.outer_lr},{self.outer_momentum}", **dict.fromkeys(SLOWMO)}
+        return derived
+
+    def canonical(self) -> TrainConfig:
+        """Return the same run in the spelling that algorithms read and run folders store.
+
+        SlowMo's defaults are filled in. DiLoCo and related algorithms use `local_steps` instead of `outer_every`, and
+        `outer_step` instead of both `outer_lr` and `outer_momentum`.
+
+        Examples
+        --------
+        >>> config = TrainConfig(algorithm="diloco", outer_every=30)
+        >>> config.local_steps, config.canonical().local_steps
+        (1, 30)
+        """
+        return replace(self, **self._derived())
+
+    def outer_constants(self) -> tuple[float | None, float | None]:
+        """Return the learning rate and the momentum of the outer steps. None means the algorithm's default."""
+        config = self.canonical()
+        if config.outer_step == "auto":
+            return config.outer_lr, config.outer_momentum
+        return parse_outer_step(config.outer_step)
+
+    def refuse_ignored(self, read: Collection[str]) -> None:
+        """Raise `InputError` if a setting that the algorithm would ignore differs from its default.
+
+        `read` lists the algorithm-specific settings that the algorithm uses.
+        """
+        values = vars(self) | self._derived()
+        for f in fields(self):
+            if f.name not in read and values[f.name] != f.default and readers(f.name):
+                outer = f.name == "compressor" and "outer_compressor" in read
+                instead = "; use --outer-compressor instead" if outer else ""
+                owners = listed(readers(f.name))
+                raise InputError(f"{flag(f.name)} only applies to {owners}; {self.algorithm} would ignore it{instead}")
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the settings as plain JSON values."""
+        return {name: str(v) if isinstance(v, Path) else v for name, v in asdict(self).items()}
+
+    def trajectory(self) -> dict[str, Any]:
+        """Return the settings that determine the training results. A run can only resume if they are unchanged."""
+        values = self.to_dict() | self._derived()
+        return {f.name: values[f.name] for f in fields(self) if not f.metadata["changeable"]}
+
+
+HINTS = get_type_hints(TrainConfig)
+CHOICES = {name: get_args(hint) for name, hint in HINTS.items() if get_origin(hint) is Literal}
+# For a hint `X | None`, the type is X.
+TYPES = {name: str if name in CHOICES else (get_args(hint) or (hint,))[0] for name, hint in HINTS.items()}
+
+
+def stored_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a run's stored settings, with unused SlowMo defaults replaced by None.
+
+    A run folder may store SlowMo's default `outer_lr` and `outer_momentum` together with ``outer_every = 0``. If they
+    were kept, DiLoCo would treat them as values that the user chose.
+    """
+    unused = {"outer_every": 0, **SLOWMO}
+    if all(stored.get(name) == value for name, value in unused.items()):
+        return {**stored, **dict.fromkeys(SLOWMO)}
+    return dict(stored)
+
+
+def readers(setting: str) -> list[str]:
+    """Return the algorithms that use a setting, or an empty list if the setting is common to all."""
+    return [name for name, facts in ALGORITHMS.items() if setting in facts.options]
+
+
+def help_of(setting: Field[Any]) -> str:
+    """Return the help text of a setting."""
+    owners = readers(setting.name)
+    return f"for {listed(owners)}: {setting.metadata['help']}" if 0 < len(owners) <= FEW else setting.metadata["help"]
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add one option for each field of `TrainConfig` to an argparse parser."""
+    add = parser.add_argument
+    for f in fields(TrainConfig):
+        if f.metadata["group"]:
+            add = parser.add_argument_group(f.metadata["group"]).add_argument
+        if TYPES[f.name] is bool:
+            add(flag(f.name), action="store_true", help=help_of(f))
+        else:
+            text = f"{help_of(f)} (default: {'none' if f.default is None else f.default})"
+            add(flag(f.name), type=TYPES[f.name], choices=CHOICES.get(f.name), default=f.default, help=text)
+
+
+def config_from_arguments(values: Mapping[str, Any] | argparse.Namespace) -> TrainConfig:
+    """Build the configuration from parsed options, ignoring entries that are not settings."""
+    entries = vars(values) if isinstance(values, argparse.Namespace) else values
+    return TrainConfig(**{f.name: entries[f.name] for f in fields(TrainConfig) if f.name in entries})
+
+
+def arguments_from_config(config: TrainConfig) -> Sequence[str]:
+    """Return the command-line options that reproduce this configuration, for starting ranks."""
+    words: list[str] = []
+    for f in fields(config):
+        value = getattr(config, f.name)
+        if value != f.default:
+            words += [flag(f.name)] if value is True else [flag(f.name), str(value)]
+    return words

@@ -1,0 +1,163 @@
+"""Read and write settings as TOML. `topokit train run.toml` reads such a file, and every run saves one."""
+
+from __future__ import annotations
+
+import json
+import tomllib
+from collections.abc import Mapping
+from dataclasses import fields
+from difflib import get_close_matches
+from pathlib import Path
+from typing import Any
+
+from topokit.errors import InputError
+from topokit.files import read_bytes, write_bytes
+from topokit_trainer.runner.config import DILOCO_KIND, SLOWMO, TYPES, TrainConfig, stored_settings
+from topokit_trainer.runner.option_values import parse_outer_step
+from topokit_trainer.runner.settings import flag
+
+SCHEDULE = {"schedule": str, "nodes": int, "weights": str}
+# These settings apply to the whole command, and are not passed to individual runs.
+COMMAND = {"processes": int, "survive": bool, "restarts": int}
+COMMAND |= {"plot": str, "metric": str, "against": str, "figure_width": float}
+# The settings that a sweep cannot vary; a list in `metric` names several metrics to plot.
+SINGLE = ("out", "overwrite", *COMMAND)
+KEYS = TYPES | SCHEDULE | COMMAND
+WORDS = {bool: "true or false", int: "a whole number", float: "a number", str: "text in quotes"}
+
+
+def is_settings_file(source: str) -> bool:
+    """Return whether an argument names a settings file, and not a schedule."""
+    return source.lower().endswith(".toml")
+
+
+def read_settings(path: str | Path) -> dict[str, Any]:
+    """Read a TOML settings file, and return a dict that maps names in `KEYS` to a value or a list of values.
+
+    If the file has ``[methods.LABEL]`` tables, the entry ``methods`` maps each label to that table's settings.
+    """
+    content = read_bytes(path)
+    try:
+        entries = tomllib.loads(content.decode("utf-8-sig"))
+    except ValueError as error:
+        raise InputError(f"{path} is not valid TOML: {error}") from None
+    methods = entries.pop("methods", {})
+    if not isinstance(methods, dict) or not all(isinstance(table, dict) for table in methods.values()):
+        raise InputError(f'{path}: each method is a table, which begins with a line such as [methods."D-SGD"]')
+    stored = stored_settings(_table(entries, str(path)))
+    settings = {name: value for name, value in stored.items() if value is not None}
+    if methods:
+        settings["methods"] = {label: _method(table, f"{path}, method {label!r}") for label, table in methods.items()}
+    return settings
+
+
+def _method(entries: dict[str, Any], where: str) -> dict[str, Any]:
+    settings = _table(entries, where)
+    for name in SINGLE:
+        if name in settings:
+            raise InputError(f"{where}: {flag(name)[2:]!r} applies to all methods; move it above the first table")
+    return settings
+
+
+def _table(entries: dict[str, Any], where: str) -> dict[str, Any]:
+    settings: dict[str, Any] = {}
+    for key, value in entries.items():
+        name = key.replace("-", "_")
+        if name not in KEYS:
+            near = get_close_matches(name, [*KEYS, "methods"], n=1)
+            hint = (
+                f"did you mean {flag(near[0])[2:]!r}?"
+                if near
+                else "the keys are the options of `topokit train --help-all`, without the leading --"
+            )
+            raise InputError(f"{where}: unknown key {key!r}; {hint}")
+        if name in settings:
+            raise InputError(f"{where}: {key!r} is given twice, spelled once with hyphens and once with underscores")
+        several = isinstance(value, list) and (name not in SINGLE or name == "metric")
+        if several and not value:
+            raise InputError(f"{where}: {key!r} is an empty list; it needs at least one value")
+        if _is_sweep_in_text(name, value):
+            settings[name] = value
+            continue
+        for each in value if several else [value]:
+            _check_type(name, each, f"{where}: {key!r}")
+        settings[name] = value
+    return settings
+
+
+def _is_sweep_in_text(name: str, value: Any) -> bool:
+    """Return whether a value is a sweep in command-line syntax, such as ``"0.03,0.1"``, or ``"8:64"`` for nodes."""
+    if name in SINGLE or KEYS[name] not in (int, float) or not isinstance(value, str):
+        return False
+    return "," in value or (name == "nodes" and ":" in value)
+
+
+def _check_type(name: str, value: Any, where: str) -> None:
+    expected = KEYS[name] if KEYS[name] in WORDS else str
+    accepted = {float, int} if expected is float else {expected}
+    if name == "consensus_step":  # a number or a word
+        accepted |= {float, int}
+    if type(value) not in accepted:
+        raise InputError(f"{where} must be {WORDS[expected]}, got {value!r}")
+
+
+def overridden(earlier: Mapping[str, Any], later: Mapping[str, Any]) -> dict[str, Any]:
+    """Merge settings. A later setting also replaces an earlier one that sets the same value under another name.
+
+    Examples
+    --------
+    >>> overridden({"outer_step": "0.7,0.9"}, {"outer_lr": 0.5})
+    {'outer_lr': 0.5, 'outer_momentum': 0.9}
+    """
+    kept = dict(earlier)
+    pair = kept.get("outer_step", "auto")
+    if "outer_step" in later:
+        kept = {name: value for name, value in kept.items() if name not in SLOWMO}
+    elif later.keys() & SLOWMO and isinstance(pair, str) and pair != "auto" and ";" not in pair:  # not for a sweep
+        del kept["outer_step"]
+        kept["outer_lr"], kept["outer_momentum"] = parse_outer_step(pair)
+    intervals = ("local_steps", "outer_every")
+    if later.keys() & intervals and {**earlier, **later}.get("algorithm") in DILOCO_KIND:
+        kept = {name: value for name, value in kept.items() if name not in intervals}
+    return {**kept, **later}
+
+
+def require_schedule(path: str | Path, settings: dict[str, Any]) -> None:
+    """Raise an error unless the file names a schedule for every run."""
+    tables = settings.get("methods", {"": {}}).values()
+    if "schedule" not in settings and not all("schedule" in table for table in tables):
+        raise InputError(f'{path} names no schedule: add a line such as schedule = "schedule.json"')
+
+
+def read_run(path: str | Path) -> tuple[str, dict[str, Any]]:
+    """Read the settings file of a single run, and return its schedule and all its settings."""
+    settings = read_settings(path)
+    require_schedule(path, settings)
+    for name, value in settings.items():
+        if name not in COMMAND and (isinstance(value, list | dict) or _is_sweep_in_text(name, value)):
+            raise InputError(
+                f"{path} describes several runs, because of {flag(name)[2:]!r}: start it with `topokit train`"
+            )
+    return settings["schedule"], settings
+
+
+def write_run(path: Path, config: TrainConfig, schedule: Path, processes: int) -> None:
+    """Write the settings file of a run. It omits ``overwrite``, so that passing the file resumes the run."""
+    lines = [_line("schedule", str(schedule)), _line("processes", processes)]
+    if processes > 1 and config.on_failure == "reweight":
+        lines.append(_line("survive", True))
+    values = config.to_dict()
+    # Omit ``outer-every = 0``: with it, `stored_settings` would drop SlowMo's default values if a user adds them to the
+    # file.
+    values["outer_every"] = config.outer_every or None
+    for f in fields(config):
+        if f.metadata["group"]:
+            lines += ["", f"# {f.metadata['group']}"]
+        if values[f.name] is not None and f.name != "overwrite":
+            lines.append(_line(flag(f.name)[2:], values[f.name]))
+    write_bytes(path, "\n".join([*lines, ""]).encode(errors="replace"))
+
+
+def _line(key: str, value: Any) -> str:
+    r"""Return a line of TOML. Values are written as in JSON, except that TOML also needs DEL escaped."""
+    return f"{key} = {json.dumps(value, ensure_ascii=False)}".replace("\x7f", "\\u007f")

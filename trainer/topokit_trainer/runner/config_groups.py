@@ -1,0 +1,294 @@
+"""The settings of `TrainConfig`, with one class for each component of a run."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Literal
+
+from topokit.errors import InputError
+from topokit_trainer.common.specs import parse_compressor
+from topokit_trainer.runner.catalog import ALGORITHMS, DATASETS, MODELS, OPTIMIZERS
+from topokit_trainer.runner.option_values import (
+    parse_algorithm,
+    parse_consensus_step,
+    parse_outer_step,
+    parse_speeds,
+    parse_trigger,
+    text_length,
+)
+from topokit_trainer.runner.settings import option
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunSettings:
+    """The length of a run, and what it records."""
+
+    steps: int = option(200, "number of gradient steps per node", at_least=1, group="Run", everyday=True)
+    seed: int = option(0, "seed for the initial model, data split, batches and noise", at_least=0, everyday=True)
+    out: Path | None = option(None, "folder for metrics, checkpoints and the model", changeable=True, everyday=True)
+    overwrite: bool = option(False, "replace the run in --out instead of resuming it", changeable=True, everyday=True)
+    tensorboard: bool = option(False, "also write the metrics to --out as TensorBoard events", changeable=True)
+    eval_every: int = option(50, "evaluation interval in steps", at_least=1, changeable=True)
+    average_only: bool = option(
+        False, "evaluate only the averaged model, not each node's model; this makes evaluation faster", changeable=True
+    )
+    checkpoint_every: int = option(
+        50, "checkpoint interval in steps; 0 disables checkpoints", at_least=0, changeable=True
+    )
+    keep_checkpoints: int = option(2, "number of recent checkpoints to keep", at_least=1, changeable=True)
+
+
+@dataclass(frozen=True, kw_only=True)
+class DataSettings:
+    """The data, its split across the nodes, and the model."""
+
+    data: str = option(
+        "digits",
+        "dataset: 'digits' (built in), 'mnist', 'text', 'text:LENGTH' (characters per sample; 64 by default) or "
+        "'package.module:function'",
+        known=DATASETS,
+        own="package.module:function",
+        group="Data and model",
+        everyday=True,
+    )
+    data_path: Path | None = option(None, "folder with files in MNIST format, or with text files", everyday=True)
+    partition: Literal["iid", "dirichlet", "sorted"] = option(
+        "iid",
+        "how the training data is split across nodes: i.i.d., by Dirichlet draws, or sorted by label",
+        everyday=True,
+    )
+    alpha: float = option(
+        0.1, "Dirichlet concentration; smaller values make the data more heterogeneous", above=0, everyday=True
+    )
+    validate: bool = option(False, "hold out 10 percent of the training data, and report validation_loss on it")
+    model: str = option(
+        "mlp",
+        "model: 'mlp', 'cnn', 'gpt' (for text), or a 'package.module:function' that returns a torch module",
+        known=MODELS,
+        own="package.module:function",
+        everyday=True,
+    )
+    batch_size: int = option(32, "number of samples per node and step", at_least=1, everyday=True)
+    perturb: float = option(0.0, "standard deviation of the noise added to each node's initial model", at_least=0)
+    dtype: Literal["float32", "float64", "bfloat16"] = option("float32", "dtype of the parameters")
+
+    def _check_data(self) -> None:
+        if self.data == "mnist" and self.data_path is None:
+            raise InputError("--data mnist needs --data-path, a folder with files in MNIST format")
+        if text_length(self.data) is not None and self.data_path is None:
+            raise InputError("--data text needs --data-path, a folder with text files")
+
+
+@dataclass(frozen=True, kw_only=True)
+class OptimizerSettings:
+    """Each node's optimizer."""
+
+    optimizer: str = option(
+        "sgd",
+        "optimizer: 'sgd', 'adam', 'adamw', or 'muon' (which uses AdamW for vectors and embeddings); the Python API "
+        "accepts any optimizer",
+        known=OPTIMIZERS,
+        group="Optimizer",
+        everyday=True,
+    )
+    lr: float = option(0.1, "learning rate", at_least=0, everyday=True)
+    momentum: float = option(0.0, "momentum of sgd", at_least=0, everyday=True)
+    lr_schedule: Literal["constant", "cosine", "step"] = option(
+        "constant",
+        "learning rate schedule; 'step' divides the rate by 10 after 1/2 and after 3/4 of the run, and 'cosine' "
+        "decays it to zero",
+        everyday=True,
+    )
+    nesterov: bool = option(False, "use Nesterov momentum (always on for squarm-sgd)")
+    beta2: float = option(0.999, "decay rate of the second moment in adam and adamw", at_least=0, below=1)
+    scale_beta2: bool = option(
+        False, "use beta2^(1/N) on N nodes, for a --beta2 that was tuned on the total batch of all nodes"
+    )
+    weight_decay: float = option(0.0, "weight decay", at_least=0)
+    clip: float | None = option(None, "clip each node's gradient to this norm", above=0)
+
+    def _check_optimizer(self) -> None:
+        if self.momentum and self.optimizer != "sgd":
+            raise InputError(f"--momentum only applies to sgd; {self.optimizer} would ignore it")
+        if self.optimizer == "sgd" and (self.scale_beta2 or self.beta2 != OptimizerSettings.beta2):
+            raise InputError("--beta2 and --scale-beta2 only apply to adam, adamw and muon; sgd would ignore them")
+        if self.nesterov and not self.momentum:
+            raise InputError("--nesterov needs momentum: also pass --momentum")
+
+
+@dataclass(frozen=True, kw_only=True)
+class AlgorithmSettings:
+    """The algorithm, and its outer steps."""
+
+    algorithm: str = option(
+        "auto",
+        "a name from `topokit list algorithms`, or 'package.module:Class'; 'auto' chooses one for the schedule",
+        known=("auto", *ALGORITHMS),
+        own="package.module:Class",
+        read=parse_algorithm,
+        group="Algorithm",
+        everyday=True,
+    )
+    local_steps: int = option(
+        1, "number of gradient steps per node between two mixing rounds", at_least=1, everyday=True
+    )
+    order: Literal["atc", "awc", "cta"] = option(
+        "atc",
+        "'atc' mixes after the optimizer step and 'cta' before it; 'awc' mixes the previous parameters while the "
+        "gradient is computed",
+    )
+    momentum_mixing: Literal["local", "mixed", "quasi-global"] = option(
+        "local",
+        "'local' keeps each node's own momentum; 'mixed' averages it like the parameters; 'quasi-global' (dsgd only) "
+        "builds it from the parameter change after mixing",
+    )
+    outer_step: str = option(
+        "auto",
+        "sets --outer-lr and --outer-momentum together, such as '0.7,0.9', for diloco and related algorithms; 'auto' "
+        "uses the algorithm's defaults",
+        read=parse_outer_step,
+    )
+    fragments: int = option(
+        1,
+        "split the model into this many fragments, which take turns to synchronize, each once per --local-steps",
+        at_least=1,
+    )
+    outer_overlap: int = option(
+        0, "number of local steps that overlap with an exchange; for large models, also pass --fragments", at_least=0
+    )
+    outer_every: int = option(
+        0,
+        "number of gradient steps between two outer steps. For diloco and related algorithms, this is the same as "
+        "--local-steps. For dsgd and push-sum, it adds SlowMo's exact average; 0 disables it",
+        at_least=0,
+    )
+    outer_momentum: float | None = option(
+        None,
+        "momentum of the outer steps; the default depends on the algorithm (diloco 0.9, SlowMo 0.5)",
+        at_least=0,
+        below=1,
+    )
+    outer_lr: float | None = option(
+        None,
+        "learning rate of the outer steps; the default depends on the algorithm (diloco 0.7, SlowMo 1)",
+        at_least=0,
+    )
+    handover: Literal["travel", "reset"] = option(
+        "travel", "when a model moves to another node, 'travel' sends the optimizer state along, and 'reset' clears it"
+    )
+    search_active: bool = option(
+        False,
+        "search for the best number of active nodes. The active nodes gossip over the schedule's topology (for a "
+        "teleportation schedule, over its inner topology)",
+    )
+
+
+@dataclass(frozen=True, kw_only=True)
+class CompressionSettings:
+    """The compression of messages."""
+
+    compressor: str = option(
+        "top-k:0.1+sign",
+        "compressor for the messages; see `topokit list compressors`",
+        read=parse_compressor,
+        group="Compression",
+    )
+    compress_by: Literal["tensor", "model"] = option(
+        "tensor", "compress each parameter tensor separately, or the whole model as one vector"
+    )
+    consensus_step: str = option(
+        "tuned",
+        "consensus step size: a number, 'tuned' (found by a short gossip simulation) or 'theory' (the small value "
+        "from the convergence proof)",
+        read=parse_consensus_step,
+    )
+    trigger: str = option(
+        "none",
+        "event trigger: a node only sends when its squared parameter change exceeds c lr^2. Set the threshold c with "
+        "'constant:C', 'step:C,INCREMENT,EVERY[,UNTIL]' or 'power:C,EXPONENT' (c = C t^EXPONENT)",
+        read=parse_trigger,
+    )
+    outer_compressor: str = option(
+        "none",
+        "compressor for outer steps, such as 'int:4'; algorithms that gossip their weights need a symmetric "
+        "schedule, except with 'bf16'",
+        read=lambda text: None if text == "none" else parse_compressor(text, "--outer-compressor"),
+    )
+    low_rank: int = option(
+        1,
+        "matrix rank with which each power iteration approximates the difference between two neighbours' parameters",
+        at_least=1,
+    )
+    power_iterations: int = option(
+        1, "number of power iterations per round; each is a half step that sends one message", at_least=1
+    )
+
+
+@dataclass(frozen=True, kw_only=True)
+class ClockSettings:
+    """Asynchronous runs and slow nodes."""
+
+    acid: bool = option(
+        False,
+        "use A2CiD2 acceleration: each node also mixes with a second copy of its parameters, at rates computed from "
+        "the schedule",
+        group="Asynchronous runs and slow nodes",
+    )
+    clock: Literal["auto", "simulated", "real"] = option(
+        "auto",
+        "'simulated' draws the times of gradient steps and averagings at random, with the same result on any number "
+        "of ranks; 'real' lets each rank run at its own speed; 'auto' means 'simulated' in one process and 'real' in "
+        "several",
+    )
+    speeds: str = option(
+        "1",
+        "relative node speeds, to simulate stragglers: a default, then NODE:SPEED pairs. With '1,3:0.1', all nodes "
+        "have speed 1, except that node 3 is ten times slower",
+        read=parse_speeds,
+    )
+    slow_by: Literal["sleep", "burn"] = option(
+        "sleep",
+        "how a node with a speed below 1 is slowed down: 'sleep' idles, and 'burn' keeps the CPU busy",
+        changeable=True,
+    )
+
+
+@dataclass(frozen=True, kw_only=True)
+class FailureSettings:
+    """What happens when a rank is lost."""
+
+    on_failure: Literal["stop", "reweight"] = option(
+        "stop",
+        "what to do when a rank is lost: 'stop' ends the run; 'reweight' continues without that rank's nodes, using "
+        "weights that preserve the mean of the remaining nodes",
+        changeable=True,
+        group="Failures",
+    )
+    lost_after: float = option(
+        3.0, "seconds without a heartbeat after which a rank is considered lost", above=0, changeable=True
+    )
+    timeout: float = option(
+        60.0, "seconds that a rank waits for another rank before the run fails", above=0, changeable=True
+    )
+
+
+@dataclass(frozen=True, kw_only=True)
+class MachineSettings:
+    """The device, and how it is used."""
+
+    device: str = option(
+        "auto",
+        "device: 'cpu', 'cuda', 'cuda:1', ...; 'auto' uses a GPU if one is available",
+        group="Machine",
+        everyday=True,
+    )
+    backend: Literal["auto", "gloo", "nccl"] = option("auto", "backend of torch.distributed", changeable=True)
+    gradients: Literal["auto", "vmap", "loop", "compiled"] = option(
+        "auto",
+        "how a rank computes the gradients of several nodes; 'auto' times 'vmap' and 'loop' and uses the faster; "
+        "'compiled' is 'vmap' with torch.compile, which pays off in long runs",
+    )
+    threads: int | None = option(
+        None, "number of threads per process; default: chosen by PyTorch", above=0, changeable=True
+    )

@@ -1,0 +1,135 @@
+"""The entry point of one rank: `python -m topokit_trainer`. It loads PyTorch only after parsing the options."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+import time
+from collections.abc import Sequence
+from contextlib import closing, suppress
+from functools import partial
+
+from topokit.errors import InputError, TopokitError
+from topokit.names import Name, as_schedule
+from topokit.schedule import Schedule
+from topokit_trainer.runner.config import TYPES, TrainConfig, add_arguments, config_from_arguments
+from topokit_trainer.runner.config_file import is_settings_file, overridden, read_run
+from topokit_trainer.runner.launch.forked import end_with
+from topokit_trainer.runner.record.telemetry import Metrics, Reporter, how_to_resume
+
+FAILED, REFUSED, INTERRUPTED = 1, 2, 130  # exit statuses; REFUSED tells the launcher that a restart is useless
+LAUNCHED = "TOPOKIT_LAUNCHED"  # this environment variable tells a rank that the launcher will report its errors
+SILENCE = 2.0  # seconds that a launcher needs to notice that a rank has exited, and to stop the others
+
+
+def run_schedule(source: str | Schedule, config: TrainConfig, report: Reporter | None) -> list[Metrics]:
+    """Train with a schedule or a schedule file, and return the evaluations. The environment sets the rank."""
+    from topokit_trainer.common.ranks.default_group import count_ranks
+    from topokit_trainer.runner.assembly import Overrides
+    from topokit_trainer.runner.asynchronous.worker import Worker, on_real_clock
+    from topokit_trainer.runner.loop import Trainer
+    from topokit_trainer.runner.ranks.process_group import open_world
+    from topokit_trainer.runner.record.plots import plot_run
+    from topokit_trainer.runner.record.progress import ProgressLine
+    from topokit_trainer.runner.search import search_active
+
+    def load() -> Schedule:
+        return as_schedule(source)
+
+    early: Schedule | None = None
+    with suppress(TopokitError):  # the schedule is loaded again below, where all ranks raise the error together
+        early = load()
+    with closing(ProgressLine(report, config.steps)) as line:
+        if early is not None and on_real_clock(early, config, count_ranks()):
+            with open_world(config, grouped=False) as world:
+                worker = Worker(early, config, world, Overrides(on_step=line.show), line.say)
+                return worker.run(partial(plot_run, report=line.say)).metrics
+        with open_world(config) as world:
+            with world.agreed():
+                schedule = early or load()
+            if config.search_active:
+                metrics = search_active(schedule, config, world, line.say, on_step=line.show).metrics
+            else:
+                trainer = Trainer(schedule, config, world, on_step=line.show, report=line.say)
+                metrics = trainer.run().metrics
+                world = trainer.world  # if ranks were lost, another rank may now be rank 0
+            if world.rank == 0 and config.out:
+                for summary in config.out.glob("*/summary.json" if config.search_active else "summary.json"):
+                    plot_run(summary.parent, line.say)
+            if config.on_failure == "stop":  # with reweight, a rank that is lost at this point does not matter
+                world.barrier()
+        return metrics
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Run one rank; the options are those of `topokit train`."""
+    parser = argparse.ArgumentParser(
+        prog="python -m topokit_trainer",
+        description="Train with a mixing schedule. For several ranks, start this module with torchrun.",
+        epilog="example: torchrun --standalone --nproc-per-node 4 -m topokit_trainer schedule.json --out run",
+    )
+    parser.add_argument("schedule", help="schedule file, topology name (with --nodes), or settings file (.toml)")
+    parser.add_argument("--nodes", type=int, help="number of nodes; required with a topology name")
+    parser.add_argument("--weights", help="edge weights of a named graph")
+    parser.add_argument("--quiet", action="store_true", help="report errors only")
+    add_arguments(parser)
+    parsed = parser.parse_args(arguments)
+    under_torchrun = "TORCHELASTIC_RUN_ID" in os.environ
+    if under_torchrun:
+        end_with(os.getppid())
+    config = TrainConfig()
+    try:
+        try:
+            schedule = parsed.schedule
+            if is_settings_file(schedule):
+                schedule, settings = read_run(schedule)
+                parser.set_defaults(**dict.fromkeys(TYPES))
+                typed = {name: value for name, value in vars(parser.parse_args(arguments)).items() if value is not None}
+                parsed = argparse.Namespace(**{"nodes": None, "weights": None} | overridden(settings, typed))
+            config = config_from_arguments(parsed)
+            run_schedule(_named(schedule, parsed.nodes, parsed.weights), config, None if parsed.quiet else _report)
+        except (TopokitError, RuntimeError) as error:
+            return _explain(error)
+    except KeyboardInterrupt:
+        if under_torchrun and os.environ.get("RANK") == "0":
+            _report(f"interrupted: {how_to_resume(config)}")
+        return INTERRUPTED
+    return 0
+
+
+def _named(source: str, nodes: int | None, weights: str | None) -> str | Schedule:
+    """Design the schedule for a topology name, identically on every rank. Return a file's path unchanged."""
+    if nodes is None and weights is None:
+        return source
+    if nodes is None or os.path.isfile(source):
+        raise InputError("--nodes and --weights only apply to a topology name, as in: ring --nodes 8")
+    return Name.read(source).schedule(nodes, weights=weights)
+
+
+def _report(line: str) -> None:
+    print(line, file=sys.stderr, flush=True)
+
+
+def _explain(error: Exception) -> int:
+    """Report why this rank failed, unless another rank or the launcher will. Return the exit status."""
+    from topokit_trainer.common.ranks.error_file import record_reason
+    from topokit_trainer.common.ranks.world import is_lost_contact, reason_of
+
+    if not isinstance(error, TopokitError):
+        if not is_lost_contact(error):
+            raise error
+        error = TopokitError(f"a rank was lost, or did not respond within --timeout ({reason_of(error)})")
+    rank, refused = int(os.environ.get("RANK", "0")), isinstance(error, InputError)
+    if not refused and "RANK" in os.environ:
+        # If another rank has died, this pause lets the launcher report that rank as the cause.
+        time.sleep(SILENCE / 2 + 0.25 * min(rank, 20))
+    if LAUNCHED in os.environ:
+        record_reason(str(error))
+        return REFUSED if refused else FAILED
+    if refused and rank:
+        time.sleep(SILENCE)  # the launcher stops all ranks when one exits, so let rank 0 print the error first
+    else:
+        _report(f"error: {error}")
+        record_reason(str(error))
+    return FAILED

@@ -1,0 +1,42 @@
+"""Estimate the gradient noise and heterogeneity of a run's data, which convergence bounds need."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import torch
+
+from topokit.errors import InputError
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.runner.algorithms.allreduce import GradientAllReduce
+from topokit_trainer.runner.assembly import Overrides, assemble
+from topokit_trainer.runner.record.runs import read_record
+
+
+def gradient_spread(folder: Path, batches: int = 16) -> dict[str, float]:
+    """Estimate the gradient noise sigma and the heterogeneity zeta at the averaged model of a finished run.
+
+    ``sigma^2 = E||g_i - grad f_i||^2`` and ``zeta^2 = ||grad f_i - grad f||^2``, both averaged over the nodes i. The
+    estimate runs on the CPU, and uses `batches` batches per node.
+    """
+    run = read_record(folder)
+    if not run.finished or run.schedule is None or run.given:
+        raise InputError(f"{folder} is not a finished run of `topokit train`; pass --sigma and --zeta instead")
+    made = assemble(
+        run.schedule, replace(run.config, gradients="loop"), World(), Overrides(), GradientAllReduce(run.config)
+    )
+    nodes, state = made.nodes, torch.load(folder / "averaged-model.pt", map_location="cpu")
+    for model in nodes.stacks.modules:
+        model.load_state_dict(state)
+    mean, squares = torch.zeros(()), 0.0
+    for epoch in range(batches):  # use one batch per epoch, because the batches of an epoch are not independent
+        nodes.compute_gradients(epoch * nodes.batches.batches_per_epoch)
+        gradients = torch.cat(nodes.stacks.gradients, dim=1).double()
+        mean, squares = mean + gradients / batches, squares + float(gradients.square().sum()) / batches
+    n = len(mean)
+    within = (squares - float(mean.square().sum())) / n * batches / (batches - 1)
+    # Subtract the part of the variance between nodes that is due to sampling noise.
+    between = float(mean.var(dim=0, correction=0).sum()) - within / batches * (1 - 1 / n)
+    return dict(zip(("sigma", "zeta"), np.sqrt(np.maximum([within, between], 0)).tolist(), strict=True))

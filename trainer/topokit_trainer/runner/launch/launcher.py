@@ -1,0 +1,231 @@
+"""`topokit train --processes`: supervise local ranks. One failure ends the run, unless `--survive` is set.
+
+The launcher only sees how processes exit; the ranks find out for themselves which peers are alive. In synchronous runs,
+a suspended rank (SIGSTOP) is killed, because its open connections would keep the others waiting.
+"""
+
+from __future__ import annotations
+
+import json
+import signal
+import time
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import closing, suppress
+from typing import Any, NamedTuple
+
+from topokit.errors import InputError, TopokitError
+from topokit.schedule import Schedule
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.runner.algorithms import algorithm_for
+from topokit_trainer.runner.asynchronous.worker import check_real_clock, on_real_clock
+from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, arguments_from_config, listed, readers
+from topokit_trainer.runner.launch.command import FAILED, INTERRUPTED, REFUSED
+from topokit_trainer.runner.launch.rank_processes import POLL, Exit, RankProcesses
+from topokit_trainer.runner.ranks.process_group import kind_of_device
+from topokit_trainer.runner.ranks.signals import stop_request
+from topokit_trainer.runner.record.telemetry import Reporter, how_to_resume, make_folder, write_json
+
+RESTARTS = 3  # the default maximum number of restarts per rank in an asynchronous run
+FIRST_BACKOFF = 1.0  # seconds before a rank's first restart; doubles with each restart
+DOUBLINGS = 5  # the delay before a restart doubles at most this many times
+MARGIN = 1.0  # a suspended rank is killed after --lost-after plus this many seconds
+
+
+class Survival(NamedTuple):
+    """How the launcher treats failed ranks when ``--survive`` is set.
+
+    Attributes
+    ----------
+    restarts : int
+        The maximum number of restarts per rank.
+    kill_stopped_after : float or None
+        The seconds after which a rank that is suspended, as by SIGSTOP, is killed. If None, at the end of the run.
+    """
+
+    restarts: int = 0
+    kill_stopped_after: float | None = None
+
+
+def start_ranks(
+    schedule_path: str,
+    config: TrainConfig,
+    processes: int,
+    report: Reporter | None = None,
+    *,
+    survive: bool = False,
+    restarts: int | None = None,
+) -> int:
+    """Run ranks on this machine and return the exit status. Without ``report``, the ranks are quiet."""
+    schedule, say = Schedule.load(schedule_path), report or (lambda line: None)
+    survival = check_launch(schedule, config, processes, survive, restarts)
+    words = ["-m", "topokit_trainer", schedule_path, *arguments_from_config(config), *([] if report else ["--quiet"])]
+    status = Launcher(words, processes, config, survival, say).run()
+    # On a real clock, rank 0 prints this advice itself.
+    if status == INTERRUPTED and not on_real_clock(schedule, config, processes):
+        say(how_to_resume(config))
+    return status
+
+
+def check_launch(
+    schedule: Schedule, config: TrainConfig, processes: int, survive: bool, restarts: int | None
+) -> Survival | None:
+    """Raise `InputError` if the run cannot be launched with these options.
+
+    Return the `Survival` policy if `survive` is set, and otherwise None.
+    """
+    kind_of_device(config)
+    algorithm = algorithm_for(schedule) if config.algorithm == "auto" else config.algorithm
+    survival = survival_of(algorithm, config, processes, restarts) if survive else None
+    if on_real_clock(schedule, config, processes):
+        check_real_clock(schedule, config, processes)
+    World(size=processes).nodes_of(0, schedule.nodes)
+    if config.on_failure == "reweight" and not survive:
+        raise InputError("--on-failure reweight needs --survive: otherwise the launcher stops all ranks when one dies")
+    return survival
+
+
+def survival_of(algorithm: str, config: TrainConfig, processes: int, restarts: int | None = None) -> Survival:
+    """Return the policy that ``--survive`` sets for this algorithm."""
+    if config.search_active:
+        raise InputError("--survive only applies to single runs, not to --search-active")
+    if processes == 1:
+        raise InputError("--survive needs several ranks: pass --processes 2 or more")
+    if restarts is not None and restarts < 0:
+        raise InputError(f"--restarts must be at least 0, got {restarts}")
+    if algorithm in ASYNCHRONOUS and config.clock != "simulated":
+        return Survival(RESTARTS if restarts is None else restarts)
+    can_reweight = algorithm in readers("on_failure")
+    if can_reweight and config.on_failure == "reweight":
+        if restarts:
+            raise InputError(
+                "--restarts only applies to asynchronous runs: a synchronous run continues without its lost ranks"
+            )
+        return Survival(0, config.lost_after + MARGIN)
+    way = f" with --on-failure {config.on_failure}" if can_reweight else ""
+    way = " with a simulated clock" if algorithm in ASYNCHRONOUS else way
+    raise InputError(
+        f"--survive needs a run that can continue without a rank: {listed(ASYNCHRONOUS)} with a real clock, or dsgd "
+        f"with --on-failure reweight; this one is {algorithm}{way}"
+    )
+
+
+class Launcher:
+    """Starts and supervises the rank processes of a run.
+
+    With a `survival` policy, the launcher continues after failures, and logs its `events` to ``launcher.jsonl``.
+    """
+
+    def __init__(
+        self, words: Sequence[str], processes: int, config: TrainConfig, survival: Survival | None, report: Reporter
+    ) -> None:
+        self.config, self.survival, self.report = config, survival, report
+        self.events: list[dict[str, Any]] = []
+        self._starts: Counter[int] = Counter()
+        self._due = dict.fromkeys(range(processes), 0.0)  # the time at which each pending rank will be started
+        self._stopped: dict[int, float] = {}  # the time at which each suspended rank was first noticed
+        self._finished: float | None = None  # the time at which the first rank exited successfully
+        self._log = config.out / "launcher.jsonl" if survival and config.out else None
+        if self._log:
+            make_folder(self._log.parent)
+            if config.overwrite:
+                self._log.unlink(missing_ok=True)
+        self.ranks = RankProcesses(words, processes)
+
+    def run(self) -> int:
+        """Start the ranks and wait for the end of the run; return the exit status."""
+        with closing(self.ranks):
+            with suppress(KeyboardInterrupt), stop_request(signal.SIGTERM, signal.SIGHUP) as stop:
+                while not stop.is_set():
+                    self._start_due()
+                    for one in self.ranks.exits():
+                        if one.status == 0:
+                            self._finished = self._finished or time.monotonic()
+                        elif self.survival is None or (one.status == REFUSED and max(self._starts.values()) == 1):
+                            return self._fail(one)
+                        else:
+                            self._go_on_without(one, self.survival.restarts)
+                    now = time.monotonic()
+                    self._stopped = {rank: self._stopped.get(rank, now) for rank in self.ranks.stopped()}
+                    if self.survival is not None:
+                        self._kill_hung(now, self.survival.kill_stopped_after)
+                    elif any(now > since + self.config.timeout for since in self._stopped.values()):
+                        # Asynchronous ranks never time out, so the launcher enforces --timeout.
+                        return self._fail(Exit(min(self._stopped), FAILED, ""))
+                    if not self.ranks.running and not self._due:
+                        return self._finish()
+                    time.sleep(POLL)
+            self.ranks.end(signal.SIGINT, signal.SIGTERM)
+        self._note("interrupted")
+        return INTERRUPTED
+
+    def _start_due(self) -> None:
+        if self._finished is not None:
+            self._due.clear()
+        for rank in [rank for rank, due in self._due.items() if due <= time.monotonic()]:
+            del self._due[rank]
+            self._starts[rank] += 1
+            self._note("started" if self._starts[rank] == 1 else "restarted", rank=rank, pid=self.ranks.start(rank))
+
+    def _fail(self, first: Exit) -> int:
+        """Stop all ranks and raise an error that explains the failure.
+
+        If the failed rank has already printed its error, return its exit status instead.
+        """
+        stopped = self.ranks.stopped()
+        self.ranks.end(signal.SIGTERM)
+        if first.status == REFUSED:
+            self._note("refused")
+            raise InputError(first.reason)
+        if first.status in (FAILED, INTERRUPTED) and not stopped:
+            if first.reason:
+                raise TopokitError(first.reason)
+            return first.status
+        hint = " (possibly because memory ran out)" if first.signal_name == "SIGKILL" else ""
+        lost = f"rank {min(stopped)} was stopped by a signal" if stopped and first.status > 0 else f"{first}{hint}"
+        raise TopokitError(f"{lost}, which ended the run; {how_to_resume(self.config)}")
+
+    def _go_on_without(self, one: Exit, restarts: int) -> None:
+        who, starts = f"{one} ({one.reason})" if one.reason and one.status > 0 else str(one), self._starts[one.rank]
+        self._note("lost", rank=one.rank, **({"signal": one.signal_name} if one.status < 0 else {"status": one.status}))
+        if self._finished is not None:
+            self.report(f"{who} after the run had finished")
+        elif starts <= restarts:
+            backoff = FIRST_BACKOFF * 2 ** min(starts - 1, DOUBLINGS)
+            self._due[one.rank] = time.monotonic() + backoff
+            self.report(f"{who}; restarting it in {backoff:.0f} s ({starts} of {restarts})")
+        else:
+            used = f" and has used all its restarts ({restarts})" if restarts else ""
+            self.report(f"{who}{used}; the others continue without it")
+
+    def _kill_hung(self, now: float, after: float | None) -> None:
+        if self._finished is not None:
+            # Suspended ranks would never notice that the run has ended, so kill them. The other ranks get time to
+            # finish.
+            self.ranks.kill(self._stopped)
+            if now > self._finished + self.config.timeout:
+                self.ranks.end(signal.SIGTERM)
+            return
+        for rank, since in self._stopped.items():
+            if after is not None and now > since + after:
+                self._note("hung", rank=rank)
+                self.report(f"rank {rank} has been stopped for {now - since:.0f} s; killing it")
+                self.ranks.kill([rank])
+
+    def _finish(self) -> int:
+        """Check that a run with ``--survive`` has finished, and add the lost ranks to its summary."""
+        if self._log is None:
+            return 0
+        path = self._log.with_name("summary.json")
+        if self._finished is None or not path.exists():
+            raise TopokitError("all ranks have exited, but the run is not finished")
+        self._note("finished")
+        if told := [event for event in self.events if event["kind"] in ("lost", "restarted", "hung")]:
+            write_json(path, json.loads(path.read_text()) | {"launcher": told})
+        return 0
+
+    def _note(self, kind: str, **details: Any) -> None:
+        self.events.append({"time": time.time(), "kind": kind, **details})
+        if self._log:
+            with self._log.open("a") as file:
+                file.write(json.dumps(self.events[-1]) + "\n")

@@ -1,0 +1,133 @@
+"""Start, watch and stop the ranks of a run as local processes.
+
+torchrun would stop all ranks when one fails, and load PyTorch separately in each rank. With this module, the other
+ranks survive a failure, and the launcher hosts the rendezvous store. Ranks get the same environment and error file as
+under torchrun.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from multiprocessing.process import BaseProcess
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import NamedTuple
+
+from torch.distributed import TCPStore  # type: ignore[attr-defined]
+
+from topokit.threads import usable_cores
+from topokit_trainer.common.ranks.error_file import FILE, read_reason
+from topokit_trainer.common.ranks.run_store import require_ranks
+from topokit_trainer.runner.launch.command import LAUNCHED
+from topokit_trainer.runner.launch.forked import start_program
+
+POLL = 0.05  # seconds
+# The seconds that a process gets to save its work and exit after each signal, before a stronger signal is sent.
+GRACE = {signal.SIGINT: 10.0, signal.SIGTERM: 3.0}
+
+
+class Exit(NamedTuple):
+    """How a rank ended."""
+
+    rank: int
+    status: int  # if negative, minus the number of the signal that killed the rank
+    reason: str  # the message in the rank's error file
+
+    @property
+    def signal_name(self) -> str | None:
+        """The name of the signal that killed the rank, or None if it exited by itself."""
+        with suppress(ValueError):
+            return signal.Signals(-self.status).name
+        return f"signal {-self.status}" if self.status < 0 else None
+
+    def __str__(self) -> str:
+        how = f"was killed by {self.signal_name}" if self.signal_name else f"ended with exit status {self.status}"
+        return f"rank {self.rank} {how}"
+
+
+class RankProcesses:
+    """The local processes of a run, each running ``python WORDS``.
+
+    Attributes
+    ----------
+    running : dict
+        The process of each rank whose exit has not yet been reported by `exits`.
+    """
+
+    def __init__(self, words: Sequence[str], size: int) -> None:
+        require_ranks()
+        self.words, self.size = words, size
+        self.running: dict[int, BaseProcess] = {}
+        self._store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+        self._error_files = TemporaryDirectory()
+
+    def start(self, rank: int) -> int | None:
+        """Start or restart a rank; return its process id."""
+        self._error_file(rank).unlink(missing_ok=True)
+        environment = os.environ | {
+            "RANK": str(rank),
+            "LOCAL_RANK": str(rank),
+            "WORLD_SIZE": str(self.size),
+            "LOCAL_WORLD_SIZE": str(self.size),
+            "MASTER_ADDR": "127.0.0.1",
+            "MASTER_PORT": str(self._store.port),
+            "TORCHELASTIC_USE_AGENT_STORE": "True",
+            "TORCHELASTIC_RESTART_COUNT": "0",  # a restarted rank must use the same store keys as the others
+            FILE: str(self._error_file(rank)),
+            # Ranks share the cores of this machine; without this each would start a thread for every core.
+            "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", str(max(1, usable_cores() // self.size))),
+            LAUNCHED: "1",
+        }
+        environment.pop("TORCHELASTIC_RUN_ID", None)
+        self.running[rank] = start_program(self.words, environment)
+        return self.running[rank].pid
+
+    def exits(self) -> list[Exit]:
+        """Return the ranks that exited since the last call. Killed ranks come first, as the likely cause."""
+        ended = {rank: status for rank, process in self.running.items() if (status := process.exitcode) is not None}
+        for rank in ended:
+            del self.running[rank]
+        found = [Exit(rank, status, read_reason(self._error_file(rank))) for rank, status in ended.items()]
+        return sorted(found, key=lambda one: (one.status >= 0, one.status == -signal.SIGABRT, one.rank))
+
+    def stopped(self) -> list[int]:
+        """Return the ranks that a signal such as SIGSTOP has stopped; slow ranks do not count. Linux only."""
+        found = []
+        for rank, process in self.running.items():
+            with suppress(OSError, IndexError):
+                # The name of the program, in parentheses before the state, may itself contain parentheses and spaces.
+                if Path(f"/proc/{process.pid}/stat").read_text().rpartition(")")[2].split()[0] == "T":
+                    found.append(rank)
+        return found
+
+    def kill(self, ranks: Iterable[int]) -> None:
+        """Kill ranks immediately, including stopped ones."""
+        for rank in ranks:
+            self.running[rank].kill()
+
+    def end(self, *signals: signal.Signals) -> None:
+        """Stop all ranks: send each signal in turn with a grace period, then SIGKILL."""
+        for number in signals:
+            for process in self.running.values():
+                with suppress(ProcessLookupError):
+                    if process.pid and process.is_alive():
+                        os.kill(process.pid, number)
+            self.kill(self.stopped())  # suspended processes only respond to SIGKILL
+            limit = time.monotonic() + GRACE[number]
+            while any(process.is_alive() for process in self.running.values()) and time.monotonic() < limit:
+                time.sleep(POLL)
+        self.kill(self.running)
+
+    def close(self) -> None:
+        """Kill all processes and remove the error files."""
+        self.kill(self.running)
+        for process in self.running.values():
+            process.join()
+        self._error_files.cleanup()
+
+    def _error_file(self, rank: int) -> Path:
+        return Path(self._error_files.name, f"{rank}.json")

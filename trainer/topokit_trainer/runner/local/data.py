@@ -1,0 +1,309 @@
+"""Built-in and user-defined datasets, their split across nodes, and each node's batches."""
+
+from __future__ import annotations
+
+import copy
+import gzip
+import struct
+import zlib
+from collections.abc import Sequence, Sized
+from dataclasses import dataclass
+from importlib.util import find_spec
+from math import prod
+from pathlib import Path
+from typing import Any, cast
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils.data import Dataset, IterableDataset, Subset, TensorDataset
+
+from topokit.errors import InputError
+from topokit.matrix import IntArray
+from topokit.own_code import import_object
+from topokit_trainer.common.seeding import keyed_generator, keyed_seed, seeded
+from topokit_trainer.common.timing import copied
+from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.local.calls import collate, placed, stacked
+from topokit_trainer.runner.local.text import read_texts
+from topokit_trainer.runner.option_values import text_length
+
+
+@dataclass(frozen=True)
+class Data:
+    """A training and a test set (map-style)."""
+
+    train: Dataset[Any]
+    test: Dataset[Any]
+
+    def __post_init__(self) -> None:
+        """Reject empty datasets, and datasets without a length, which cannot be split into equal shares."""
+        for name, part in (("training", self.train), ("test", self.test)):
+            if isinstance(part, IterableDataset) or not hasattr(part, "__len__"):
+                raise InputError(
+                    f"the {name} data is an iterable dataset; pass a map-style dataset, which has a length"
+                )
+            if not len(part):
+                raise InputError(f"the {name} data is empty")
+
+    @property
+    def sample_shape(self) -> tuple[int, ...]:
+        """Shape of one input."""
+        return tuple(self.train[0][0].shape)
+
+    @property
+    def classes(self) -> int:
+        """Number of classes: one more than the largest target."""
+        return int(targets_of(self.train).max()) + 1
+
+
+def load_data(config: TrainConfig) -> Data:
+    """Load the data set that the configuration names."""
+    if config.data == "digits":
+        if config.data_path is not None:
+            raise InputError(
+                f"--data digits reads no files: to use those in {config.data_path}, add --data text or --data mnist"
+            )
+        return digits()
+    if config.data == "mnist":
+        return mnist(cast(Path, config.data_path))
+    if (length := text_length(config.data)) is not None:
+        return Data(*read_texts(cast(Path, config.data_path), length))
+    return given_data(import_object(config.data, "--data"), f"--data {config.data} must return")
+
+
+def given_data(data: Any, wanted: str = "data must be a pair") -> Data:
+    """Convert to `Data` from a `Data`, a pair of map-style datasets, or a function that returns either."""
+    made = data() if callable(data) else data
+    if isinstance(made, Data):
+        return made
+    if not isinstance(made, tuple | list) or len(made) != 2:
+        raise InputError(f"{wanted} (training set, test set), not {type(made).__name__}")
+    return Data(*made)
+
+
+def digits() -> Data:
+    """Scikit-learn's digits, scaled to [0, 1]; every fifth image is for testing."""
+    # Read the file directly: importing scikit-learn takes each rank half as long as importing PyTorch.
+    package = find_spec("sklearn")
+    path = Path(package.origin).parent / "datasets/data/digits.csv.gz" if package and package.origin else None
+    if path and path.is_file():
+        rows = np.loadtxt(path, delimiter=",")
+    else:
+        from sklearn.datasets import load_digits  # the file was not found, so let scikit-learn locate it
+
+        rows = np.column_stack(load_digits(return_X_y=True))
+    images = torch.from_numpy(rows[:, :-1]).to(torch.float32).reshape(-1, 1, 8, 8)
+    return hold_out_fifth(images / 16, torch.from_numpy(rows[:, -1]).long())
+
+
+def mnist(folder: Path) -> Data:
+    """Read MNIST-format files. If only one of train and t10k exists, every fifth image is held out for testing."""
+    if not folder.is_dir():
+        raise InputError(f"--data-path {folder} is not a folder")
+    # Torchvision stores the files in one of these subfolders.
+    folder = next((raw for raw in (folder / "MNIST" / "raw", folder / "raw") if raw.is_dir()), folder)
+    parts = [read_mnist(folder, prefix) for prefix in ("train", "t10k") if any(folder.glob(f"{prefix}-images*"))]
+    if not parts:
+        raise InputError(f"{folder} holds no train-images-idx3-ubyte or t10k-images-idx3-ubyte file (plain or .gz)")
+    if len(parts) == 2:
+        return Data(TensorDataset(*parts[0]), TensorDataset(*parts[1]))
+    return hold_out_fifth(*parts[0])
+
+
+def read_mnist(folder: Path, prefix: str) -> tuple[Tensor, Tensor]:
+    """Read one pair of image and label files in IDX format, plain or gzipped."""
+    arrays = []
+    for stem, magic in ((f"{prefix}-images-idx3-ubyte", 2051), (f"{prefix}-labels-idx1-ubyte", 2049)):
+        names = [f"{name}{end}" for name in (stem, stem.replace("-idx", ".idx")) for end in ("", ".gz")]
+        path = next((folder / name for name in names if (folder / name).exists()), None)
+        if path is None:
+            raise InputError(f"{folder / stem} is missing (plain or .gz)")
+        try:
+            raw = gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes()
+        except (OSError, EOFError, zlib.error) as error:
+            raise InputError(f"{path} cannot be read: {error}") from error
+        dims = magic % 256
+        if len(raw) < 4 + 4 * dims:
+            raise InputError(f"{path} is not in IDX format: it ends within its header")
+        found, *shape = struct.unpack(f">{1 + dims}I", raw[: 4 + 4 * dims])
+        body = np.frombuffer(raw, dtype=np.uint8, offset=4 + 4 * dims)
+        if found != magic:
+            raise InputError(f"{path} is not in IDX format: it should start with the number {magic}, not {found}")
+        if body.size != prod(shape):
+            raise InputError(f"{path} has {body.size} bytes of data, but its header announces {prod(shape)}")
+        arrays.append(body.reshape(shape).copy())
+    images, labels = arrays
+    if len(images) != len(labels):
+        raise InputError(f"{folder} has {len(images)} {prefix} images but {len(labels)} labels")
+    return torch.from_numpy(images).to(torch.float32).unsqueeze(1) / 255, torch.from_numpy(labels).long()
+
+
+def hold_out_fifth(images: Tensor, labels: Tensor) -> Data:
+    """Split off every fifth sample for testing."""
+    test = torch.arange(len(labels)) % 5 == 0
+    return Data(TensorDataset(images[~test], labels[~test]), TensorDataset(images[test], labels[test]))
+
+
+def split_validation(data: Data) -> Data:
+    """Split the training set into a smaller training set and a validation set, which replaces the test set.
+
+    The validation set has 10 % of the samples, but no more than the test set. The split is the same for all seeds.
+    """
+    order = keyed_generator(0, "validation").permutation(len(cast(Sized, data.train)))
+    held = min(-(-len(order) // 10), len(cast(Sized, data.test)))
+
+    def part(chosen: IntArray) -> Any:
+        if not isinstance(data.train, TensorDataset):
+            return Subset(data.train, chosen.tolist())
+        made: Any = copy.copy(data.train)  # batches of a Subset are slower
+        made.tensors = tuple(tensor[chosen] for tensor in made.tensors)
+        if hasattr(made, "labels"):
+            made.labels = np.asarray(made.labels)[chosen]
+        return made
+
+    return Data(part(np.sort(order[held:])), part(order[:held]))
+
+
+def targets_of(dataset: Dataset[Any]) -> IntArray:
+    """Return the targets of a data set without decoding its inputs where that can be avoided."""
+    stored = _stored_targets(dataset)
+    if stored is None:
+        stored = [collate([dataset[i]])[1][0].numpy() for i in range(len(cast(Sized, dataset)))]
+    return np.asarray(stored).astype(np.int64)
+
+
+def _stored_targets(dataset: Dataset[Any]) -> Any:
+    return dataset.tensors[1].cpu() if isinstance(dataset, TensorDataset) else getattr(dataset, "targets", None)
+
+
+def labels_of(dataset: Dataset[Any]) -> IntArray:
+    """Return one label per sample: its target, or the dataset's `labels` if samples have several targets."""
+    if isinstance(dataset, Subset):
+        return np.take(labels_of(dataset.dataset), dataset.indices)
+    size = len(cast(Sized, dataset))
+    stored = _stored_targets(dataset)
+    target = np.asarray(collate([dataset[0]])[1][0] if stored is None else stored[0])
+    if target.size == 1 and not np.isnan(target).all():
+        return targets_of(dataset).reshape(-1)
+    labels = np.asarray(getattr(dataset, "labels", ()))
+    if labels.shape != (size,):
+        raise InputError(
+            f"--partition 'sorted' and 'dirichlet' need one label per sample, but targets have shape {target.shape}: "
+            f"add an attribute 'labels' with {size} numbers to the training set, such as each sample's document, or "
+            "use --partition iid"
+        )
+    return np.unique(labels, return_inverse=True)[1].astype(np.int64)
+
+
+def iid_partition(samples: int, nodes: int, seed: int) -> IntArray:
+    """Shuffle the samples and split them into equal shares."""
+    return _shares(keyed_generator(seed, "partition").permutation(samples), nodes)
+
+
+def sorted_partition(labels: IntArray, nodes: int) -> IntArray:
+    """Sort the samples by label and split them into equal shares, so that most nodes see one class."""
+    return _shares(np.argsort(labels, kind="stable"), nodes)
+
+
+def dirichlet_partition(labels: IntArray, nodes: int, alpha: float, seed: int) -> IntArray:
+    """Split the samples into equal shares with skewed classes. A smaller alpha gives more skew.
+
+    Each class is distributed over the nodes by one draw from a symmetric Dirichlet distribution. The nodes' lists are
+    then concatenated and split again into equal shares, which reduces the skew slightly. This is the partition of the
+    RelaySGD and quasi-global-momentum experiments, without their grouping of nodes by ten (Lin et al., ICML 2021).
+    """
+    rng = keyed_generator(seed, "partition")
+    owned: list[list[IntArray]] = [[] for _ in range(nodes)]
+    for label in np.unique(labels):
+        members = rng.permutation(np.flatnonzero(labels == label))
+        shares = rng.dirichlet(np.full(nodes, alpha))
+        cuts = np.round(np.cumsum(shares)[:-1] * members.size).astype(np.int64)
+        for node, part in enumerate(np.split(members, cuts)):
+            owned[node].append(part)
+    return _shares(np.concatenate([rng.permutation(np.concatenate(parts)) for parts in owned]), nodes)
+
+
+def _shares(order: IntArray, nodes: int) -> IntArray:
+    """Split the samples into one row per node, and drop the remainder."""
+    share = len(order) // nodes
+    return order[: share * nodes].reshape(nodes, share)
+
+
+class NodeBatches:
+    """The batches of the nodes on this rank. Each batch depends only on the seed, the node and the step.
+
+    Each node owns an equal share of the training data, and reshuffles it every epoch. An incomplete last batch is
+    dropped. A `TensorDataset` is moved to the device once, in full.
+    """
+
+    def __init__(
+        self,
+        dataset: Dataset[Any],
+        nodes: int,
+        local: range,
+        config: TrainConfig,
+        device: torch.device,
+        dtype: torch.dtype,
+    ) -> None:
+        size = len(cast(Sized, dataset))
+        share = size // nodes
+        if share < config.batch_size:
+            raise InputError(
+                f"each of {nodes} nodes has {share} of {size} samples, fewer than --batch-size {config.batch_size}; "
+                f"use at most {share} (or fewer nodes)"
+                if share
+                else f"{size} samples are too few for {nodes} nodes"
+            )
+        if config.partition == "iid":
+            shares = iid_partition(size, nodes, config.seed)
+        elif config.partition == "sorted":
+            shares = sorted_partition(labels_of(dataset), nodes)
+        else:
+            shares = dirichlet_partition(labels_of(dataset), nodes, config.alpha, config.seed)
+        self.shares = dict(zip(local, shares[local.start : local.stop], strict=True))
+        self.local, self.config, self.device, self.dtype = local, config, device, dtype
+        self.dataset = dataset
+        self.tensors = (
+            tuple(placed(t, device, dtype) for t in dataset.tensors) if isinstance(dataset, TensorDataset) else None
+        )
+        self.batches_per_epoch = share // config.batch_size
+        self._orders: dict[int, tuple[int, IntArray]] = {}
+
+    def indices(self, step: int) -> IntArray:
+        """Return the sample indices of one step's batches, with shape (nodes on this rank, batch size)."""
+        return np.stack([self.samples(node, step) for node in self.local])
+
+    def samples(self, node: int, number: int) -> IntArray:
+        """Return the sample indices of a local node's batch number ``number``, counted from 0."""
+        epoch, batch = divmod(number, self.batches_per_epoch)
+        if self._orders.get(node, (-1,))[0] != epoch:
+            share = self.shares[node]
+            order = keyed_generator(self.config.seed, "batches", node, epoch).permutation(len(share))
+            self._orders[node] = epoch, share[order]
+        return self._orders[node][1][batch * self.config.batch_size : (batch + 1) * self.config.batch_size]
+
+    def __call__(self, step: int) -> tuple[Any, Tensor]:
+        """Return inputs (nodes on this rank, batch, ...) and targets (nodes on this rank, batch, ...) of one step."""
+        return self.of(self.local, [step] * len(self.local))
+
+    def of(self, nodes: Sequence[int], numbers: Sequence[int]) -> tuple[Any, Tensor]:
+        """Return batch ``numbers[k]`` of each local node ``nodes[k]``: inputs and targets (len(nodes), batch, ...)."""
+        chosen = np.stack([self.samples(node, number) for node, number in zip(nodes, numbers, strict=True)])
+        if self.tensors is not None:
+            index = copied(torch.from_numpy(chosen), self.device)
+            return _rows(self.tensors[0], index), _rows(self.tensors[1], index)
+        inputs, targets = [], []
+        for node, number, row in zip(nodes, numbers, chosen, strict=True):
+            # Random augmentation uses PyTorch's global generator. Seed it per node and batch, so that the result does
+            # not depend on the rank.
+            with seeded(keyed_seed(self.config.seed, "augmentation", node, number), self.device):
+                x, y = collate([self.dataset[int(i)] for i in row])
+            inputs.append(x)
+            targets.append(y)
+        return placed(stacked(inputs), self.device, self.dtype), copied(torch.stack(targets), self.device)
+
+
+def _rows(tensor: Tensor, index: Tensor) -> Tensor:
+    """Return ``tensor[index]``. `index_select` copies whole rows, and takes a third of the time of indexing."""
+    return tensor.index_select(0, index.flatten()).view(*index.shape, *tensor.shape[1:])

@@ -1,0 +1,219 @@
+"""Compute the gradients of all nodes on this rank, in a loop over modules or all at once with vmap.
+
+vmap turns n small matrix products into one batched product, which saves overhead. But a vmapped convolution becomes a
+grouped convolution, which can be slower than the loop on a CPU. So both are timed on a real batch, and the faster one
+is used for the whole run.
+"""
+
+from __future__ import annotations
+
+import copy
+import time
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.func import functional_call, vmap
+from torch.nn.attention import SDPBackend, sdpa_kernel
+from torch.nn.functional import linear, scaled_dot_product_attention
+from torch.overrides import TorchFunctionMode
+
+from topokit.errors import InputError
+from topokit_trainer.common.seeding import seeded
+from topokit_trainer.common.timing import seconds_when_done
+from topokit_trainer.common.torch_private import compile_error
+from topokit_trainer.runner.local.calls import NamedTensors
+from topokit_trainer.runner.local.stacks import LossFunction, ModelTraits, NodeStacks
+
+
+class LoopGradients:
+    """Compute gradients node by node. Each node is a module whose parameters are views of the stacks."""
+
+    name = "loop"
+    wrapper: nn.Module | None = None  # a DDP wrapper to call instead of the module; needs one node per rank
+
+    def __init__(
+        self, stacks: NodeStacks, loss: LossFunction, random_key: Callable[[int, int], int] | None = None
+    ) -> None:
+        self.stacks, self.loss = stacks, loss
+        self.random_key = random_key  # maps (row, step) to the forward pass's seed, for models that draw random numbers
+
+    def __call__(self, inputs: Any, targets: Tensor, step: int) -> Tensor:
+        """Return the losses, and store the gradients in the stacks."""
+        return torch.stack([self.compute(row, inputs[row], targets[row], step) for row in range(self.stacks.rows)])
+
+    def some(self, rows: Sequence[int], inputs: Any, targets: Tensor, numbers: Sequence[int]) -> Tensor:
+        """Return the losses of the selected rows, and store their gradients in the stacks."""
+        batches = zip(rows, inputs, targets, numbers, strict=True)
+        return torch.stack([self.compute(*batch) for batch in batches])
+
+    def compute(self, row: int, x: Any, y: Tensor, step: int) -> Tensor:
+        """Return the loss of one row, and store its gradient in the stacks."""
+        module = self.wrapper or self.stacks.modules[row]
+        for gradient in self.stacks.gradients:
+            gradient[row].zero_()  # the module's gradients are views of these, and backward accumulates
+        with torch.enable_grad():
+            with nullcontext() if self.random_key is None else seeded(self.random_key(row, step), y.device):
+                loss = self.loss(module(x), y)
+            loss.backward()
+        return loss.detach()
+
+
+class FriendlyToVmap(TorchFunctionMode):
+    """Computes a linear layer as (W xᵀ)ᵀ, so that the gradient of W comes out in the layout of W.
+
+    Under vmap, PyTorch's own form returns that gradient transposed, and copying it into the gradient stack takes a
+    third of a step of 64 small models. On a CPU, attention uses the math backend, because vmap would run the fused
+    kernel node by node.
+    """
+
+    def __torch_function__(
+        self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        if func is linear and not kwargs and args[0].ndim == 2:
+            inputs, weight, *bias = args
+            outputs = (weight @ inputs.mT).mT
+            return outputs if not bias or bias[0] is None else outputs + bias[0]
+        if func is scaled_dot_product_attention and args[0].device.type == "cpu":
+            with sdpa_kernel(SDPBackend.MATH):
+                return func(*args, **(kwargs or {}))
+        return func(*args, **(kwargs or {}))
+
+
+class VmapGradients:
+    """Compute all gradients at once, with one vmapped forward pass and one backward pass of the summed losses."""
+
+    name = "vmap"
+
+    def __init__(self, stacks: NodeStacks, loss: LossFunction) -> None:
+        self.stacks = stacks
+        model = stacks.template
+
+        def node_loss(parameters: dict[str, Tensor], x: Any, y: Tensor) -> Tensor:
+            return loss(functional_call(model, parameters, (x,)), y)
+
+        self._losses = vmap(node_loss)
+
+    def __call__(self, inputs: Any, targets: Tensor, step: int) -> Tensor:
+        """Return the losses, and store the gradients in the stacks."""
+        return self._differentiate(slice(None), inputs, targets)
+
+    def some(self, rows: Sequence[int], inputs: Any, targets: Tensor, numbers: Sequence[int]) -> Tensor:
+        """Return the losses of the selected rows, and store their gradients in the stacks."""
+        return self._differentiate(torch.tensor(rows, device=targets.device), inputs, targets)
+
+    def _differentiate(self, rows: slice | Tensor, inputs: Any, targets: Tensor) -> Tensor:
+        leaves = {name: x[rows].requires_grad_() for name, x in self.stacks.views(self.stacks.stacks).items()}
+        with torch.enable_grad():
+            losses = self._forward(leaves, inputs.tensors if isinstance(inputs, NamedTensors) else inputs, targets)
+        # Nodes share no parameters, so the gradient of the sum gives each node its own gradient.
+        gradients = torch.autograd.grad(losses.sum(), list(leaves.values()), allow_unused=True)
+        for place, gradient in zip(self.stacks.views(self.stacks.gradients).values(), gradients, strict=True):
+            place[rows] = 0 if gradient is None else gradient
+        return losses.detach()
+
+    def _forward(self, leaves: dict[str, Tensor], inputs: Any, targets: Tensor) -> Tensor:
+        with FriendlyToVmap():
+            losses: Tensor = self._losses(leaves, inputs, targets)
+        return losses
+
+
+class CompiledGradients(VmapGradients):
+    """Compute gradients with vmap and torch.compile. Batches that differ in shape from the first run uncompiled."""
+
+    name = "compiled"
+    _shapes: list[torch.Size] | None = None
+
+    def _forward(self, leaves: dict[str, Tensor], inputs: Any, targets: Tensor) -> Tensor:
+        from torch.fx.experimental.proxy_tensor import make_fx  # imported late, because it takes a second
+
+        eager = super()._forward
+        shapes = [x.shape for x in (targets, *(inputs.values() if isinstance(inputs, dict) else [inputs]))]
+        if self._shapes is None:
+            # Clone the targets, because the same tensor may also be one of the model's inputs.
+            traced = make_fx(lambda p, x, y: eager(p, x, y))(leaves, inputs, targets.clone())
+            self._shapes, self._compiled = shapes, torch.compile(traced, dynamic=False)
+        try:
+            return (self._compiled if shapes == self._shapes else eager)(leaves, inputs, targets)
+        except compile_error() as error:
+            raise InputError(f"--gradients compiled failed ({str(error).splitlines()[0]}); use 'auto'") from error
+
+
+GradientEngine = LoopGradients | VmapGradients
+
+
+def choose_engine(
+    wanted: str,
+    stacks: NodeStacks,
+    loss: LossFunction,
+    traits: ModelTraits,
+    batch: tuple[Any, Tensor],
+    random_key: Callable[[int, int], int],
+    closures: bool = False,
+) -> tuple[GradientEngine, str]:
+    """Return the gradient engine for the ``--gradients`` option, and the reason for that choice.
+
+    Set `closures` for optimizers that evaluate the loss themselves, such as LBFGS.
+    """
+    loop = LoopGradients(stacks, loss, random_key if traits.random else None)
+    if wanted == "loop":
+        return loop, "asked for"
+    if wanted == "auto" and stacks.rows == 1:
+        return loop, "one node on this rank"
+    obstacle = "the optimizer evaluates the loss itself, node by node" if closures else None
+    obstacle = obstacle or _vmap_obstacle(stacks, loss, traits, batch)
+    if obstacle is not None:
+        if wanted != "auto":
+            raise InputError(f"--gradients {wanted} does not work with this model: {obstacle}; use 'loop' or 'auto'")
+        return loop, obstacle
+    vmapped = (CompiledGradients if wanted == "compiled" else VmapGradients)(stacks, loss)
+    if wanted != "auto":
+        return vmapped, "asked for"
+    seconds = _measure((vmapped, loop), batch)
+    for gradient in stacks.gradients:
+        gradient.zero_()
+    fastest: GradientEngine = vmapped if seconds["vmap"] < seconds["loop"] else loop
+    return fastest, f"measured: vmap {1e3 * seconds['vmap']:.1f} ms, loop {1e3 * seconds['loop']:.1f} ms per step"
+
+
+def _vmap_obstacle(
+    stacks: NodeStacks, loss: LossFunction, traits: ModelTraits, batch: tuple[Any, Tensor]
+) -> str | None:
+    if traits.changing_buffers:
+        return f"the model's forward pass changes the buffer {traits.changing_buffers[0]}"
+    if traits.random:
+        return "the model's forward pass draws random numbers, which need a separate seed per node"
+    # Two nodes are enough to test vmap. They get different parameters, so that a mix-up between nodes is detected.
+    trial = NodeStacks(copy.deepcopy(stacks.template), 2, stacks.groups)
+    with torch.no_grad():
+        for stack in trial.stacks:
+            stack[1].mul_(1.1)
+    x, y = (part[[0, 0]] for part in batch)
+    try:
+        VmapGradients(trial, loss)(x, y, 0)
+    except (RuntimeError, ValueError, NotImplementedError) as error:
+        return f"vmap does not support the model or its loss ({str(error).splitlines()[0][:120]})"
+    vmapped = [gradient.clone() for gradient in trial.gradients]
+    LoopGradients(trial, loss)(x, y, 0)
+    for a, b in zip(vmapped, trial.gradients, strict=True):
+        tolerance = 0.05 if a.dtype in (torch.bfloat16, torch.float16) else 1e-3
+        if not (a - b).abs().max() <= tolerance * b.abs().max() + 1e-12:
+            return "vmap computes different gradients than the plain model"
+    return None
+
+
+def _measure(engines: Sequence[GradientEngine], batch: tuple[Any, Tensor]) -> dict[str, float]:
+    """Time each engine two to five times, and return its minimum in seconds, since noise only adds time."""
+    times: dict[str, list[float]] = {engine.name: [] for engine in engines}
+    started = time.perf_counter()
+    for turn in range(5):
+        if turn >= 2 and time.perf_counter() - started > 3.0:  # seconds
+            break
+        for engine in engines:
+            engine(*batch, 0)  # warm up the caches and allocate memory
+            before = seconds_when_done()
+            engine(*batch, 0)
+            times[engine.name].append(seconds_when_done() - before)
+    return {name: min(seconds) for name, seconds in times.items()}

@@ -1,0 +1,275 @@
+"""Run torch optimizers on the stacked parameters of several nodes. The optimizers must update parameters in place.
+
+An elementwise optimizer, such as SGD or Adam, treats the stack of all nodes as one large parameter, which gives each
+node the same result as a separate optimizer would. Optimizers that look at whole tensors (LBFGS, Muon, Adafactor) run
+once per node. A user's optimizer is classified by a few test steps, not by its name.
+"""
+
+from __future__ import annotations
+
+import copy
+import inspect
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer, lr_scheduler
+from torch.optim.lr_scheduler import LRScheduler
+
+from topokit.errors import InputError
+from topokit_trainer.common.seeding import seeded
+from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.local.muon import MuonWithAdamW
+from topokit_trainer.runner.local.stacks import NodeStacks
+
+OptimizerFactory = Callable[[nn.Module], Optimizer]
+SchedulerFactory = Callable[[Optimizer], LRScheduler]
+Closure = Callable[[], Tensor]
+
+
+class NodeOptimizer:
+    """Torch optimizers and schedulers with equal settings: either one for all nodes, or one per node."""
+
+    kind: str  # identifies the layout of the saved state
+    needs_closure = False
+
+    def __init__(self, optimizers: Sequence[Optimizer], scheduler: SchedulerFactory | None) -> None:
+        self.optimizers = optimizers
+        self.made_with = [  # each group's hyperparameters, before a scheduler changes them
+            {k: v for k, v in group.items() if type(v) in (int, float, tuple)} for group in self.optimizer.param_groups
+        ]
+        self.schedulers = [_made(scheduler, optimizer) for optimizer in optimizers] if scheduler else []
+
+    @property
+    def optimizer(self) -> Optimizer:
+        """The first or only optimizer."""
+        return self.optimizers[0]
+
+    @property
+    def lr(self) -> float:
+        """Learning rate of the first group."""
+        return float(self.optimizer.param_groups[0]["lr"])
+
+    def step(self, closures: Sequence[Closure] | None = None) -> None:
+        """Step the optimizers and schedulers, using the stacks' gradients or one closure per node."""
+        for row, optimizer in enumerate(self.optimizers):
+            if closures is None:
+                optimizer.step()
+            else:
+                optimizer.step(closures[row])  # type: ignore[arg-type]  # torch types the loss as float
+        for scheduler in self.schedulers:
+            scheduler.step()
+
+    def forget(self) -> None:
+        """Reset the optimizer state, but keep the current learning rate."""
+        for optimizer in self.optimizers:
+            optimizer.state.clear()
+
+    def forget_row(self, row: int) -> None:
+        """Reset the state of one node."""
+        self.optimizers[row].state.clear()
+
+    def state_of(self, row: int) -> dict[str, Any]:
+        """Return the optimizer state of one node, including the state that all nodes share."""
+        own = self.schedulers[row:] or self.schedulers
+        groups = [{k: v for k, v in group.items() if k != "params"} for group in self.optimizer.param_groups]
+        return {"scheduler": dict(own[0].state_dict()) if own else {}, "made_with": self.made_with, "groups": groups}
+
+    def load_states(self, states: Sequence[dict[str, Any]], example: dict[str, Any]) -> None:
+        """Load the states of all nodes on this rank. State that all nodes share is read from `example`."""
+        for then, here in zip(example.get("made_with", self.made_with), self.made_with, strict=True):
+            for name in here:
+                if then.get(name, here[name]) != here[name]:  # loading would silently overwrite the new value
+                    raise InputError(
+                        f"the run was started with an optimizer with {name} {then[name]}, not {here[name]}; pass the "
+                        "original optimizer, a different --out, or --overwrite"
+                    )
+        for scheduler, state in zip(self.schedulers, states or [example], strict=False):
+            scheduler.load_state_dict(state["scheduler"])
+        for group, saved in zip(self.optimizer.param_groups, example.get("groups", ()), strict=False):
+            group.update(saved)
+
+
+def configured_optimizer(config: TrainConfig, nodes: int = 1) -> OptimizerFactory:
+    """Return a factory for the configured optimizer."""
+    kinds: dict[str, Any] = {"sgd": torch.optim.SGD, "adam": torch.optim.Adam, "adamw": torch.optim.AdamW}
+    settings: dict[str, Any] = {"lr": config.lr, "weight_decay": config.weight_decay}
+    if config.optimizer == "sgd":
+        settings["momentum"] = config.momentum
+        settings["nesterov"] = config.nesterov or (config.algorithm == "squarm-sgd" and config.momentum > 0)
+    else:
+        settings["betas"] = (0.9, config.beta2 ** (1 / nodes) if config.scale_beta2 else config.beta2)
+    if config.optimizer == "muon":
+        return lambda model: MuonWithAdamW(model, **settings)
+    return lambda model: kinds[config.optimizer](model.parameters(), **settings)
+
+
+def configured_scheduler(config: TrainConfig) -> SchedulerFactory | None:
+    """Return a factory for the configured learning-rate scheduler, or None for a constant rate."""
+    if config.lr_schedule == "cosine":
+        return lambda optimizer: lr_scheduler.CosineAnnealingLR(optimizer, T_max=config.steps)
+    if config.lr_schedule == "step":
+        return lambda optimizer: lr_scheduler.MultiStepLR(optimizer, [config.steps // 2, 3 * config.steps // 4])
+    return None
+
+
+def group_names(model: nn.Module, optimizer: Optimizer) -> list[list[str]]:
+    """Return the parameter names of each optimizer group."""
+    names = {id(p): name for name, p in model.named_parameters()}
+    groups = [[names.get(id(p), "") for p in group["params"] if p.requires_grad] for group in optimizer.param_groups]
+    if any("" in group for group in groups):
+        raise InputError(
+            "the optimizer holds parameters that are not the model's; build it from the model that the factory receives"
+        )
+    return groups
+
+
+def _made(factory: SchedulerFactory, optimizer: Optimizer) -> LRScheduler:
+    scheduler = factory(optimizer)
+    if required := _required(scheduler.step):
+        raise InputError(
+            f"{type(scheduler).__name__} needs a value ({required[0]}) at every step, which would differ between "
+            "nodes; use a scheduler that depends only on the step number"
+        )
+    return scheduler
+
+
+def _required(function: Callable[..., Any]) -> list[str]:
+    parameters = inspect.signature(function).parameters.values()
+    return [p.name for p in parameters if p.default is p.empty and p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]
+
+
+def is_elementwise(stacks: NodeStacks, factory: OptimizerFactory) -> bool:
+    """Test whether one optimizer on a stack of two nodes gives the same result as two separate optimizers."""
+    model = copy.deepcopy(stacks.template).double()  # in half precision, rounding alone would make the results differ
+    template = factory(model)
+    # State that the constructor creates has the shapes of a single model, and cannot be stacked afterwards.
+    if "closure" in _required(template.step) or template.state:
+        return False
+    groups = group_names(model, template)
+    together, apart = NodeStacks(model, 2, groups), NodeStacks(model, 2, groups)
+    with seeded(0, together.stacks[0].device):
+        for a, b in zip(apart.stacks, together.stacks, strict=True):
+            a.data.copy_(b.data.normal_())
+        start = [stack.detach().clone() for stack in together.stacks]
+        one = StackedOptimizer(together, template, None)
+        two = PerNodeOptimizer(apart, factory, None)
+        for _ in range(3):
+            for mine, theirs in zip(apart.gradients, together.gradients, strict=True):
+                # The rows differ in scale, which exposes an optimizer that couples them through a norm.
+                theirs.normal_().mul_(torch.tensor([[1.0], [100.0]], dtype=theirs.dtype, device=theirs.device))
+                mine.copy_(theirs)
+            try:
+                one.step()
+                two.step()
+            except (RuntimeError, ValueError, TypeError):
+                return False
+    _require_in_place(apart, type(template).__name__)
+    for a, b, x in zip(apart.stacks, together.stacks, start, strict=True):
+        moved, difference = (b - x).abs().max(), (a - b).detach().abs().max()
+        if not difference <= 1e-3 * moved + 1e-12:
+            return False
+    return True
+
+
+def _require_in_place(stacks: NodeStacks, name: str) -> None:
+    """Reject an optimizer whose steps detach the parameters from the stacks."""
+    for parameter, rows in stacks.views(stacks.stacks).items():
+        for row, module in zip(rows, stacks.modules, strict=True):
+            if module.get_parameter(parameter).data_ptr() != row.data_ptr():
+                raise InputError(
+                    f"{name} replaces the parameters' storage (p.data = ...); use an optimizer that changes them in "
+                    "place"
+                )
+
+
+class StackedOptimizer(NodeOptimizer):
+    """One elementwise optimizer for all nodes on this rank.
+
+    The class reuses the optimizer `template`, and replaces the parameters in its groups by the parameter stacks.
+    """
+
+    def __init__(self, stacks: NodeStacks, template: Optimizer, scheduler: SchedulerFactory | None) -> None:
+        self.stacks = stacks.stacks
+        for index, group in enumerate(template.param_groups):
+            group["params"] = [s for s, g in zip(self.stacks, stacks.group_of, strict=True) if g == index]
+        super().__init__([template], scheduler)
+        self.kind = f"stacked {type(template).__name__}"
+
+    def forget_row(self, row: int) -> None:
+        """Zero the node's row of every state tensor."""
+        for tensor in self.rows:
+            tensor[row] = 0
+
+    def state_of(self, row: int) -> dict[str, Any]:
+        """Return the node's row of every state tensor, and the state that all nodes share."""
+        state = []
+        for stack in self.stacks:
+            entries = self.optimizer.state.get(stack, {})
+            rows = {k: v[row].clone() for k, v in entries.items() if _has_rows(v, stack)}
+            state.append({"rows": rows, "common": {k: v for k, v in entries.items() if k not in rows}})
+        return super().state_of(row) | {"state": state}
+
+    def load_states(self, states: Sequence[dict[str, Any]], example: dict[str, Any]) -> None:
+        """Load the nodes' states by stacking their rows."""
+        super().load_states(states, example)
+        for index, stack in enumerate(self.stacks):
+            entries: dict[str, Any] = {}
+            for key, row in example["state"][index]["rows"].items():
+                rows = [state["state"][index]["rows"][key] for state in states]
+                entries[key] = (torch.stack(rows) if rows else row.new_empty((0, *row.shape))).to(stack.device)
+            entries.update(example["state"][index]["common"])
+            if entries:
+                self.optimizer.state[stack] = entries
+
+    # State that TELEPORTATION moves with a model to another node
+
+    @property
+    def rows(self) -> list[Tensor]:
+        """The state tensors that have one row per node, in the same order on all ranks."""
+        return [self.optimizer.state[stack][key] for stack, key in self._row_wise()]
+
+    def take_rows(self, tensors: Iterable[Tensor]) -> None:
+        """Replace the state tensors in `rows` by `tensors`, which may have a different number of rows.
+
+        Extra items at the end of `tensors` are ignored.
+        """
+        for (stack, key), rows in zip(self._row_wise(), tensors, strict=False):
+            self.optimizer.state[stack][key] = rows
+
+    def _row_wise(self) -> list[tuple[Tensor, str]]:
+        states = [(stack, self.optimizer.state.get(stack, {})) for stack in self.stacks]
+        return [(stack, key) for stack, entries in states for key in sorted(entries) if _has_rows(entries[key], stack)]
+
+
+class PerNodeOptimizer(NodeOptimizer):
+    """One optimizer per node, on parameters with their original shapes."""
+
+    def __init__(self, stacks: NodeStacks, factory: OptimizerFactory, scheduler: SchedulerFactory | None) -> None:
+        super().__init__([factory(module) for module in stacks.modules], scheduler)
+        self.needs_closure = "closure" in _required(self.optimizer.step)
+        self.kind = f"{type(self.optimizer).__name__} for each node"
+
+    def step_rows(self, rows: Sequence[int]) -> None:
+        """Step the optimizers of the selected nodes."""
+        for row in rows:
+            self.optimizers[row].step()
+
+    def state_of(self, row: int) -> dict[str, Any]:
+        """Return the node's own optimizer state."""
+        return super().state_of(row) | {"optimizer": self.optimizers[row].state_dict()}
+
+    def load_states(self, states: Sequence[dict[str, Any]], example: dict[str, Any]) -> None:
+        """Load each node's optimizer state."""
+        super().load_states(states, example)
+        for optimizer, state in zip(self.optimizers, states, strict=True):
+            optimizer.load_state_dict(state["optimizer"])
+
+
+def _has_rows(value: Any, stack: Tensor) -> bool:
+    """Return whether a state tensor has one row per node.
+
+    Only the width is compared, because the number of nodes on this rank may have just changed.
+    """
+    return isinstance(value, Tensor) and value.ndim == 2 and value.shape[1] == stack.shape[1]

@@ -1,0 +1,74 @@
+"""Simulate stragglers by slowing down their gradient computation."""
+
+from __future__ import annotations
+
+import time
+from math import inf
+from typing import Literal
+
+import numpy as np
+import torch
+
+from topokit.errors import InputError
+from topokit.matrix import FloatArray
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.timing import seconds_when_done
+from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.option_values import parse_speeds
+
+HELD_UP = 10  # a gradient's measured time is capped at this multiple of the previous gradient's time
+SIDE = 96  # size of the matrices that "burn" multiplies; a product takes tens of microseconds
+
+
+def speeds_of(text: str, nodes: int) -> FloatArray:
+    """Return the speed of every node from the text of ``--speeds``."""
+    common, own = parse_speeds(text)
+    speeds = np.full(nodes, common)
+    for node, speed in own.items():
+        if node >= nodes:
+            raise InputError(f"--speeds names node {node}, but the schedule has nodes 0 to {nodes - 1}")
+        speeds[node] = speed
+    return speeds
+
+
+class Pace:
+    """A context manager that makes its block take 1 / speed times as long, by sleeping or computing."""
+
+    def __init__(self, speed: float = 1.0, by: Literal["sleep", "burn"] = "sleep") -> None:
+        self.speed, self.by = speed, by
+        self._started, self._took = 0.0, inf
+
+    def __enter__(self) -> None:
+        if self.speed < 1:
+            self._started = seconds_when_done()
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if self.speed >= 1 or error is not None:
+            return
+        done = seconds_when_done()
+        # Cap the time, so that a period in which the process was suspended does not count as computation.
+        self._took = min(done - self._started, HELD_UP * self._took)
+        until = done + self._took * (1 / self.speed - 1)
+        if self.by == "sleep":
+            time.sleep(max(0.0, until - time.perf_counter()))
+            return
+        matrix = torch.zeros(SIDE, SIDE)
+        while time.perf_counter() < until:
+            torch.mm(matrix, matrix)  # releases the GIL, so that other threads can run
+
+
+def pace_of(config: TrainConfig, nodes: int, world: World) -> Pace:
+    """Return the `Pace` that slows this rank down as if its nodes computed in turn, each at its ``--speeds``."""
+    speeds = speeds_of(config.speeds, nodes).tolist()
+    if max(speeds) > 1:
+        raise InputError(
+            f"--speeds has a node of speed {max(speeds):g}, but real ranks can only be slowed down; use speeds of at "
+            "most 1"
+        )
+    if world.size == 1 < nodes and min(speeds) < 1:
+        raise InputError(
+            f"--speeds has no effect on {config.algorithm} in one process, whose nodes step together; start several "
+            "processes (--processes), or use the algorithm 'async-gossip' or 'ad-psgd'"
+        )
+    local = world.nodes_of(world.rank, nodes)
+    return Pace(len(local) / sum(1 / speeds[node] for node in local), config.slow_by)

@@ -1,0 +1,441 @@
+"""The training loop: set up, resume from a checkpoint, step, evaluate, save."""
+
+from __future__ import annotations
+
+import shutil
+import signal
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import asdict
+from math import inf, isfinite, sqrt
+from typing import Any, TypeVar
+
+from torch import nn
+
+from topokit.errors import InputError, TopokitError
+from topokit.names import ScheduleLike, as_schedule
+from topokit.schedule import Schedule
+from topokit.schedule.survivors import Survivors
+from topokit.spectral import beta
+from topokit_trainer.common.mixing.operators import load_kernel
+from topokit_trainer.common.parameters.state_dicts import full_state_dict, write_state_dict
+from topokit_trainer.common.ranks.default_group import count_ranks
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.timing import seconds_when_done
+from topokit_trainer.runner.algorithms import make_algorithm, with_algorithm
+from topokit_trainer.runner.assembly import Overrides, assemble, perturb
+from topokit_trainer.runner.asynchronous.worker import Worker, on_real_clock
+from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
+from topokit_trainer.runner.local.data import Data
+from topokit_trainer.runner.local.losses import cross_entropy
+from topokit_trainer.runner.local.models import ModelFactory
+from topokit_trainer.runner.local.optimizers import OptimizerFactory, SchedulerFactory
+from topokit_trainer.runner.local.pace import pace_of
+from topokit_trainer.runner.local.stacks import LossFunction
+from topokit_trainer.runner.nodes import Losses
+from topokit_trainer.runner.ranks.process_group import open_world
+from topokit_trainer.runner.ranks.recovery import Recovery, require_recoverable
+from topokit_trainer.runner.ranks.signals import stop_request
+from topokit_trainer.runner.record import telemetry
+from topokit_trainer.runner.record.checkpoint import Checkpoints, RunProgress, notes_on_more_steps
+from topokit_trainer.runner.record.code_hashes import require_same_code
+from topokit_trainer.runner.record.evaluation import EvaluationFunction
+from topokit_trainer.runner.record.telemetry import Metrics, Observer, Reporter, RunFolder, RunResult
+
+Result = TypeVar("Result")
+
+
+def train(
+    schedule: ScheduleLike, config: TrainConfig | None = None, *, nodes: int | None = None, **parts: Any
+) -> RunResult:
+    """Train with a schedule. Under a launcher, every rank calls this with the same arguments.
+
+    If the program has already created a process group, it is used and left open. Otherwise the ranks create one for the
+    duration of the run. A program may call `train` any number of times.
+
+    Parameters
+    ----------
+    schedule : Schedule, str, Path, graph, matrix, or sequence of matrices
+        Anything that `topokit.as_schedule` accepts.
+    config : TrainConfig, optional
+    nodes : int, optional
+        Number of nodes. Required if `schedule` is the name of a topology.
+    **parts
+        The keyword arguments of `Trainer`.
+
+    Returns
+    -------
+    RunResult
+        The same on every rank.
+
+    Examples
+    --------
+    >>> result = train("ring", TrainConfig(steps=40, batch_size=16, checkpoint_every=0), nodes=4)
+    >>> result.final["accuracy"] > 0.5
+    True
+    """
+    config = config or TrainConfig()
+    schedule = as_schedule(schedule, nodes)
+    if nodes not in (None, schedule.nodes):
+        raise InputError(f"{schedule.name} has {schedule.nodes} nodes, but nodes={nodes} was passed")
+    try:
+        if on_real_clock(schedule, config, count_ranks()):
+            report = parts.pop("report", None)
+            with open_world(config, grouped=False) as world:
+                return Worker(schedule, config, world, Overrides(**parts), report).run()
+        with open_world(config) as world:
+            return Trainer(schedule, config, world, **parts).run()
+    except TopokitError as error:
+        raise error.with_traceback(None) from None  # a traceback would bury the message
+
+
+class Trainer:
+    """One training run on this rank.
+
+    Parameters
+    ----------
+    schedule : Schedule
+    config : TrainConfig
+    world : World, optional
+    data : Data or pair of datasets, or callable that returns one, optional
+        The training and test sets. Replaces the configured dataset.
+    model : callable, optional
+        Returns a new model. Replaces the configured model.
+    optimizer : callable, optional
+        ``optimizer(model)`` returns a torch optimizer, as in a single-model script.
+    scheduler : callable, optional
+        ``scheduler(optimizer)`` returns a torch learning-rate scheduler, which is stepped after every optimizer step.
+    loss : callable, optional
+        ``loss(logits, targets)``, a mean over the batch. Default: the loss that the model returns, or cross entropy.
+    evaluate : callable, optional
+        ``evaluate(model)`` is called with the averaged model at every evaluation, on every rank. It returns a
+        dictionary of numbers, which are logged with the other metrics.
+    on_evaluation : callable, optional
+        ``on_evaluation(row)`` is called on rank 0 with the metrics of each evaluation, as written to ``metrics.jsonl``.
+    on_step : callable, optional
+        ``on_step(step)`` is called on rank 0 after each step, with the number of steps done.
+    report : callable, optional
+        Called on rank 0 with each log line.
+
+    Raises
+    ------
+    InputError
+        If the arguments are incompatible. It is raised on all ranks, before training starts.
+    """
+
+    def __init__(
+        self,
+        schedule: Schedule,
+        config: TrainConfig,
+        world: World | None = None,
+        *,
+        data: Data | tuple[Any, Any] | Callable[[], Any] | None = None,
+        model: ModelFactory | None = None,
+        optimizer: OptimizerFactory | None = None,
+        scheduler: SchedulerFactory | None = None,
+        loss: LossFunction = cross_entropy,
+        evaluate: EvaluationFunction | None = None,
+        on_evaluation: Observer | None = None,
+        on_step: Callable[[int], None] | None = None,
+        report: Reporter | None = None,
+    ) -> None:
+        if config.search_active:
+            raise InputError(
+                "search_active needs several runs: use topokit_trainer.runner.search.search_active, or topokit train"
+            )
+        config = with_algorithm(config, schedule)
+        self.schedule, self.config, self.world = schedule, config, world or World()
+        self._say: Reporter = report or (lambda line: None)
+        self.report: Reporter = self._say if self.world.rank == 0 else lambda line: None
+        self.on_step = on_step
+        self.recovery: Recovery | None = None
+        self.lost: list[dict[str, Any]] = []
+        self.folder = RunFolder(config.out if self.world.rank == 0 else None)
+        with self.world.agreed():
+            if config.on_failure == "reweight":
+                require_recoverable(config, self.world)
+            self.observers = telemetry.observers(config, on_evaluation)
+            notes = self._set_up(Overrides(data, model, optimizer, scheduler, loss, evaluate))
+        with self.world.agreed():  # a separate block, because algorithms may communicate while they prepare
+            self._prepare(notes)
+        with self.world.agreed():
+            self._agree()
+
+    def _set_up(self, given: Overrides) -> list[str]:
+        """Build the nodes and the algorithm, and return the notes for the user."""
+        config, world, schedule = self.config, self.world, self.schedule
+        # Nothing here may wait for another rank: if this rank fails, `World.agreed` must be able to tell the others.
+        self.algorithm = make_algorithm(config)
+        self.checkpoints = self._checkpoints()
+        saved = self.checkpoints.progress() if self.checkpoints and not config.overwrite else None
+        self.progress = saved or RunProgress()
+        self._resumes = saved is not None
+        assembly = assemble(schedule, config, world, given, self.algorithm, self.progress.engine)
+        self.data, self.nodes, self.evaluator = assembly.data, assembly.nodes, assembly.evaluator
+        self._engine_for, self.given = assembly.engine_for, assembly.given
+        if config.algorithm not in ASYNCHRONOUS:  # asynchronous algorithms apply the speeds to their clock
+            self.nodes.pace = pace_of(config, schedule.nodes, world)
+        self.engine_reason = f"{self.nodes.engine.name} ({'as before' if saved else assembly.reason})"
+        self.progress.engine = self.nodes.engine.name
+        self.algorithm.place(self.nodes, self.progress.step)
+        perturb(self.nodes, config)
+        return assembly.notes
+
+    def _prepare(self, notes: list[str]) -> None:
+        """Create the algorithm's state, load the checkpoint, and report all notes."""
+        config, schedule = self.config, self.schedule
+        self.algorithm.prepare(self.nodes, self.progress.step)
+        # Asynchronous algorithms need an all-gather to count rounds.
+        in_rounds = schedule.nodes > 1 and config.algorithm not in ASYNCHRONOUS
+        if in_rounds and self.algorithm.local_steps > config.steps and not self.algorithm.rounds(config.steps):
+            local_steps = self.algorithm.local_steps
+            notes.append(f"the nodes never average, because --local-steps {local_steps} is more than --steps")
+        if schedule.trees is not None and not self.algorithm.uses_trees:
+            notes.append(
+                f"{config.algorithm} does not use the schedule's trees; local-sgd and algorithms with outer steps do"
+            )
+        notes += self.algorithm.notes()
+        if self._resumes and self.checkpoints:
+            revived = self.checkpoints.load(self.nodes)
+            notes += notes_on_more_steps(self.checkpoints.planned, config, self.given)
+            if revived:
+                who = " and ".join(f"node {node}" for node in revived)
+                notes.append(f"{who} had been lost before the checkpoint: restarted from the mean of the other nodes")
+        for note in notes:
+            self.report(f"note: {note}")
+
+    def _checkpoints(self) -> Checkpoints | None:
+        out = self.config.out
+        if out is None:
+            return None
+        telemetry.refuse_search(out)
+        require_same_code(out, self.config)
+        found = (out / "checkpoints").exists()
+        if not found and (out / "metrics.jsonl").exists() and not self.config.overwrite:
+            raise InputError(
+                f"{out} holds a run without checkpoints, which cannot be resumed; use another --out or --overwrite"
+            )
+        trajectory = self.config.trajectory() | {"schedule": self.schedule.content_hash}
+        return Checkpoints(out / "checkpoints", self.world, trajectory, self.config.keep_checkpoints)
+
+    def _agree(self) -> None:
+        """Check that all ranks have the same schedule and first step, and adopt rank 0's gradient engine."""
+        progress = self.progress
+        mine = {"schedule": self.schedule.content_hash, "first step": progress.step, "engine": progress.engine}
+        everyone = self.world.gather(mine)
+        for what in ("schedule", "first step"):
+            for rank, other in enumerate(everyone):
+                if other[what] != everyone[0][what]:
+                    raise InputError(
+                        f"rank {rank} has {what} {other[what]}, rank 0 has {everyone[0][what]}; pass the same files "
+                        "to all ranks, and use a shared folder"
+                    )
+        # The faster engine is found by timing, so ranks may have chosen differently.
+        if progress.engine != everyone[0]["engine"]:
+            self.nodes.engine, _ = self._engine_for(everyone[0]["engine"])
+            progress.engine = self.nodes.engine.name
+
+    def run(self) -> RunResult:
+        """Train to the last step and return the result. An interrupted run resumes from its checkpoint.
+
+        Raises
+        ------
+        KeyboardInterrupt
+            On SIGINT. A single process first finishes and saves the current step (with AWC, the current round).
+        """
+        if self.config.on_failure != "reweight" or self.world.size == 1:
+            return self._run()
+        self.recovery = self.nodes.recovery = Recovery(self.schedule, self.config, self.world, self._go_on_without)
+        with self.recovery:
+            return self._run()
+
+    def _run(self) -> RunResult:
+        self._begin()
+        # A single process finishes and saves the current step or round; several ranks stop immediately.
+        signals = [signal.SIGINT] if self.world.size == 1 else []
+        with stop_request(*signals) as stop:
+            self._since = time.perf_counter()
+            checkpoint_due = False  # stays true until no exchange is in flight, so that saving is possible
+            while self.progress.step < self.config.steps:
+                self._step()
+                checkpoint_due = checkpoint_due or self._is_due(self.progress.step, self.config.checkpoint_every)
+                if (checkpoint_due or stop.is_set()) and self.algorithm.at_rest(self.progress.step):
+                    with self._untimed():
+                        self._collectively(self._save)
+                    checkpoint_due = False
+                    if stop.is_set():
+                        saved = telemetry.interruption(self.config) if self.checkpoints else "nothing saved"
+                        self.report(f"interrupted after step {self.progress.step}: {saved}")
+                        raise KeyboardInterrupt
+        self._collectively(self._finish)
+        return RunResult(self.folder.rows, self.evaluator.average, self.progress.seconds, self.engine_reason)
+
+    def _begin(self) -> None:
+        """Open the run's folder, and report the starting step. A new run also evaluates its initial model."""
+        config = self.config
+        if config.overwrite and config.out is not None and self.world.rank == 0:
+            shutil.rmtree(config.out / "checkpoints", ignore_errors=True)
+        if self.checkpoints and config.checkpoint_every:
+            self.checkpoints.open()  # do this first: a folder with metrics but no checkpoints cannot be resumed
+        self.folder.open(config, self.schedule, self.progress.step, self.progress.engine, self.given, self.world.size)
+        self.report(f"gradients: {self.engine_reason}")
+        if self.world.why:
+            self.report(f"messages: {self.world.backend}, {self.world.why}")
+        if self.progress.step == config.steps:
+            self.report(f"the run is already finished, with {config.steps} steps")
+        elif self.progress.step:
+            self.report(f"resuming after step {self.progress.step}")
+        else:
+            self._evaluate()
+        if self.schedule.nodes > 1 and self.algorithm.rounds(config.steps):
+            load_kernel(self.nodes.parameters[0].dtype, self.world.device)
+
+    def _step(self) -> None:
+        """Run one step of the algorithm, and the evaluation that is due after it."""
+        self.nodes.measure = self._measures(self.progress.step)
+        self.algorithm.step(self.nodes, self.progress.step)
+        self.progress.step += 1
+        if self.on_step is not None and self.world.rank == 0:
+            self.on_step(self.progress.step)
+        if self.progress.step == self.config.steps:
+            self.algorithm.finish()
+        if self._is_due(self.progress.step, self.config.eval_every):
+            with self._untimed():
+                self._evaluate()
+
+    @contextmanager
+    def _untimed(self) -> Iterator[None]:
+        """Exclude the time spent in this block from the training time."""
+        self.progress.seconds += seconds_when_done() - self._since
+        yield
+        self._since = seconds_when_done()
+
+    def _is_due(self, step: int, every: int) -> bool:
+        return every > 0 and (step % every == 0 or step == self.config.steps)
+
+    def _measures(self, step: int) -> bool:
+        """Return whether an evaluation follows this step's round, so that the round must measure its contraction."""
+        local = self.algorithm.local_steps
+        return self._is_due(min((step // local + 1) * local, self.config.steps), self.config.eval_every)
+
+    def _collectively(self, act: Callable[[], Result]) -> Result:
+        """Run a collective operation. With recovery enabled, repeat it without any ranks that are lost meanwhile."""
+        return act() if self.recovery is None else self.recovery.run(act)
+
+    def _evaluate(self) -> None:
+        row = self._collectively(self._add_evaluation)
+        self.nodes.losses, self.nodes.contraction = Losses(), None
+        if self.world.rank == 0:
+            self.report(telemetry.describe(row))
+            said = len(self.folder.rows) > 1 and self.folder.rows[-2]["loss"] is None
+            if not isfinite(row["loss"]) and not said:
+                self.report("note: the loss is not finite, the run has diverged; a lower --lr or --clip may help")
+            for observe in self.observers:
+                observe(dict(self.folder.rows[-1]))
+
+    def _add_evaluation(self) -> Metrics:
+        nodes, step = self.nodes, self.progress.step
+        self._meet("evaluate")
+        averages = self.algorithm.averages(nodes)
+        teams = self.evaluator(averages)
+        best = min(teams, key=lambda name: teams[name]["loss"] if isfinite(teams[name]["loss"]) else inf)
+        mine = {"loss": float(nodes.losses.total), "losses": nodes.losses.count, "wire": nodes.exchange.bytes_sent}
+        everyone = self.world.gather(mine | asdict(nodes.counts))
+        total = {what: sum(of_rank[what] for of_rank in everyone) for what in everyone[0]}
+        rounds = self.algorithm.rounds(step)
+        row: Metrics = {
+            "step": step,
+            "round": rounds,
+            "epoch": step * self.algorithm.activity(self.schedule) / nodes.batches.batches_per_epoch,
+            "train_loss": total["loss"] / total["losses"] if total["losses"] else None,
+            **teams[best],
+            "lr": nodes.optimizer.lr,
+            "contraction": nodes.contraction,
+            **self._predicted(rounds - 1 if nodes.contraction is not None else None),
+            "bytes_sent_per_node": round(nodes.bytes_per_node + total["bytes"] / nodes.living),
+            "bytes_on_the_wire": total["wire"],
+            "seconds": self.progress.seconds,
+            **self.algorithm.figures(),
+        }
+        if self.algorithm.packs:
+            row |= {
+                "bytes_packed_per_node": round(total["packed"] / nodes.living),
+                "messages_per_node": total["messages"] / nodes.living,
+                "silent_per_node": total["silent"] / nodes.living,
+            }
+        if len(teams) > 1:
+            row |= {"best": best, "teams": teams}
+            if self.evaluator.own is not None or self.config.validate:
+                self.evaluator.load_average(averages[best])
+        if self.recovery is not None:
+            row["living"] = nodes.living
+            self.folder.truncate(step - 1)  # the evaluation is repeated if a rank is lost during it
+        row |= self.evaluator.own_figures(row)
+        # With recovery, every rank keeps the metrics, because any rank may have to replace rank 0 as their writer.
+        if self.world.rank == 0 or self.recovery is not None:
+            self.folder.add(row)
+        return row
+
+    def _meet(self, purpose: str) -> None:
+        """If the algorithm lets ranks idle, wait for all ranks without a timeout before a collective operation."""
+        if self.algorithm.idles:
+            self.world.meet(f"{purpose} {self.progress.step}")
+
+    def _predicted(self, round_number: int | None) -> Metrics:
+        """Return the predicted contraction of a round: in the worst case, and for errors in random directions."""
+        if round_number is None or self.world.rank or self.algorithm.packs:
+            return {"contraction_bound": None, "contraction_expected": None}
+        matrix = self.nodes.rounds.round(round_number)
+        n = matrix.nodes
+        squares = float((matrix.weight**2).sum()) - 2 * float(matrix.weight.sum()) / n + 1  # ||W - J||_F^2
+        expected = sqrt(max(squares, 0.0) / (n - 1)) if n > 1 else 0.0
+        return {"contraction_bound": beta(matrix), "contraction_expected": expected}
+
+    def _save(self) -> None:
+        if self.checkpoints:
+            self._meet("save")
+            self.checkpoints.save(self.nodes, self.progress, self._average())
+
+    def _average(self) -> nn.Module:
+        """Return the averaged model. If there are several, pick the one with the lowest loss when last evaluated."""
+        averages = self.algorithm.averages(self.nodes)
+        last = self.folder.rows[-1].get("best", "") if self.folder.rows else ""  # only rank 0 has the evaluations
+        best = self.world.first(last) if len(averages) > 1 else last
+        self.evaluator.load_average(averages.get(best, next(iter(averages.values()))))
+        return self.evaluator.average
+
+    def _finish(self) -> None:
+        self._meet("finish")
+        model = self._average()
+        if (out := self.config.out) is not None and self.world.rank == 0:
+            write_state_dict(out / "averaged-model.pt", full_state_dict(model))
+            summary = {"finished": True, "engine": self.engine_reason, "ranks": self.world.size, **self.folder.rows[-1]}
+            if self.recovery is not None:
+                summary["lost"] = self.lost
+            telemetry.write_json(out / "summary.json", summary)
+        # Send rank 0's evaluations to all ranks. This also makes them wait until rank 0 has written the run's folder.
+        self.folder.rows = self.world.first(self.folder.rows)
+
+    def _go_on_without(self, world: World, left: Survivors, seconds: float) -> None:
+        """Continue with the surviving ranks and the schedule for their nodes.
+
+        If this rank is now the lowest, it takes over the logging and the output files from rank 0.
+        """
+        if world.rank == 0 and self.world.rank > 0:
+            self.report = self._say
+            self.folder.take_over(self.config.out)
+        nodes = tuple(node for node in left.lost if node not in self.nodes.lost)
+        self.world = self.evaluator.world = world
+        if self.checkpoints:
+            self.checkpoints.world = world
+        self.nodes.go_on_without(world, left)
+        if nodes:
+            step, sentence = self.progress.step, left.sentence()
+            ranks = tuple(sorted({node // len(self.nodes.keys) for node in nodes}))
+            self.lost.append({"step": step, "ranks": ranks, "nodes": nodes, "seconds": seconds, "sentence": sentence})
+            who = " and ".join(f"rank {rank}" for rank in ranks)
+            self.report(
+                f"note: {who} {'was' if len(ranks) == 1 else 'were'} lost in step {step}; the others continued after "
+                f"{seconds:.2f} s; {sentence}"
+            )

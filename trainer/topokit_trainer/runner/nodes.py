@@ -1,0 +1,275 @@
+"""The nodes of this rank, and the operations that algorithms use: descend, mix and average."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, cast
+
+import torch
+from torch import Tensor
+
+from topokit.schedule import Schedule
+from topokit.schedule.survivors import Survivors
+from topokit_trainer.common.averaging.engine import RoundEngine
+from topokit_trainer.common.mixing.consensus import consensus_distance, row_norms, sum_type
+from topokit_trainer.common.ranks.world import PeerLostError, World
+from topokit_trainer.common.transport.distributed import ring_bytes
+from topokit_trainer.common.transport.exchange import Exchange
+from topokit_trainer.runner.local.data import NodeBatches
+from topokit_trainer.runner.local.gradients import GradientEngine, LoopGradients
+from topokit_trainer.runner.local.optimizers import NodeOptimizer
+from topokit_trainer.runner.local.pace import Pace
+from topokit_trainer.runner.local.stacks import NodeStacks
+from topokit_trainer.runner.ranks.recovery import Recovery
+
+
+@dataclass(frozen=True)
+class Losses:
+    """The sum (in float64) and the count of the training losses since the last evaluation."""
+
+    total: Tensor | float = 0.0
+    count: int = 0
+
+    def __add__(self, losses: Tensor) -> Losses:
+        return Losses(self.total + losses.sum(dtype=torch.float64), self.count + losses.numel())
+
+
+@dataclass(frozen=True)
+class AlgorithmState:
+    """Per-node tensors that an algorithm keeps besides the parameters.
+
+    ``rows[k]`` is the slice of each tensor that belongs to the k-th local node.
+    """
+
+    tensors: list[Tensor]
+    rows: list[slice]
+
+    def of(self, row: int) -> list[Tensor]:
+        """Return the state of one local node."""
+        return [tensor[self.rows[row]] for tensor in self.tensors]
+
+
+class Nodes(RoundEngine):
+    """The parameters, optimizers and data of this rank's nodes, with the operations on them."""
+
+    def __init__(
+        self,
+        stacks: NodeStacks,
+        engine: GradientEngine,
+        optimizer: NodeOptimizer,
+        batches: NodeBatches,
+        schedule: Schedule,
+        world: World,
+        clip: float | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        super().__init__(schedule, Exchange(world, timeout))
+        self.stacks, self.engine, self.optimizer, self.batches = stacks, engine, optimizer, batches
+        self.schedule, self.clip = schedule, clip  # `schedule` covers all nodes; `self.rounds` omits lost nodes
+        self.losses = Losses()
+        self.measure = False  # whether the next round measures its contraction
+        # The consensus distance after the last measured round, divided by the distance before it.
+        self.contraction: float | None = None
+        # The key of each parameter row in checkpoints: its node number, or its token number in TELEPORTATION.
+        self.keys: Sequence[int] = batches.local
+        self.draw: Callable[[int], tuple[Any, Tensor]] = batches  # returns a step's batches, one per parameter row
+        self.states: dict[str, AlgorithmState] = {}
+        self.pace = Pace()
+        self.recovery: Recovery | None = None  # if ranks are lost during a round, repeats it without them
+        self.lost: tuple[int, ...] = ()
+        self._overlap: Overlap | None = None
+
+    # Algorithm state
+
+    @property
+    def parameters(self) -> list[Tensor]:
+        """The trainable parameters of all nodes on this rank, as two-dimensional tensors detached from autograd.
+
+        There is one tensor (a stack) per optimizer group and dtype. Row k holds the flattened parameters of this
+        rank's k-th node.
+        """
+        return [stack.detach() for stack in self.stacks.stacks]
+
+    def keep(self, name: str, tensors: Sequence[Tensor], rows: Sequence[slice] | None = None) -> list[Tensor]:
+        """Register tensors as algorithm state under `name`, so that checkpoints save them. Return the tensors.
+
+        Each local node owns one row of each tensor, unless `rows` assigns other slices.
+        """
+        each = [slice(row, row + 1) for row in range(self.stacks.rows)]
+        self.states[name] = AlgorithmState(list(tensors), list(rows or each))
+        return self.states[name].tensors
+
+    def keep_zeros(self, name: str, wide: bool = False) -> list[Tensor]:
+        """Create zero tensors shaped like the parameter stacks, register them as state, and return them.
+
+        With `wide`, their dtype is at least float32.
+        """
+        return self.keep(
+            name, [torch.zeros_like(x, dtype=sum_type(x.dtype) if wide else None) for x in self.parameters]
+        )
+
+    @property
+    def uniform(self) -> Tensor:
+        """The weight of each local node in the unweighted mean over all nodes."""
+        return torch.full((self.stacks.rows,), 1 / self.living, dtype=torch.float64, device=self.world.device)
+
+    # The gradient step
+
+    def compute_gradients(self, step: int) -> None:
+        """Compute each node's gradient on its own batch, and store it in ``stacks.gradients``."""
+        inputs, targets = self.draw(step)
+        with self.pace:
+            self.losses += self.engine(inputs, targets, step)
+
+    def apply_gradients(self) -> None:
+        """Clip the gradients, then take one optimizer step on every node."""
+        self.clip_gradients()
+        self.optimizer.step()
+
+    def descend(self, step: int) -> None:
+        """Take one optimizer step on every node, each on its own batch."""
+        if self.optimizer.needs_closure:
+            self._descend_by_closures(step)
+            return
+        losses = self.losses
+        self.compute_gradients(step)
+        if self._rolled_back():
+            self.losses = losses
+            self.compute_gradients(step)
+        self.apply_gradients()
+
+    def _descend_by_closures(self, step: int) -> None:
+        self._rolled_back()
+        inputs, targets = self.draw(step)
+        first_losses: dict[int, Tensor] = {}
+
+        def closure(row: int) -> Tensor:
+            loss = cast(LoopGradients, self.engine).compute(row, inputs[row], targets[row], step)
+            self.clip_gradients()
+            first_losses.setdefault(row, loss)
+            return loss
+
+        with self.pace:
+            self.optimizer.step([partial(closure, row) for row in range(self.stacks.rows)])
+        self.losses += torch.stack(list(first_losses.values()))
+
+    def _rolled_back(self) -> bool:
+        """Return whether the last round was repeated because ranks were lost. Call this before changing parameters."""
+        if self.recovery is None or not self.recovery.settle():
+            return False
+        if self._overlap is not None:
+            self._overlap.begin()
+        return True
+
+    def clip_gradients(self, rows: slice = slice(None)) -> None:
+        """Scale each node's gradient so that its norm over all parameters is at most `clip`."""
+        if self.clip is None:
+            return
+        gradients = [gradient[rows] for gradient in self.stacks.gradients]
+        scale = (self.clip / (row_norms(gradients).square().sum(0).sqrt() + 1e-6)).clamp(max=1.0)
+        for gradient in gradients:
+            gradient.mul_(scale.to(gradient.dtype).unsqueeze(1))
+
+    # The communication step
+
+    def mix(self, round_number: int, *others: Sequence[Tensor]) -> None:
+        """Average with the neighbours of one round: X <- W X. The stacks in `others` are mixed in the same messages."""
+        tensors = [*self.parameters, *(tensor for stack in others for tensor in stack)]
+
+        def act() -> None:
+            with self.measured():
+                self.combine((self.plans(round_number), tensors))
+
+        self.run_round(act, tensors)
+
+    def run_round(self, act: Callable[[], None], tensors: Sequence[Tensor]) -> None:
+        """Call `act`, a round that changes `tensors` in place. With recovery, repeat the round if ranks are lost."""
+        if self.recovery is None:
+            act()
+        else:
+            self.recovery.round(act, [*tensors, *self.stacks.buffers.values()])
+
+    def go_on_without(self, world: World, left: Survivors) -> None:
+        """Switch to the surviving ranks and the schedule for their nodes, after other ranks were lost."""
+        exchange = Exchange(world)
+        exchange.bytes_sent = self.exchange.bytes_sent
+        self.take_over(left, exchange)
+        self.lost = left.lost
+
+    @contextmanager
+    def measured(self) -> Iterator[None]:
+        """If `measure` is set, record how much the round inside this block shrinks the consensus distance."""
+        before = self._distance(self.parameters) if self.measure else None
+        yield
+        if before is not None:
+            self._note_contraction(before, self._distance(self.parameters))
+
+    def start_mixing(self, round_number: int) -> Overlap:
+        """Start a round with the current parameters. Gradients can be computed while its messages are in flight."""
+        self._overlap = Overlap(self, round_number)
+        return self._overlap
+
+    def count_all_reduce(self, size: int | None = None) -> None:
+        """Count the bytes that a ring all-reduce of `size` bytes (default: one model) sends, per node and per rank."""
+        size = size or self.stacks.bytes_per_node
+        self.bytes_per_node += ring_bytes(self.living, size)
+        self.exchange.bytes_sent += round(ring_bytes(self.world.size, size))
+
+    def _note_contraction(self, before: float, after: float) -> None:
+        if self.stacks.rows:
+            # A distance below the rounding error of the mean counts as consensus.
+            size = torch.stack([x[0].norm().double() * torch.finfo(x.dtype).eps for x in self.parameters]).sum()
+            self.contraction = after / before if before > float(size) else None
+
+    def _distance(self, stacks: Sequence[Tensor]) -> float:
+        return consensus_distance(stacks, self.uniform, self.world)
+
+
+class Overlap:
+    """A gossip round that overlaps with the optimizer step.
+
+    `finish` adds the round's change, sum_j w_ij (x_j - x_i), computed from the values at the start of the round.
+    Because the change is added after the optimizer step, the step still sees the unmixed x. The result is
+    ``x+ = W x - eta u(x)`` for every optimizer, even one whose step depends on the parameters, as with weight decay.
+    """
+
+    def __init__(self, nodes: Nodes, round_number: int) -> None:
+        self.nodes, self.measure, self.round_number = nodes, nodes.measure, round_number
+        self.begin()
+
+    def begin(self) -> None:
+        """Send the current parameters."""
+        self.start: Sequence[Tensor] = self.nodes.parameters
+        self.world: World | None = None  # the ranks that the messages were sent to
+        if self.nodes.recovery is None:
+            self._send(keep=True)
+            self.start = self._under_way.start
+            return
+        self.start = [values.clone() for values in self.start]
+        with suppress(PeerLostError):  # `finish` sends again, and finds out which rank was lost
+            self._send()
+
+    def _send(self, keep: bool = False) -> None:
+        nodes = self.nodes
+        self._under_way = nodes.start((nodes.plans(self.round_number), self.start), keep=keep)
+        self.world = nodes.world
+
+    def finish(self) -> None:
+        """Wait for the neighbours' parameters, and add the round's change to the local parameters."""
+        self.nodes._overlap = None
+        self.nodes.run_round(self._finish, self.nodes.parameters)
+
+    @torch.no_grad()
+    def _finish(self) -> None:
+        nodes = self.nodes
+        if self.world is not nodes.world:
+            self._send()  # some of the original receivers were lost
+        with self._under_way as under_way:
+            under_way.add_to(nodes.parameters)
+            if self.measure:
+                mixed = [values.clone() for values in self.start]
+                under_way.add_to(mixed)
+                nodes._note_contraction(nodes._distance(self.start), nodes._distance(mixed))

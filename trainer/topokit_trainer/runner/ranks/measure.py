@@ -1,0 +1,423 @@
+"""Measure the network between the ranks, in the form that the cost model uses.
+
+First, each link is measured alone, while nothing else uses the network cards of its two hosts. Then the links are
+measured under load, which reveals shared capacity: each host sends, receives, and does both with several others at
+once. Next, the uplink of each site is measured, and finally the total rate when all hosts send at once. Pairs of ranks
+that cannot connect get no link in the result.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import socket
+import time
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass, replace
+from itertools import combinations, zip_longest
+from pathlib import Path
+from typing import Any, Literal, NamedTuple
+
+from topokit.errors import InputError, TopokitError, count
+from topokit.matrix import FloatArray
+from topokit.network import Host, Link, Network, Site, message_seconds
+from topokit.network.sites import find_sites
+from topokit_trainer.common.ranks.world import BrokenOffError, PeerLostError, World, reason_of
+from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.ranks.probes import TRIPS, Flow, PairTime, Probes
+from topokit_trainer.runner.ranks.process_group import open_world
+
+SECONDS = 0.2  # the target transfer time of the largest test message, if the time limit allows it
+LEAST_SECONDS = 0.005
+LARGEST = 64e6  # the maximum size of a test message in bytes, unless --size is given
+FAN = 8  # the maximum number of hosts that one host exchanges messages with in a load test
+NOTICEABLE = 1.1  # a shared bottleneck is assumed if all hosts together take this many times the predicted time
+DIGITS = 4
+
+Pair = tuple[int, int]
+
+
+@dataclass(frozen=True)
+class MeasureSettings:
+    """The settings of a measurement. Device, backend and timeout are as in `TrainConfig`."""
+
+    size: float | None = None  # the maximum message size in bytes; None picks a size that takes 0.2 s, up to 64 MB
+    repeats: int = 4  # how often each message size is timed
+    time_limit: float = 300.0  # seconds; messages shrink to fit this limit, and measuring aborts at twice the limit
+    every_pair: bool = False  # if False, time only one pair of ranks per pair of hosts, but all pairs within a host
+    device: str = "auto"
+    backend: Literal["auto", "gloo", "nccl"] = "auto"
+    timeout: float = 60.0
+
+    def __post_init__(self) -> None:
+        if self.size is not None and self.size < 1024:
+            raise InputError(f"--size is {self.size:g} bytes; expected at least 1kB, so that a rate can be measured")
+        if self.repeats < 1:
+            raise InputError(f"--repeats is {self.repeats}; expected at least 1")
+        if not self.time_limit > 0:
+            raise InputError(f"--time-limit is {self.time_limit}; expected a positive number of seconds")
+
+
+class StepCost(NamedTuple):
+    """The measured cost of one training step, excluding communication."""
+
+    step_seconds: float  # the duration of a step on the slowest rank
+    model_bytes: int
+    noise_scale: float | None = None  # the gradient noise scale, in batches of one rank
+    speeds: tuple[float, ...] = ()  # the speed of each rank, relative to the slowest rank
+    frozen_bytes: int = 0  # the size of the frozen parameters, which `model_bytes` excludes
+    jitter: float = 0.0  # the standard deviation of the step time divided by its mean, on the slowest rank
+    pass_seconds: float | None = None  # the time to scale the trained parameters once, on the slowest rank
+
+
+@dataclass(frozen=True)
+class Measurement:
+    """The measured network (one node per rank), the seconds that measuring took, and notes for the user."""
+
+    network: Network
+    seconds: float
+    notes: tuple[str, ...] = ()
+    step: StepCost | None = None
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the measurement as JSON values. Unlimited rates are null."""
+
+        def finite(values: dict[str, Any]) -> dict[str, Any]:
+            return {k: None if isinstance(v, float) and math.isinf(v) else v for k, v in values.items()}
+
+        return {
+            "nodes": self.network.nodes,
+            "hosts": [finite(asdict(host)) | {"duplex": host.duplex} for host in self.network.hosts],
+            "sites": [finite(asdict(site)) for site in self.network.sites],
+            "links": [finite(asdict(link)) for link in self.network.links],
+            **finite({"fabric": self.network.fabric, "overhead": self.network.overhead}),
+            "seconds": self.seconds,
+            "notes": list(self.notes),
+            **({} if self.step is None else self.step._asdict()),
+        }
+
+
+def run_measurement(
+    settings: MeasureSettings,
+    path: str | Path | None,
+    report: Callable[[str], None],
+    step: Callable[[World], StepCost] | None = None,
+) -> Measurement:
+    """Join the launcher's ranks, measure a training step and the network, and write the links file on rank 0."""
+    if int(os.environ.get("WORLD_SIZE", "1")) < 2:
+        raise InputError(
+            "measuring a network needs several ranks, but this process is alone; start it on every machine as: "
+            "torchrun --nproc-per-node 8 -m topokit_cli measure --out links.csv"
+        )
+    config = TrainConfig(device=settings.device, backend=settings.backend, timeout=settings.timeout)
+    try:
+        with open_world(config) as world:
+            with world.agreed():
+                if world.rank == 0 and path is not None and not Path(path).parent.is_dir():
+                    raise InputError(f"cannot write {path}: the folder {Path(path).parent} does not exist")
+            cost = None if step is None else step(world)
+            found = replace(measure(world, settings, report), step=cost)
+            with world.agreed():
+                if world.rank == 0 and path is not None:
+                    found.network.save(path)
+            world.barrier()
+    except (RuntimeError, BrokenOffError) as error:
+        cause = error.__cause__ or error
+        reason = cause.reason if isinstance(cause, PeerLostError) else reason_of(cause)
+        raise TopokitError(
+            f"measuring failed: a rank is lost, or took longer than --timeout ({reason}); start all ranks again"
+        ) from error
+    return found
+
+
+def measure(world: World, settings: MeasureSettings, report: Callable[[str], None] = lambda line: None) -> Measurement:
+    """Measure the network between at least two ranks; every rank gets the result, and rank 0 reports progress."""
+    say = report if world.rank == 0 else (lambda line: None)
+    hosts = _hosts(world.gather(_place()))
+    every_pair = settings.every_pair or all(len(ranks) == 1 for ranks in hosts.values())
+    steps = [[pair for pair in step if world.linked(*pair)] for step in pair_steps(list(hosts.values()), every_pair)]
+    seconds = _affordable(len(steps), len(hosts), settings)
+    size = LARGEST if settings.size is None else settings.size
+    probes = Probes(world, settings.repeats, size)
+    planned = _duration(len(steps), len(hosts), settings.repeats, seconds)
+    say(
+        f"{world.size} ranks on {count(len(hosts), 'host')}: about {planned:.0f} s, or less if --size limits the "
+        "messages"
+    )
+    start = time.monotonic()
+    probes.connect()
+    limit = max(10.0, 2 * settings.time_limit)
+    alone = _measure_alone(probes, steps, seconds, limit, say)
+    bare = Network(tuple(Host(name, tuple(ranks)) for name, ranks in hosts.items()), _links(hosts, alone, every_pair))
+    if bare.limited_by_window(*zip(*alone, strict=True)).any():
+        # One connection has carried more than the default window allows, so these hosts have a larger one.
+        bare = replace(bare, window=math.inf)
+    sites = find_sites(bare, LARGEST)
+    if len(sites) > 1:
+        bare = replace(bare, sites=tuple(Site(f"site{k}", nodes) for k, nodes in enumerate(sites)))
+        alone |= _measure_between_sites(bare, list(alone), probes, seconds, limit)
+        bare = replace(bare, links=_links(hosts, alone, every_pair))
+    say("under load")
+    loaded = _measure_uplinks(_measure_hosts(bare, probes, seconds, size), probes, SECONDS, size)
+    fabric = _measure_fabric(loaded, probes, seconds, size)
+    overhead = _measure_overhead(world.size, probes)
+    network = replace(loaded, fabric=_rate(fabric), overhead=_rounded(overhead))
+    found: Measurement = world.first(Measurement(network, time.monotonic() - start, _notes(world, fabric)))
+    return found
+
+
+def _measure_between_sites(
+    network: Network, pairs: Sequence[Pair], probes: Probes, seconds: float, limit: float
+) -> dict[Pair, PairTime]:
+    """Time one pair of ranks alone for every two sites, and use the result for all pairs between those sites.
+
+    The earlier times are unreliable, because pairs that were timed concurrently shared the uplinks.
+    """
+    sites_of = {(a, b): (int(network.site_of[a]), int(network.site_of[b])) for a, b in pairs}
+    chosen = {ends: pair for pair, ends in sites_of.items() if ends[0] != ends[1]}
+    turns = pair_steps([[k] for k in range(len(network.sites))], True)
+    steps = [[chosen[ends] for ends in turn if ends in chosen] for turn in turns]
+    times = _measure_alone(probes, steps, seconds, limit, lambda line: None)
+    return {pair: times[chosen[ends]] for pair, ends in sites_of.items() if ends in chosen}
+
+
+def _notes(world: World, fabric: float) -> tuple[str, ...]:
+    notes = []
+    blocked = [f"{a}-{b}" for a, b in combinations(range(world.size), 2) if not world.linked(a, b)]
+    if blocked:
+        shown = ", ".join(blocked if len(blocked) <= 10 else [*blocked[:10], "..."])
+        notes.append(f"{count(len(blocked), 'pair')} of ranks cannot connect, and got no link: {shown}")
+    if fabric < math.inf:
+        notes.append(
+            "when all hosts send at once, they are slower than their network cards allow: a shared switch or the CPUs "
+            "limit their total rate"
+        )
+    return tuple(notes)
+
+
+def pair_steps(hosts: Sequence[Sequence[int]], every_pair: bool) -> list[list[Pair]]:
+    """Plan the order in which (sender, receiver) pairs of ranks are timed. Each host is in at most one pair per step.
+
+    Hosts are paired as in a round-robin tournament: for H hosts, H - 1 rounds (H if H is odd) cover each pair of hosts
+    once. Between hosts, only each host's first rank is timed, unless `every_pair` is set. Within a host, all pairs of
+    ranks are timed.
+    """
+    steps: list[list[Pair]] = []
+
+    def add(sequences: Iterable[list[Pair]]) -> None:
+        steps.extend([pair for pair in step if pair is not None] for step in zip_longest(*sequences))
+
+    add([(a, b) for a in ranks for b in ranks if a != b] for ranks in hosts)
+    seats = len(hosts) + len(hosts) % 2
+    order = list(range(seats))
+    for _ in range(seats - 1):
+        matches = [(order[k], order[seats - 1 - k]) for k in range(seats // 2)]
+        sequences = []
+        for first, second in matches:
+            if max(first, second) < len(hosts):
+                low, high = (hosts[k] if every_pair else hosts[k][:1] for k in sorted((first, second)))
+                sequences.append([pair for a in low for b in high for pair in ((a, b), (b, a))])
+        add(sequences)
+        order = [order[0], order[-1], *order[1:-1]]
+    return steps
+
+
+def _place() -> tuple[str, str]:
+    """Return this host's name, and an identifier that is equal for ranks that share a network card."""
+    name = socket.gethostname().split(".")[0]
+    machine, namespace = name, ""
+    with suppress(OSError):
+        machine = Path("/proc/sys/kernel/random/boot_id").read_text()
+    with suppress(OSError):
+        namespace = os.readlink("/proc/self/ns/net")
+    return name, f"{machine} {namespace}"
+
+
+def _hosts(places: Sequence[tuple[str, str]]) -> dict[str, list[int]]:
+    """Group the ranks by host, and return the groups under unique host names."""
+    groups: dict[str, list[int]] = {}
+    for rank, (_, card) in enumerate(places):
+        groups.setdefault(card, []).append(rank)
+    named: dict[str, list[int]] = {}
+    for ranks in groups.values():
+        plain = "".join(c if c.isalnum() or c in "-_" else "-" for c in places[ranks[0]][0]) or "host"
+        base = f"host-{plain}" if plain.isdecimal() or plain in ("host", "from", "fabric") else plain
+        name, k = base, 2
+        while name in named:
+            name, k = f"{base}-{k}", k + 1
+        named[name] = ranks
+    return named
+
+
+def _duration(steps: int, hosts: int, repeats: int, seconds: float) -> float:
+    """Estimate the duration of the measurement. Pairs are timed with three message sizes, and loads with two."""
+    alone = steps * (seconds * (1.75 * repeats + 1.7) + 0.02)
+    loads = 4 * hosts + 2
+    return alone + loads * seconds * (1.25 * repeats + 1) + 1
+
+
+def _affordable(steps: int, hosts: int, settings: MeasureSettings) -> float:
+    """Return how many seconds the largest test message may take, so that the measurement fits the time limit."""
+    fixed = _duration(steps, hosts, settings.repeats, 0.0)
+    each = _duration(steps, hosts, settings.repeats, 1.0) - fixed
+    seconds = min(SECONDS, (settings.time_limit - fixed) / each)
+    if seconds < LEAST_SECONDS:
+        needed = _duration(steps, hosts, settings.repeats, LEAST_SECONDS)
+        raise InputError(
+            f"--time-limit is {settings.time_limit:g} s, but measuring {steps} steps takes at least {needed:.0f} s; "
+            "increase --time-limit or reduce --repeats"
+        )
+    return seconds
+
+
+def _measure_alone(
+    probes: Probes, steps: Sequence[Sequence[Pair]], seconds: float, limit: float, say: Callable[[str], None]
+) -> dict[Pair, PairTime]:
+    mine: dict[Pair, PairTime] = {}
+    world, start = probes.world, time.monotonic()
+    for k, step in enumerate(steps):
+        if k % max(1, len(steps) // 10) == 0:
+            say(f"alone: step {k} of {len(steps)}")
+        for sender, receiver in step:
+            if world.rank == sender:
+                mine[sender, receiver] = probes.pair(receiver, seconds)
+            elif world.rank == receiver:
+                probes.answer(sender)
+        if world.first(time.monotonic() - start > limit):
+            raise InputError(
+                f"the links are too slow to measure in time: the first {k + 1} of {len(steps)} steps took more than "
+                f"{limit:g} s; increase --time-limit or start fewer ranks"
+            )
+    return {pair: times for part in world.gather(mine) for pair, times in part.items()}
+
+
+def _links(hosts: dict[str, list[int]], alone: dict[Pair, PairTime], every_pair: bool) -> tuple[Link, ...]:
+    home = {rank: name for name, ranks in hosts.items() for rank in ranks}
+    links = []
+    for (a, b), (bandwidth, latency) in sorted(alone.items()):
+        shared = every_pair or home[a] == home[b]
+        source, target = (a, b) if shared else (home[a], home[b])
+        links.append(Link(source, target, _rate(bandwidth), _rounded(latency)))
+    # List the links between hosts before the links within hosts, which makes the links file easier to read.
+    return tuple(sorted(links, key=lambda link: isinstance(link.source, int)))
+
+
+def _measure_hosts(network: Network, probes: Probes, seconds: float, size: float) -> Network:
+    """Measure each host's capacity under load: sending, receiving, both at once, and between its own ranks."""
+    hosts = []
+    for k, host in enumerate(network.hosts):
+        send = receive = both = inside = math.inf
+        if len(network.hosts) > 1:
+            others = _others(network, k)
+            pairs = _pairs(network, k, others[:: max(1, len(others) // FAN)][:FAN])
+            send, receive, both = _under_load(network, probes, pairs, seconds, size)
+        if len(host.nodes) > 1:
+            inner = _inside(network, k, seconds, size)
+            inside = probes.load(inner)
+            inside = inside if inside < _alone_rates(network, inner).sum() else math.inf
+        hosts.append(Host(host.name, host.nodes, *map(_rate, (send, receive, both, inside))))
+    return replace(network, hosts=tuple(hosts))
+
+
+def _measure_uplinks(network: Network, probes: Probes, seconds: float, size: float) -> Network:
+    """Measure the uplink of each site with several hosts: sending, receiving, and both at once."""
+    sites = []
+    for site in network.sites:
+        if len(set(network.host_of[list(site.nodes)])) > 1:
+            far = [
+                [b for b in range(network.nodes) if b not in site.nodes and probes.world.linked(a, b)]
+                for a in site.nodes
+            ]
+            pairs = [
+                (a, ends[k * len(ends) // len(far)])
+                for k, (a, ends) in enumerate(zip(site.nodes, far, strict=True))
+                if ends
+            ]
+            sites.append(Site(site.name, site.nodes, *map(_rate, _under_load(network, probes, pairs, seconds, size))))
+    return replace(network, sites=tuple(sites))
+
+
+def _under_load(network: Network, probes: Probes, pairs: list[Pair], seconds: float, size: float) -> tuple[float, ...]:
+    """Measure the send, receive and combined rates of a network card or uplink.
+
+    Each rate is at least the rate of the fastest single link.
+    """
+    out, into = (_flows(network, some, seconds, size) for some in (pairs, [(b, a) for a, b in pairs]))
+    send, receive = (max(probes.load(flows), _alone_rates(network, flows).max()) for flows in (out, into))
+    both = max(probes.load([*out, *into]), send, receive)
+    return send, receive, both if both < send + receive else math.inf
+
+
+def _others(network: Network, k: int) -> list[int]:
+    """Return the hosts that host `k` has links to, in cyclic order from k + 1.
+
+    If any of these hosts are in the same site as host `k`, return only the hosts in that site.
+    """
+    first = [host.nodes[0] for host in network.hosts]
+    others = [j for j in (*range(k + 1, len(first)), *range(k)) if network.link_matrices[0][first[k], first[j]] > 0]
+    return [j for j in others if network.site_of[first[j]] == network.site_of[first[k]]] or others
+
+
+def _pairs(network: Network, k: int, peers: list[int]) -> list[Pair]:
+    """Pair the ranks of host `k` with ranks of the hosts `peers`, using all ranks of `k` and all hosts in `peers`."""
+    own, pairs = network.hosts[k].nodes, []
+    for j in range(max(len(peers), len(own))):
+        theirs = network.hosts[peers[j % len(peers)]].nodes
+        pairs.append((own[j % len(own)], theirs[(j // len(peers)) % len(theirs)]))
+    return pairs
+
+
+def _flows(network: Network, pairs: Sequence[Pair], seconds: float, size: float) -> list[Flow]:
+    """Return flows that take about `seconds` in total, sized by link rate so that a slow link delays no other."""
+    rates, latency = network.link([a for a, _ in pairs], [b for _, b in pairs])
+    total = min(max(seconds, 2 * TRIPS * latency.max()) * rates.max(), size)
+    return [Flow(a, b, int(total * rate / rates.sum())) for (a, b), rate in zip(pairs, rates.tolist(), strict=True)]
+
+
+def _inside(network: Network, k: int, seconds: float, size: float) -> list[Flow]:
+    """Return test messages within host `k`, from each rank to the next and to the previous rank in a ring."""
+    nodes = network.hosts[k].nodes
+    pairs = sorted({(a, nodes[(j + o) % len(nodes)]) for j, a in enumerate(nodes) for o in (1, -1)})
+    rates = _alone_rates(network, pairs)
+    share = seconds / len(nodes)
+    return [Flow(a, b, int(min(size, rate * share))) for (a, b), rate in zip(pairs, rates.tolist(), strict=True)]
+
+
+def _alone_rates(network: Network, flows: Sequence[Flow | Pair]) -> FloatArray:
+    """Return the bandwidth of each flow's link, as measured without other traffic."""
+    return network.link([flow[0] for flow in flows], [flow[1] for flow in flows])[0]
+
+
+def _measure_fabric(network: Network, probes: Probes, seconds: float, size: float) -> float:
+    """Measure the total rate at which all hosts can send at once. Return infinity if only their cards limit it.
+
+    Each host sends to one other host. In an all-to-all, congestion at the receivers would look like a slow switch.
+    """
+    if len(network.hosts) < 3:
+        return math.inf
+    flows = []
+    for k in range(len(network.hosts)):
+        others = _others(network, k)
+        flows += _flows(network, _pairs(network, k, [others[len(others) // 2]]), seconds, size)
+    rate = probes.load(flows)
+    sizes = [flow.size for flow in flows]
+    predicted = message_seconds(network, [f.source for f in flows], [f.target for f in flows], sizes).transfer
+    return rate if sum(sizes) / rate > NOTICEABLE * predicted else math.inf
+
+
+def _measure_overhead(ranks: int, probes: Probes) -> float:
+    """Measure the seconds that each additional message costs a rank. With k peers, a rank handles 2 k messages."""
+    most = min(FAN, ranks - 1)
+    if most < 2:
+        return 0.0
+    return max(0.0, (probes.small(most) - probes.small(1)) / (2 * (most - 1)))
+
+
+def _rate(value: float) -> float:
+    """Round a rate in bytes per second, so that it has `DIGITS` significant digits in bits per second."""
+    return _rounded(8 * value) / 8
+
+
+def _rounded(value: float) -> float:
+    return float(f"{value:.{DIGITS}g}")

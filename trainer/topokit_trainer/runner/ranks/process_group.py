@@ -1,0 +1,159 @@
+"""Connect the ranks of a run of `topokit train`: choose each rank's device, and open its `World`."""
+
+from __future__ import annotations
+
+import os
+import socket
+import uuid
+from collections.abc import Collection, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
+from datetime import timedelta
+from pathlib import Path
+from stat import S_ISSOCK
+
+import torch
+import torch.distributed as dist
+from torch.distributed import PrefixStore, Store, TCPStore  # type: ignore[attr-defined]
+
+from topokit.errors import InputError
+from topokit_trainer.common import torch_private
+from topokit_trainer.common.ranks.default_group import backends_of, count_ranks, make_group
+from topokit_trainer.common.ranks.error_file import record_errors
+from topokit_trainer.common.ranks.interfaces import check_interface
+from topokit_trainer.common.ranks.routed_group import reachability_of
+from topokit_trainer.common.ranks.run_store import open_store
+from topokit_trainer.common.ranks.world import World, collective
+from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.ranks.liveness import explain_failures
+
+
+def kind_of_device(config: TrainConfig) -> torch.device:
+    """Return the configured device. The device has an index only if the configuration specifies one, as in cuda:1."""
+    available = torch.cuda.is_available()
+    name = ("cuda" if available else "cpu") if config.device == "auto" else config.device
+    try:
+        device = torch.device(name)
+    except RuntimeError as error:
+        raise InputError(f"--device {name!r} is not a device; use 'cpu', 'cuda' or 'cuda:N'") from error
+    if device.type == "cuda" and not available:
+        raise InputError("--device cuda: this machine or this PyTorch has no CUDA; use 'cpu'")
+    if device.type == "cuda" and (device.index or 0) >= torch.cuda.device_count():
+        raise InputError(f"--device {name}: there are {torch.cuda.device_count()} CUDA devices, numbered from 0")
+    if device.type not in ("cpu", "cuda"):
+        raise InputError(f"--device {name} is not supported; use 'cpu' or 'cuda'")
+    return device
+
+
+def _device_of_rank(config: TrainConfig) -> torch.device:
+    device = kind_of_device(config)
+    if device.type == "cuda" and device.index is None:
+        local = os.environ.get("LOCAL_RANK")
+        index = torch.cuda.current_device() if local is None else int(local) % torch.cuda.device_count()
+        device = torch.device("cuda", index)
+    return device
+
+
+@contextmanager
+def open_world(config: TrainConfig, grouped: bool = True) -> Iterator[World]:
+    """Connect this process to the other ranks, and yield its `World`.
+
+    The program's existing process group is used if there is one. Otherwise a group is created from the launcher's
+    environment variables. With neither, the world has one rank and no process group. A single launched rank also gets
+    no process group, unless a backend is requested.
+
+    With ``grouped=False``, the ranks share only the store, so that each can leave and rejoin independently.
+    """
+    record_errors()
+    device, guest, size = _device_of_rank(config), dist.is_initialized(), count_ranks()
+    announced = guest or ("RANK" in os.environ and "MASTER_ADDR" in os.environ)
+    with ExitStack() as restore:
+        if device.type == "cuda":
+            restore.enter_context(torch.cuda.device(device))
+        restore.callback(torch.set_num_threads, torch.get_num_threads())
+        if config.threads is not None:
+            torch.set_num_threads(config.threads)
+        if size == 1 and not (announced and config.backend != "auto"):
+            yield World(device=device)
+        elif not grouped:
+            check_interface()
+            store = (_store_of_program if guest else open_store)(config.timeout)
+            rank = dist.get_rank() if guest else int(os.environ["RANK"])
+            yield World(rank, size, device, store=store)
+        else:
+            group = _group_of_program if guest else _group_of_launcher
+            with group(config, device) as world, explain_failures(world):
+                # NCCL needs all ranks in its first collective, before any point-to-point message.
+                world.sum(torch.zeros(1, device=device))
+                yield world
+
+
+@contextmanager
+def _group_of_launcher(config: TrainConfig, device: torch.device) -> Iterator[World]:
+    before = tcp_connections()
+    needs_all = "--on-failure reweight" if config.on_failure == "reweight" else ""
+    world, failed = make_group(device, config.backend, config.timeout, needs_all), True
+    try:
+        yield replace(world, connections=tcp_connections([int(os.environ["MASTER_PORT"])]) - before)
+        failed = False
+    finally:
+        # There is no process group if ranks were lost and the survivors could not create a new one. After an error,
+        # destroying an NCCL group may block on ranks that are gone, which would hide the error.
+        if dist.is_initialized() and not (failed and world.backend == "nccl"):
+            dist.destroy_process_group()
+
+
+@contextmanager
+def _group_of_program(config: TrainConfig, device: torch.device) -> Iterator[World]:
+    """Yield the `World` of the process group that the user's program has created, without changing the group."""
+    carriers = backends_of(None)
+    backend = carriers.get(device.type)
+    if backend is None:
+        raise InputError(
+            f"the process group of this program does not support tensors on --device {device.type}; use --device "
+            f"{' or '.join(carriers)}, or another backend in init_process_group"
+        )
+    if config.backend not in ("auto", backend):
+        raise InputError(
+            f"--backend {config.backend} cannot be set in a program whose process group has {backend}; omit it, or "
+            "pass it to init_process_group"
+        )
+    if config.timeout not in (TrainConfig.timeout, torch_private.timeout_of(dist.group.WORLD, device)):
+        raise InputError(
+            f"--timeout {config.timeout:g} cannot be set in a program whose process group has its own time-out; omit "
+            "it, or pass it to init_process_group"
+        )
+    if config.on_failure == "reweight":
+        raise InputError(
+            "--on-failure reweight creates new process groups when ranks are lost, but this program has created its "
+            "own process group; omit either init_process_group or --on-failure"
+        )
+    store = _store_of_program(config.timeout)
+    yield World(dist.get_rank(), dist.get_world_size(), device, backend, store, firewalled=reachability_of(None))
+
+
+def _store_of_program(timeout: float) -> Store:
+    """Open the store of the program's process group, with a new key prefix for this run. All ranks must call this."""
+    run = [uuid.uuid4().hex]
+    with collective("a barrier"):
+        dist.broadcast_object_list(run)
+    store = torch_private.default_store()
+    while isinstance(store, PrefixStore):
+        store = store.underlying_store
+    if isinstance(store, TCPStore):  # open a second connection, separate from the process group's
+        store = TCPStore(store.host, store.port, wait_for_workers=False, timeout=timedelta(seconds=timeout))
+    return PrefixStore(f"topokit {run[0]}", store)
+
+
+def tcp_connections(besides: Collection[int] = ()) -> frozenset[int]:
+    """Return the file descriptors of this process's TCP connections, skipping the ports in `besides`. Linux only."""
+    found = set()
+    for descriptor in (int(path.name) for path in Path("/proc/self/fd").glob("*")):
+        with suppress(OSError):
+            if not S_ISSOCK(os.fstat(descriptor).st_mode):
+                continue
+            with socket.socket(fileno=os.dup(descriptor)) as one:
+                tcp = one.type == socket.SOCK_STREAM and one.family in (socket.AF_INET, socket.AF_INET6)
+                if tcp and one.getpeername()[1] not in besides and one.getsockname()[1] not in besides:
+                    found.add(descriptor)
+    return frozenset(found)

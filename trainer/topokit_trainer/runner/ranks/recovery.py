@@ -1,0 +1,233 @@
+"""Continue without lost ranks: the survivors roll back the interrupted round and repeat it.
+
+Collective operations (rounds, evaluations, checkpoints) are numbered. A rank backs up the values that an operation
+changes, runs the operation, and then starts an all-reduce, whose completion commits the operation. The rank waits for
+the commit only right before it changes the values again. The commit therefore overlaps with the next gradient
+computation, and one backup is enough.
+
+When one of a rank's connections breaks, the rank closes all its other connections, so that every rank notices. The
+survivors agree on who is left and on the last committed operation. Ranks that had started the next operation roll it
+back, and repeat it with the mixing weights of `topokit.schedule.survivors`. The survivor with the lowest rank hosts the
+store for the new process group.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from datetime import timedelta
+from threading import Lock, Thread
+from typing import TypeVar
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.distributed import PrefixStore, TCPStore  # type: ignore[attr-defined]
+
+from topokit.errors import InputError, TopokitError
+from topokit.schedule import Schedule
+from topokit.schedule.survivors import Survivors
+from topokit_trainer.common.ranks.world import PeerLostError, World, collective, is_lost_contact
+from topokit_trainer.common.torch_private import set_group_timeout
+from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.ranks.agreement import Agreement, Outcome
+from topokit_trainer.runner.ranks.liveness import Peers
+from topokit_trainer.runner.ranks.process_group import tcp_connections
+
+Result = TypeVar("Result")
+
+POLL = 1.0  # the maximum seconds between two checks of the watchdog
+RENDEZVOUS = 4.0  # seconds that the survivors have to create their new process group, in addition to `lost_after`
+
+
+def require_recoverable(config: TrainConfig, world: World) -> None:
+    """Raise `InputError` for settings that cannot continue after a rank is lost."""
+    option = "--on-failure reweight"
+    if config.outer_every:
+        raise InputError(f"{option} does not work with outer steps, whose momentum all nodes share; omit one of them")
+    if config.momentum_mixing == "quasi-global":
+        raise InputError(
+            f"{option} needs --momentum-mixing 'local' or 'mixed': quasi-global momentum cannot be rolled back when a "
+            "round is interrupted"
+        )
+    if world.backend == "nccl":
+        raise InputError(f"{option} needs --backend gloo: NCCL cannot create a new process group after a rank is lost")
+
+
+class Recovery:
+    """Runs collective operations so that they survive the loss of ranks.
+
+    Parameters
+    ----------
+    adopt : callable
+        Called after a loss with three arguments: the new world, the rounds for the surviving nodes, and the seconds
+        that recovery took.
+    """
+
+    def __init__(
+        self, schedule: Schedule, config: TrainConfig, world: World, adopt: Callable[[World, Survivors, float], None]
+    ) -> None:
+        assert world.store is not None
+        self.schedule, self.config, self.world, self.adopt = schedule, config, world, adopt
+        self.peers = Peers(world.rank, world.size, world.store, lost_after=config.lost_after, timeout=config.timeout)
+        self.agreement = Agreement(self.peers)
+        # The store for the next group, in case this rank is the lowest survivor.
+        self._store = TCPStore(self.peers.host, 0, is_master=True, wait_for_workers=False)
+        self.peers.publish(store=[self.peers.host, self._store.port])
+        self._members, self._generation = tuple(range(world.size)), 0
+        self._begun = self._done = 0
+        self._values: Sequence[Tensor] = ()  # the tensors that the current operation changes
+        self._copies: list[Tensor] = []
+        self._act: Callable[[], None] = lambda: None
+        self._commit: dist.Work | None = None
+        self._lock, self._connections, self._closing = Lock(), world.connections, False
+
+    def round(self, act: Callable[[], None], values: Sequence[Tensor]) -> None:
+        """Run a collective operation `act` that changes `values` in place.
+
+        If a rank is lost before `settle` returns, the values may be restored and the operation repeated.
+        """
+        self.settle()
+        self._act, self._values = act, values
+        if values and [(x.shape, x.dtype) for x in values] != [(x.shape, x.dtype) for x in self._copies]:
+            self._copies = [torch.empty_like(value) for value in values]
+        for copy, value in zip(self._copies, values, strict=False):
+            copy.copy_(value)
+        self._begun += 1
+        self._attempt()
+
+    def run(self, act: Callable[[], Result]) -> Result:
+        """Run an operation that changes no values and can be repeated, and wait until it is committed."""
+        results: list[Result] = []
+        self.round(lambda: results.append(act()), ())
+        self.settle()
+        return results[-1]
+
+    def settle(self) -> bool:
+        """Wait until all ranks have committed the last operation, and return whether it had to be repeated.
+
+        Call this before changing the values again.
+        """
+        again = False
+        while self._commit is not None:
+            commit, self._commit = self._commit, None
+            try:
+                commit.wait()
+                self._done = self._begun
+            except RuntimeError as error:
+                if not is_lost_contact(error):
+                    raise
+                del commit
+                if not self._recover():
+                    again = True
+                    self._attempt()
+        return again
+
+    def _attempt(self) -> None:
+        while not self._tried():
+            if self._recover():
+                raise TopokitError("the other ranks have finished the run without this rank")
+
+    def _tried(self) -> bool:
+        try:
+            self._act()
+            with collective("the end of a round"):
+                self._commit = dist.all_reduce(torch.zeros(1), async_op=True)
+        except PeerLostError:
+            return False  # recover outside this handler, because the exception keeps the broken group's messages alive
+        return True
+
+    def _recover(self) -> bool:
+        """Create a process group of the survivors, and return whether the last operation was committed.
+
+        If that operation was not committed, it is rolled back.
+        """
+        started = time.perf_counter()
+        with self._lock:
+            self._cut()  # closing the connections makes the other ranks stop waiting for this rank
+        if dist.is_initialized():
+            dist.destroy_process_group()
+        world = None
+        while world is None:
+            outcome = self.agreement.reach(self._members, self._generation, self._done)
+            if outcome.finished:
+                self._done = self._begun
+                return True
+            self._members, self._generation = outcome.members, outcome.generation
+            world = self._regroup(outcome)
+        done = outcome.done >= self._begun
+        if done:
+            self._done = self._begun
+        else:
+            for value, copy in zip(self._values, self._copies, strict=False):
+                value.copy_(copy)
+        share = self.schedule.nodes // self.peers.size
+        lost = [node for node in range(self.schedule.nodes) if node // share not in self._members]
+        self.world = world
+        self.adopt(world, Survivors(self.schedule, lost), time.perf_counter() - started)
+        return done
+
+    def _cut(self) -> None:
+        """Shut down the process group's sockets. This ends gloo's wait for a hung rank, which PyTorch cannot abort."""
+        for descriptor in self._connections:
+            with suppress(OSError), socket.socket(fileno=os.dup(descriptor)) as one:
+                one.shutdown(socket.SHUT_RDWR)
+        self._connections = frozenset()
+
+    def _regroup(self, outcome: Outcome) -> World | None:
+        """Create the process group that the survivors agreed on. Return None if another rank was lost meanwhile."""
+        members, before = outcome.members, tcp_connections()
+        timeout = timedelta(seconds=min(self.config.timeout, self.config.lost_after + RENDEZVOUS))
+        try:
+            host, port = self.peers.status_of(members[0])["store"]
+            store = TCPStore(host, port, is_master=False, wait_for_workers=False, timeout=timeout)
+            with self._lock:  # from now on, the watchdog closes the store's connection if a member is lost
+                self._connections = tcp_connections() - before
+            dist.init_process_group(
+                "gloo",
+                store=PrefixStore(f"generation {outcome.generation}", store),
+                rank=members.index(self.peers.rank),
+                world_size=len(members),
+                timeout=timeout,
+            )
+        except RuntimeError:
+            if dist.is_initialized():
+                dist.destroy_process_group()
+            return None
+        set_group_timeout(dist.group.WORLD, timedelta(seconds=self.config.timeout))
+        with self._lock:
+            self._connections = tcp_connections() - before
+        rank, size = dist.get_rank(), len(members)
+        return replace(self.world, rank=rank, size=size, store=None, connections=self._connections)
+
+    def _watchdog(self) -> None:
+        """End blocked waits by closing the connections, if a rank stops answering or the others have left the group."""
+        while not self._closing:
+            self.peers.wait(lambda: self._closing or self._broken(), POLL)
+            with self._lock:
+                if not self._closing and self._broken():
+                    self._cut()
+
+    def _broken(self) -> bool:
+        return bool(self._connections) and self.agreement.is_broken(self._members, self._generation)
+
+    def __enter__(self) -> None:
+        self.world.barrier()  # after this barrier, all ranks have published their addresses, so silence means failure
+        Thread(target=self._watchdog, name="topokit watchdog", daemon=True).start()
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        """Stop the watchdog. After a successful run, wait until the other ranks have finished too."""
+        with self._lock:
+            self._closing = True
+        if error is None:
+            self.peers.publish(finished=True, done=self._done)
+            self.peers.wait(self._all_know, self.config.lost_after)
+        self.peers.close()
+
+    def _all_know(self) -> bool:
+        others = [rank for rank in self._members if rank != self.peers.rank]
+        return all(self.peers.status_of(r).get("finished") or r not in self.peers.living() for r in others)

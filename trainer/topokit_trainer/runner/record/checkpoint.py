@@ -1,0 +1,259 @@
+"""Atomic checkpoints that store each node's state, so that a run resumes on the same trajectory.
+
+A checkpoint is a folder such as ``step-00000100``, with the averaged model and one file per rank. A rank's file stores
+its nodes (in TELEPORTATION, its tokens) by number, so that a run can resume with a different number of ranks. The
+folder is renamed to its final name only when all files are on disk, so every checkpoint is complete.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import uuid
+from collections.abc import Collection
+from dataclasses import dataclass
+from functools import cache
+from importlib.util import find_spec
+from pathlib import Path
+from pickle import UnpicklingError
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from topokit.errors import InputError
+from topokit.files import read_bytes, replacing
+from topokit.schedule import Schedule
+from topokit_trainer.common.averaging.engine import Counts
+from topokit_trainer.common.parameters.state_dicts import full_state_dict, write_state_dict
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.runner.config import TrainConfig, stored_settings
+from topokit_trainer.runner.nodes import Losses, Nodes
+from topokit_trainer.runner.record.telemetry import make_folder, write_json
+
+VERSION = 3
+MODEL = "model.safetensors" if find_spec("safetensors") else "model.pt"
+
+
+@dataclass
+class RunProgress:
+    """The progress of a run, saved together with the state of its nodes."""
+
+    step: int = 0
+    seconds: float = 0.0  # the training time, summed over restarts, without evaluations and checkpoints
+    engine: str = ""  # the name of the gradient engine
+
+
+class Checkpoints:
+    """Saves and loads the checkpoints of a run.
+
+    Parameters
+    ----------
+    trajectory : dict
+        The settings and the schedule's hash. A run only resumes from checkpoints with matching values.
+    keep : int
+        The number of recent checkpoints to keep.
+    """
+
+    def __init__(self, folder: Path, world: World, trajectory: dict[str, Any], keep: int) -> None:
+        self.folder, self.world, self.trajectory, self.keep = folder, world, trajectory, keep
+        self.planned = trajectory["steps"]  # `progress` replaces this with the saved run's configured steps
+
+    def open(self) -> None:
+        """Create the folder and check that all ranks share it. Its existence marks the run as resumable."""
+        # The marker gets a new name each time, because network file systems cache failed lookups.
+        sign = self.folder / f".shared-{self.world.first(uuid.uuid4().hex)}"
+        if self.world.rank == 0:
+            make_folder(self.folder.parent)
+            self.folder.mkdir(exist_ok=True)
+            for left in self.folder.glob(".*"):  # left behind by a killed run
+                shutil.rmtree(left) if left.is_dir() else left.unlink()
+            sign.touch()
+        self.world.barrier()
+        with self.world.agreed():
+            if not sign.exists():
+                raise InputError(
+                    f"--out {self.folder.parent} is not the folder in which rank 0 writes, but all ranks must save "
+                    "checkpoints to one folder: share it between the machines, or pass --checkpoint-every 0"
+                )
+        if self.world.rank == 0:
+            sign.unlink(missing_ok=True)
+
+    def save(self, nodes: Nodes, progress: RunProgress, average: nn.Module) -> None:
+        """Write a checkpoint; all ranks call this together."""
+        target = self.folder / f"step-{progress.step:08d}"
+        temporary = self.folder / f".{target.name}.tmp"
+        files = [f"rank-{rank:05d}.pt" for rank in range(self.world.size)]
+        places = dict(zip(files, self.world.gather(list(nodes.keys)), strict=True))
+        if self.world.rank == 0:
+            shutil.rmtree(temporary, ignore_errors=True)
+            temporary.mkdir(parents=True)
+            header = {
+                "version": VERSION,
+                "trajectory": self.trajectory,
+                "progress": vars(progress),
+                "lost": list(nodes.lost),
+                "places": places,
+            }
+            write_json(temporary / "run.json", header)
+            write_state_dict(temporary / MODEL, full_state_dict(average))
+        self.world.barrier()
+        content = {
+            "bytes_per_node": nodes.bytes_per_node,
+            "bytes_sent": nodes.exchange.bytes_sent,
+            "counts": vars(nodes.counts),
+            "contraction": nodes.contraction,
+            "loss_total": torch.tensor(float(nodes.losses.total), dtype=torch.float64),
+            "loss_count": nodes.losses.count,
+            "nodes": {key: state_of_node(nodes, row) for row, key in enumerate(nodes.keys)},
+        }
+        with replacing(temporary / files[self.world.rank]) as file:
+            torch.save(content, file)
+        self.world.barrier()
+        if self.world.rank == 0:
+            if target.exists():
+                shutil.rmtree(target)
+            temporary.rename(target)
+            for old in self._complete()[: -self.keep]:
+                shutil.rmtree(old.rename(old.with_name(f".{old.name}.tmp")))
+        self.world.barrier()
+
+    def progress(self) -> RunProgress | None:
+        """Return the progress of the latest checkpoint, or None if there is none."""
+        if not (complete := self._complete()):
+            return None
+        path = complete[-1]
+        advice = f"remove {path} to resume from an older one"
+        header = read_header(path / "run.json", VERSION, ("trajectory", "progress", "places"), advice)
+        self._newest = path, header, advice
+        self.planned = require_same_settings(self.folder.parent, header["trajectory"], self.trajectory)
+        return RunProgress(**header["progress"])
+
+    def load(self, nodes: Nodes) -> list[int]:
+        """Load the checkpoint that `progress` found, and return the nodes that had been lost before it was saved.
+
+        Those nodes restart from the mean of the other nodes.
+        """
+        path, header, advice = self._newest
+        places: dict[str, list[int]] = header["places"]
+        revived: list[int] = header.get("lost", [])
+        read = cache(lambda name: read_state(path / name, advice))
+        files, mine = sorted(places), set(nodes.keys)
+        needed = [name for name in files if not mine.isdisjoint([*places[name], *revived])]
+        # A TELEPORTATION rank without tokens still needs the shared optimizer state from some file.
+        needed = needed or [max(files, key=lambda name: len(places[name]))]
+        found = {key: state for name in needed for key, state in read(name)["nodes"].items()}
+        if mine.intersection(revived):
+            found |= dict.fromkeys(revived, _mean(list(found.values())))
+        if missing := [key for key in nodes.keys if key not in found]:
+            raise InputError(f"{path} holds no state of node {missing[0]}; remove it to resume from an older one")
+        load_node_states(nodes, [found[key] for key in nodes.keys], next(iter(found.values())))
+        nodes.bytes_per_node, nodes.contraction = read(needed[0])["bytes_per_node"], read(needed[0])["contraction"]
+        if len(files) == self.world.size:
+            _load_counts(nodes, [read(files[self.world.rank])])
+        elif self.world.rank == 0:  # the counts are summed over ranks, so rank 0 can hold them all
+            _load_counts(nodes, [read(name) for name in files])
+        return revived
+
+    def _complete(self) -> list[Path]:
+        return sorted(p for p in self.folder.glob("step-*") if re.fullmatch(r"step-\d{8,}", p.name))
+
+
+def read_header(path: Path, version: int, needed: Collection[str], advice: str) -> dict[str, Any]:
+    """Read a run's JSON header. Raise `InputError` if it is damaged or has another version."""
+    try:
+        header = dict(json.loads(read_bytes(path)))
+        if header["version"] == version:
+            if missing := set(needed) - set(header):
+                raise KeyError(*missing)
+            return header
+    except (ValueError, TypeError, KeyError) as error:
+        raise InputError(f"{path} is damaged; {advice}") from error
+    raise InputError(f"{path.parent} has version {header['version']}, this topokit reads version {version}")
+
+
+def read_state(file: Path, advice: str) -> dict[str, Any]:
+    """Load the saved state of nodes. Raise `InputError` with `advice` if the file is damaged."""
+    try:
+        content: dict[str, Any] = torch.load(file, map_location="cpu", weights_only=True)
+    except (OSError, RuntimeError, EOFError, ValueError, KeyError, UnpicklingError) as error:
+        reason = (str(error) or type(error).__name__).splitlines()[0]
+        raise InputError(f"{file} cannot be read ({reason}); {advice}") from error
+    return content
+
+
+def require_same_settings(out: Path, then: dict[str, Any], now: dict[str, Any]) -> int:
+    """Check that a run resumes with its original settings, and return its original number of steps.
+
+    Only the number of steps may grow. Settings missing from the stored ones count as defaults.
+    """
+    then = TrainConfig().trajectory() | stored_settings(then)
+    if then.get("schedule") != now.get("schedule") and (out / "schedule.json").exists():
+        schedule = Schedule.load(out / "schedule.json")
+        if schedule.has_hash(then["schedule"]):  # the run may have stored a hash in the format of topokit 0.1.0
+            then["schedule"] = schedule.content_hash
+    for name, value in now.items():
+        if then.get(name) != value and not (name == "steps" and then["steps"] < value):
+            raise InputError(
+                f"{out} holds a run with {name.replace('_', '-')} {then.get(name)!r}, not {value!r}; pass its "
+                "original settings, a different --out, or --overwrite"
+            )
+    return int(then["steps"])
+
+
+def notes_on_more_steps(planned: int, config: TrainConfig, given: Collection[str]) -> list[str]:
+    """Return a note if a run is extended beyond the steps that its learning-rate schedule was made for."""
+    if planned == config.steps or (config.lr_schedule == "constant" and "scheduler" not in given):
+        return []
+    return [f"the run was started with {planned} steps, and keeps the learning-rate schedule made for that length"]
+
+
+def _load_counts(nodes: Nodes, contents: list[dict[str, Any]]) -> None:
+    nodes.exchange.bytes_sent = sum(content["bytes_sent"] for content in contents)
+    nodes.counts = Counts(**{what: sum(c["counts"][what] for c in contents) for what in contents[0]["counts"]})
+    nodes.losses = Losses(sum(float(c["loss_total"] or 0) for c in contents), sum(c["loss_count"] for c in contents))
+
+
+def _mean(values: list[Any]) -> Any:
+    """Average the nodes' states tensor by tensor. For counters and settings, use the first node's value."""
+    first = values[0]
+    if isinstance(first, Tensor) and first.is_floating_point():
+        return torch.stack([value.double() for value in values]).mean(0).to(first.dtype)
+    if isinstance(first, dict):
+        return {name: _mean([value[name] for value in values]) for name in first}
+    if isinstance(first, list):
+        return [_mean(list(parts)) for parts in zip(*values, strict=True)]
+    return first
+
+
+def state_of_node(nodes: Nodes, row: int) -> dict[str, Any]:
+    """Return the state to save for one local node."""
+    return {
+        "parameters": [stack.detach()[row].cpu() for stack in nodes.stacks.stacks],
+        "buffers": {name: stack[row].cpu() for name, stack in nodes.stacks.buffers.items()},
+        "kind": nodes.optimizer.kind,
+        "optimizer": nodes.optimizer.state_of(row),
+        "states": {name: [part.cpu() for part in state.of(row)] for name, state in nodes.states.items()},
+    }
+
+
+@torch.no_grad()
+def load_node_states(nodes: Nodes, states: list[dict[str, Any]], example: dict[str, Any] | None = None) -> None:
+    """Load the states of all local nodes. State that all nodes share is read from `example`."""
+    # A model or optimizer that is passed from Python is not in the stored settings, so compare the saved state itself.
+    here = [stack.shape[1] for stack in nodes.stacks.stacks], list(nodes.stacks.buffers), nodes.optimizer.kind
+    for row, state in enumerate(states):
+        if here != ([len(values) for values in state["parameters"]], list(state["buffers"]), state["kind"]):
+            raise InputError(
+                f"the checkpoint is for a different model or optimizer ({state['kind']}, not {here[2]}); pass the "
+                "original ones, a different --out, or --overwrite"
+            )
+        for stack, values in zip(nodes.stacks.stacks, state["parameters"], strict=True):
+            stack[row].copy_(values)
+        for name, value in state["buffers"].items():
+            nodes.stacks.buffers[name][row].copy_(value)
+        for name, kept in nodes.states.items():
+            for part, value in zip(kept.of(row), state["states"][name], strict=True):
+                part.copy_(value)
+    nodes.optimizer.load_states([state["optimizer"] for state in states], (example or states[0])["optimizer"])

@@ -1,0 +1,173 @@
+"""Evaluate the averaged model and each node's model on the test set."""
+
+from __future__ import annotations
+
+import copy
+import math
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from functools import cached_property
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+from torch.utils.data import DataLoader, Dataset, TensorDataset
+
+from topokit.errors import InputError
+from topokit_trainer.common.mixing.consensus import consensus_distance, node_mean
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.runner.local.calls import Outputs, answer, collate, placed
+from topokit_trainer.runner.local.losses import Reading, find_reading, logits_of
+from topokit_trainer.runner.local.stacks import LossFunction, NodeStacks
+
+Averages = dict[str, Tensor]  # for each averaged model, by name: the weights of the local nodes
+EvaluationFunction = Callable[[nn.Module], Mapping[str, float]]
+
+# The metrics of each model. Accuracy is NaN without classes. Perplexity, exp(mean cross entropy), needs tokens.
+MEASURED = ("loss", "accuracy", "perplexity")
+SAMPLES_AT_ONCE = 1024
+TARGETS_AT_ONCE = 4096  # limits the size of an evaluation batch, whose logits must all fit in memory
+
+
+def figures(average: Tensor, nodes: Tensor) -> dict[str, float]:
+    """Return a dict of named metrics from the output of `Evaluator.measure`.
+
+    For each metric, it has the averaged model's value, the mean over the nodes, and the worst node's value.
+    """
+    found = {}
+    for name, value, values in zip(MEASURED, average, nodes.T, strict=False):
+        found[name] = float(value)
+        found[f"node_{name}_mean"] = float(values.mean())
+        found[f"node_{name}_worst"] = float(values.min() if name == "accuracy" else values.max())
+    return found
+
+
+class Evaluator:
+    """Evaluates the nodes on a test set."""
+
+    def __init__(
+        self, stacks: NodeStacks, loss: LossFunction, dataset: Dataset[Any], world: World, dtype: torch.dtype
+    ) -> None:
+        self.stacks, self.loss = stacks, loss
+        self.dataset, self.world, self.dtype = dataset, world, dtype
+        self._example = collate([dataset[0]])[1]  # the targets of a batch with one sample
+        self.chunk = min(SAMPLES_AT_ONCE, max(1, TARGETS_AT_ONCE // max(1, self._example.numel())))
+        self.average = copy.deepcopy(stacks.template)
+        self.average_only = False
+        self.own: EvaluationFunction | None = None  # the user's function that returns more metrics
+        self.validation: Dataset[Any] | None = None
+
+    @torch.no_grad()
+    def __call__(self, averages: Averages) -> dict[str, dict[str, float]]:
+        """Return the test metrics and the consensus distance for each averaged model. All ranks must call this."""
+        models = [self.average, *(copy.deepcopy(self.average) for _ in range(len(averages) - 1))]
+        means = [self.load_average(weights, model) for weights, model in zip(averages.values(), models, strict=True)]
+        measured = self.measure([*self.nodes, *models], shared=len(models))
+        own, averaged = measured[: -len(models)], measured[-len(models) :]
+        if self.average_only:
+            own = own.new_full((self.stacks.rows, own.shape[1]), math.nan)
+        found = {}
+        for (name, weights), mean, quality in zip(averages.items(), means, averaged, strict=True):
+            # With a single average, all nodes count, even those with weight 0 (all but the root of a push-pull tree).
+            members = weights != 0 if len(averages) > 1 else torch.ones_like(weights, dtype=torch.bool)
+            every = torch.from_numpy(np.concatenate(self.world.gather(own[members.cpu()].numpy())))
+            distance = consensus_distance(self.stacks.stacks, members.double() / len(every), self.world, mean)
+            found[name] = figures(quality, every) | {"consensus_distance": distance}
+        return found
+
+    @property
+    def nodes(self) -> Sequence[nn.Module]:
+        """The models of the local nodes, or none with ``average_only``."""
+        return [] if self.average_only else self.stacks.modules
+
+    def load_average(self, weights: Tensor, model: nn.Module | None = None) -> list[Tensor]:
+        """Load the weighted mean of all nodes into `model` (default: the averaged model). Return the stacks' means."""
+        means = node_mean(self.stacks.stacks, weights, self.world)
+        buffers = {}
+        for name, every in self.stacks.buffers.items():
+            stack = every[: self.stacks.rows]
+            if stack.is_floating_point():
+                flat = stack.reshape(len(stack), stack.shape[1:].numel())
+                buffers[name] = node_mean([flat], weights, self.world)[0].view(stack.shape[1:])
+            else:  # counters cannot be averaged
+                largest = [t for t in self.world.gather(stack.cpu()) if len(t)]
+                buffers[name] = torch.cat(largest).amax(0).to(stack.device)
+        self.stacks.load_average(model or self.average, means, buffers)
+        return means
+
+    @torch.no_grad()
+    def own_figures(self, taken: Collection[str]) -> dict[str, float]:
+        """Return the averaged model's validation loss, and the metrics of the user's `evaluate` function.
+
+        Raise `InputError` if a user's metric has one of the names in `taken`.
+        """
+        held = {}
+        if self.validation is not None:
+            held["validation_loss"] = float(self.measure([self.average], dataset=self.validation)[0, 0])
+        if self.own is None:
+            return held
+        self.average.eval()
+        found = self.own(self.average)
+        try:
+            own = {str(name): float(value) for name, value in found.items()}
+        except (AttributeError, TypeError, ValueError) as error:
+            raise InputError(f"evaluate must return a dictionary of numbers: {error}") from error
+        if clash := sorted(set(own) & {*taken, *held}):
+            raise InputError(f"evaluate returns {clash[0]!r}, which is already a built-in metric; choose another name")
+        return held | own
+
+    @torch.no_grad()
+    def measure(self, models: Sequence[nn.Module], shared: int = 0, dataset: Dataset[Any] | None = None) -> Tensor:
+        """Return one row of `MEASURED` metrics per model.
+
+        The last ``shared`` models are the same on all ranks, so each rank evaluates them on only a share of the
+        batches.
+        """
+        totals, own = torch.zeros((len(models), 4), dtype=torch.float64), len(models) - shared
+        for model in models:
+            model.eval()
+        batches = self._batches(self.dataset if dataset is None else dataset) if models else ()
+        for number, (inputs, targets) in enumerate(batches):
+            mine = number % self.world.size == self.world.rank
+            for row, model in enumerate(models if mine else models[:own]):
+                totals[row] += self._sums(answer(model(inputs)), targets)
+        for model in self.nodes:
+            model.train()
+        if shared:
+            totals[own:] = torch.as_tensor(sum(self.world.gather(totals[own:].numpy())))  # arrays pickle faster
+        means = totals[:, :3] / totals[:, 3:]
+        means[:, 2].exp_()
+        return means if self._reading is not None and self._example.ndim == 2 else means[:, :2]
+
+    @cached_property
+    def _reading(self) -> Reading | None:
+        """The function that pairs logits with targets, if each sample has several targets; otherwise None."""
+        if self._example.ndim < 2 or self._example.is_floating_point():
+            return None
+        inputs, targets = next(self._batches(self.dataset))
+        self.average.eval()
+        with torch.enable_grad():
+            return find_reading(self.average(inputs[:8]), targets[:8], self.loss)
+
+    def _sums(self, outputs: Outputs, targets: Tensor) -> Tensor:
+        """Return (loss, accuracy, cross entropy, 1) for a batch, multiplied by the batch's number of targets."""
+        loss, logits, entropy = float(self.loss(outputs, targets)), logits_of(outputs), math.nan
+        if self._reading is not None:
+            logits, targets = self._reading(logits, targets)
+            if not len(targets):
+                return torch.zeros(4, dtype=torch.float64)
+            entropy = float(functional.cross_entropy(logits, targets))
+        classes = targets.ndim == 1 and logits.ndim == 2 and not targets.is_floating_point()
+        hits = float((logits.argmax(1) == targets).double().mean()) if classes else math.nan
+        return torch.tensor([loss, hits, entropy, 1], dtype=torch.float64) * len(targets)
+
+    def _batches(self, dataset: Dataset[Any]) -> Iterator[tuple[Any, Tensor]]:
+        device = self.world.device
+        if isinstance(dataset, TensorDataset):
+            x, y = (t.to(device) for t in dataset.tensors)
+            pairs: Any = zip(torch.split(x, self.chunk), torch.split(y, self.chunk), strict=True)
+        else:
+            pairs = DataLoader(dataset, batch_size=self.chunk, collate_fn=collate)
+        for inputs, targets in pairs:
+            yield placed(inputs, device, self.dtype), targets.to(device)

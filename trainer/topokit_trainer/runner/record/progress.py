@@ -1,0 +1,49 @@
+"""Show the progress of a run on the last line of the terminal."""
+
+from __future__ import annotations
+
+import sys
+import time
+from datetime import timedelta
+
+from topokit_trainer.runner.record.telemetry import Reporter
+
+EVERY = 0.5  # seconds between two updates
+
+
+class ProgressLine:
+    """A progress line on standard error. Permanent lines go to ``report``; if that is None, nothing is shown."""
+
+    def __init__(self, report: Reporter | None, steps: int) -> None:
+        self.report, self.steps = report, steps
+        self._shown = report is not None and sys.stderr.isatty()
+        self._first, self._since, self._next, self._width = steps, 0.0, 0.0, 0
+
+    def show(self, step: int) -> None:
+        """Show the current step, the steps per second and the remaining time."""
+        now = time.perf_counter()
+        if step <= self._first:  # the first step includes set-up, so it is not timed
+            self._first, self._since, self._next = step, now, now
+            return
+        if not self._shown or now < self._next:
+            return
+        rate, self._next = (step - self._first) / (now - self._since), now + EVERY
+        left = timedelta(seconds=round((self.steps - step) / rate))
+        text = f"step {step} of {self.steps}  {rate:.3g} steps/s  {left} left"
+        # Move the cursor back, so that output from other processes starts at the left margin.
+        sys.stderr.write(f"\r{text.ljust(self._width)}\r")
+        sys.stderr.flush()
+        self._width = len(text)
+
+    def say(self, line: str) -> None:
+        """Clear the progress line and report a permanent line."""
+        if self.report is not None:
+            self.close()
+            self.report(line)
+
+    def close(self) -> None:
+        """Clear the progress line."""
+        if self._width:
+            sys.stderr.write(f"\r{' ' * self._width}\r")
+            sys.stderr.flush()
+            self._width = 0

@@ -1,0 +1,232 @@
+"""The result of a run, the files in its folder, its log lines, and TensorBoard events."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from math import inf, isfinite, isnan, nan
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from topokit.errors import InputError
+from topokit.files import read_bytes, write_text
+from topokit.schedule import Schedule
+from topokit.tables import to_csv
+from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.config_file import write_run
+from topokit_trainer.runner.record import code_hashes
+
+if TYPE_CHECKING:
+    from torch import nn
+
+Metrics = dict[str, Any]
+METHOD_FILE = "method.json"  # in each run folder of a sweep: the name and the position of the run's row
+Observer = Callable[[Metrics], None]
+Reporter = Callable[[str], None]
+
+
+@dataclass(frozen=True)
+class RunResult:
+    """The result of a training run.
+
+    Attributes
+    ----------
+    metrics : list of dict
+        The metrics of each evaluation, oldest first; the same on every rank. A metric that is missing or not finite is
+        None.
+    model : Module
+        The averaged model; the same on every rank.
+    seconds : float
+        Training time, summed over restarts. It excludes evaluations and checkpoints, except in asynchronous runs on a
+        real clock.
+    engine : str
+        The gradient engine, and why it was chosen.
+    """
+
+    metrics: list[Metrics]
+    model: nn.Module
+    seconds: float
+    engine: str
+
+    @property
+    def final(self) -> Metrics:
+        """The metrics of the last evaluation."""
+        return self.metrics[-1]
+
+
+def write_json(path: Path, content: Mapping[str, Any]) -> None:
+    """Write a JSON file of a run, atomically."""
+    write_text(path, json.dumps(content, indent=1, sort_keys=True) + "\n")
+
+
+def append_line(path: Path, entry: Mapping[str, Any]) -> None:
+    """Append to a file of JSON lines."""
+    with path.open("a") as file:
+        file.write(json.dumps(entry) + "\n")
+
+
+def read_lines(path: Path) -> list[dict[str, Any]]:
+    """Read a file of JSON lines, skipping lines that a crash has truncated."""
+    entries = []
+    for line in read_bytes(path).splitlines():
+        with suppress(ValueError):
+            entries.append(json.loads(line))
+    return entries
+
+
+def refuse_search(out: Path) -> None:
+    """Raise an error if the folder holds a search for active nodes."""
+    if (out / "search.json").exists() or (out / "together").exists():
+        raise InputError(f"{out} holds the results of --search-active; pass a different --out for this run")
+
+
+def make_folder(out: Path) -> None:
+    """Create the folder of a run."""
+    try:
+        out.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise InputError(f"cannot create the folder --out {out}: {error.strerror}") from error
+
+
+class RunFolder:
+    """The folder of a run. If the path is None, metrics are only kept in memory."""
+
+    def __init__(self, path: Path | None) -> None:
+        self.path = path
+        self.rows: list[Metrics] = []
+
+    def open(
+        self, config: TrainConfig, schedule: Schedule, step: int, engine: str, given: Mapping[str, str], ranks: int = 1
+    ) -> None:
+        """Prepare the folder for a run that starts or resumes at ``step``, and drop later evaluations."""
+        if self.path is None:
+            return
+        make_folder(self.path)
+        config = config.canonical()
+        settings = config.to_dict() | {"engine": engine} | ({"given": dict(given)} if given else {})
+        if hashes := code_hashes.code_hashes(config):
+            settings[code_hashes.KEY] = hashes
+        write_json(self.path / "config.json", settings)
+        schedule.save(self.path / "schedule.json")
+        write_run(self.path / "run.toml", config, self.path / "schedule.json", ranks)
+        if step < config.steps:
+            (self.path / "summary.json").unlink(missing_ok=True)  # the run is being extended or replaced
+        if step == 0:
+            (self.path / METHOD_FILE).unlink(missing_ok=True)  # it named the run that is being replaced
+        self.take_over(self.path, step)
+
+    def truncate(self, step: float) -> None:
+        """Drop the evaluations after a step, and rewrite the files."""
+        self.rows = [row for row in self.rows if row["step"] <= step]
+        if self.path is not None:
+            write_text(self.path / "metrics.jsonl", "".join(json.dumps(row) + "\n" for row in self.rows))
+            self._write_table(self.path / "metrics.csv")
+
+    def take_over(self, path: Path | None, step: float = inf) -> None:
+        """Start writing to the folder `path`. Keep its existing evaluations up to `step`, and drop later ones."""
+        self.path = path
+        if step and path is not None and (path / "metrics.jsonl").exists():
+            self.rows = read_metrics(path)
+        self.truncate(step)
+
+    def _write_table(self, path: Path) -> None:
+        """Write the metrics as CSV. Nested dictionaries, such as the metrics of TELEPORTATION's teams, are left out."""
+        cells = [{name: value for name, value in row.items() if not isinstance(value, dict)} for row in self.rows]
+        columns = dict.fromkeys(name for row in cells for name in row)
+        write_text(path, to_csv(list(columns), [columns | row for row in cells]))
+
+    def add(self, row: Metrics) -> None:
+        """Append one evaluation. NaN and Inf become None, because JSON cannot represent them."""
+        self.rows.append(finite(row))
+        if self.path is not None:
+            append_line(self.path / "metrics.jsonl", self.rows[-1])
+            self._write_table(self.path / "metrics.csv")
+
+
+def finite(value: Any) -> Any:
+    """Replace NaN and Inf by None, including inside dictionaries."""
+    if isinstance(value, dict):
+        return {name: finite(v) for name, v in value.items()}
+    return None if isinstance(value, float) and not isfinite(value) else value
+
+
+def read_metrics(folder: Path) -> list[Metrics]:
+    """Read the evaluations of a run, skipping a last line that a crash has truncated."""
+    path = folder / "metrics.jsonl"
+    if (folder / "search.json").exists():
+        raise InputError(
+            f"{folder} holds the results of --search-active, not a single run; its runs are {folder / 'together'} and "
+            f"{folder / 'everyone'}"
+        )
+    if not path.exists():
+        raise InputError(f"{folder} holds no run: {path} is missing")
+    return read_lines(path)
+
+
+def quality_of(rows: Iterable[Metrics]) -> str:
+    """Return the name of the main quality metric: perplexity if all rows have it, otherwise accuracy."""
+    return "perplexity" if all("perplexity" in row for row in rows) else "accuracy"
+
+
+def describe(row: Metrics) -> str:
+    """Format the main metrics of an evaluation as one log line."""
+    quality, row = quality_of([row]), {name: nan if value is None else value for name, value in row.items()}
+    own, mean, worst = row[quality], row[f"node_{quality}_mean"], row[f"node_{quality}_worst"]
+    nodes = "" if isnan(mean) else f" (nodes {mean:.4f}, worst {worst:.4f})"
+    best = f"  best {row['best']}" if "best" in row else ""
+    loss = "        " if row["step"] == 0 else f"{row['train_loss']:8.4f}"
+    return (
+        f"step {row['step']:>6}  train loss {loss}  test loss {row['loss']:8.4f}  "
+        f"{quality} {own:.4f}{nodes}  "
+        f"consensus {row['consensus_distance']:.3e}  {row['seconds']:7.1f} s{best}"
+    )
+
+
+def interruption(config: TrainConfig) -> str:
+    """Return the advice for resuming a run that was saved on interruption."""
+    # Without --out, the command line uses a temporary folder and turns periodic checkpoints off.
+    return f"saved; {_again(config)}{'' if config.checkpoint_every else ', provided that the command has --out'}"
+
+
+def how_to_resume(config: TrainConfig) -> str:
+    """Return the advice for resuming a run that ended without saving."""
+    if config.out is None or not config.checkpoint_every:
+        return "nothing was saved; pass --out and --checkpoint-every to make a run resumable"
+    if not any(config.out.rglob("[!.]*/rank-*.pt")):
+        return "there was no checkpoint yet; the same command restarts the run from the beginning"
+    return f"{_again(config)} from the last checkpoint"
+
+
+def _again(config: TrainConfig) -> str:
+    return f"repeat the command{' without --overwrite' if config.overwrite else ''} to resume"
+
+
+def observers(config: TrainConfig, given: Observer | None) -> list[Observer]:
+    """Return the callbacks for each evaluation, which run on the rank that writes the metrics."""
+    return [*([given] if given else []), *([_tensorboard(config.out)] if config.tensorboard else [])]
+
+
+def _tensorboard(out: Path | None) -> Observer:
+    """Return a callback that logs evaluations to TensorBoard.
+
+    Existing events from the first logged step onwards are discarded.
+    """
+    if out is None:
+        raise InputError("--tensorboard needs --out, the folder that events are written into")
+    try:
+        from torch.utils.tensorboard import SummaryWriter
+    except ImportError as error:
+        raise InputError("--tensorboard needs TensorBoard; install it with pip install tensorboard") from error
+    writer: Any = None  # only one rank writes
+
+    def write(row: Metrics) -> None:
+        nonlocal writer
+        writer = writer or SummaryWriter(str(out), purge_step=row["step"])
+        for name, value in row.items():
+            if isinstance(value, int | float):
+                writer.add_scalar(name, value, row["step"])
+        writer.flush()
+
+    return write

@@ -1,0 +1,184 @@
+"""Search for TELEPORTATION's best number of active nodes, at the cost of two runs.
+
+In the first run, the candidates 1, 2, 4, ... train side by side on disjoint nodes. In the second, all nodes are active.
+The candidates add up to at most n nodes, so the first run costs no more than plain decentralized SGD. Every number of
+active nodes up to n/2 is within a factor of two of a candidate, and that factor changes the error bound only by a
+constant.
+
+References
+----------
+Y. Takezawa, S. U. Stich, Scalable decentralized learning with teleportation, ICLR 2025.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable
+from dataclasses import asdict, dataclass, replace
+from math import inf
+from typing import Any
+
+from topokit.designer import design
+from topokit.errors import InputError, TopokitError
+from topokit.registry import TOPOLOGIES
+from topokit.schedule import Schedule
+from topokit.topologies.teleportation import search_plan
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.loop import Trainer
+from topokit_trainer.runner.record.telemetry import Metrics, write_json
+
+__all__ = ["Candidate", "SearchPlan", "SearchResult", "plan_search", "search_active"]
+
+
+@dataclass(frozen=True)
+class Candidate:
+    """One candidate of the search: its number of active nodes, and the final metrics of its averaged model.
+
+    Metrics that are NaN or Inf are None.
+    """
+
+    active: int
+    loss: float | None
+    accuracy: float | None
+    consensus_distance: float | None
+
+
+@dataclass(frozen=True)
+class SearchPlan:
+    """The schedules of the two runs that search for the best number of active nodes."""
+
+    nodes: int
+    inner: str  # the topology among the active nodes
+    seed: int
+    together: Schedule  # all candidates side by side
+    everyone: Schedule | None  # all nodes active; None if the topology does not exist for n nodes
+
+    def schedule(self, active: int) -> Schedule:
+        """Return the schedule for a given number of active nodes."""
+        return design("teleportation", self.nodes, active=[active], inner=self.inner, seed=self.seed)
+
+
+@dataclass(frozen=True)
+class SearchResult:
+    """The result of a search for the best number of active nodes.
+
+    Attributes
+    ----------
+    candidates : list of Candidate
+        All candidates, ordered by their number of active nodes.
+    best : Candidate
+        The candidate with the lowest loss.
+    schedule : Schedule
+        The schedule of the best candidate.
+    metrics : list of dict
+        The evaluations of the run that trained the best candidate.
+    """
+
+    candidates: list[Candidate]
+    best: Candidate
+    schedule: Schedule
+    metrics: list[Metrics]
+
+
+def plan_search(schedule: Schedule) -> SearchPlan:
+    """Plan the runs of a search, from a teleportation schedule or from a named topology for the active nodes.
+
+    Examples
+    --------
+    >>> plan = plan_search(design("ring", 12))
+    >>> [team.active for team in plan.together.rule.teams], plan.everyone.rule.active
+    ([1, 2, 4], 12)
+    """
+    name, parameters = schedule.provenance.get("topology"), dict(schedule.provenance.get("parameters") or {})
+    usual = TOPOLOGIES[name].parameters if name and name in TOPOLOGIES else {}
+    seed = int(schedule.provenance.get("seed") or 0)
+    if name == "teleportation":
+        name, parameters = parameters.get("inner", usual["inner"]), {}
+    if name is None:
+        raise InputError(
+            f"--search-active needs a schedule that names its topology, and {schedule.name} does not; design one with "
+            "--topology teleportation"
+        )
+    if own := [key for key, value in parameters.items() if value != usual.get(key)]:
+        raise InputError(
+            f"--search-active cannot reuse the {' and '.join(own)} of {name} for other numbers of nodes; design a "
+            "schedule with --topology teleportation --param inner=NAME"
+        )
+    TOPOLOGIES.resolve(name)  # `design` would import module:function, which a name from a file must not cause
+    n, weights = schedule.nodes, schedule.provenance.get("weights")
+    if weights is not None and weights != design(name, n).provenance.get("weights"):
+        raise InputError(
+            f"--search-active uses {name} with its default weights for other numbers of nodes, but {schedule.name} "
+            f"has {weights} weights; design a schedule with --topology teleportation --param inner={name}"
+        )
+    together = design("teleportation", n, active=list(search_plan(n)), inner=name, seed=seed)
+    try:
+        everyone = design("teleportation", n, active=[n], inner=name, seed=seed)
+    except InputError:
+        everyone = None
+    return SearchPlan(n, name, seed, together, everyone)
+
+
+def search_active(
+    schedule: Schedule,
+    config: TrainConfig,
+    world: World | None = None,
+    report: Callable[[str], None] | None = None,
+    **parts: Any,
+) -> SearchResult:
+    """Find the best number of active nodes. Under a launcher, every rank calls this with the same arguments.
+
+    Parameters
+    ----------
+    schedule : Schedule
+        See `plan_search`.
+    config : TrainConfig
+        The settings of both runs. The folder ``out`` receives their subfolders ``together`` and ``everyone``, the file
+        ``search.json``, and the schedule and averaged model of the best candidate.
+    world, report, **parts
+        As for `topokit_trainer.Trainer`.
+
+    Notes
+    -----
+    The best candidate is the one whose averaged model has the lowest loss on the test set. That set is therefore no
+    longer an independent test of the model.
+    """
+    world, say = world or World(), report or (lambda line: None)
+    with world.agreed():
+        if config.algorithm not in ("auto", "teleportation"):
+            raise InputError(f"--search-active only applies to teleportation; {config.algorithm} would ignore it")
+        plan = plan_search(schedule)
+        if config.out and (config.out / "metrics.jsonl").exists():
+            raise InputError(f"{config.out} already holds a single run; pass a different --out for the search")
+    runs = {"together": plan.together} | ({"everyone": plan.everyone} if plan.everyone else {})
+    metrics: dict[str, list[Metrics]] = {}
+    for name, part in runs.items():
+        if world.rank == 0:
+            active = [str(team.active) for team in part.rule.teams]  # type: ignore[attr-defined]
+            say(f"{' + '.join(active)} of {plan.nodes} nodes active, mixing by {plan.inner}")
+        folder = config.out / name if config.out else None
+        settings = replace(config, search_active=False, algorithm="teleportation", out=folder)
+        metrics[name] = Trainer(part, settings, world, report=report, **parts).run().metrics
+    if plan.everyone is None and world.rank == 0:
+        say(f"note: {plan.inner} does not exist for {plan.nodes} nodes, so the run with all nodes active was skipped")
+    candidates = _candidates(plan, metrics)
+    best = min(candidates, key=lambda c: inf if c.loss is None else c.loss)
+    if best.loss is None:
+        raise TopokitError("no candidate ended with a finite loss: a lower --lr or --clip may help")
+    came_from = "everyone" if best.active == plan.nodes and plan.everyone else "together"
+    result = SearchResult(candidates, best, plan.schedule(best.active), metrics[came_from])
+    if config.out and world.rank == 0:
+        result.schedule.save(config.out / "schedule.json")
+        shutil.copyfile(config.out / came_from / "averaged-model.pt", config.out / "averaged-model.pt")
+        content = {"nodes": plan.nodes, "inner": plan.inner, "best": best.active}
+        write_json(config.out / "search.json", content | {"candidates": [asdict(one) for one in candidates]})
+    return result
+
+
+def _candidates(plan: SearchPlan, metrics: dict[str, list[Metrics]]) -> list[Candidate]:
+    last = metrics["together"][-1]
+    rows = {int(name.removeprefix("k=")): row for name, row in last.get("teams", {"k=1": last}).items()}
+    if plan.everyone:
+        rows.setdefault(plan.nodes, metrics["everyone"][-1])
+    return [Candidate(k, row["loss"], row["accuracy"], row["consensus_distance"]) for k, row in rows.items()]
