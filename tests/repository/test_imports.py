@@ -12,13 +12,15 @@ PACKAGES = ["topokit", "trainer/topokit_trainer"]
 
 def imports_between_entries(package):
     """Map each file and folder at the top of a package to those that it imports from."""
-    name = Path(package).name
-    graph = grimp.build_graph(name, cache_dir=None)
+    name = package.removeprefix("trainer/").replace("/", ".")
+    graph = grimp.build_graph(name.partition(".")[0], cache_dir=None)
     entries = {f"{name}.{module.name}" for module in iter_modules([ROOT / package]) if module.name != "__main__"}
     for entry in entries:
         graph.squash_module(entry)
     return {
-        entry.split(".")[1]: {other.split(".")[1] for other in graph.find_modules_directly_imported_by(entry) & entries}
+        entry.split(".")[-1]: {
+            other.split(".")[-1] for other in graph.find_modules_directly_imported_by(entry) & entries
+        }
         for entry in entries
     }
 
@@ -33,7 +35,7 @@ def test_no_module_imports_a_package_that_imports_it(package):
         assert not any(graph.chain_exists(parent, module) and graph.chain_exists(module, parent) for parent in parents)
 
 
-@pytest.mark.parametrize("package", PACKAGES)
+@pytest.mark.parametrize("package", [*PACKAGES, "trainer/topokit_trainer/elastic", "trainer/topokit_trainer/runner"])
 def test_the_architecture_lists_entries_in_the_order_of_imports(package):
     page = (ROOT / "docs" / "architecture.md").read_text(encoding="utf-8")
     table = page.partition(f"| `{package}/` |")[2].partition("\n\n")[0]

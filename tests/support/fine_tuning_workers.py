@@ -129,9 +129,8 @@ def loaded_with(saved_options, options, old=False):
     """Return what a rank is told when it loads a state into a mixer with other options."""
     state = mixer_of(network(0), **saved_options).state_dict()
     if old:
-        state = {
-            name: state[name] for name in ("version", "schedule", "name", "steps", "rounds", "compressed", "outer")
-        }
+        state = {name: state[name] for name in ("schedule", "name", "steps", "rounds", "compressed", "outer")}
+        state["version"] = 1
     file = io.BytesIO()
     torch.save(state, file)
     model = network(0)

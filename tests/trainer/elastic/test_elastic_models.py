@@ -135,6 +135,10 @@ def test_a_site_that_only_joins_waits_for_the_checkpoint(monkeypatch, capfd, by_
     assert_allclose(sites["a"].last, sites["b"].last, atol=1e-6)
 
 
+OTHER_MODEL = {"model": partial(two_layers, 4)}
+OTHER_SHAPE = r"parameter 0.weight is float32 of shape \(4, 4\)"
+
+
 @pytest.mark.parametrize(
     ("other", "said"),
     [
@@ -142,15 +146,27 @@ def test_a_site_that_only_joins_waits_for_the_checkpoint(monkeypatch, capfd, by_
         ({"outer": "gasloc"}, "outer step is .*gasloc"),
         ({"every": 2}, "number of local steps is 2"),
         ({"topology": "ring"}, "topology is ring"),
-        ({"model": partial(two_layers, 4)}, r"parameter 0.weight is float32 of shape \(4, 4\)"),
+        (OTHER_MODEL, OTHER_SHAPE),
     ],
 )
-def test_settings_that_differ_are_named(other, said):
+def test_a_joiner_with_other_settings_is_told_the_difference(other, said):
     refused = run_sites("a", {"b": other}, failing="b", hook=starting("b", 1), steps=EVERY)["b"]
     with pytest.raises(InputError, match=f"b cannot join: its {said}"):
         raise refused
+
+
+@pytest.mark.parametrize(
+    ("other", "said"),
+    [
+        ({"compressor": "sign"}, "the compressor was 'sign'"),
+        ({"outer": "gasloc"}, "the outer step was 'gasloc'"),
+        ({"topology": "ring"}, "the topology was 'ring'"),
+        (OTHER_MODEL, f"the checkpoint's {OTHER_SHAPE}"),
+    ],
+)
+def test_a_checkpoint_with_other_settings_is_refused_with_the_difference(other, said):
     checkpoint = checkpoint_of(1, **other)
-    with pytest.raises(InputError, match=f"the checkpoint's {said}"):
+    with pytest.raises(InputError, match=said):
         run_sites("a", before=loading(checkpoint))
 
 

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.dist
 
 PLAIN_OUTER = {"every": 4, "outer": OuterStep(lr=1.0, momentum=0.0)}
 OTHER_SETTINGS = {  # the saved options, the new ones, and what the user is told
-    "method": ({"outer": "gossip-diloco"}, {"outer": "gasloc"}, "outer was 'gossip-diloco' and is 'gasloc'"),
+    "method": ({"outer": "gossip-diloco"}, {"outer": "gasloc"}, "outer step was 'gossip-diloco' and is 'gasloc'"),
     "fragments": (
         {"outer": OuterStep()},
         {"outer": OuterStep(fragments=2)},
@@ -28,8 +28,8 @@ OTHER_SETTINGS = {  # the saved options, the new ones, and what the user is told
         "compressor was 'int:4' and is 'sign'; use the settings",
     ),
     "parameters": ({"outer": "diloco"}, {"outer": "diloco", "freeze": True}, "108 values in 4 tensors"),
-    "every": ({"every": 2}, {"every": 3}, "every was 2 and is 3; the run resumes"),
-    "rate": ({"outer": OuterStep()}, {"outer": OuterStep(lr=0.5)}, "outer lr was 1.0 and is 0.5; the run resumes"),
+    "every": ({"every": 2}, {"every": 3}, "number of local steps was 2 and is 3; the run resumes"),
+    "rate": ({"outer": OuterStep()}, {"outer": OuterStep(lr=0.5)}, "outer lr was 1 and is 0.5; the run resumes"),
 }
 MASTERS = {"not at all": PLAIN_OUTER, "list": PLAIN_OUTER, "dict": {}, "function": {"every": 4}}
 COMPLEX = {

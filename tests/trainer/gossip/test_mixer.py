@@ -215,7 +215,7 @@ MISTAKES = {
     "sharded over all": "the model is sharded over the ranks that gossip",
     "another GPU": "the model is on cuda:1, and this process works on cuda:0",
     "a new layer": "the model's parameters were replaced after the mixer was created",
-    "mix the average": "inside averaged() the model is the mean of all ranks",
+    "mix the average": "inside averaged() the model is the mean of all models",
     "no finish": "the optimizer has stepped while a round was in progress; call finish()",
     "loaded too early": "the model that was loaded was replaced by that of rank 0 when the mixer was created",
     "average on one rank": "rank 1 has ended, and rank 0 waits for it: averaged(), average_state_dict() and",
