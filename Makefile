@@ -102,7 +102,7 @@ FLOOR_PYTHON ?= $(PYTHON)
 floors: export PYTHONPATH = $(CURDIR):$(CURDIR)/trainer:$(CURDIR)/cli
 floors:
 	@if $(FLOOR_PYTHON) -c 'import sys; sys.exit(sys.version_info >= (3, 13))'; then \
-		$(MAKE) .venv-floors/ready && .venv-floors/bin/python tests/support/at_floors.py; \
+		$(MAKE) .venv-floors/ready && .venv-floors/bin/python tests/support/commands/at_floors.py; \
 	else echo "floors: skipped, since they need Python 3.11 or 3.12; set FLOOR_PYTHON"; fi
 
 # Environments
@@ -121,7 +121,7 @@ floors:
 
 .venv-floors/ready: pyproject.toml
 	test -x .venv-floors/bin/python || $(FLOOR_PYTHON) -m venv .venv-floors
-	.venv-floors/bin/pip install --quiet --no-compile --only-binary :all: $$($(FLOOR_PYTHON) tests/support/at_floors.py --pins)
+	.venv-floors/bin/pip install --quiet --no-compile --only-binary :all: $$($(FLOOR_PYTHON) tests/support/commands/at_floors.py --pins)
 	touch $@
 
 # Old target names
@@ -141,7 +141,7 @@ new_form = $(MAKE) $(old_kind) NAME=$(patsubst $(old_kind)-%,%,$@) \
 	$(if $(filter $@,$(WITH_MNIST)),,MNIST=) $(if $(filter $@,$(WITH_TEXT)),,TEXT=)
 old.bench-gpu = $(BIN)/python tests/benchmarks/bench_gpu.py --device $(DEVICE) && $(BIN)/pytest -m gpu tests/trainer
 old.bench-network = $(BIN)/python tests/benchmarks/bench_network.py \
-	&& $(BIN)/pytest -m slow tests/trainer/ranks/test_measure.py
+	&& $(BIN)/pytest -m slow tests/trainer/runner/ranks/test_measure.py
 old.bench-network-training = OMP_NUM_THREADS=1 $(BIN)/python tests/benchmarks/bench_network_training.py \
 	--plot docs/figures/network-training.png $(OPTIONS)
 old.fault-tests = OMP_NUM_THREADS=1 $(BIN)/pytest -m slow tests/faults

@@ -71,5 +71,5 @@ def untimed_engines(request):
 
 
 def pytest_runtest_setup(item):
-    if item.get_closest_marker("namespaces") and not import_module("hosts").namespaces_allowed():
+    if item.get_closest_marker("namespaces") and not import_module("support.processes.hosts").namespaces_allowed():
         pytest.skip("this machine or user may not make network namespaces")

@@ -14,9 +14,7 @@ from pathlib import Path
 
 import torch
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "support"))
-
-from hosts import Uplink, namespaces_allowed, network_hosts
+sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from topokit_trainer.elastic.connections import width
 from topokit_trainer.elastic.connections.endpoint import Endpoint
@@ -27,6 +25,8 @@ from topokit_trainer.elastic.connections.tls import tls_of
 from topokit_trainer.elastic.transfers import encoding
 from topokit_trainer.elastic.transfers.fetching import Inflow, Source, fetch
 from topokit_trainer.elastic.transfers.outbox import Outbox
+
+from support.processes.hosts import Uplink, namespaces_allowed, network_hosts
 
 RATE = 40e6  # bits a second of the long link
 ROUND_TRIP = 0.1

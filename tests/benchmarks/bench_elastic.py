@@ -24,10 +24,7 @@ from pathlib import Path
 import torch
 from torch.nn.functional import cross_entropy
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "support"))
-
-from elastic_sites import CONTEXT, kill, processes, reserved_address
-from hosts import _enter, _ip, network_hosts
+sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from topokit_cli.main import main as topokit
 from topokit_trainer.elastic import ElasticMixer
@@ -36,6 +33,9 @@ from topokit_trainer.elastic.quorum.replay import REPLAY
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.runner.local.gpt import GPT
 from topokit_trainer.runner.local.text import read_texts
+
+from support.elastic.sites import CONTEXT, kill, processes, reserved_address
+from support.processes.hosts import _enter, _ip, network_hosts
 
 FAULTS = ("kill -9", "cable pulled", "stopped", "disk full")
 LENGTH, BATCH, EVERY, AWAY, TIMEOUT = 32, 8, 10, 15, 1.0  # AWAY: steps from a departure to the return

@@ -39,7 +39,6 @@ from torch.utils.data import TensorDataset
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "reproductions"))
 
-from hosts import Pair
 from tuned_steps import ALONE, best_rate, curve, steps_to, tanh_layers
 
 from topokit import Schedule, design
@@ -53,6 +52,8 @@ from topokit_trainer.gossip import GossipMixer, OuterStep
 from topokit_trainer.runner.launch.step_cost import noise_ratio
 from topokit_trainer.runner.local.data import Data, mnist
 from topokit_trainer.runner.ranks.process_group import open_world
+
+from support.processes.hosts import Pair
 
 HOSTS = 16
 NEAREST, FARTHEST = 0.02, 0.1  # seconds, one way

@@ -7,7 +7,7 @@ all-reduce, and one over a binary tree::
     python tests/benchmarks/bench_network.py
     python tests/benchmarks/bench_network.py --rates 200 --hosts 4
 
-``pytest -m slow tests/trainer/ranks/test_measure.py`` tests the measurement on the same hosts.
+``pytest -m slow tests/trainer/runner/ranks/test_measure.py`` tests the measurement on the same hosts.
 """
 
 import argparse

@@ -25,7 +25,6 @@ from timing import emulated_hosts, options, show
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "reproductions"))
 
-from hosts import INTERFACE, PORT, Hosts, Uplink
 from outer_tasks import characters, gpt, perform
 from reproduce_outer import GPT, REPRODUCTION
 from training_runs import Results, Run
@@ -36,6 +35,8 @@ from topokit.planner import Plan, plan
 from topokit.planner.steps import CALIBRATION
 from topokit_trainer import TrainConfig, Trainer
 from topokit_trainer.runner.launch.step_cost import noise_ratio
+
+from support.processes.hosts import INTERFACE, PORT, Hosts, Uplink
 
 ROOT = Path(__file__).parents[2]
 RELEASE = "7966dce"

@@ -33,11 +33,9 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "support"))
+sys.path.insert(0, str(Path(__file__).parents[1]))
 sys.path.insert(0, str(Path(__file__).parents[1] / "reproductions"))
 
-from hosts import Hosts, Uplink, namespaces_allowed, network_hosts
-from network_workers import CPU, loop_of
 from tuned_steps import ALONE, HELD_OUT, TASKS, Counts
 
 from topokit.errors import InputError
@@ -48,6 +46,9 @@ from topokit_trainer import TrainConfig, Trainer
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.runner.ranks.measure import MeasureSettings, measure
 from topokit_trainer.runner.ranks.process_group import open_world
+
+from support.gossip.network_workers import CPU, loop_of
+from support.processes.hosts import Hosts, Uplink, namespaces_allowed, network_hosts
 
 STEP = 0.03  # seconds that a computer of speed 1 waits in a step
 LAYERS = 12  # square matrices, so that isotropy and fragments have their usual work

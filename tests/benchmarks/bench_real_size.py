@@ -14,13 +14,13 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "support"))
-
-from ranks import run_ranks
+sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from topokit_trainer.elastic import ElasticMixer
 from topokit_trainer.elastic.quorum.lighthouse import coordination, host_and_port
 from topokit_trainer.gossip import GossipMixer
+
+from support.processes.ranks import run_ranks
 
 WIDTH = 768
 CASES = (

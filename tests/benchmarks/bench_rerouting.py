@@ -15,15 +15,15 @@ from pathlib import Path
 
 import torch
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "support"))
-
-from elastic_sites import processes
-from hosts import Pair, _call, _enter, network_hosts
+sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from topokit.network import Host, Link, Network
 from topokit_cli.main import main as topokit
 from topokit_trainer.elastic import ElasticMixer
 from topokit_trainer.elastic.quorum.entries import read_log
+
+from support.elastic.sites import processes
+from support.processes.hosts import Pair, _call, _enter, network_hosts
 
 NUMBERS = 1 << 16  # 256 KiB of float32; links are slow, so that the load of the processor hardly matters
 FALLS_AFTER = 3  # rounds

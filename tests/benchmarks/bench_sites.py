@@ -24,13 +24,13 @@ import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "support"))
-
-from hosts import INTERFACE, Nat, network_hosts
+sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from topokit.errors import InputError
 from topokit_trainer.elastic.quorum.entries import read_log
 from topokit_trainer.elastic.quorum.roles import Quorum
+
+from support.processes.hosts import INTERFACE, Nat, network_hosts
 
 ROOT = Path(__file__).parents[2]
 TUTORIAL = ROOT / "docs" / "tutorials" / "sites.md"

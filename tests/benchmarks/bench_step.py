@@ -30,12 +30,13 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "support"))
+sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from ranks import run_ranks
 from step_memory import measure_memory
 from step_models import MODELS, case_of
 from step_variants import DDP, DECENT_DP, SITES, VARIANTS, Loss, Variant, Work
+
+from support.processes.ranks import run_ranks
 
 ROOT = Path(__file__).parents[2]
 PEERS = ROOT / ".venv-peers" / "decent-dp"

@@ -16,15 +16,16 @@ from pathlib import Path
 from statistics import mean, median
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "support"))
+sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from async_workers import snapshots, train_here
-from ranks import mortal_ranks
 from timing import options, show
 
 from topokit.designer import design
 from topokit_trainer import TrainConfig
 from topokit_trainer.runner.record.telemetry import read_metrics
+
+from support.processes.ranks import mortal_ranks
+from support.runner.async_workers import snapshots, train_here
 
 RANKS, SLOW, SPEED = 8, 3, 0.1
 LIMIT = 0.9  # of their pace that the others keep

@@ -28,8 +28,8 @@ import torch
 import torch.distributed as dist
 from timing import emulated_hosts, options, show, slowest
 
-from hosts import Pair, Uplink  # isort: skip (timing puts its folder on the path)
-from tree_oracles import hosts_in_a_plane  # isort: skip
+from support.processes.hosts import Pair, Uplink  # isort: skip (timing puts its folder on the path)
+from support.oracles.trees import hosts_in_a_plane  # isort: skip
 
 from topokit import Schedule, design
 from topokit.errors import LinkError

@@ -8,10 +8,11 @@ import bench_network_training
 import pytest
 from bench_hosts import ANY_SIGN, NAMED, NONNEGATIVE
 from bench_network_training import PLANNED, SUBJECTS, on_hosts, steps_to_loss
-from ranks import run_ranks
 from torch import nn
 
 from topokit.network import consensus_seconds
+
+from support.processes.ranks import run_ranks
 
 TRIES = range(3)  # other programs may get in the way
 

@@ -5,8 +5,9 @@ from importlib.util import find_spec
 import bench_sites
 import numpy as np
 import pytest
-from finetune_workers import save_model
-from hosts import namespaces_allowed
+
+from support.callbacks.example_script import save_model
+from support.processes.hosts import namespaces_allowed
 
 WORDS = [f"w{number}" for number in range(200)]
 

@@ -4,11 +4,12 @@ import numpy as np
 import pytest
 import torch
 from bench_step import main, table
-from ranks import run_ranks
 from step_models import case_of
 from step_variants import DDP, DECENT_DP, VARIANTS
-from step_workers import learn, note_pauses
 from torch import nn
+
+from support.gossip.step_workers import learn, note_pauses
+from support.processes.ranks import run_ranks
 
 OWN = [name for name in VARIANTS if name != DECENT_DP]
 

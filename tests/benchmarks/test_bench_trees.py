@@ -6,9 +6,10 @@ import bench_trees
 import pytest
 import torch
 import torch.distributed as dist
-from hosts import Pair, network_hosts
 
 from topokit.network import Network
+
+from support.processes.hosts import Pair, network_hosts
 
 
 def test_rivals_take_part_where_the_network_has_their_links():

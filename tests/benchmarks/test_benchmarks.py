@@ -15,9 +15,10 @@ import bench_stragglers
 import bench_virtual
 import pytest
 import torch
-from hosts import namespaces_allowed
-from ranks import run_ranks
 from timing import show, time_training
+
+from support.processes.hosts import namespaces_allowed
+from support.processes.ranks import run_ranks
 
 QUICK = {
     "bench_virtual": ["--nodes", "4", "--batches", "2", "--turns", "1"],

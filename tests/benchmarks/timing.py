@@ -16,15 +16,15 @@ from typing import Any
 import numpy as np
 import torch
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "support"))
-
-from hosts import Hosts, namespaces_allowed, network_hosts
+sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from topokit.designer import design
 from topokit.tables import format_table
 from topokit_trainer import TrainConfig, Trainer
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.runner.ranks.process_group import open_world
+
+from support.processes.hosts import Hosts, namespaces_allowed, network_hosts
 
 Seconds = dict[str, np.ndarray[Any, Any]]
 

@@ -24,10 +24,10 @@ class Outcome:
 def run(monkeypatch, capsys, tmp_path):
     """Run a command in this process, in an empty folder, the way the console script does."""
     # Not above: the process that hands out the tests needs none.
-    from quick_commands import build_once, once
-
     from topokit import recommender
     from topokit_cli.main import main
+
+    from support.commands.quick_commands import build_once, once
 
     build_once(monkeypatch)
     monkeypatch.setattr(recommender, "recommend", once(recommender.recommend))

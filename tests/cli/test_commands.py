@@ -7,7 +7,6 @@ import json
 import networkx as nx
 import numpy as np
 import pytest
-from quick_commands import leave_unpainted
 from scipy import sparse
 
 import topokit
@@ -19,6 +18,8 @@ from topokit.schedule import Schedule
 from topokit.tables import show
 from topokit.topologies.active_nodes import optimal_active_nodes
 from topokit_trainer.runner.catalog import ALGORITHMS
+
+from support.commands.quick_commands import leave_unpainted
 
 NETWORK = ("--model-size", "100MB", "--bandwidth", "100MB/s", "--latency", "1ms")
 

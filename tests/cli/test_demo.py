@@ -2,9 +2,9 @@
 
 import json
 
-from quick_commands import leave_unpainted
-
 from topokit_cli.demo import RUNS, run_demo
+
+from support.commands.quick_commands import leave_unpainted
 
 
 def test_the_demonstration_trains_on_both_topologies_and_draws_them(tmp_path, monkeypatch):

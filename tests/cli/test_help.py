@@ -9,7 +9,6 @@ from dataclasses import fields
 from functools import cache
 
 import pytest
-from quick_commands import leave_unpainted, once
 from typer.main import get_command
 
 from topokit.designer import design
@@ -19,6 +18,7 @@ from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.settings import flag
 
 from .conftest import ROOT
+from support.commands.quick_commands import leave_unpainted, once
 
 COMMANDS = {command.name: command.callback for command in app.registered_commands}
 # Their examples need a run or several ranks, and PyTorch.

@@ -7,12 +7,13 @@ import signal
 import networkx as nx
 import numpy as np
 import pytest
-from small_graphs import figures
 
 import topokit_cli.output
 from topokit.learned import OBJECTIVES
 from topokit.network import Network, round_seconds
 from topokit.schedule import Schedule
+
+from support.oracles.small_graphs import figures
 
 QUICK = ["--time-limit", "0.05"]
 HOSTS = ["--model-size", "10MB", "--bandwidth", "1Gbit/s", "--nodes-per-host", "4"]

@@ -4,11 +4,12 @@ import json
 from math import cos, pi
 
 import pytest
-from quick_commands import leave_unpainted
 
 from topokit import analyze, design
 from topokit.schedule import Schedule
 from topokit_trainer.runner.launch.command import main as run_rank
+
+from support.commands.quick_commands import leave_unpainted
 
 
 def test_a_ring_is_analysed_and_drawn_by_name(run, tmp_path, monkeypatch):

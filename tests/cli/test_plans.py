@@ -11,11 +11,6 @@ from itertools import takewhile
 
 import pytest
 import torch
-from network_workers import weight_after, weights_after_lines
-from page_workers import ROUNDS
-from problems import CLASSES, FEATURES, blobs
-from ranks import in_turn, run_ranks
-from released_runs import free_port
 from torch import nn
 
 from topokit import design
@@ -27,6 +22,12 @@ from topokit_trainer import TrainConfig, train
 from topokit_trainer.common.averaging import compressed
 from topokit_trainer.common.averaging.trees import bytes_per_number
 from topokit_trainer.gossip import GossipMixer, OuterStep
+
+from support.callbacks.page_workers import ROUNDS
+from support.cases.problems import CLASSES, FEATURES, blobs
+from support.gossip.network_workers import weight_after, weights_after_lines
+from support.processes.ranks import in_turn, run_ranks
+from support.released.runs import free_port
 
 
 def test_plans_with_their_reason_and_commands(run, tmp_path):

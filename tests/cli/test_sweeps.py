@@ -6,7 +6,6 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from quick_commands import leave_unpainted
 
 from topokit import design
 from topokit_cli.sweep import methods_of, plan
@@ -14,6 +13,8 @@ from topokit_cli.sweep_values import values_of
 from topokit_cli.train import Launch
 from topokit_trainer import TrainConfig, train
 from topokit_trainer.runner.config_file import COMMAND, read_settings
+
+from support.commands.quick_commands import leave_unpainted
 
 PAPERS = Path(__file__).parents[2] / "docs" / "examples" / "papers"
 QUICK = ("--steps", 2, "--batch-size", 4, "--device", "cpu", "--gradients", "loop")

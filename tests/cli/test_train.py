@@ -5,13 +5,14 @@ import sys
 from statistics import mean, stdev
 
 import pytest
-from breaking import without_time
-from quick_commands import leave_unpainted
 
 from topokit.designer import design
 from topokit.pictures import plot_consensus
 from topokit.schedule import Schedule
 from topokit_trainer.runner.record.telemetry import read_metrics
+
+from support.commands.quick_commands import leave_unpainted
+from support.runner.breaking import without_time
 
 OPTIONS = ("--steps", 6, "--batch-size", 4, "--eval-every", 3, "--device", "cpu", "--gradients", "loop")
 

@@ -17,12 +17,12 @@ from statistics import median
 from tempfile import TemporaryDirectory
 
 ROOT = Path(__file__).parents[2]
-sys.path[:0] = [str(ROOT / part) for part in (".", "trainer", "tests/support")]
-
-from async_workers import OPTIONS, last_step, snapshots  # noqa: E402
-from launched import Launched, launched  # noqa: E402
+sys.path[:0] = [str(ROOT / part) for part in (".", "trainer", "tests")]
 
 from topokit.designer import design  # noqa: E402
+
+from support.processes.launched import Launched, launched  # noqa: E402
+from support.runner.async_workers import OPTIONS, last_step, snapshots  # noqa: E402
 
 LOOK = 5.0  # seconds between two looks at the ranks in peace
 STALL = 45.0  # seconds within which gradients and averagings have to grow

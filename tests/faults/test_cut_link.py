@@ -5,12 +5,13 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from async_workers import OPTIONS, TARGET, entries, eventually, last_step, snapshots, summary_of
-from hosts import network_hosts
 
 from topokit.designer import design
 from topokit_trainer.runner.launch.command import main
 from topokit_trainer.runner.record.telemetry import read_metrics
+
+from support.processes.hosts import network_hosts
+from support.runner.async_workers import OPTIONS, TARGET, entries, eventually, last_step, snapshots, summary_of
 
 pytestmark = [pytest.mark.namespaces, pytest.mark.slow, pytest.mark.timed, pytest.mark.timeout(300)]
 

@@ -5,11 +5,12 @@ import time
 from statistics import median
 
 import pytest
-from async_workers import OPTIONS, TARGET, entries, last_step, snapshots, summary_of
-from launched import launched
 
 from topokit.designer import design
 from topokit_trainer.runner.record.telemetry import read_metrics
+
+from support.processes.launched import launched
+from support.runner.async_workers import OPTIONS, TARGET, entries, last_step, snapshots, summary_of
 
 pytestmark = [pytest.mark.dist, pytest.mark.slow, pytest.mark.timed, pytest.mark.timeout(240)]
 

@@ -8,7 +8,8 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from hosts import network_hosts
+
+from support.processes.hosts import network_hosts
 
 EXAMPLE = Path(__file__).parents[2] / "docs" / "examples" / "elastic.py"
 TORCHRUN = ["-m", "torch.distributed.run", "--master-addr=127.0.0.1", "--nproc-per-node=2"]

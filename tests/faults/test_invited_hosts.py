@@ -7,9 +7,10 @@ import sys
 from contextlib import ExitStack
 
 import pytest
-from hosts import Nat, network_hosts
 
 from topokit_trainer.elastic.quorum.entries import read_log
+
+from support.processes.hosts import Nat, network_hosts
 
 SCRIPT = """
 import hashlib, os, sys

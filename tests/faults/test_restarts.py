@@ -10,12 +10,13 @@ import time
 from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
-from launched import environment, options_of, rank_pids
 
 from topokit.designer import design
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.loop import train
 from topokit_trainer.runner.record.telemetry import read_metrics
+
+from support.processes.launched import environment, options_of, rank_pids
 
 pytestmark = [pytest.mark.dist, pytest.mark.slow, pytest.mark.timeout(900)]
 

@@ -5,10 +5,11 @@ import time
 
 import numpy as np
 import pytest
-from ranks import KILL, STOP, mortal_ranks
-from recovery_workers import check_rounds, train_and_note
 
 from topokit import design
+
+from support.processes.ranks import KILL, STOP, mortal_ranks
+from support.runner.recovery_workers import check_rounds, train_and_note
 
 pytestmark = [pytest.mark.dist, pytest.mark.slow, pytest.mark.timed, pytest.mark.timeout(900)]
 

@@ -6,8 +6,6 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from problems import blobs, linear, settings
-from workers import final_parameters
 
 from topokit import analyze
 from topokit.designer import design, design_matrix
@@ -15,6 +13,9 @@ from topokit.registry import TOPOLOGIES
 from topokit_trainer import Trainer
 from topokit_trainer.common.outer import OuterStep
 from topokit_trainer.common.outer.methods import METHODS
+
+from support.cases.problems import blobs, linear, settings
+from support.runner.workers import final_parameters
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8")

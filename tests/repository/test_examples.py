@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 import torch
-from forked_commands import run_script, said_by
-from ranks import run_ranks
+
+from support.processes.forked_commands import run_script, said_by
+from support.processes.ranks import run_ranks
 
 ROOT = Path(__file__).parents[2]
 PLAIN, GOSSIP, GPT = (ROOT / "docs" / "examples" / name for name in ("plain.py", "gossip.py", "language_model.py"))

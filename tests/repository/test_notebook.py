@@ -7,12 +7,13 @@ from pathlib import Path
 import networkx as nx
 import numpy as np
 import pytest
-from quick_commands import leave_unpainted
 
 from topokit import Schedule, analyze, design, spectral_gap
 from topokit.errors import InputError
 from topokit.pictures import plot_graph
 from topokit_cli.main import main
+
+from support.commands.quick_commands import leave_unpainted
 
 EXAMPLES = Path(__file__).parents[2] / "docs" / "examples"
 

@@ -12,16 +12,17 @@ from zipfile import ZipFile
 import numpy as np
 import pytest
 import torch
-from mixer_workers import upgraded
-from ranks import run_ranks
-from released_runs import RELEASES
-from surface import entry, options_of, public_names
 
 from topokit import InputError, Plan, Plans, Schedule, __version__, analyze, design, designer, plan
 from topokit.network import Network
 from topokit_cli.main import app
 from topokit_trainer import TrainConfig, train
 from topokit_trainer.gossip import OuterStep
+
+from support.gossip.workers import upgraded
+from support.processes.ranks import run_ranks
+from support.released.runs import RELEASES
+from support.released.surface import entry, options_of, public_names
 
 pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated; use:DeprecationWarning")
 

@@ -1,6 +1,6 @@
 """Files that the released commits wrote open whole, and their runs continue as those commits continued them.
 
-`tests/support/released_runs.py` lists the cases, and says how the archives were written. `make test` runs this file
+`tests/support/released/runs.py` lists the cases, and says how the archives were written. `make test` runs this file
 under two roundings.
 """
 
@@ -10,12 +10,7 @@ import shutil
 
 import numpy as np
 import pytest
-import released_runs as runs
-import released_trainers as trainers
 import torch
-from elastic_sites import FOREVER
-from ranks import in_turn, run_ranks
-from released_runs import ELASTIC, FOURTH, MIXERS, RELEASES, RUNS, SCHEDULES, THIRD, cases_of
 
 from topokit import Schedule
 from topokit.network import Network
@@ -23,6 +18,11 @@ from topokit_cli.main import main
 from topokit_trainer.common.outer.isotropy import FLOOR
 from topokit_trainer.elastic.connections.invitation import Invitation
 from topokit_trainer.elastic.quorum.lighthouse import coordination, host_and_port
+
+from support.elastic.sites import FOREVER
+from support.processes.ranks import in_turn, run_ranks
+from support.released import runs, trainers
+from support.released.runs import ELASTIC, FOURTH, MIXERS, RELEASES, RUNS, SCHEDULES, THIRD, cases_of
 
 # Leaves room for another order of sums. A lost momentum, error feedback or message changes results by 1e-3 or more.
 CLOSE = {"rel": 1e-4, "abs": 1e-5}

@@ -22,14 +22,15 @@ from pathlib import Path
 from unicodedata import category
 
 import pytest
-from page_workers import ROUNDS, run_blocks
-from quick_commands import build_once, leave_unpainted
-from ranks import run_ranks, start_server
 
 import topokit.designer  # noqa: F401 (fills the registry, of which a copy is kept)
 from topokit.registry import TOPOLOGIES
 from topokit_cli.main import main
 from topokit_trainer.common.averaging import compressed
+
+from support.callbacks.page_workers import ROUNDS, run_blocks
+from support.commands.quick_commands import build_once, leave_unpainted
+from support.processes.ranks import run_ranks, start_server
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]

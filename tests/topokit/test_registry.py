@@ -6,7 +6,6 @@ from typing import NamedTuple
 import networkx as nx
 import numpy as np
 import pytest
-from brute import renumbered
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 from scipy import sparse
@@ -22,6 +21,8 @@ from topokit.matrix import MixingMatrix
 from topokit.matrix.traffic import traffic
 from topokit.registry import TOPOLOGIES, WEIGHTS, Topology
 from topokit.schedule import Schedule
+
+from support.oracles.fraction_products import renumbered
 
 SIZES = (2, 8, 15)
 

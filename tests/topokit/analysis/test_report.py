@@ -11,7 +11,6 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from quick_commands import leave_unpainted
 
 from topokit import Report, compare
 from topokit.analysis import analyze, analyzer, comparison, costs, figures, rates
@@ -20,6 +19,8 @@ from topokit.errors import ConvergenceError
 from topokit.matrix import MixingMatrix
 from topokit.page import PageEntry, render_page
 from topokit.schedule import Schedule
+
+from support.commands.quick_commands import leave_unpainted
 
 CLOSED_FORMS = {
     # topology: (parameters, weights, spectral gap, Fiedler value) at 16 nodes

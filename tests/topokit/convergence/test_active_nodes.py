@@ -4,13 +4,14 @@ from functools import cache
 
 import numpy as np
 import pytest
-from brute import dense_norm
 
 from topokit.errors import InputError
 from topokit.registry import TOPOLOGIES
 from topokit.topologies.active_nodes import CandidatePlan, candidate_plan, optimal_active_nodes
 from topokit.topologies.inner_mixing import CLOSED_FORMS, inner_mixing
 from topokit.topologies.underlying import underlying_rounds
+
+from support.oracles.fraction_products import dense_norm
 
 INNER = ["ring", "torus", "complete", "exponential", "hypercube", "one-peer-exponential", "base-2", "star"]
 

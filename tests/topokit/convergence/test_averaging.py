@@ -5,7 +5,6 @@ from math import ceil, pi
 
 import numpy as np
 import pytest
-from brute import dense_norm, floats, from_rows, random_rounds
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -20,6 +19,8 @@ from topokit.errors import ConvergenceError, InputError
 from topokit.matrix import MixingMatrix
 from topokit.topologies import base_graph, one_peer_exponential, one_peer_hypercube
 from topokit.weights import laplacian_weights, metropolis_boyd_weights, metropolis_hastings_weights, uniform_weights
+
+from support.oracles.fraction_products import dense_norm, floats, from_rows, random_rounds
 
 
 def test_floats():

@@ -5,7 +5,6 @@ from unittest.mock import patch
 
 import numpy as np
 import pytest
-from brute import dense_product, floats, from_rows, product, random_rounds, renumbered, to_rows, wrong_entries
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from scipy import sparse
@@ -17,6 +16,17 @@ from topokit.convergence.proofs.numerical import wrong_float_column
 from topokit.errors import ConvergenceError
 from topokit.matrix import MixingMatrix
 from topokit.topologies import base_graph, ceca_1p, ceca_2p, hyper_hypercube, one_peer_exponential, one_peer_hypercube
+
+from support.oracles.fraction_products import (
+    dense_product,
+    floats,
+    from_rows,
+    product,
+    random_rounds,
+    renumbered,
+    to_rows,
+    wrong_entries,
+)
 
 HALF, TINY = Fraction(1, 2), Fraction(1, 10**15)
 EXACT = {

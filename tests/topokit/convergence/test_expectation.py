@@ -4,9 +4,7 @@ from itertools import product
 
 import networkx as nx
 import numpy as np
-import philox
 import pytest
-from brute import renumbered
 
 from topokit.convergence import expectation
 from topokit.convergence.expectation import expectation_or_reason, expected_contraction
@@ -17,6 +15,9 @@ from topokit.kinds import Cyclic, Drawn, Kind, Matchings, Pairwise, Sampled, Tel
 from topokit.matrix import MixingMatrix
 from topokit.registry import TOPOLOGIES
 from topokit.topologies import one_peer_exponential, one_peer_hypercube
+
+from support.oracles import philox
+from support.oracles.fraction_products import renumbered
 
 
 class Scripted(philox.Stream):

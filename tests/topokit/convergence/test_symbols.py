@@ -5,7 +5,6 @@ from fractions import Fraction
 
 import numpy as np
 import pytest
-from brute import dense_norm, dense_product, from_rows
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
@@ -14,6 +13,8 @@ from topokit.convergence.proofs.exact import CirculantProducts
 from topokit.matrix import MixingMatrix
 from topokit.matrix.null_filter import NullFilter
 from topokit.topologies.null_cascade import null_cascade
+
+from support.oracles.fraction_products import dense_norm, dense_product, from_rows
 
 
 @settings(max_examples=10, deadline=None)

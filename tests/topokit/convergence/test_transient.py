@@ -4,7 +4,6 @@ from math import inf, isinf
 
 import numpy as np
 import pytest
-from brute import dense_norm
 from hypothesis import given
 from hypothesis import strategies as st
 from scipy.optimize import brentq
@@ -13,6 +12,8 @@ from topokit.convergence.transient import effective_mixing_time, transient_itera
 from topokit.designer import design
 from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
+
+from support.oracles.fraction_products import dense_norm
 
 
 def dense_time(rounds):

@@ -4,7 +4,6 @@ from fractions import Fraction
 
 import numpy as np
 import pytest
-from brute import dense_norm, from_rows, product, random_rounds, renumbered, wrong_entries
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -16,6 +15,8 @@ from topokit.convergence.proofs.windows import Windows
 from topokit.matrix import MixingMatrix
 from topokit.topologies import base_graph, ceca_1p, ceca_2p, de_bruijn, one_peer_exponential, one_peer_hypercube
 from topokit.weights import uniform_weights
+
+from support.oracles.fraction_products import dense_norm, from_rows, product, random_rounds, renumbered, wrong_entries
 
 HALF = Fraction(1, 2)
 

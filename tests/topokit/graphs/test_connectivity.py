@@ -6,13 +6,14 @@ import networkx as nx
 import numpy as np
 import pytest
 from scipy import sparse
-from small_graphs import laplacian
 
 from topokit.convergence.acid import acid_constants_of
 from topokit.errors import GraphError, InputError
 from topokit.topologies.pairwise import pairwise_topology
 from topokit.weights.optimal import fastest_mixing_process, optimal_rates
 from topokit.weights.optimal.connectivity import ConnectivityProblem, maximal_connectivity
+
+from support.oracles.small_graphs import laplacian
 
 PAW = nx.Graph([(0, 1), (1, 2), (0, 2), (2, 3)])
 

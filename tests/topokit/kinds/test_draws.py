@@ -8,7 +8,6 @@ from pathlib import Path
 
 import networkx as nx
 import numpy as np
-import philox
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -21,6 +20,8 @@ from topokit.kinds.draws import MAX_SEED, Words, check_seed, thresholds
 from topokit.kinds.samplers import SAMPLERS, matched_by_shift
 from topokit.schedule import Schedule
 from topokit.topologies import one_peer_exponential, pairwise_topology, search_plan, teleportation_topology
+
+from support.oracles import philox
 
 DOCS = Path(__file__).parents[3] / "docs"
 VECTORS = json.loads((DOCS / "draw-vectors.v1.json").read_text(encoding="utf-8"))

@@ -5,11 +5,12 @@ from itertools import combinations
 import networkx as nx
 import numpy as np
 import pytest
-from small_graphs import laplacian
 
 from topokit.errors import InputError
 from topokit.learned import growth
 from topokit.learned.growth import fiedler_upper_bound, greedy_edges
+
+from support.oracles.small_graphs import laplacian
 
 NONE = np.zeros((0, 2), dtype=np.int64)
 

@@ -4,7 +4,6 @@ from itertools import permutations
 
 import numpy as np
 import pytest
-from brute import wrong_entries
 
 from topokit.errors import InputError
 from topokit.learned import host_sequence, learn_sequence
@@ -12,6 +11,8 @@ from topokit.learned.sequences.learned_sequence import sequence_seconds
 from topokit.network import Host, Link, Network, consensus_seconds
 from topokit.schedule import Schedule
 from topokit.topologies import base_graph, one_peer_exponential
+
+from support.oracles.fraction_products import wrong_entries
 
 MBIT = 125_000.0
 

@@ -3,12 +3,13 @@
 import networkx as nx
 import numpy as np
 import pytest
-from small_graphs import figures, small_graphs
 
 from topokit.learned import Limits
 from topokit.learned.bounds import _excluded, ball_slem, lower_bound
 from topokit.learned.objectives import OBJECTIVES, SPECTRAL, objective_of
 from topokit.weights.optimal import optimal_weights
+
+from support.oracles.small_graphs import figures, small_graphs
 
 PETERSEN = nx.petersen_graph()
 

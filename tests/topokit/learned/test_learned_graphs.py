@@ -6,7 +6,6 @@ import math
 import networkx as nx
 import numpy as np
 import pytest
-from small_graphs import figures
 
 from topokit.errors import GraphError, InputError
 from topokit.learned import OBJECTIVES, Limits, graph_schedule, graphs, learn, learn_on_network
@@ -15,6 +14,8 @@ from topokit.network.prediction import consensus_seconds
 from topokit.schedule import Schedule
 from topokit.spectral import slem
 from topokit.weights.optimal import optimal_weights
+
+from support.oracles.small_graphs import figures
 
 # What learn gives back
 

@@ -6,7 +6,6 @@ from itertools import combinations, permutations, product
 import networkx as nx
 import numpy as np
 import pytest
-from brute import dense_norm, wrong_entries
 
 from topokit.convergence.averaging import prove_exact_averaging
 from topokit.errors import InputError
@@ -18,6 +17,8 @@ from topokit.network import Network
 from topokit.topologies import base_graph, one_peer_exponential
 from topokit.topologies.common import kronecker
 from topokit.topologies.euclid import euclid_sequence
+
+from support.oracles.fraction_products import dense_norm, wrong_entries
 
 
 def matchings(nodes):

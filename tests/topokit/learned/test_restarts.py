@@ -8,10 +8,11 @@ import time
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from numbered_searches import Listed, unmet
 
 from topokit.errors import GraphError
 from topokit.learned.restarts import Restarts, _work
+
+from support.cases.numbered_searches import Listed, unmet
 
 pytestmark = pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")  # Python 3.12: forks beside threads
 

@@ -11,7 +11,6 @@ from unittest.mock import patch
 
 import networkx as nx
 import pytest
-from quick_commands import leave_unpainted
 
 from topokit import analyze
 from topokit.analysis.report import verdict
@@ -22,6 +21,8 @@ from topokit.page.command import design_command
 from topokit.schedule import Schedule
 from topokit.schedule.survivors import survivors
 from topokit_cli.main import main
+
+from support.commands.quick_commands import leave_unpainted
 
 VOID = {"meta", "link", "img", "br"}
 

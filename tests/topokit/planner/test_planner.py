@@ -5,7 +5,6 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from grids import grid
 from scipy.linalg import solve_discrete_lyapunov
 
 from topokit.convergence.disagreement import disagreement
@@ -18,6 +17,8 @@ from topokit.planner.methods import ALL_REDUCE, PlanMethod
 from topokit.planner.steps import PESSIMISTIC, PUBLISHED
 from topokit.planner.timing import waiting_factor
 from topokit.trees import even_trees, tree_seconds
+
+from support.cases.grids import grid
 
 TASK = {"message_bytes": "100MB", "step_seconds": "200ms"}
 H15 = {"local_steps": 15}

@@ -8,7 +8,6 @@ from fractions import Fraction
 import networkx as nx
 import numpy as np
 import pytest
-from every_kind import RULES
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from scipy import sparse
@@ -25,6 +24,8 @@ from topokit.schedule import Claims, Place, Schedule, claims
 from topokit.schedule.claims import compute_claims
 from topokit.topologies import one_peer_exponential, one_peer_hypercube
 from topokit.weights import metropolis_hastings_weights
+
+from support.cases.every_kind import RULES
 
 
 def circulant(nodes, weights):

@@ -7,7 +7,6 @@ from pathlib import Path
 import jsonschema
 import numpy as np
 import pytest
-from every_kind import RULES, exchange
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -17,6 +16,8 @@ from topokit.matrix import MixingMatrix
 from topokit.schedule import Claims, Place, Schedule, formats
 from topokit.schedule.model import canonical_text
 from topokit.topologies import one_peer_exponential
+
+from support.cases.every_kind import RULES, exchange
 
 DATA = Path(__file__).parents[2] / "data"
 SCHEMA = Path(formats.__file__).with_name("topokit-schedule.schema.json")

@@ -8,12 +8,13 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from small_graphs import atlas, laplacian
 
 from topokit.designer import design
 from topokit.errors import ConvergenceError, GraphError, InputError
 from topokit.graphs.edge_colouring import decompose
 from topokit.topologies.matcha import activation_probabilities, matcha_rounds, mixing_weight
+
+from support.oracles.small_graphs import atlas, laplacian
 
 # The 8-node Erdos-Renyi graph of the paper's Figure 1a, as the authors' code decomposes it.
 GRAPH_0 = [

@@ -5,7 +5,6 @@ from fractions import Fraction
 import networkx as nx
 import numpy as np
 import pytest
-from brute import floats, from_rows, to_rows
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -15,6 +14,8 @@ from topokit.errors import ScheduleError
 from topokit.kinds import Cyclic
 from topokit.schedule import Schedule
 from topokit.topologies import de_bruijn, one_peer_exponential, tree_push_pull
+
+from support.oracles.fraction_products import floats, from_rows, to_rows
 
 ROOT = to_rows(de_bruijn(9, 3))  # of J: two rounds are exact
 

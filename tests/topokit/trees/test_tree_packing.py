@@ -7,7 +7,6 @@ from fractions import Fraction
 import networkx as nx
 import numpy as np
 import pytest
-from tree_oracles import Simulation, hosts_in_a_plane, optimum_over_all_trees, transfer_seconds
 
 from topokit import GraphError, InputError
 from topokit.errors import LinkError
@@ -16,6 +15,8 @@ from topokit.network.capacities import Capacities
 from topokit.trees import Tree, balanced_stars, even_trees, pack_trees, piece_count, tree_seconds
 from topokit.trees.bounds import latency_bound, narrowest_cut
 from topokit.trees.growth import centred
+
+from support.oracles.trees import Simulation, hosts_in_a_plane, optimum_over_all_trees, transfer_seconds
 
 HUGE = 1e11  # bytes, beside which latency and pieces do not count
 

@@ -6,7 +6,6 @@ import time
 import networkx as nx
 import numpy as np
 import pytest
-from small_graphs import OPTIMAL, least_cost, small_graphs
 
 from topokit.learned import Limits, learn
 from topokit.learned.barrier import Barrier, barrier_search
@@ -14,6 +13,8 @@ from topokit.learned.moves import State, candidate_moves
 from topokit.learned.objectives import SPECTRAL
 from topokit.learned.starts import random_start
 from topokit.weights.optimal import optimal_weights
+
+from support.oracles.small_graphs import OPTIMAL, least_cost, small_graphs
 
 ALL = 10**6
 

@@ -9,8 +9,6 @@ from math import cos, pi, sqrt
 import networkx as nx
 import numpy as np
 import pytest
-from grids import grid
-from small_graphs import small_graphs
 
 from topokit.designer import design, design_graph
 from topokit.errors import ConvergenceError, GraphError, InputError, ScheduleError
@@ -18,6 +16,9 @@ from topokit.schedule import Schedule
 from topokit.topologies import hypercube_graph, torus_graph
 from topokit.weights.optimal import Certificate, first_order, optimal_weights, weight_problem
 from topokit.weights.optimal.recheck import check_optimality, summary
+
+from support.cases.grids import grid
+from support.oracles.small_graphs import small_graphs
 
 EIGHT = "01 12 23 04 17 13 45 46 26 37 56 67 16"  # with 13 edges, in CVX's library (graph_laplacian)
 

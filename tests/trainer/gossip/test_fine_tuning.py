@@ -1,16 +1,17 @@
 """`GossipMixer` as fine-tuning uses it: loaded, frozen and unusual weights, and unusual optimizers."""
 
-import fine_tuning_workers as workers
 import numpy as np
 import pytest
 import torch
-from fine_tuning_workers import MEMORIES
-from mixer_workers import run_all
-from ranks import run_ranks
 from torch import nn
 
 from topokit.errors import InputError
 from topokit_trainer.gossip import GossipMixer, OuterStep
+
+from support.gossip import fine_tuning as workers
+from support.gossip.fine_tuning import MEMORIES
+from support.gossip.workers import run_all
+from support.processes.ranks import run_ranks
 
 pytestmark = pytest.mark.dist
 

@@ -2,12 +2,13 @@
 
 import numpy as np
 import pytest
-from mixer_workers import COLUMNS, run_all
-from ranks import run_ranks
-from uneven_loops import average_apart, loop, resumed
 
 from topokit import design
 from topokit_trainer.gossip.coordinator import CATCH_UP
+
+from support.gossip.uneven_loops import average_apart, loop, resumed
+from support.gossip.workers import COLUMNS, run_all
+from support.processes.ranks import run_ranks
 
 UNEVEN = [6, 3, 5 + CATCH_UP, 9]
 CASES = {

@@ -5,7 +5,15 @@ import sys
 import numpy as np
 import pytest
 import torch
-from mixer_workers import (
+from torch import nn
+
+from topokit import design
+from topokit.errors import InputError
+from topokit_trainer.gossip import GossipMixer, OuterStep
+
+from support.devices.queued_backend import fewer_steps, late_peer
+from support.gossip.uneven_loops import ends_early
+from support.gossip.workers import (
     ROUNDS,
     Case,
     Model,
@@ -23,14 +31,7 @@ from mixer_workers import (
     watched,
     while_others_compute,
 )
-from queued_backend import fewer_steps, late_peer
-from ranks import KILL, mortal_ranks, run_ranks
-from torch import nn
-from uneven_loops import ends_early
-
-from topokit import design
-from topokit.errors import InputError
-from topokit_trainer.gossip import GossipMixer, OuterStep
+from support.processes.ranks import KILL, mortal_ranks, run_ranks
 
 GPUS = torch.cuda.device_count()
 TWO_GPUS = [pytest.mark.gpu, pytest.mark.skipif(GPUS < 2, reason="needs two CUDA devices")]

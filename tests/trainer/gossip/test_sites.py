@@ -2,9 +2,10 @@
 
 import numpy as np
 import pytest
-from mixer_workers import Case, run_all, train
 
 from topokit_trainer.gossip import OuterStep
+
+from support.gossip.workers import Case, run_all, train
 
 SHARED = {
     "mix": Case(model="DDP"),

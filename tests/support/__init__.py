@@ -1,0 +1,1 @@
+"""Code that tests share. Workers are here because processes can only be given functions of importable modules."""

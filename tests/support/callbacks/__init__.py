@@ -1,0 +1,1 @@
+"""Workers for the callbacks of transformers and Lightning."""

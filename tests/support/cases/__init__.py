@@ -1,0 +1,1 @@
+"""Inputs that many tests share: schedules, models, data and grids of options."""

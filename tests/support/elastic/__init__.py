@@ -1,0 +1,1 @@
+"""Elastic sites, as processes and as threads."""

@@ -1,0 +1,1 @@
+"""Workers for the features that several fronts share."""

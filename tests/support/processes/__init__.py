@@ -1,0 +1,1 @@
+"""Real ranks and launchers, and the networks between them."""

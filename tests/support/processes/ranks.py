@@ -1,0 +1,187 @@
+"""Real ranks for tests: forked processes that talk through gloo, started in a tenth of a second."""
+
+import fcntl
+import multiprocessing
+import os
+import pickle
+import queue as queues
+import signal
+import time
+import traceback
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from datetime import timedelta
+from functools import cache
+from importlib import import_module
+from multiprocessing import forkserver
+from pathlib import Path
+from tempfile import TemporaryFile
+from typing import Any
+from unittest import mock
+
+from topokit.errors import TopokitError
+from topokit_trainer.runner.launch import forked
+
+KILL, STOP = signal.SIGKILL, signal.SIGSTOP
+
+_context = multiprocessing.get_context("forkserver")
+
+
+@cache
+def start_server() -> None:
+    """Start the process that ranks are forked from, with what tests need; it finds modules by the environment only.
+
+    It takes ten seconds to load, so the workers of pytest-xdist share that of the first; multiprocessing has no public
+    way to do so.
+    """
+    paths = os.pathsep.join(filter(None, [str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH")]))
+    shared = os.environ.get("FORK_SERVER_FILE")
+    with open(shared, "a+b") if shared else TemporaryFile() as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        file.seek(0)
+        server = vars(forkserver._forkserver)
+        if published := file.read():  # by another worker, which stays until all have finished
+            server.update(pickle.loads(published), _forkserver_alive_fd=os.open(os.devnull, os.O_WRONLY))
+            server["ensure_running"] = forkserver.ensure_running = lambda: None
+            return
+        with mock.patch.dict(os.environ, PYTHONPATH=paths):
+            forked.start_server("support.processes.warm_ranks")
+        pickle.dump({name: server.get(name) for name in ("_forkserver_address", "_forkserver_authkey")}, file)
+
+
+class Ranks:
+    """Ranks under way, which a test can kill, stop, wake and start again.
+
+    `store` is the one that the ranks see through ``open_store``: a test and its ranks signal one another by its keys.
+    """
+
+    def __init__(self, function: Callable[..., Any], size: int, arguments: tuple[Any, ...], timeout: float) -> None:
+        from torch.distributed import PrefixStore, TCPStore
+
+        start_server()
+        # The store lives here, as it does in torchrun's agent: no port is chosen twice, none is waited for.
+        self._server = TCPStore(
+            "127.0.0.1", 0, is_master=True, wait_for_workers=False, timeout=timedelta(seconds=timeout)
+        )
+        self.store = PrefixStore("topokit 0", self._server)
+        self.size, self.timeout = size, timeout
+        self._queue: Any = _context.Queue()
+        self._common = (size, self._server.port, function, arguments, self._queue)
+        self.processes: dict[int, Any] = {}
+        self._results: dict[int, Any] = {}
+
+    def start(self, rank: int, loaded: Sequence[str] = ()) -> None:
+        """Start a rank, again if need be; with modules to load, a process that all ranks are then forked from."""
+        target, first = (_load_and_part, loaded) if loaded else (_rank, rank)
+        self.processes[rank] = _context.Process(target=target, args=(first, *self._common), daemon=True)
+        self.processes[rank].start()
+
+    def signal(self, rank: int, number: int) -> None:
+        """Send a signal to a rank; after SIGKILL, wait until it is gone."""
+        os.kill(self.processes[rank].pid, number)
+        if number == KILL:
+            self.processes[rank].join()
+
+    def word(self, *names: str) -> None:
+        """Wait until ranks have set these keys."""
+        self.store.wait(list(names))
+
+    def results(self, *wanted: int) -> list[Any]:
+        """Wait for the results of some ranks, by default all; raise the first failure."""
+        wanted = wanted or tuple(range(self.size))
+        deadline = time.monotonic() + self.timeout
+        while not set(wanted) <= set(self._results):
+            try:
+                number, failure, value = self._queue.get(timeout=max(deadline - time.monotonic(), 0.01))
+            except queues.Empty:
+                raise AssertionError(f"no results of ranks {sorted(set(wanted) - set(self._results))}") from None
+            if failure:
+                raise AssertionError(f"rank {number} failed:\n{failure}")
+            self._results[number] = value
+        return [self._results[rank] for rank in wanted]
+
+    def end(self) -> None:
+        """Leave no process behind."""
+        done = len(self._results) == self.size
+        for process in self.processes.values():
+            process.join(timeout=5 if done else 0.1)
+            if process.is_alive():
+                process.kill()
+                process.join()
+        self._queue.close()
+
+
+@contextmanager
+def mortal_ranks(
+    function: Callable[..., Any], size: int, *arguments: Any, timeout: float = 110.0, loaded: Sequence[str] = ()
+) -> Iterator[Ranks]:
+    """Run a function of an importable module on ranks, with the environment of torchrun; all are gone at the end.
+
+    Modules that take seconds to import can be `loaded` once, before the ranks are forked.
+    """
+    group = Ranks(function, size, arguments, timeout)
+    try:
+        for rank in range(1 if loaded else size):
+            group.start(rank, loaded)
+        yield group
+    finally:
+        group.end()
+
+
+def run_ranks(function: Callable[..., Any], size: int, *arguments: Any, **options: Any) -> list[Any]:
+    """Give the results of `mortal_ranks`, or raise the first failure."""
+    with mortal_ranks(function, size, *arguments, **options) as group:
+        return group.results()
+
+
+def _load_and_part(modules: Sequence[str], size: int, *common: Any) -> None:
+    from topokit_trainer.runner.launch.forked import end_with
+
+    for module in modules:
+        import_module(module)
+    parent, children = os.getpid(), []
+    for rank in range(size):
+        children.append(os.fork())
+        if not children[-1]:
+            end_with(parent)
+            _rank(rank, size, *common)
+            queue = common[-1]
+            queue.close()
+            queue.join_thread()
+            os._exit(0)
+    for child in children:
+        os.waitpid(child, 0)
+
+
+def in_turn(calls: list[tuple[Any, ...]]) -> list[Any]:
+    """Call functions, each with its arguments, one after the other: ranks that are started once do all of it."""
+    return [function(*arguments) for function, *arguments in calls]
+
+
+def error_of(function: Callable[..., Any], *arguments: Any) -> str:
+    """Call a function; give the message of topokit's error, or none."""
+    try:
+        function(*arguments)
+    except TopokitError as error:
+        return str(error)
+    return ""
+
+
+def _rank(number: int, size: int, port: int, function: Callable[..., Any], arguments: Any, queue: Any) -> None:
+    import torch
+
+    torch.set_num_threads(1)
+    os.environ.update(
+        RANK=str(number),
+        LOCAL_RANK=str(number),
+        WORLD_SIZE=str(size),
+        LOCAL_WORLD_SIZE=str(size),
+        MASTER_ADDR="127.0.0.1",
+        MASTER_PORT=str(port),
+        TORCHELASTIC_USE_AGENT_STORE="True",
+        GLOO_SOCKET_IFNAME="lo",
+    )
+    try:
+        queue.put((number, None, function(*arguments)))
+    except BaseException:
+        queue.put((number, traceback.format_exc(), None))

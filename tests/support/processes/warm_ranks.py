@@ -1,0 +1,29 @@
+"""What many ranks of tests need, beyond what the runner's `launch.preloaded` loads before ranks are forked."""
+# ruff: noqa: F401
+
+import encodings.idna
+import gc
+import multiprocessing.queues
+import multiprocessing.synchronize
+from importlib.util import find_spec
+
+import pytest
+import torch.distributed.checkpoint.state_dict
+import torch.distributed.fsdp
+import torch.utils.serialization
+
+import topokit_trainer.gossip
+import topokit_trainer.runner.ranks.measure
+import topokit_trainer.runner.search
+from topokit import design
+from topokit_trainer.elastic.quorum.lighthouse import coordination
+
+from support.processes import ranks
+from support.runner import workers
+
+assert design("ring", 4).content_hash  # with tables of its own
+torch.optim.SGD([torch.zeros(1)]).step()  # which loads the profiler
+if find_spec("torchft"):
+    coordination()
+
+gc.freeze()  # ranks look for garbage, and for wrappers of models, among what is their own

@@ -1,0 +1,1 @@
+"""What the released versions offered and stored, and the scripts that record it."""

@@ -1,0 +1,371 @@
+"""Small runs that the released commits have stored, and that every later version has to resume.
+
+The released commits ran this file, so it uses the public interface only. To store the files of a release:
+
+    git archive COMMIT | tar -x -C OLD
+    export MKL_CBWR=COMPATIBLE ATEN_CPU_CAPABILITY=default  # a rounding that every x86 processor can reproduce
+    PYTHONPATH=OLD:OLD/trainer:OLD/cli:tests python -m support.released.store COMMIT
+
+Each case holds what was stored in the middle of a run, and the result that the same commit got from resuming it.
+"""
+
+import json
+import os
+import platform
+import re
+import shutil
+import socket
+import sys
+import tarfile
+import time
+from pathlib import Path
+
+import torch
+from torch import nn
+
+from topokit import design
+from topokit.network import Network
+from topokit_trainer import TrainConfig, train
+
+RELEASED = Path(__file__).resolve().parents[2] / "data" / "released"
+RELEASES = ["6c6a918", "a561b70", "7966dce", "9af4ced"]
+FIRST, SECOND, THIRD, FOURTH = RELEASES
+STEPS = 24
+
+
+def cases_of(release, cases):
+    """Return the names of the cases that a release could run."""
+    return [name for name, (since, *_) in cases.items() if RELEASES.index(since) <= RELEASES.index(release)]
+
+
+def unpack(release, folder):
+    with tarfile.open(RELEASED / f"{release}.tar.xz") as archive:
+        archive.extractall(folder, filter="data")
+    return folder
+
+
+def designed(topology, nodes):
+    if topology == "tree-packing":
+        return design(topology, nodes, network=Network.loads(LINKS), message_bytes=1e8)
+    return design(topology, nodes, **{"active": 4} if topology == "teleportation" else {})
+
+
+def samples():
+    x = torch.randn((60, 6), generator=torch.Generator().manual_seed(0), dtype=torch.float64).float()
+    return x, (x[:, 0] > 0).long() + 2 * (x[:, 1] > 0).long()
+
+
+def small_model():
+    return nn.Sequential(nn.Linear(6, 5), nn.Tanh(), nn.Linear(5, 4))
+
+
+def weights_of(model):
+    return nn.utils.parameters_to_vector(model.parameters()).tolist()
+
+
+# Schedule files, links files and invitations
+
+# file: first release, topology, nodes. Every kind of schedule, and every format.
+SCHEDULES = {
+    "ring.json": (FIRST, "ring", 12),
+    "torus.npz": (FIRST, "torus", 9),
+    "base.json.gz": (FIRST, "base", 7),
+    "ceca.json": (FIRST, "ceca-2p", 5),
+    "random-matching.json": (FIRST, "random-matching", 6),
+    "matcha.json": (FIRST, "matcha", 6),
+    "pairwise.json": (FIRST, "pairwise", 5),
+    "teleportation.json": (FIRST, "teleportation", 8),
+    "trees.json": (FOURTH, "tree-packing", 4),
+    "trees.npz": (FOURTH, "tree-packing", 4),
+}
+INVITATION = ("oslo.example.org", 29510), bytes(range(20))  # an address, and a secret that belongs to no run
+LINKS = """host,nodes,send,receive,inside
+a,0-1,1Gbit/s,2Gbit/s,40Gbit/s
+b,2-3,500Mbit/s,800Mbit/s,20Gbit/s
+
+from,to,bandwidth,latency
+*,*,1Gbit/s,1ms
+0,3,100Mbit/s,25ms
+"""
+
+
+def first_rounds(schedule):
+    return [schedule.round(t).to_dense().tolist() for t in range(4)]
+
+
+def trees_of(schedule):
+    return [[str(tree.share), list(tree.parents)] for tree in getattr(schedule, "trees", None) or ()]
+
+
+def contents_of(network):
+    links = [[float(x) for x in network.link(i, j)] for i in range(4) for j in range(4) if i != j]
+    hosts = [[host.name, list(host.nodes), host.send, host.receive, host.inside] for host in network.hosts]
+    return {"links": links, "hosts": hosts}
+
+
+def store_files(release, folder, scratch):
+    expected = {}
+    for file in cases_of(release, SCHEDULES):
+        schedule = designed(*SCHEDULES[file][1:])
+        schedule.save(folder / file)
+        expected[file] = {"hash": schedule.content_hash, "rounds": first_rounds(schedule), "trees": trees_of(schedule)}
+    (scratch / "links.csv").write_text(LINKS)
+    network = Network.load(scratch / "links.csv")
+    network.save(folder / "links.csv")
+    expected["links.csv"] = contents_of(network)
+    (folder / "expected.json").write_text(json.dumps(expected))
+
+
+# Run folders of `topokit train`
+
+OUTER = {"local_steps": 4}
+INT4 = {"local_steps": 4, "outer_compressor": "int:4"}
+SPARSE = "sparse:0.25"
+STREAMED = {"local_steps": 6, "fragments": 2, "outer_overlap": 2}  # an exchange is under way when a checkpoint is due
+
+# name: first release, processes, topology, nodes, settings. The name begins with that of the algorithm.
+RUNS = {
+    "dsgd": (FIRST, 1, "ring", 4, {"optimizer": "adamw", "lr_schedule": "cosine"}),
+    "dsgd,slowmo": (FIRST, 1, "ring", 4, {"outer_every": 4}),
+    "dsgd,quasi-global": (FIRST, 1, "ring", 4, {"momentum": 0.9, "momentum_mixing": "quasi-global"}),
+    "dsgd,ranks": (FIRST, 3, "ring", 6, {"momentum": 0.9}),
+    "allreduce": (FIRST, 1, "ring", 4, {"momentum": 0.9}),
+    "local-sgd": (FIRST, 1, "ring", 4, {"local_steps": 4}),
+    "gradient-tracking": (FIRST, 1, "ring", 4, {}),
+    "exact-diffusion": (FIRST, 1, "ring", 4, {}),
+    "push-sum": (FIRST, 1, "one-peer-exponential", 4, {}),
+    "ceca": (FIRST, 1, "ceca-2p", 5, {}),
+    "relay-sgd": (FIRST, 1, "path", 4, {}),
+    "teleportation": (FIRST, 1, "teleportation", 8, {"momentum": 0.9}),
+    "choco-sgd": (FIRST, 1, "ring", 4, {"compressor": "top-k:0.3"}),
+    "squarm-sgd": (FIRST, 1, "ring", 4, {"momentum": 0.9}),
+    "power-gossip": (FIRST, 1, "ring", 4, {}),
+    "async-gossip": (FIRST, 1, "pairwise", 4, {"acid": True}),
+    "ad-psgd": (FIRST, 1, "pairwise", 4, {}),
+    "gossip-diloco": (SECOND, 1, "one-peer-exponential", 4, OUTER),
+    "gossip-diloco,streamed": (SECOND, 1, "one-peer-exponential", 4, STREAMED),
+    "gossip-diloco,top-k": (SECOND, 1, "ring", 4, OUTER | {"outer_compressor": "top-k:0.3"}),
+    "diloco": (SECOND, 1, "ring", 4, OUTER),
+    "noloco": (SECOND, 1, "one-peer-exponential", 4, OUTER),
+    "gasloc": (SECOND, 1, "ring", 4, OUTER),
+    "isotropic": (THIRD, 1, "ring", 4, OUTER | {"optimizer": "muon", "lr": 0.01}),
+    "isoloco,int4": (THIRD, 1, "ring", 3, INT4),
+    "diloco,int4,ranks": (THIRD, 3, "ring", 3, INT4),
+    "diloco,int4,streamed": (THIRD, 1, "ring", 3, INT4 | STREAMED),
+    "gossip-isoloco,int4": (THIRD, 1, "one-peer-exponential", 4, INT4),
+    "outer-auto": (FOURTH, 1, "ring", 4, OUTER),
+    "sparseloco": (FOURTH, 1, "ring", 3, OUTER | {"outer_compressor": SPARSE}),
+    "sparseloco,streamed,trees": (FOURTH, 1, "tree-packing", 4, STREAMED | {"outer_compressor": SPARSE}),
+    "local-sgd,trees": (FOURTH, 1, "tree-packing", 4, OUTER),
+    "diloco,int4,streamed,trees": (FOURTH, 1, "tree-packing", 4, INT4 | STREAMED),
+}
+
+
+def run_trainer(name, out, **callbacks):
+    """Train, or resume what `out` holds."""
+    _, _, topology, nodes, settings = RUNS[name]
+    common = {"steps": STEPS, "eval_every": 6, "checkpoint_every": 10, "batch_size": 5, "lr": 0.05, "gradients": "loop"}
+    config = TrainConfig(**common | settings, algorithm=name.split(",")[0], out=out)
+    data = torch.utils.data.TensorDataset(*samples())
+    return train(designed(topology, nodes), config, data=(data, data), model=small_model, **callbacks)
+
+
+def resume_trainer(name, out):
+    """Return the steps that were run now, and all evaluations."""
+    steps = []
+    result = run_trainer(name, out, on_step=steps.append)
+    return steps, result.metrics
+
+
+def store_run(name, folder, scratch):
+    def copy_as_if_killed(line):
+        if re.match(r"\s*step\s+18\b", line):
+            shutil.copytree(scratch / name, folder / name)
+            shutil.copytree(scratch / name, scratch / f"{name},resumed")
+
+    run_trainer(name, scratch / name, report=copy_as_if_killed)
+
+
+def store_resumed_run(name, folder, scratch):
+    result = run_trainer(name, scratch / f"{name},resumed")
+    if os.environ.get("RANK", "0") == "0":
+        (folder / f"{name}.json").write_text(json.dumps(result.final))
+
+
+# States of `GossipMixer`
+
+SAVED_AT = 10
+OVERLAPPED = {"fragments": 2, "overlap": 2}  # with every=6, an exchange lasts from step 9 to step 11
+
+# name: first release, ranks, topology, arguments of the mixer, arguments of its outer step
+MIXERS = {
+    "plain": (SECOND, 4, "one-peer-exponential", {"every": 3}, None),
+    "top-k": (SECOND, 4, "ring", {"compressor": "top-k:0.3"}, None),
+    "gossip-diloco": (SECOND, 4, "one-peer-exponential", {"every": 4}, {}),
+    "gossip-diloco,bf16": (SECOND, 4, "one-peer-exponential", {"every": 4, "compressor": "bf16"}, {}),
+    "gossip-diloco,top-k": (SECOND, 4, "ring", {"every": 4, "compressor": "top-k:0.3"}, {}),
+    "gossip-diloco,under-way": (SECOND, 4, "one-peer-exponential", {"every": 6}, OVERLAPPED),
+    "gossip-diloco,momentum,under-way": (SECOND, 4, "ring", {"every": 6}, OVERLAPPED | {"mix_momentum": True}),
+    "diloco,under-way": (SECOND, 3, "ring", {"every": 6}, OVERLAPPED),
+    "noloco,under-way": (SECOND, 4, "one-peer-exponential", {"every": 6}, OVERLAPPED),
+    "gasloc,under-way": (SECOND, 4, "ring", {"every": 6}, OVERLAPPED),
+    "isotropic,under-way": (THIRD, 4, "ring", {"every": 6}, OVERLAPPED),
+    "isoloco": (THIRD, 3, "ring", {"every": 4}, {}),
+    "isoloco,int4": (THIRD, 3, "ring", {"every": 4, "compressor": "int:4"}, {}),
+    "diloco,int4": (THIRD, 3, "ring", {"every": 4, "compressor": "int:4"}, {}),
+    "diloco,int4,under-way": (THIRD, 3, "ring", {"every": 6, "compressor": "int:4"}, OVERLAPPED),
+    "gossip-isoloco,int4": (THIRD, 4, "one-peer-exponential", {"every": 4, "compressor": "int:4"}, {}),
+    "gossip-isoloco,int4,under-way": (
+        THIRD,
+        4,
+        "one-peer-exponential",
+        {"every": 6, "compressor": "int:4"},
+        OVERLAPPED,
+    ),
+    "average": (FOURTH, 3, "ring", {"every": 4}, {}),
+    "auto": (FOURTH, 3, "ring", {"every": 4}, {}),
+    "auto,int4,under-way,trees": (FOURTH, 4, "tree-packing", {"every": 6, "compressor": "int:4"}, OVERLAPPED),
+    "sparseloco": (FOURTH, 3, "ring", {"every": 4, "compressor": SPARSE}, {}),
+    "sparse-isoloco,under-way": (FOURTH, 3, "tree-packing", {"every": 6, "compressor": SPARSE}, OVERLAPPED),
+}
+
+
+def is_isotropic(name):
+    return "iso" in name or "auto" in name
+
+
+def mixer_dtype(release, name):
+    """Return float64 for isotropic steps, which amplify rounding errors. The files of 7966dce are all in float32."""
+    return torch.float64 if is_isotropic(name) and release != THIRD else torch.float32
+
+
+def run_mixer(name, folder, dtype, resume):
+    """Train until step `SAVED_AT` and save, or resume from there; return the weights and the rounds at the end."""
+    from topokit_trainer.gossip import GossipMixer, OuterStep
+
+    _, _, topology, arguments, outer = MIXERS[name]
+    torch.manual_seed(0)
+    model = small_model().to(dtype)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
+    outer_step = None if outer is None else OuterStep(name.split(",")[0], **outer)
+    mixer = GossipMixer(model, topology, outer=outer_step, **arguments)
+    parts = {"model": model, "optimizer": optimizer, "mixer": mixer}
+    file = folder / f"{name}.{mixer.rank}.pt"
+    if resume:
+        for key, state in torch.load(file, weights_only=True).items():
+            parts[key].load_state_dict(state)
+    x, y = samples()
+    for step in range(SAVED_AT, STEPS + 2) if resume else range(SAVED_AT):
+        batch = slice(15 * mixer.rank + step % 3, 15 * mixer.rank + 15, 3)
+        optimizer.zero_grad()
+        nn.functional.cross_entropy(model(x[batch].to(dtype)), y[batch]).backward()
+        optimizer.step()
+        mixer.mix()
+    if not resume:
+        torch.save({key: part.state_dict() for key, part in parts.items()}, file)
+    return {"weights": weights_of(model), "rounds": mixer.rounds}
+
+
+def store_mixer(name, folder, dtype):
+    run_mixer(name, folder, dtype, resume=False)
+    result = run_mixer(name, folder, dtype, resume=True)
+    (folder / f"{name}.{os.environ['RANK']}.json").write_text(json.dumps(result))
+
+
+# Checkpoints and logs of `ElasticMixer`
+
+EXACT = {"lr": 1.0, "momentum": 0.5}
+TREES = {"topology": "tree-packing"}
+
+# name: first release, sites (the last one joins late), arguments of the mixer, arguments of its outer step.
+# The "exact" cases multiply by powers of two only, so that their logs replay on every processor.
+ELASTIC = {
+    "exact": (THIRD, "ab", {"every": 4}, EXACT),
+    "gossip-diloco": (THIRD, "abc", {"every": 4}, {}),
+    "under-way": (THIRD, "abc", {"every": 6}, OVERLAPPED),
+    "diloco": (THIRD, "abc", {"every": 4}, {"method": "diloco"}),
+    "gasloc": (THIRD, "abc", {"every": 4}, {"method": "gasloc"}),
+    "isotropic": (THIRD, "abc", {"every": 4}, {"method": "isotropic"}),
+    "exact,int4,under-way,trees": (FOURTH, "ab", TREES | {"every": 6, "compressor": "int:4"}, EXACT | OVERLAPPED),
+    "exact,sparse": (FOURTH, "ab", TREES | {"every": 4, "compressor": SPARSE}, {"method": "sparseloco"}),
+    "auto,int4,trees": (FOURTH, "abc", TREES | {"every": 4, "compressor": "int:4"}, {"method": "auto"}),
+}
+
+
+def processor():
+    """Return what decides how sums and products are rounded."""
+    return [platform.machine(), torch.backends.cpu.get_cpu_capability(), torch.__version__]
+
+
+def run_site(name, checkpoint=None, after_step=lambda mixer: None, **options):
+    """Pull a matrix towards the targets of each batch; return the weights, the rounds and the batches."""
+    from topokit_trainer.elastic import ElasticMixer
+    from topokit_trainer.gossip import OuterStep
+
+    _, _, arguments, outer = ELASTIC[name]
+    model = nn.Linear(4, 3, dtype=torch.float64)
+    for parameter in model.parameters():
+        nn.init.zeros_(parameter)
+    model.bias.requires_grad = False
+    targets = (torch.arange(40 * 12).square() % 17).double().view(40, 3, 4)
+    exact = name.startswith("exact")
+    optimizer = torch.optim.SGD([model.weight], lr=0.5 if exact else 0.1, momentum=0 if exact else 0.6)
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 1.0 if exact else 0.95)
+    options = {"topology": "one-peer-exponential"} | arguments | options
+    mixer = ElasticMixer(model, state=[optimizer, scheduler], outer=OuterStep(**outer), **options)
+    if checkpoint:
+        mixer.load_state_dict(torch.load(checkpoint, weights_only=True))
+    batches = []
+    with mixer:
+        for batch in mixer.batches(len(targets), 1, steps=STEPS):
+            model.weight.grad = model.weight.detach() - targets[batch[0]]
+            optimizer.step()
+            scheduler.step()
+            mixer.mix()
+            batches.append(batch)
+            after_step(mixer)
+    return {"weights": weights_of(model), "rounds": mixer.rounds, "batches": batches}
+
+
+def become_site(name):
+    """Turn this rank into a site of its own; return its name."""
+    del os.environ["WORLD_SIZE"]
+    return ELASTIC[name][1][int(os.environ.pop("RANK"))]
+
+
+def replay_site(name, folder):
+    """Run as `topokit replay` starts a site, but without a new interpreter."""
+    os.environ.update(TOPOKIT_SITE=become_site(name), TOPOKIT_REPLAY=str(folder))
+    return run_site(name)
+
+
+def store_site(name, folder, scratch, address):
+    sites = ELASTIC[name][1]
+    site = become_site(name)
+    invitation = scratch / f"{name}.invitation"
+
+    def after_step(mixer):
+        if site == "a" and mixer.step == 5:
+            invitation.touch()
+            time.sleep(3)  # for the last site to reach the lighthouse
+        if site == "a" and mixer.step == 13:
+            torch.save(mixer.state_dict(), folder / f"{name}.pt")
+
+    while site == sites[-1] and not invitation.exists():
+        time.sleep(0.05)
+    options = {"site": site, "lighthouse": address, "min_sites": len(sites) - 1, "log": folder / name}
+    result = run_site(name, after_step=after_step, **options)
+    (folder / f"{name}.{site}.json").write_text(json.dumps(result | {"processor": processor()}))
+    if site == "a":
+        resumed = {one: run_site(name, folder / f"{name}.pt", site=one) for one in ("a", "other")}
+        (folder / f"{name}.json").write_text(json.dumps(resumed))
+
+
+def free_port():
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return probe.getsockname()[1]
+
+
+if __name__ == "__main__":  # the script for `topokit replay`
+    run_site(sys.argv[1])

@@ -1,0 +1,1 @@
+"""Workers for `train` and `topokit train`."""

@@ -1,0 +1,157 @@
+"""The exact mean along trees against its equations, and streamed outer steps against whole ones."""
+
+from itertools import pairwise, product
+
+import numpy as np
+import pytest
+import torch
+
+from topokit.designer import design
+from topokit_trainer.common.parameters.layout import BLOCK, Layout, ParameterEntry
+from topokit_trainer.gossip import OuterStep
+from topokit_trainer.runner.algorithms import algorithm_for
+
+from support.cases.algorithms import case_of
+from support.gossip.workers import run_all
+from support.mixer.trees import (
+    average_rows,
+    by_equations,
+    gradients,
+    mix_plainly,
+    random_trees,
+    signs_in_rows_with_gaps,
+    start_and_finish,
+    streamed_and_whole,
+)
+from support.runner.workers import final_parameters
+
+WIDTH, TURNS = 200, 3
+
+
+def exact_total(nodes):
+    return sum(gradients(turn, nodes, WIDTH).mean(axis=0) for turn in range(TURNS))
+
+
+@pytest.mark.parametrize(("seed", "compressor"), list(enumerate(["int:4", "top-k:0.2", "sign", "bf16"])))
+def test_compressed_means_follow_their_equations(seed, compressor):
+    schedule = random_trees(7, 3, seed)
+    weights, _, _ = average_rows(schedule, compressor, TURNS, WIDTH)
+    np.testing.assert_allclose(weights[0], by_equations(schedule.trees, compressor, TURNS, WIDTH), atol=1e-12)
+
+
+@pytest.mark.parametrize("overlap", [0, 2, 15])
+@pytest.mark.parametrize("compressor", [None, "int:3", "rand-k:0.3", "qsgd:4", "top-k:0.5+sign", "low-rank:1"])
+def test_in_pieces_all_nodes_get_the_same_bits_and_nothing_is_lost(compressor, overlap):
+    schedule = random_trees(5, 2, overlap)
+    weights, errors, _ = average_rows(schedule, compressor, TURNS, WIDTH, overlap=overlap, small=True)
+    if not overlap:  # which adds the rounded difference of the steps since
+        assert (weights == weights[0]).all()
+    np.testing.assert_allclose(weights - errors.mean(axis=0), np.tile(exact_total(5), (5, 1)), atol=1e-12)
+
+
+@pytest.mark.parametrize("by_tensor", [False, True])
+def test_the_blocks_of_a_large_model_grow_with_the_number_of_trees(by_tensor):
+    width = 4096 * BLOCK
+    matrix = torch.empty(1024, 1024, device="meta")
+    entries = [
+        ParameterEntry(matrix, 0, slice(first, first + BLOCK), matrix, 1, BLOCK) for first in range(0, width, BLOCK)
+    ]
+    (whole,) = Layout(entries).fragments([width], 1, by_tensor)
+    for trees, count in ((1, 4096), (8, 512), (100, 256)):
+        edges = [(block.columns[0].start, block.columns[0].stop) for block in whole.blocks(by_tensor, trees)]
+        assert edges == list(pairwise(range(0, width + 1, width // count)))
+
+
+def test_every_edge_carries_its_share_once_in_each_direction():
+    _, _, sent = average_rows(random_trees(6, 4, 0), None, 1, WIDTH, small=True)
+    assert sent == pytest.approx(2 * (6 - 1) / 6 * 8 * WIDTH)
+
+
+@pytest.mark.parametrize("algorithm", ["diloco", "isoloco", "local-sgd"])
+def test_training_along_trees_equals_the_all_reduce(algorithm):
+    found = []
+    for schedule in (random_trees(4, 3, 1), design("complete", 4)):
+        plain = {} if algorithm == "local-sgd" else {"outer_compressor": "none"}
+        trainer = case_of(algorithm, schedule=schedule, perturb=0.0, **plain)
+        trainer.run()
+        found.append(final_parameters(trainer))
+    np.testing.assert_allclose(*found, atol=1e-9)
+    assert algorithm_for(design("tree-packing", 4)) == "local-sgd"
+
+
+STREAMED = [
+    (OuterStep("isoloco", fragments=2, overlap=2), True),
+    (OuterStep("gossip-isoloco"), False),
+    (OuterStep("isotropic"), True),
+    (OuterStep("gasloc", fragments=3, overlap=1), False),
+    (OuterStep(mix_momentum=True, overlap=2), False),
+    (OuterStep("diloco"), False),
+    ("isotropic", False, "identity"),  # through the replicas of CHOCO-SGD
+]
+
+
+@pytest.fixture(scope="module")
+def on_ranks():
+    calls = {
+        (nodes, overlap): (average_rows, random_trees(nodes, 3, nodes), "int:4", TURNS, WIDTH, True, overlap, True)
+        for nodes, overlap in ((4, 0), (4, 3), (12, 0))
+    }
+    calls["plain"] = mix_plainly, random_trees(4, 2, 0), WIDTH
+    calls |= {("start", every): (start_and_finish, random_trees(4, 2, 0), every, WIDTH) for every in (1, 2)}
+    calls |= {case: (streamed_and_whole, *case) for case in STREAMED}
+    calls |= {("gaps", *case): (signs_in_rows_with_gaps, *case) for case in product((0, 1), (None, 4))}
+    return run_all(4, calls)
+
+
+@pytest.mark.dist
+@pytest.mark.parametrize(("nodes", "overlap"), [(4, 0), (4, 3), (12, 0)])
+def test_ranks_get_what_virtual_nodes_get(on_ranks, nodes, overlap):
+    virtual = average_rows(random_trees(nodes, 3, nodes), "int:4", TURNS, WIDTH, False, overlap, True)
+    weights, errors, sent = zip(*on_ranks[nodes, overlap], strict=True)
+    np.testing.assert_allclose(np.concatenate(weights), virtual[0], atol=1e-12)
+    np.testing.assert_allclose(np.concatenate(errors), virtual[1], atol=1e-12)
+    assert sent == (virtual[2],) * 4
+
+
+@pytest.mark.dist
+def test_a_mixer_without_outer_steps_averages_along_its_trees(on_ranks):
+    sent, weights = zip(*on_ranks["plain"], strict=True)
+    assert (np.array(weights) == weights[0]).all()
+    np.testing.assert_allclose(weights[0], gradients(0, 4, WIDTH).mean(axis=0), atol=1e-6)
+    assert sum(sent) == 2 * 3 * 4 * 208  # up and down three edges; rows are padded to 64 bytes
+
+
+@pytest.mark.dist
+@pytest.mark.parametrize("case", STREAMED, ids=lambda case: getattr(case[0], "method", "replicas"))
+def test_many_blocks_and_a_resumption_give_the_result_of_one_block(on_ranks, case):
+    for streamed, whole in on_ranks[case]:
+        for name, values in whole.items():
+            np.testing.assert_allclose(streamed[name], values, atol=1e-9, err_msg=name)
+
+
+@pytest.mark.dist
+@pytest.mark.parametrize("overlap", [0, 1])
+def test_signs_resume_exactly_in_rows_with_gaps_between_parameters(on_ranks, overlap):
+    np.testing.assert_array_equal(on_ranks["gaps", overlap, 4], on_ranks["gaps", overlap, None])
+
+
+def test_a_node_with_nan_returns_to_its_last_outer_step():
+    trainer = case_of("diloco", steps=12, perturb=0.0, outer_overlap=0)
+    trainer.observers.append(lambda row: row["step"] == 0 and trainer.nodes.parameters[0][1].fill_(np.nan))
+    with pytest.warns(RuntimeWarning, match="node 1 had NaN or Inf parameters"):
+        final = trainer.run().final
+    assert np.isfinite(final_parameters(trainer)).all()
+    assert np.isfinite(final["loss"])
+
+
+@pytest.mark.dist
+@pytest.mark.parametrize("every", [1, 2])
+def test_start_and_finish_add_the_way_to_the_mean_of_the_start(on_ranks, every):
+    x = np.zeros((4, WIDTH))
+    for step in range(6):
+        if step % every == 0:
+            change = x.mean(axis=0) - x
+        if (step + 1) % every == 0:
+            x += change
+        x += gradients(step, 4, WIDTH)
+    np.testing.assert_allclose(on_ranks["start", every], x, atol=1e-12)

@@ -1,0 +1,91 @@
+"""Gossip of models with frozen, empty and quantized parameters, and with buffers that are views."""
+
+import pytest
+import torch
+
+from topokit.errors import InputError
+from topokit_trainer.gossip import gossip
+
+from support.gossip.odd_models import Odd, accelerated, begin, mixed, summed, told, unfrozen_apart
+from support.gossip.workers import run_all
+
+COMPRESSORS = ["top-k:0.1", "sign", "qsgd:16"]
+
+
+@pytest.fixture(scope="module")
+def found():
+    """What two ranks, started once, come to."""
+    calls = {
+        "begin": (begin,),
+        "summed": (summed,),
+        "accelerated": (accelerated,),
+        **{how: (told, how) for how in ("different", "alike", "own")},
+        "apart": (unfrozen_apart, False),
+        "alone": (unfrozen_apart, True),
+        **{compressor: (mixed, compressor) for compressor in COMPRESSORS},
+    }
+    return run_all(2, calls, loaded=["accelerate"])
+
+
+@pytest.mark.dist
+def test_all_ranks_begin_with_every_tensor_of_rank_0(found, monkeypatch):
+    (first, _), (second, beside) = found["begin"]
+    assert first == second
+    monkeypatch.setenv("RANK", "0")
+    assert first["permutation"] == Odd().permutation.tolist()
+    # Of what lies beside the buffers in the memory of rank 1, nothing has changed.
+    written = {0, *range(1, 9, 2), *range(9, 24, 3)}
+    assert beside == [float(place not in written) for place in range(24)]
+
+
+@pytest.mark.dist
+@pytest.mark.parametrize("compressor", COMPRESSORS)
+def test_compressed_rounds_leave_empty_parameters_out(found, compressor):
+    for before, after in found[compressor]:
+        assert after < 0.5 * before
+
+
+@pytest.mark.dist
+def test_buffers_that_are_left_out_are_named_where_they_differ(found):
+    (first,), second = found["different"]
+    assert "GossipMixer(model, ...) copies the buffers of rank 0 to all ranks" in first
+    assert second == []
+    assert found["alike"] == found["own"] == ([], [])
+
+
+@pytest.mark.dist
+def test_layers_that_ranks_unfreeze_in_different_steps_wait_for_the_last_of_them(found):
+    for said, before, after in found["apart"]:
+        assert any("(rank 1: 2; rank 0: 3)" in text for text in said)
+        assert after == found["apart"][0][2]
+        assert after != before
+    for said, _, _ in found["alone"]:
+        assert said[0].startswith("rank 1 has unfrozen a layer after 2 steps, and rank 0 trains without it")
+
+
+@pytest.mark.dist
+def test_steps_of_an_optimizer_that_accelerate_wraps_are_gossiped(found):
+    assert found["accelerated"] == (3, 3)
+
+
+def test_an_optimizer_without_hooks_is_refused():
+    class Bare(torch.optim.Optimizer):
+        def __init__(self):
+            pass
+
+    with pytest.raises(InputError, match="a Bare calls no hooks"), gossip(torch.nn.Linear(2, 2), Bare(), "ring"):
+        pass
+
+
+def test_sparse_buffers_are_refused():
+    from topokit_trainer.common.parameters.rows import writable
+
+    with pytest.raises(InputError, match=r"sparse buffer or frozen parameter, of shape \(3, 3\)"):
+        writable(torch.eye(3).to_sparse())
+
+
+@pytest.mark.dist
+def test_sums_of_views_leave_their_neighbours_alone(found):
+    for memory, view in found["summed"]:
+        assert view == [2.0, 2.0, 2.0]
+        assert memory == [2.0, 1.0] * 3

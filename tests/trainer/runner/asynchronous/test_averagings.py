@@ -1,0 +1,177 @@
+"""Averagings of several nodes in one process: nothing is lost, the ratio is met, nobody waits for ever."""
+
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+import networkx as nx
+import numpy as np
+import pytest
+import torch
+import torch.distributed as dist
+
+from topokit_trainer.runner.algorithms.pairwise.dynamics import Dynamics
+from topokit_trainer.runner.asynchronous import gossip as module
+from topokit_trainer.runner.asynchronous.gossip import Gossip
+from topokit_trainer.runner.asynchronous.state import NodeState
+from topokit_trainer.runner.ranks.liveness import Peers
+
+from support.oracles.second_moments import Lifted
+from support.runner.async_workers import eventually
+
+ACID = Dynamics(0.3, 0.5, 1.0)
+RING = nx.cycle_graph(4)
+
+
+def rates_of(graph, rate=1.0):
+    """Give each edge its rate: the mean of what its ends would spend on it."""
+    return {(i, j): rate * (1 / graph.degree(i) + 1 / graph.degree(j)) / 2 for i, j in graph.edges}
+
+
+class Node:
+    """One node with everything that it needs to gossip."""
+
+    def __init__(self, rank, graph, store, rate, dynamics, late, columns):
+        self.peers = Peers(rank, len(graph), store, timeout=20.0)
+        self.start = torch.from_numpy(np.random.default_rng([3, rank]).normal(size=columns))
+        self.state = NodeState([self.start], dynamics)
+        near = {i + j - rank: each for (i, j), each in rates_of(graph, rate).items() if rank in (i, j)}
+        self.rate = sum(near.values())
+        self.gossip = Gossip(self.peers, self.state, near, np.random.default_rng([7, rank]), late)
+
+    def learn(self, gradients, pace):
+        """Take random steps, each followed by credit; give their sum."""
+        steps, draw = torch.zeros_like(self.start), np.random.default_rng([5, self.peers.rank])
+        for _ in range(gradients):
+            time.sleep(pace)
+            step = torch.from_numpy(draw.normal(size=len(steps)))
+            self.state.step(lambda x, step=step: x[0].add_(step))
+            self.state.took(pace)
+            self.gossip.credit(1.0 if self.gossip.late else self.rate)
+            steps += step
+        return steps
+
+
+@contextmanager
+def nodes_of(graph, rate=1.0, dynamics=ACID, late=False, columns=20):
+    """Nodes that average; at the end they are asked whether anything went wrong."""
+    store = dist.HashStore()
+    with ThreadPoolExecutor(len(graph)) as pool:
+        nodes = list(pool.map(lambda rank: Node(rank, graph, store, rate, dynamics, late, columns), graph))
+        for node in nodes:
+            node.gossip.start()
+        try:
+            yield nodes
+        finally:
+            for stop in [node.gossip.stop for node in nodes] + [node.peers.close for node in nodes]:
+                stop()
+    assert [node.gossip.error for node in nodes] == [None] * len(nodes)
+
+
+def train(graph, gradients, pace, slow=None, **options):
+    """Gossip while all take gradients; check that nothing is lost, and give averagings for each gradient."""
+    with nodes_of(graph, **options) as nodes, ThreadPoolExecutor(len(nodes)) as pool:
+        counts = [gradients // 10 if rank == slow else gradients for rank in graph]
+        paces = [10 * pace if rank == slow else pace for rank in graph]
+        steps = sum(pool.map(Node.learn, nodes, counts, paces))
+        for node in nodes:
+            node.gossip.stop()
+        pairs = [node.state.pair() for node in nodes]
+    total = sum(x[0] + (tilde or x)[0] for x, tilde in pairs)
+    assert (total - 2 * steps - 2 * sum(node.start for node in nodes)).abs().max() < 1e-11
+    assert np.ptp([x[0].numpy() for x, _ in pairs], axis=0).max() > 1e-6, "gradients keep nodes apart"
+    return np.array([node.gossip.averagings for node in nodes]) / counts
+
+
+@pytest.mark.parametrize("graph", [RING, nx.star_graph(3), nx.complete_graph(2)], ids=["ring", "star", "pair"])
+def test_nothing_is_lost_and_all_take_part(graph):
+    assert train(graph, 40, 0.02).min() > 0.1
+
+
+def test_a_slow_node_stays_a_partner():
+    assert train(RING, 60, 0.01, slow=3)[3] > 0.5
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(5))
+def test_no_deadlock_whatever_the_graph(seed):
+    graph = nx.gnp_random_graph(8, 0.35, seed=seed)
+    graph.add_edges_from((i, i + 1) for i in range(7))
+    train(graph, 300, 0.002, rate=2.0, late=bool(seed % 2))
+
+
+@pytest.fixture
+def pair():
+    with nodes_of(nx.complete_graph(2), dynamics=Dynamics()) as nodes:
+        yield nodes
+
+
+def test_one_averaging_is_lent_and_credits_expire(pair):
+    asking, asked = (node.gossip for node in pair)
+    asking.credit(2.0)
+    eventually(lambda: asked.averagings == 1)
+    time.sleep(0.2)
+    assert (asking.averagings, asked.averagings) == (1, 1), "the second one was refused"
+    asked.credit(1.0)
+    eventually(lambda: asked.averagings == 2)
+    for _ in range(100):
+        asking.credit(1.0)
+    assert asking._credit <= 4.0
+
+
+def test_a_neighbour_that_does_not_answer_costs_nothing_but_time(pair, monkeypatch):
+    monkeypatch.setattr(module, "ANSWER", 0.1)
+    monkeypatch.setattr(module, "AVOIDED", 0.1)
+    asking, other = pair
+    engage, other.gossip._answer = other.gossip._answer, lambda connection: connection.close()
+    asking.gossip.credit(1.0)
+    eventually(lambda: asking.gossip._avoided)
+    assert (asking.gossip.averagings, asking.gossip._credit) == (0, 1.0)
+    assert torch.equal(asking.state.snapshot()[0], asking.start)
+    other.gossip._answer = engage
+    eventually(lambda: asking.gossip.averagings == 1)
+
+
+def test_the_state_of_another_node_is_taken_over(pair):
+    one, other = pair
+    one.gossip.fetch_from(1)
+    assert torch.equal(one.state.snapshot()[0], other.start)
+    other.peers.listener.close()
+    with pytest.raises(OSError):  # noqa: PT011 (the system's words)
+        one.gossip.fetch_from(1)
+
+
+def test_an_error_in_a_thread_can_be_seen(pair):
+    gossip, pair[0].gossip.state = pair[0].gossip, None
+    gossip.credit(1.0)
+    eventually(lambda: gossip.error is not None)
+    assert isinstance(gossip.error, AttributeError)
+    gossip.error = None
+
+
+@pytest.mark.slow
+@pytest.mark.timed
+def test_real_nodes_agree_as_fast_as_with_poisson_clocks():
+    """On a ring of 8, with one averaging for each node and unit of time in the mean, from random starting points."""
+    pace, units, graph, rates = 0.08, 160, nx.cycle_graph(8), {}
+    draw = np.random.default_rng(1)
+    for dynamics in (Dynamics(0.289281, 0.5, 0.987669), Dynamics()):
+        with nodes_of(graph, dynamics=dynamics, columns=200) as nodes:
+            distances, begun = [], time.monotonic()
+            for node in nodes:
+                node.state.unit = pace
+            for unit in range(1, units + 1):
+                time.sleep(max(begun + unit * pace - time.monotonic(), 0.0))
+                x = torch.stack([node.state.snapshot()[0] for node in nodes])
+                distances.append(float((x - x.mean(0)).square().sum()))
+                for node in nodes:
+                    node.gossip.credit(float(draw.poisson(node.rate)))
+            ratio = sum(node.gossip.averagings for node in nodes) / (8 * units)
+        if ratio < 0.85:
+            pytest.skip("the machine is too busy: gradients outrun their averagings")
+        edges = rates_of(graph, ratio)
+        exact = Lifted(8, list(edges), list(edges.values()), dynamics.eta, dynamics.alpha, dynamics.alpha_tilde).rate
+        rates[dynamics] = -np.polyfit(np.arange(4, units), np.log(distances[4:]), 1)[0]
+        assert 0.75 * exact < rates[dynamics] < 1.35 * exact
+    accelerated, plain = rates.values()
+    assert accelerated > plain

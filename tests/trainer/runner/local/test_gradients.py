@@ -1,0 +1,254 @@
+"""Gradients of many nodes: together, one after the other, and of separate models."""
+
+import copy
+from functools import partial
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.nn.functional import cross_entropy
+from torch.utils.checkpoint import checkpoint
+
+from topokit.designer import design
+from topokit.errors import InputError
+from topokit_trainer import Trainer
+from topokit_trainer.runner.local.gradients import LoopGradients, VmapGradients, _measure, choose_engine
+from topokit_trainer.runner.local.models import cnn, mlp
+from topokit_trainer.runner.local.stacks import NodeStacks, model_traits
+
+from support.cases.problems import CLASSES, FEATURES, batch_norm, blobs, dropout, image_blobs, linear, settings
+from support.runner.baseline import Branching
+from support.runner.workers import final_parameters
+
+ROWS = 3
+
+
+class Partial(nn.Module):
+    """A frozen layer, a parameter that the loss does not depend on, and a buffer."""
+
+    def __init__(self):
+        super().__init__()
+        self.first = nn.Linear(FEATURES, 6)
+        self.first.weight.requires_grad_(False)
+        self.second = nn.Linear(6, CLASSES)
+        self.unused = nn.Parameter(torch.ones(4))
+        self.register_buffer("scale", torch.tensor(0.5))
+
+    def forward(self, x):
+        return self.second(torch.relu(self.first(x))) * self.scale
+
+
+class InList(nn.Module):
+    """Takes its parameter from a plain list, where torch.func does not look for it."""
+
+    def __init__(self):
+        super().__init__()
+        self.weight = nn.Parameter(torch.randn(FEATURES, CLASSES))
+        self.weights = [self.weight]
+
+    def forward(self, x):
+        return x @ self.weights[0]
+
+
+class Tied(nn.Module):
+    """One matrix used twice, under two names."""
+
+    def __init__(self):
+        super().__init__()
+        self.inner, self.outer = nn.Linear(FEATURES, FEATURES, bias=False), nn.Linear(FEATURES, FEATURES)
+        self.outer.weight = self.inner.weight
+
+    def forward(self, x):
+        return self.outer(torch.tanh(self.inner(x)))
+
+
+class Recurrent(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.cells = nn.GRU(FEATURES, 4, batch_first=True)
+        self.out = nn.Linear(4, CLASSES)
+
+    def forward(self, x):
+        return self.out(self.cells(x.unsqueeze(1).expand(-1, 3, -1))[0][:, -1])
+
+
+class Recomputed(nn.Module):
+    """Uses a layer twice, and computes both again for the backward pass, in which its gradient comes in two parts."""
+
+    def __init__(self):
+        super().__init__()
+        self.first, self.twice = nn.Linear(FEATURES, CLASSES), nn.Linear(CLASSES, CLASSES)
+
+    def forward(self, x):
+        x = checkpoint(self.twice, self.first(x), use_reentrant=True)
+        return checkpoint(self.twice, x, use_reentrant=True)
+
+
+MODELS = {
+    "mlp": (lambda: mlp((FEATURES,), CLASSES, hidden=7), (FEATURES,)),
+    "cnn": (lambda: cnn((1, 8, 8), CLASSES, width=4), (1, 8, 8)),
+    "partial": (Partial, (FEATURES,)),
+}
+
+
+def problem(make, shape=(FEATURES,), rows=ROWS, dtype=torch.float64):
+    """Stacks of unlike rows, and a batch for each of them."""
+    torch.manual_seed(1)
+    model = make().to(dtype)
+    stacks = NodeStacks(model, rows, [[name for name, p in model.named_parameters() if p.requires_grad]])
+    for stack in stacks.stacks:
+        stack.data.add_(0.1 * torch.randn_like(stack))
+    batch = torch.randn((rows, 6, *shape), dtype=dtype), torch.randint(CLASSES, (rows, 6))
+    return stacks, batch
+
+
+def separate_models(stacks):
+    models = []
+    for row in range(stacks.rows):
+        model = copy.deepcopy(stacks.template)
+        for name, view in stacks.views(stacks.stacks).items():
+            dict(model.named_parameters())[name].data.copy_(view[row])
+        models.append(model)
+    return models
+
+
+def choose(wanted, stacks, batch, loss=cross_entropy, **options):
+    traits = model_traits(stacks.template, batch[0][0])
+    return choose_engine(wanted, stacks, loss, traits, batch, lambda row, step: 0, **options)
+
+
+@pytest.mark.parametrize(
+    ("make", "shape", "engine"),
+    [(*case, engine) for case in MODELS.values() for engine in (LoopGradients, VmapGradients)]
+    + [(make, (FEATURES,), LoopGradients) for make in (Recomputed, Tied, InList, Recurrent)],
+)
+def test_gradients_are_those_of_separate_models(make, shape, engine):
+    stacks, (x, y) = problem(make, shape)
+    stacks.gradients[0].fill_(7.0)  # what was there before does not matter
+    losses = engine(stacks, cross_entropy)(x, y, 0)
+    for row, model in enumerate(separate_models(stacks)):
+        loss = cross_entropy(model(x[row]), y[row])
+        loss.backward()
+        assert losses[row].item() == pytest.approx(loss.item(), abs=1e-12)
+        for parameter, view in stacks.views(stacks.gradients).items():
+            expected = dict(model.named_parameters())[parameter].grad
+            expected = torch.zeros_like(view[row]) if expected is None else expected
+            assert (view[row] - expected).abs().max() < 1e-12
+    assert not losses.requires_grad
+    assert all(p.grad is None for p in stacks.template.parameters())
+
+
+@pytest.mark.parametrize("name", MODELS)
+def test_whole_runs_agree(name):
+    make, shape = MODELS[name]
+    data = blobs() if shape == (FEATURES,) else image_blobs()
+    finals = []
+    for gradients in ("vmap", "loop"):
+        config = settings(steps=10, gradients=gradients, momentum=0.9, weight_decay=0.01, clip=0.5)
+        trainer = Trainer(design("ring", 4), config, model=make, data=data)
+        frozen = {n: p.clone() for n, p in trainer.nodes.stacks.template.named_parameters() if not p.requires_grad}
+        result = trainer.run()
+        finals.append(final_parameters(trainer))
+        assert result.engine == f"{gradients} (asked for)"
+        for n, before in frozen.items():
+            assert torch.equal(dict(result.model.named_parameters())[n], before)
+    assert np.abs(finals[0] - finals[0][0]).max() > 1e-4
+    assert np.abs(finals[0] - finals[1]).max() < 1e-12
+
+
+# The choice
+
+
+def test_auto_takes_the_faster_and_says_so(monkeypatch):
+    stacks, batch = problem(*MODELS["mlp"])
+    before = stacks.stacks[0].detach().clone()
+    monkeypatch.setattr("topokit_trainer.runner.local.gradients._measure", _measure)  # which other tests do without
+    assert choose("auto", stacks, batch)[1].startswith("measured: vmap ")
+    for faster in ("vmap", "loop"):
+        seconds = {"vmap": 0.002, "loop": 0.002} | {faster: 0.001}
+        monkeypatch.setattr("topokit_trainer.runner.local.gradients._measure", lambda *_, given=seconds: given)
+        engine, why = choose("auto", stacks, batch)
+        assert engine.name == faster
+        assert why == f"measured: vmap {1e3 * seconds['vmap']} ms, loop {1e3 * seconds['loop']} ms per step"
+    assert torch.equal(before, stacks.stacks[0])
+    assert not stacks.gradients[0].any()
+
+
+def test_a_single_node_is_looped():
+    stacks, batch = problem(*MODELS["mlp"], rows=1)
+    engine, why = choose("auto", stacks, batch)
+    assert (engine.name, why) == ("loop", "one node on this rank")
+    assert choose("vmap", stacks, batch)[0].name == "vmap"
+
+
+def loss_of_a_number(outputs, targets):
+    return cross_entropy(outputs, targets) * (1.0 if outputs.sum().item() > 0 else 2.0)
+
+
+@pytest.mark.parametrize(
+    ("make", "loss", "reason"),
+    [
+        (dropout, cross_entropy, "the model's forward pass draws random numbers"),
+        (batch_norm, cross_entropy, r"the model's forward pass changes the buffer 1\.running_mean"),
+        (Branching, cross_entropy, "vmap does not support the model"),
+        (Recurrent, cross_entropy, "vmap does not support the model"),
+        (linear, loss_of_a_number, "vmap does not support the model"),
+        (InList, cross_entropy, "vmap computes different gradients than the plain model"),
+    ],
+)
+def test_what_vmap_cannot_carry_is_looped_or_refused_with_a_reason(make, loss, reason):
+    stacks, batch = problem(make)
+    engine, why = choose("auto", stacks, batch, loss)
+    assert engine.name == "loop"
+    with pytest.raises(InputError, match=f"--gradients vmap does not work with this model: {reason}"):
+        choose("vmap", stacks, batch, loss)
+    assert why.startswith(reason.replace("\\", ""))
+    assert choose("loop", stacks, batch, loss)[1] == "asked for"
+
+
+def test_an_optimizer_with_closures_is_looped():
+    stacks, batch = problem(*MODELS["mlp"])
+    engine, why = choose("auto", stacks, batch, closures=True)
+    assert (engine.name, why) == ("loop", "the optimizer evaluates the loss itself, node by node")
+    with pytest.raises(InputError, match="the optimizer evaluates the loss itself"):
+        choose("vmap", stacks, batch, closures=True)
+
+
+# Models with a state or with random numbers of their own
+
+
+def test_dropout_differs_between_nodes_and_steps():
+    trainer = Trainer(design("ring", 4), settings(), model=dropout, data=blobs())
+    inputs = torch.ones(4, 4, FEATURES, dtype=torch.float64)
+    targets = torch.zeros(4, 4, dtype=torch.int64)
+    losses = torch.stack([trainer.nodes.engine(inputs, targets, step) for step in range(3)])
+    assert losses.unique().numel() == 12
+    torch.manual_seed(5)
+    state = torch.get_rng_state()
+    trainer.nodes.engine(inputs, targets, 0)
+    assert torch.equal(torch.get_rng_state(), state)
+
+
+@pytest.mark.parametrize("mode", ["train", "eval"])
+def test_the_mode_in_which_a_model_is_made_does_not_matter(mode):
+    made = dropout if mode == "train" else lambda: dropout().eval()
+    trainer = Trainer(design("ring", 4), settings(steps=3), model=made, data=blobs())
+    assert all(module.training for module in trainer.nodes.stacks.template.modules())
+    usual = Trainer(design("ring", 4), settings(steps=3), model=dropout, data=blobs())
+    trainer.run()
+    usual.run()
+    assert np.array_equal(final_parameters(trainer), final_parameters(usual))
+
+
+@pytest.mark.parametrize("backend", ["eager", pytest.param("inductor", marks=pytest.mark.slow)])
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of the compiler's own imports
+def test_compiled_gradients_train_as_the_loop_does(backend, monkeypatch):
+    monkeypatch.setattr(torch, "compile", partial(torch.compile, backend=backend))
+    found = []
+    for engine in ("loop", "compiled"):
+        trainer = Trainer(design("ring", ROWS), settings(steps=4, gradients=engine), model=Partial, data=blobs())
+        trainer.run()
+        assert trainer.nodes.engine.name == engine
+        found.append(final_parameters(trainer))
+    np.testing.assert_allclose(*found, atol=1e-12)

@@ -1,0 +1,229 @@
+"""Any torch optimizer: every node gets what an optimizer of its own would give it."""
+
+import copy
+
+import numpy as np
+import pytest
+import torch
+from torch import nn, optim
+from torch.nn.functional import cross_entropy
+from torch.optim import lr_scheduler
+
+from topokit.designer import design
+from topokit.errors import InputError
+from topokit_trainer import Trainer
+from topokit_trainer.runner.local.optimizers import PerNodeOptimizer, StackedOptimizer, group_names, is_elementwise
+from topokit_trainer.runner.local.stacks import NodeStacks
+
+from support.cases.problems import CLASSES, FEATURES, blobs, settings
+from support.runner.workers import final_parameters
+
+NODES, STEPS = 4, 5
+
+
+def model():
+    return nn.Sequential(nn.Linear(FEATURES, 6), nn.Tanh(), nn.Linear(6, CLASSES))
+
+
+def without_biases():
+    return nn.Sequential(nn.Linear(FEATURES, 6, bias=False), nn.Tanh(), nn.Linear(6, CLASSES, bias=False))
+
+
+class RowCoupled(optim.Optimizer):
+    """SGD by the norm of a whole parameter (LARS without its details)."""
+
+    def __init__(self, params):
+        super().__init__(params, {"lr": 0.1})
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        for group in self.param_groups:
+            for p in group["params"]:
+                p.add_(p.grad / p.grad.norm(), alpha=-group["lr"])
+
+
+def decay_but_biases(m):
+    weights = [p for p in m.parameters() if p.ndim > 1]
+    biases = [p for p in m.parameters() if p.ndim == 1]
+    groups = [{"params": weights, "weight_decay": 0.1}, {"params": biases, "weight_decay": 0.0, "lr": 0.02}]
+    return optim.AdamW(groups, lr=0.01)
+
+
+ELEMENTWISE = {
+    "sgd": lambda m: optim.SGD(m.parameters(), lr=0.1),
+    "momentum": lambda m: optim.SGD(m.parameters(), lr=0.1, momentum=0.9, dampening=0.1, weight_decay=0.01),
+    "nesterov": lambda m: optim.SGD(m.parameters(), lr=0.1, momentum=0.9, nesterov=True),
+    "adam": lambda m: optim.Adam(m.parameters(), lr=0.01),
+    "adamw": lambda m: optim.AdamW(m.parameters(), lr=0.01, weight_decay=0.1),
+    "rmsprop": lambda m: optim.RMSprop(m.parameters(), lr=0.01, momentum=0.5, centered=True),
+    "groups": decay_but_biases,
+    "named": lambda m: optim.SGD(m.named_parameters(), lr=0.1, momentum=0.9),
+    "not foreach": lambda m: optim.Adam(m.parameters(), lr=0.01, foreach=False),
+}
+PER_NODE = {
+    "adagrad": lambda m: optim.Adagrad(m.parameters(), lr=0.1),  # makes its state when it is made
+    "coupled": lambda m: RowCoupled(m.parameters()),
+    "lbfgs": lambda m: optim.LBFGS(m.parameters(), lr=0.1, max_iter=4),
+}
+if hasattr(optim, "Adafactor"):
+    PER_NODE["adafactor"] = lambda m: optim.Adafactor(m.parameters(), lr=0.05)
+if hasattr(optim, "Muon"):
+    PER_NODE["muon"] = lambda m: optim.Muon(m.parameters(), lr=0.01)
+ALL = ELEMENTWISE | PER_NODE
+# Relative. Differences of gradients, by which LBFGS divides, enlarge rounding errors; Muon computes in bfloat16.
+TOLERANCE = {"lbfgs": 1e-5, "muon": 1e-3}
+
+
+@pytest.mark.parametrize("name", ["sgd", "momentum", "adam", "coupled", "lbfgs"])
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
+def test_the_trial_for_elementwise_optimizers_takes_any_type_and_changes_nothing(name, dtype):
+    template = model().to(dtype)
+    stacks = NodeStacks(template, 1, group_names(template, ALL[name](template)))
+    before, state = stacks.stacks[0].detach().clone(), torch.get_rng_state()
+    assert is_elementwise(stacks, ALL[name]) is (name in ELEMENTWISE)
+    assert torch.equal(stacks.stacks[0].detach(), before)
+    assert torch.equal(torch.get_rng_state(), state)
+
+
+def by_hand(trainer, factory, start, scheduler=None):
+    """Separate models with separate optimizers, mixed by a product with W."""
+    models = [copy.deepcopy(trainer.nodes.stacks.template) for _ in range(NODES)]
+    order = [slot.name for slot in trainer.nodes.stacks.slots]
+
+    def tensors(m):
+        return [dict(m.named_parameters())[name] for name in order]
+
+    def write(m, values):
+        for p, part in zip(tensors(m), values.split([p.numel() for p in tensors(m)]), strict=True):
+            p.data.copy_(part.view(p.shape))
+
+    for m, values in zip(models, torch.from_numpy(start), strict=True):
+        write(m, values)
+    optimizers = [factory(m) for m in models]
+    schedulers = [scheduler(o) for o in optimizers] if scheduler else []
+    W = torch.from_numpy(trainer.schedule.round(0).to_dense())
+    clip = trainer.config.clip
+    for step in range(trainer.config.steps):
+        inputs, targets = trainer.nodes.batches(step)
+        for m, o, x, y in zip(models, optimizers, inputs, targets, strict=True):
+
+            def closure(m=m, o=o, x=x, y=y):
+                o.zero_grad()
+                loss = cross_entropy(m(x), y)
+                loss.backward()
+                if clip:
+                    nn.utils.clip_grad_norm_(m.parameters(), clip)
+                return loss
+
+            if not isinstance(o, optim.LBFGS):
+                closure()
+                o.step()
+            else:
+                o.step(closure)
+        for s in schedulers:
+            s.step()
+        X = W @ torch.stack([torch.cat([p.detach().ravel() for p in tensors(m)]) for m in models])
+        for m, values in zip(models, X, strict=True):
+            write(m, values)
+    return X.numpy()
+
+
+@pytest.mark.parametrize(
+    ("name", "clip"),
+    [*((name, None) for name in ALL), ("momentum", 0.3), ("adagrad", 0.3), ("lbfgs", 0.3)],
+)
+def test_runs_are_those_of_separate_models(name, clip):
+    config = settings(steps=STEPS, perturb=0.1, clip=clip)
+    make = without_biases if name == "muon" else model
+    trainer = Trainer(design("ring", NODES), config, model=make, data=blobs(), optimizer=ALL[name])
+    assert isinstance(trainer.nodes.optimizer, StackedOptimizer if name in ELEMENTWISE else PerNodeOptimizer)
+    start = final_parameters(trainer).copy()
+    result = trainer.run()
+    found = final_parameters(trainer)
+    assert np.abs(found - start).max() > 1e-3
+    expected = by_hand(trainer, ALL[name], start)
+    assert np.abs(found - expected).max() < TOLERANCE.get(name, 1e-12) * max(1.0, np.abs(expected).max())
+    assert result.final["train_loss"] > 0
+
+
+def test_parameters_outside_the_optimizer_stay_as_they_are():
+    config = settings(steps=STEPS)
+    trainer = Trainer(
+        design("ring", NODES), config, model=model, data=blobs(), optimizer=lambda m: optim.SGD(m[2].parameters(), 0.1)
+    )
+    assert [slot.name for slot in trainer.nodes.stacks.slots] == ["2.weight", "2.bias"]
+    before = trainer.nodes.stacks.template[0].weight.detach().clone()
+    result = trainer.run()
+    assert torch.equal(result.model[0].weight, before)
+    assert result.final["bytes_sent_per_node"] == 2 * STEPS * 8 * (6 * CLASSES + CLASSES)
+
+
+class Replacing(RowCoupled):
+    """SGD that gives every parameter new memory."""
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        for group in self.param_groups:
+            for p in group["params"]:
+                p.data = p - group["lr"] * p.grad
+
+
+def test_optimizers_that_cannot_be_used_are_refused():
+    other = model()
+    for factory, words in (
+        (lambda m: Replacing(m.parameters()), "Replacing replaces the parameters' storage"),
+        (lambda m: optim.SGD(other.parameters(), 0.1), "parameters that are not the model's; build it from the model"),
+    ):
+        with pytest.raises(InputError, match=words):
+            Trainer(design("ring", NODES), settings(), model=model, data=blobs(), optimizer=factory)
+
+
+# Learning-rate schedules
+
+
+SCHEDULES = {
+    "cosine": lambda o: lr_scheduler.CosineAnnealingLR(o, T_max=STEPS),
+    "step": lambda o: lr_scheduler.StepLR(o, step_size=2, gamma=0.5),
+    "one cycle": lambda o: lr_scheduler.OneCycleLR(o, max_lr=0.5, total_steps=STEPS + 1, cycle_momentum=False),
+    "warm-up": lambda o: lr_scheduler.SequentialLR(
+        o, [lr_scheduler.LinearLR(o, 0.1, total_iters=2), lr_scheduler.ConstantLR(o, 1.0)], milestones=[2]
+    ),
+}
+
+
+@pytest.mark.parametrize(
+    ("name", "optimizer"),
+    [("cosine", "momentum"), ("step", "adagrad"), ("one cycle", "groups"), ("warm-up", "groups"), ("warm-up", "lbfgs")],
+)
+def test_learning_rate_schedules(name, optimizer):
+    config = settings(steps=STEPS, eval_every=1)
+    parts = {"optimizer": ALL[optimizer], "scheduler": SCHEDULES[name]}
+    trainer = Trainer(design("ring", NODES), config, model=model, data=blobs(), **parts)
+    start = final_parameters(trainer).copy()
+    metrics = trainer.run().metrics
+    alone = ALL[optimizer](model())
+    scheduler = SCHEDULES[name](alone)
+    rates = [alone.param_groups[0]["lr"]]
+    for _ in range(STEPS):
+        alone.step(lambda: torch.zeros(()))
+        scheduler.step()
+        rates.append(alone.param_groups[0]["lr"])
+    assert [row["lr"] for row in metrics] == pytest.approx(rates, rel=1e-12)
+    expected = by_hand(trainer, ALL[optimizer], start, SCHEDULES[name])
+    difference = np.abs(final_parameters(trainer) - expected).max()
+    assert difference < TOLERANCE.get(optimizer, 1e-12) * max(1.0, np.abs(expected).max())
+
+
+def test_schedules_of_the_configuration():
+    cosine, falls = (1 + np.cos(np.pi * np.arange(21) / 20)) / 2, [1.0] * 10 + [0.1] * 5 + [0.01] * 6
+    for name, shape in (("constant", [1.0] * 21), ("cosine", cosine), ("step", falls)):
+        config = settings(steps=20, lr=0.3, lr_schedule=name, eval_every=1)
+        metrics = Trainer(design("complete", 2), config, model=model, data=blobs()).run().metrics
+        assert [row["lr"] for row in metrics] == pytest.approx([0.3 * factor for factor in shape], abs=1e-12)
+
+
+def test_a_schedule_that_wants_a_measured_value_is_refused():
+    parts = {"model": model, "data": blobs(), "scheduler": lr_scheduler.ReduceLROnPlateau}
+    for optimizer in ("sgd", "lbfgs"):
+        with pytest.raises(InputError, match=r"ReduceLROnPlateau needs a value \(metrics\) at every step"):
+            Trainer(design("ring", NODES), settings(), optimizer=ALL[optimizer], **parts)

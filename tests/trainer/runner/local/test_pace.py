@@ -1,0 +1,96 @@
+"""Stragglers on purpose: how much time is lost, how, and where that means something."""
+
+import time
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from topokit.designer import design
+from topokit.errors import InputError
+from topokit_trainer import TrainConfig, Trainer
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.runner.local import pace as paces
+from topokit_trainer.runner.local.pace import Pace, pace_of
+
+from support.processes.ranks import run_ranks
+from support.runner.async_workers import Drowsy
+from support.runner.workers import train_all
+
+RUN = {"steps": 8, "eval_every": 8, "batch_size": 8, "checkpoint_every": 0, "device": "cpu"}
+
+
+@pytest.mark.parametrize("by", ["sleep", "burn"])
+def test_a_gradient_takes_as_much_longer_as_asked_for(by):
+    for _ in range(5):  # a busy machine adds to it
+        wall, busy = time.perf_counter(), time.process_time()
+        with Pace(0.25, by):
+            time.sleep(0.05)
+        wall, busy = time.perf_counter() - wall, time.process_time() - busy
+        assert wall >= 0.2
+        if wall < 0.4 and (busy > 0.01 if by == "burn" else busy < 0.01):
+            return
+    raise AssertionError(f"{wall:.3f} s, of which {busy:.3f} s computing")
+
+
+def test_work_that_a_gpu_still_does_counts(monkeypatch):
+    monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
+    stream = SimpleNamespace(synchronize=lambda: time.sleep(0.05))
+    monkeypatch.setattr(torch.cuda, "current_stream", lambda: stream)
+    before = time.perf_counter()
+    with Pace(0.25, "sleep"):
+        pass  # a kernel is started, and runs for 50 ms
+    assert time.perf_counter() - before >= 0.05 + 0.2  # what ran before it does not count
+
+
+def test_a_stop_within_a_gradient_is_not_stretched(monkeypatch):
+    times, waits = iter([0, 0.01, 1, 4]), []
+    monkeypatch.setattr(paces, "seconds_when_done", lambda: next(times))
+    monkeypatch.setattr(paces, "time", SimpleNamespace(perf_counter=lambda: 0, sleep=waits.append))
+    pace = Pace(0.1)
+    for _ in range(2):
+        with pace:
+            pass
+    assert waits == pytest.approx([0.1, 4 + 9 * 0.1])
+
+
+def test_an_error_is_not_paced():
+    def fail():
+        time.sleep(0.01)
+        raise ValueError("out of order")
+
+    before = time.perf_counter()
+    with pytest.raises(ValueError, match="out of order"), Pace(0.001, "sleep"):
+        fail()
+    assert time.perf_counter() - before < 1
+
+
+def test_nodes_that_share_a_rank_take_what_they_would_one_after_the_other():
+    config = TrainConfig(speeds="1,0:0.1")
+    assert pace_of(config, 4, World(rank=0, size=4)).speed == pytest.approx(0.1)
+    assert pace_of(config, 4, World(rank=0, size=2)).speed == pytest.approx(2 / 11)
+    assert pace_of(config, 4, World(rank=1, size=2)).speed == 1
+
+
+@pytest.mark.parametrize(
+    ("speeds", "message"),
+    [("1,2:3", "a node of speed 3, but real ranks can only be slowed down"), ("1,4:0.1", "names node 4")],
+)
+def test_speeds_that_cannot_be_had(speeds, message):
+    with pytest.raises(InputError, match=message):
+        pace_of(TrainConfig(speeds=speeds), 4, World(size=4))
+
+
+def test_one_process_takes_the_steps_of_its_nodes_together():
+    with pytest.raises(InputError, match="--speeds has no effect on dsgd in one process"):
+        Trainer(design("ring", 4), TrainConfig(speeds="1,0:0.1", **RUN))
+    Trainer(design("pairwise", 4), TrainConfig(algorithm="async-gossip", speeds="1,0:0.1", **RUN), World())
+
+
+@pytest.mark.dist
+def test_rounds_wait_for_the_straggler():
+    # The second rank takes 110 ms a step: 10 for a node of speed 1 and 100 for one of 0.1, or 10 at a speed of 0.09.
+    runs = [(design("ring", 4), TrainConfig(speeds="1,3:0.1", gradients="loop", **RUN))]
+    runs += [(design("ring", 2), TrainConfig(algorithm="allreduce", speeds="1,1:0.09", **RUN))]
+    for _, rows in run_ranks(train_all, 2, runs, {"loss": Drowsy(0.01)})[0]:
+        assert rows[-1]["seconds"] > RUN["steps"] * 0.11

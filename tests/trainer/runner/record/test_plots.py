@@ -1,0 +1,149 @@
+"""Pictures of runs: written where they can be, refused with a reason where not."""
+
+import json
+import re
+import shutil
+from pathlib import Path
+
+import pytest
+
+from topokit.designer import design
+from topokit.errors import InputError
+from topokit.network import Network
+from topokit.pictures import plot_comparison
+from topokit.pictures.style import figure_bytes, line_styles, new_figure, save_figure
+from topokit_cli.main import main
+from topokit_trainer import compare_runs, train
+from topokit_trainer.runner.record.plots import plot_run, plot_runs
+
+from support.cases.problems import blobs, linear, settings
+
+Text = pytest.importorskip("matplotlib.text").Text
+
+
+@pytest.fixture(scope="module")
+def runs(tmp_path_factory):
+    root = tmp_path_factory.mktemp("runs")
+    for name in ("ring", "one-peer-exponential"):
+        config = settings(steps=6, eval_every=2, perturb=0.1, out=root / name)
+        train(design(name, 4), config, model=linear, data=blobs())
+    config = settings(steps=6, eval_every=2, algorithm="allreduce", out=root / "allreduce")
+    train(design("ring", 4), config, model=linear, data=blobs())
+    return root
+
+
+def texts(svg):
+    """Comments in the SVG say what text its paths draw."""
+    return re.findall(r"<!-- (.*?) -->", svg.read_text())
+
+
+def test_the_picture_of_one_run_shows_measured_and_predicted_contraction(runs, tmp_path):
+    path = tmp_path / "plot.svg"
+    assert main(["compare-runs", str(runs / "ring"), "--label", "ring", "--plot", str(path)]) == 0
+    drawn = texts(path)
+    assert path.read_bytes().startswith(b"<?xml")
+    for text in ("measured", "predicted worst case", "predicted for random directions", "worst node", "Loss", "ring"):
+        assert text in drawn
+
+
+def test_the_same_figure_gives_the_same_bytes():
+    contents = set()
+    for _ in range(2):
+        figure = new_figure(2, 1)
+        figure.subplots().plot([1, 2], **line_styles(1)[0])
+        contents.add(figure_bytes(figure, "svg"))
+    assert len(contents) == 1
+
+
+def test_several_runs_are_told_apart_by_name(runs):
+    figure = plot_runs(compare_runs([runs / "allreduce", runs / "ring"]))
+    assert {"ring", "allreduce", "consensus distance", "test loss"} <= {
+        text.get_text() for text in figure.findobj(Text)
+    }
+
+
+def test_a_topology_has_the_colour_that_a_comparison_gives_it(runs):
+    names = ("ring", "one-peer-exponential")
+    trained = plot_runs(compare_runs(runs), "loss").axes[0].lines
+    compared = plot_comparison({name: name for name in ("star", *names)}, nodes=4).axes[0].lines
+    colours = [{line.get_label(): line.get_color() for line in lines} for lines in (trained, compared)]
+    assert [colours[0][name] for name in names] == [colours[1][name] for name in names]
+    assert len(set(colours[0].values())) == 3
+
+
+def test_predicted_seconds_have_their_closed_forms(runs):
+    size = sum(p.numel() for p in linear().parameters()) * 8
+    network = Network.uniform(4, 1000.0, 0.5)
+    [axes] = plot_runs(compare_runs(runs), "loss", "predicted", network=network, step_time=2).axes
+    rounds = {"allreduce": 6 * (0.5 + size / 4000), "one-peer-exponential": 0.5 + size / 1000, "ring": 0.5 + size / 500}
+    found = {line.get_label(): line.get_xdata()[-1] for line in axes.lines}
+    assert found == pytest.approx({name: 6 * (2 + seconds) for name, seconds in rounds.items()})
+
+
+def test_runs_that_are_not_finished_are_shown_so(runs, tmp_path, monkeypatch, capsys):
+    shutil.copytree(runs, tmp_path, dirs_exist_ok=True)
+    monkeypatch.chdir(tmp_path)
+    config = settings(steps=9, eval_every=2, out=Path("ring"), checkpoint_every=2, overwrite=True)
+
+    def stop(row):
+        if row["step"] == 4:
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        train(design("ring", 4), config, model=linear, data=blobs(), on_evaluation=stop)
+    assert main(["compare-runs", "ring", "allreduce"]) == 0
+    assert re.findall(r"^ *(ring|allreduce) +(\d of \d|\d) ", capsys.readouterr().out, re.MULTILINE) == [
+        ("ring", "4 of 9"),
+        ("allreduce", "6"),
+    ]
+    assert main(["compare-runs", "ring", "allreduce", "--json"]) == 0
+    found = json.loads(capsys.readouterr().out)
+    assert [(row["run"], row["finished"], row["step"]) for row in found] == [("ring", False, 4), ("allreduce", True, 6)]
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_missing_runs_are_named(runs, tmp_path, count):
+    with pytest.raises(InputError, match=r"nowhere holds no run: .*metrics\.jsonl is missing"):
+        compare_runs([runs / "ring", tmp_path / "nowhere"][-count:])
+    (tmp_path / "metrics.jsonl").write_text("")
+    with pytest.raises(InputError, match="no run has been evaluated yet"):
+        plot_runs(compare_runs(tmp_path))
+    with pytest.raises(InputError, match="there is no metric 'los'; the runs have step"):
+        plot_runs(compare_runs(runs), "los")
+
+
+def test_runs_with_gaps_are_drawn_also_over_bytes(runs, tmp_path):
+    rows = [json.loads(line) for line in (runs / "ring" / "metrics.jsonl").read_text().splitlines()]
+    for row in rows[1:]:
+        row.update(loss=None, accuracy=None, consensus_distance=None, contraction=None)
+    rows[0]["consensus_distance"] = 0.0
+    for name, kept in (("diverged", rows), ("short", rows[:1])):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "metrics.jsonl").write_text("".join(json.dumps(row) + "\n" for row in kept))
+    plot_run(tmp_path / "diverged", pytest.fail)
+    content = (tmp_path / "diverged" / "plot.png").read_bytes()
+    assert content.startswith(b"\x89PNG")
+    assert len(content) > 5000
+    save_figure(plot_runs(compare_runs(tmp_path), against="bytes"), tmp_path / "both.svg")
+    drawn = texts(tmp_path / "both.svg")
+    assert {"diverged", "megabytes sent per node"} <= set(drawn)
+    assert "step" not in drawn
+
+
+def test_a_run_without_contractions_has_no_empty_panel(runs, tmp_path):
+    rows = [json.loads(line) for line in (runs / "ring" / "metrics.jsonl").read_text().splitlines()]
+    kept = [{key: value for key, value in row.items() if not key.startswith("contraction")} for row in rows]
+    (tmp_path / "metrics.jsonl").write_text("".join(json.dumps(row) + "\n" for row in kept))
+    assert main(["compare-runs", str(tmp_path), "--plot", str(tmp_path / "plot.svg")]) == 0
+    drawn = texts(tmp_path / "plot.svg")
+    assert (drawn.count("step"), "measured" in drawn) == (3, False)
+
+
+def test_the_limits_of_the_axes_can_be_set(runs, tmp_path, monkeypatch):
+    drawn = []
+    monkeypatch.setattr("topokit.pictures.save_figure", lambda figure, path: drawn.append(figure))
+    command = ["compare-runs", str(runs), "--plot", str(tmp_path / "a.png"), "--metric", "accuracy", "--metric", "loss"]
+    assert main([*command, "--xlim", "2:5", "--ylim", "0.8:1", "--ylim", ":7"]) == 0
+    accuracy, loss = drawn[0].axes
+    assert (accuracy.get_ylim(), loss.get_ylim()[1], loss.get_xlim()) == ((0.8, 1), 7, (2, 5))
+    assert [main([*command, "--ylim", bad]) for bad in ("1:0", "1", "nan:")] == [2] * 3
