@@ -13,7 +13,6 @@ from __future__ import annotations
 import re
 from ast import literal_eval
 from collections.abc import Iterator, Mapping
-from hashlib import sha256
 from typing import Any
 
 import torch
@@ -26,7 +25,7 @@ from topokit_trainer.common.averaging.interface import Averaging
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.mixer.agreement import Description
-from topokit_trainer.mixer.fingerprints import digest, plain_tensors
+from topokit_trainer.mixer.fingerprints import digest, plain_tensors, short_hash
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import EVERY, check_resumed, outer_values
 
@@ -135,7 +134,7 @@ def _model_as_text(model: nn.Module, own: Description) -> str:
     forms = [(x.shape, x.dtype, x.requires_grad) for x in (*model.parameters(), *model.buffers())]
     shards = own.settings["number of shards"]
     assert isinstance(shards, int)
-    return f"{size} parameters in {count(shards, 'shard')} (layout {sha256(repr(forms).encode()).hexdigest()[:16]})"
+    return f"{size} parameters in {count(shards, 'shard')} (layout {short_hash(repr(forms))})"
 
 
 def _require_same_codes(frozen: list[Any], replica: Replica) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from hashlib import sha256
 from typing import Any
 
 import torch
@@ -11,7 +10,7 @@ from torch import Tensor, nn
 
 from topokit_trainer.common.parameters.rows import local_part
 from topokit_trainer.mixer.agreement import Description
-from topokit_trainer.mixer.fingerprints import digests, plain_tensors
+from topokit_trainer.mixer.fingerprints import digests, plain_tensors, short_hash
 from topokit_trainer.mixer.model_tensors import ModelTensors, unwrapped
 
 # The attributes by which the layers of peft and loralib multiply an adapter's output.
@@ -87,4 +86,4 @@ def _holds_scales(module: nn.Module) -> bool:
 
 def fingerprint_of_all(tensors: Iterable[Tensor]) -> str:
     """Return 16 hexadecimal digits that depend on all bytes of the tensors, or of this rank's shards."""
-    return sha256(b"".join(digests(plain_tensors(tensors)))).hexdigest()[:16]
+    return short_hash(b"".join(digests(plain_tensors(tensors))))

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from hashlib import sha256
 
 from topokit.errors import InputError
 from topokit_trainer.common.messages import logger
@@ -18,6 +17,7 @@ from topokit_trainer.elastic.quorum.log import LogFile
 from topokit_trainer.elastic.quorum.reports import DATA, SiteReport
 from topokit_trainer.elastic.quorum.roles import NAME_TAKEN, Quorum
 from topokit_trainer.mixer.agreement import Description
+from topokit_trainer.mixer.fingerprints import short_hash
 
 TIE_SECONDS = 30.0  # how long sites that disagree in equal numbers wait for another site to break the tie
 PAUSE = 0.2  # seconds between the quorums of sites that disagree
@@ -51,7 +51,7 @@ class Admission:
     def describe(self, description: Description) -> None:
         """Set the description of this site."""
         self._description = description
-        self._digest = sha256(description.model_dump_json().encode()).hexdigest()[:16]
+        self._digest = short_hash(description.model_dump_json())
 
     def adopt(self, quorum: Quorum) -> None:
         """Take over the leader's description, because a site that takes part gets the run's state."""

@@ -6,8 +6,6 @@ ranks would use either method, an elastic run computes the exact mean of the out
 
 from __future__ import annotations
 
-from hashlib import sha256
-
 from topokit.network import Network
 from topokit.topologies.tree_packing import TREE_PACKING
 from topokit.trees import Tree, sparse_message_bytes
@@ -21,6 +19,7 @@ from topokit_trainer.elastic.protocol.members import QuorumGossip, QuorumMembers
 from topokit_trainer.elastic.routing.links import relayed_pairs
 from topokit_trainer.elastic.routing.schedules import QuorumSchedules
 from topokit_trainer.elastic.transfers.encoding import AtMost
+from topokit_trainer.mixer.fingerprints import short_hash
 from topokit_trainer.mixer.model_tensors import ModelTensors
 from topokit_trainer.mixer.settings import Settings
 
@@ -58,7 +57,7 @@ class QuorumAveragings:
             turn = (round_number - 1) // self._step.fragments
             return QuorumGossip(members, self.schedules.all_weights(turn, steps), half=self._compressor == "bf16")
         trees = self._trees(members)
-        members.channel = sha256(repr(trees).encode()).hexdigest()[:16]
+        members.channel = short_hash(repr(trees))
         if self._step.is_sparse:
             gather = SparseGather(members, trees, self._compressor)
             gather.weights = [max(steps[site], 1) / max(1, *steps.values()) for site in members.sites]

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from hashlib import sha256
 from typing import Any
 
 import torch
@@ -35,6 +34,7 @@ from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.routing.rerouting import Rerouter
 from topokit_trainer.elastic.site.ranks import SiteRanks
 from topokit_trainer.elastic.site.state import RunState
+from topokit_trainer.mixer.fingerprints import short_hash
 
 
 class Participant:
@@ -205,7 +205,7 @@ class Participant:
             "prefetched_batches": max(self._ranks.gather(len(state.prefetched))),
             "fetched": members.fetched,
             "lost_at": members.lost_at,
-            "fingerprint": short_digest(self._ranks.gather([fingerprint(x) for x in state.replica.stacks()])),
+            "fingerprint": short_hash(repr(self._ranks.gather([fingerprint(x) for x in state.replica.stacks()]))),
             "segments": segment_fingerprints(state.outer, self._ranks) if state.outer.averaging.exact else "",
             "stale": self._stale or lost,
             "unfrozen": state.replica.trained_since_start(),
@@ -304,7 +304,7 @@ class Participant:
         joining.offer_state(self.members, self._state)
         position = self._state.position
         # Dropout must differ between sites, and must not depend on steps that were lost.
-        torch.manual_seed(int(short_digest((position.seed, self._site, self._ranks.rank, position.step)), 16))
+        torch.manual_seed(int(short_hash(repr((position.seed, self._site, self._ranks.rank, position.step))), 16))
         return True
 
     def _average(self, quorum: Quorum) -> None:
@@ -393,8 +393,3 @@ class Participant:
 
 def _renamed(by_site: dict[str, Any], names: dict[str, str]) -> dict[str, Any]:
     return {names.get(site, site): value for site, value in by_site.items()}
-
-
-def short_digest(value: object) -> str:
-    """Return 16 hexadecimal digits that depend on a value's ``repr``."""
-    return sha256(repr(value).encode()).hexdigest()[:16]

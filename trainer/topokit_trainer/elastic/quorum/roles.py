@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from hashlib import sha256
 from typing import NamedTuple
 
 from topokit_trainer.elastic.quorum.reports import FINISHED, Download, Routes, SiteReport
 from topokit_trainer.mixer.agreement import Description, Difference, copied_parameters, first_difference, listed
 from topokit_trainer.mixer.explosions import explosion
+from topokit_trainer.mixer.fingerprints import short_hash
 
 NAME_TAKEN = "name"
 
@@ -63,7 +63,7 @@ class Quorum:
 
     def __init__(self, reports: Iterable[SiteReport]) -> None:
         self.reports = sorted(reports, key=lambda r: (r.site, r.replica))
-        self.digest = sha256(repr([(r.replica, r.head) for r in self.reports]).encode()).hexdigest()[:16]
+        self.digest = short_hash(repr([(r.replica, r.head) for r in self.reports]))
         self.descriptions = _descriptions(self.reports)
         self.leader = leader_of(self.reports)
         self.accepted: dict[str, SiteReport] = {}

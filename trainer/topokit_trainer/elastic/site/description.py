@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from hashlib import sha256
 from inspect import signature
 from typing import Any
 
@@ -15,6 +14,7 @@ from topokit_trainer.elastic.site.ranks import SiteRanks
 from topokit_trainer.elastic.site.state import RunState
 from topokit_trainer.mixer.agreement import Description, first_difference, plain
 from topokit_trainer.mixer.description import describe_model, fingerprint_of_all
+from topokit_trainer.mixer.fingerprints import short_hash
 from topokit_trainer.mixer.settings import Settings, check_resumed
 
 # Arguments of optimizers and schedulers that choose an implementation, or that hold state.
@@ -32,11 +32,7 @@ def _digest_of_links(network: Network) -> str:
     parts = ", ".join(
         f"{name}={getattr(network, name)!r}" for name in ("hosts", "links", "fabric", "overhead", "sites")
     )
-    return _hashed(f"Network({parts})")
-
-
-def _hashed(text: str) -> str:
-    return sha256(text.encode()).hexdigest()[:16]
+    return short_hash(f"Network({parts})")
 
 
 def describe_checkpoint(state: RunState, ranks: SiteRanks, settings: Mapping[str, Any]) -> Description:
@@ -57,7 +53,7 @@ def describe_site(base: Description, state: RunState, ranks: SiteRanks) -> Descr
     frozen = {name: p for name, p in named if p in still_frozen and name not in base.quantized}
     own = {name: fingerprint_of_all([parameter]) for name, parameter in frozen.items() if ranks.talks}
     shards = ranks.gather(own)[: ranks.shards]
-    fingerprints = {name: _hashed(" ".join(shard[name] for shard in shards)) for name in frozen}
+    fingerprints = {name: short_hash(" ".join(shard[name] for shard in shards)) for name in frozen}
     return base.model_copy(update={"frozen": fingerprints}).with_settings(_training_settings(state))
 
 
