@@ -1,4 +1,4 @@
-"""The exceptions of topokit, one for each kind of user error, and helpers that format numbers and nodes.
+"""The exceptions of topokit, one for each kind of user error, and helpers that format numbers and lists.
 
 Every message states what is wrong, where, and what was expected. The command line prints only the message, so the
 message must be understandable without a traceback.
@@ -7,7 +7,7 @@ message must be understandable without a traceback.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 
 __all__ = [
@@ -87,6 +87,20 @@ def how_to_install(extra: str) -> str:
 def count(number: int, noun: str) -> str:
     """Format a number with its noun: "1 round", "4 rounds"."""
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
+
+
+def listed(items: Iterable[object], most: int | None = None) -> str:
+    """Join items as in a sentence. With `most`, a longer list ends in the number of items that are left out.
+
+    Examples
+    --------
+    >>> listed("a"), listed("abc"), listed("abcdefg", most=4)
+    ('a', 'a, b and c', 'a, b, c and 4 more')
+    """
+    names = [str(item) for item in items]
+    if most is not None and len(names) > most:
+        names[most - 1 :] = [f"{len(names) - most + 1} more"]
+    return " and ".join(filter(None, (", ".join(names[:-1]), *names[-1:])))
 
 
 def factor(value: float) -> str:

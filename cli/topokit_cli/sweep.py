@@ -10,13 +10,13 @@ from math import prod
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from topokit.errors import InputError
+from topokit.errors import InputError, listed
 from topokit_cli.options import refuse
 from topokit_cli.output import out
 from topokit_cli.sources import is_name, resolve, takes_weights
 from topokit_cli.sweep_values import values_of
 from topokit_trainer.runner.catalog import ALGORITHMS
-from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, config_from_arguments, listed, readers
+from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, config_from_arguments, readers
 from topokit_trainer.runner.config_file import overridden
 from topokit_trainer.runner.settings import flag
 

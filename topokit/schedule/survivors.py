@@ -21,7 +21,7 @@ import numpy as np
 from scipy import sparse
 from scipy.sparse.csgraph import connected_components
 
-from topokit.errors import InputError, ScheduleError, count
+from topokit.errors import InputError, ScheduleError, count, listed
 from topokit.kinds import Cyclic, Matchings, Pairwise, Sampled
 from topokit.kinds.faults import mixing_fault
 from topokit.kinds.kind import pair_averages
@@ -178,7 +178,7 @@ def _shown(part: Sequence[int | str]) -> str:
     """Format a list of nodes for a message, abbreviating long lists."""
     if len(part) > 8:
         return f"{part[0]}, {part[1]} ... {part[-1]} ({len(part)} nodes)"
-    return " and ".join(filter(None, (", ".join(map(str, part[:-1])), str(part[-1]))))
+    return listed(part)
 
 
 def survivors(schedule: Schedule, lost: Iterable[int]) -> Schedule:

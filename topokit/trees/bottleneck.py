@@ -9,7 +9,7 @@ from typing import TypeVar
 
 import numpy as np
 
-from topokit.errors import count
+from topokit.errors import count, listed
 from topokit.kinds.trees import Tree
 from topokit.matrix import FloatArray
 from topokit.network.capacities import Capacities, Limit
@@ -65,16 +65,12 @@ def _doubling(limits: Sequence[Limit], capacities: Capacities, size: float, seco
     parts = list(dict.fromkeys(Limit(limit.part, tuple(sorted(limit.where))) for limit in limits))
     names = tuple(map(capacities.name_of, parts))
     if len(parts) <= MOST_NAMED:
-        name = _listed(names)
+        name = listed(names)
     else:
         sorts = Counter(NOUNS.get(part.part, part.part) for part in parts)
-        name = _listed([count(number, noun) for noun, number in sorts.items()])
+        name = listed([count(number, noun) for noun, number in sorts.items()])
     faster = pack_trees(doubled(capacities.network, parts), size).seconds
     return Bottleneck(names, name, max(0.0, 1 - faster / seconds))
-
-
-def _listed(names: Sequence[str]) -> str:
-    return " and ".join(filter(None, (", ".join(names[:-1]), *names[-1:])))
 
 
 def doubled(network: Network, parts: Sequence[Limit]) -> Network:

@@ -9,14 +9,14 @@ import torch
 from torch import Tensor
 
 import topokit
-from topokit.errors import InputError
+from topokit.errors import InputError, listed
 from topokit.schedule import Schedule
 from topokit_trainer.common.messages import logger, warn
 from topokit_trainer.common.parameters.rows import ParameterRows
 from topokit_trainer.common.ranks.raw_bytes import fingerprint
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.gossip.broadcast import copy_from_first, find_differing
-from topokit_trainer.mixer.agreement import Description, first_difference, listed
+from topokit_trainer.mixer.agreement import SHOWN, Description, first_difference
 from topokit_trainer.mixer.description import (
     adapter_settings,
     quantized_fingerprints,
@@ -109,7 +109,7 @@ def broadcast_model(world: World, replica: Replica) -> Overwritten | None:
     rows.scatter()
     replaced = [name for index, (name, _) in enumerate(frozen) if world.rank in receivers.get(index, ())]
     if replaced:  # an adapter's file does not show which base model it was trained on
-        which = listed(list(dict.fromkeys(replaced)))
+        which = listed(dict.fromkeys(replaced), SHOWN)
         logger.info(f"rank {world.rank} gets the frozen {which} of rank 0, because its own differ")
     if model.model is None:
         _warn_of_unequal_buffers(world, model.buffers_left_out())

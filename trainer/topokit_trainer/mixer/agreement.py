@@ -9,6 +9,8 @@ from typing import Any, NamedTuple
 
 from pydantic import BaseModel, JsonValue
 
+from topokit.errors import listed
+
 # At most this many frozen parameters may differ and be copied, such as the embeddings and the head with a new token.
 FEW = 4
 ABSENT = "absent"
@@ -51,12 +53,14 @@ class Difference(NamedTuple):
     def between(self, here: Sequence[str], there: Sequence[str]) -> str:
         """Return a sentence that names the sites or ranks on each side."""
         return self._advised(
-            f"the {self.subject} is {self.here} on {listed(here)}, and {self.there} on {listed(there)}"
+            f"the {self.subject} is {self.here} on {listed(here, SHOWN)}, and {self.there} on {listed(there, SHOWN)}"
         )
 
     def against(self, there: Sequence[str]) -> str:
         """Return a sentence about one site that differs from the sites `there`, which are right."""
-        return self._advised(f"its {self.subject} is {self.here}, and must be {self.there}, as on {listed(there)}")
+        return self._advised(
+            f"its {self.subject} is {self.here}, and must be {self.there}, as on {listed(there, SHOWN)}"
+        )
 
     def _advised(self, sentence: str) -> str:
         return f"{sentence}; {self.advice}" if self.advice else sentence
@@ -135,15 +139,3 @@ def plain(value: Any) -> JsonValue:
         return sorted(items, key=str) if isinstance(value, set) else items
     # The text of other objects may contain their address, which differs between processes.
     return str(value) if type(value).__module__ == "torch" else type(value).__name__
-
-
-def listed(names: Sequence[str]) -> str:
-    """Join names for a message.
-
-    Examples
-    --------
-    >>> listed("a"), listed("abc"), listed("abcdefg")
-    ('a', 'a, b and c', 'a, b, c and 4 more')
-    """
-    *first, last = names if len(names) <= SHOWN else [*names[: SHOWN - 1], f"{len(names) - SHOWN + 1} more"]
-    return f"{', '.join(first)} and {last}" if first else last

@@ -12,7 +12,7 @@ from numbers import Real
 from pathlib import Path
 from typing import Any, Literal, get_args, get_origin, get_type_hints
 
-from topokit.errors import InputError
+from topokit.errors import InputError, listed
 from topokit_trainer.runner import config_groups as groups
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.option_values import (
@@ -26,11 +26,6 @@ ASYNCHRONOUS = tuple(name for name, facts in ALGORITHMS.items() if "clock" in fa
 DILOCO_KIND = tuple(name for name, facts in ALGORITHMS.items() if "outer_step" in facts.options)
 SLOWMO = {"outer_lr": 1.0, "outer_momentum": 0.5}  # the defaults of the outer steps that --outer-every adds
 FEW = 5  # an option's help text names the algorithms that use it, if there are at most this many
-
-
-def listed(names: Sequence[str]) -> str:
-    """Join names as in a sentence: "a, b and c"."""
-    return " and ".join(filter(None, (", ".join(names[:-1]), names[-1])))
 
 
 @dataclass(frozen=True, kw_only=True)

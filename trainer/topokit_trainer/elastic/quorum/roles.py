@@ -9,8 +9,9 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
+from topokit.errors import listed
 from topokit_trainer.elastic.quorum.reports import FINISHED, Download, Routes, SiteReport
-from topokit_trainer.mixer.agreement import Description, Difference, copied_parameters, first_difference, listed
+from topokit_trainer.mixer.agreement import SHOWN, Description, Difference, copied_parameters, first_difference
 from topokit_trainer.mixer.explosions import explosion
 from topokit_trainer.mixer.fingerprints import short_hash
 
@@ -189,7 +190,9 @@ class Quorum:
         for site, report in self.accepted.items():
             own, right = (self.descriptions.get(r.described, Description()) for r in (report, self.leader))
             if names := copied_parameters(own, right):
-                events.append((site, f"gets the frozen {listed(names)} of {self.leader.site}, because its own differ"))
+                events.append(
+                    (site, f"gets the frozen {listed(names, SHOWN)} of {self.leader.site}, because its own differ")
+                )
         events += [(site, f"is left out: {why}") for site, why in self.left_out().items()]
         for site, report in self.members.items():
             for what, peers in report.fetched.items():

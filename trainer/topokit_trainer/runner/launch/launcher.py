@@ -14,12 +14,12 @@ from collections.abc import Sequence
 from contextlib import closing, suppress
 from typing import Any, NamedTuple
 
-from topokit.errors import InputError, TopokitError
+from topokit.errors import InputError, TopokitError, listed
 from topokit.schedule import Schedule
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.runner.algorithms import algorithm_for
 from topokit_trainer.runner.asynchronous.worker import check_real_clock, on_real_clock
-from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, arguments_from_config, listed, readers
+from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, arguments_from_config, readers
 from topokit_trainer.runner.launch.command import FAILED, INTERRUPTED, REFUSED
 from topokit_trainer.runner.launch.rank_processes import POLL, Exit, RankProcesses
 from topokit_trainer.runner.ranks.process_group import kind_of_device
