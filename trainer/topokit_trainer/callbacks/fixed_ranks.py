@@ -22,6 +22,7 @@ from topokit.schedule import Schedule
 from topokit_trainer.callbacks.driver import Driver, warn_on_first_rank
 from topokit_trainer.callbacks.options import fixed_rank_options
 from topokit_trainer.common.parameters.rows import writable
+from topokit_trainer.common.parameters.state_dicts import modules_with_extra_state
 from topokit_trainer.common.ranks.raw_bytes import fingerprint
 from topokit_trainer.gossip.mixer import GossipMixer
 from topokit_trainer.mixer.schedule_free import refuse_schedule_free
@@ -152,7 +153,7 @@ class FixedRanks(Driver[GossipMixer]):
             "ranks": dist.get_world_size(),
             "average": self._average_fingerprints,
             "weights": weights,
-            "extra": {name: module.get_extra_state() for name, module in _with_extra_state(self.model).items()},
+            "extra": {name: module.get_extra_state() for name, module in modules_with_extra_state(self.model).items()},
             "mixer": self.mixer.state_dict(),
             "stateful": {name: each.state_dict() for name, each in self._stateful().items()},
         }
@@ -204,7 +205,7 @@ class FixedRanks(Driver[GossipMixer]):
         except InputError as error:  # all ranks raise this error together, because they have the same settings
             self._write(average)
             return f"the gossip settings have changed ({error})"
-        for name, module in _with_extra_state(self.model).items():
+        for name, module in modules_with_extra_state(self.model).items():
             if name in state["extra"]:
                 module.set_extra_state(state["extra"][name])
         for name, each in self._stateful().items():
@@ -255,8 +256,3 @@ def _copies(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
 
 def _fingerprints(tensors: Mapping[str, Tensor]) -> dict[str, str]:
     return {name: fingerprint(writable(tensor.detach())).hex() for name, tensor in tensors.items()}
-
-
-def _with_extra_state(model: nn.Module) -> dict[str, nn.Module]:
-    modules = model.named_modules()
-    return {name: each for name, each in modules if type(each).get_extra_state is not nn.Module.get_extra_state}

@@ -29,6 +29,12 @@ def full_state_dict(model: nn.Module, without: Collection[str] = ()) -> dict[str
     return {name: _on_cpu(value) for name, value in state.items() if name not in without}
 
 
+def modules_with_extra_state(model: nn.Module) -> dict[str, nn.Module]:
+    """Return the modules that define ``get_extra_state``, by name."""
+    modules = model.named_modules()
+    return {name: one for name, one in modules if type(one).get_extra_state is not nn.Module.get_extra_state}
+
+
 def _on_cpu(value: Any) -> Any:
     if not isinstance(value, Tensor):  # a module's get_extra_state() can return any object
         return deepcopy(value)

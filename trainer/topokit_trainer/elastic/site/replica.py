@@ -13,6 +13,7 @@ from topokit.errors import InputError
 from topokit_trainer.common.averaging.interface import Averaging
 from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.common.parameters.rows import real_values, writable
+from topokit_trainer.common.parameters.state_dicts import modules_with_extra_state
 from topokit_trainer.elastic.transfers import encoding
 from topokit_trainer.mixer.fingerprints import digest, plain_tensors
 from topokit_trainer.mixer.master_weights import MasterWeights
@@ -95,8 +96,7 @@ class SiteReplica(Replica):
 
     def _with_extra_state(self) -> dict[str, nn.Module]:
         assert self.tensors.model is not None
-        modules = self.tensors.model.named_modules()
-        return {name: one for name, one in modules if type(one).get_extra_state is not nn.Module.get_extra_state}
+        return modules_with_extra_state(self.tensors.model)
 
     # Frozen parameters
 
