@@ -16,6 +16,7 @@ from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.common.torch_private import calls_step_hooks
 from topokit_trainer.gossip.mixer import GossipMixer
+from topokit_trainer.mixer.model_tensors import innermost_optimizer
 from topokit_trainer.mixer.schedule_free import refuse_schedule_free
 
 
@@ -67,7 +68,7 @@ def gossip(
     >>> mixer.rounds
     3
     """
-    optimizer = _innermost(optimizer)
+    optimizer = _with_step_hooks(optimizer)
     mixer = GossipMixer(model, schedule, **options)
     if mixer.size > 1:
         refuse_schedule_free([optimizer])
@@ -90,10 +91,9 @@ def gossip(
         yield mixer
 
 
-def _innermost(optimizer: Optimizer) -> Optimizer:
+def _with_step_hooks(wrapper: Optimizer) -> Optimizer:
     """Unwrap the optimizer that takes the steps and calls step hooks. Accelerate's wrapper does not call hooks."""
-    while isinstance(within := getattr(optimizer, "optimizer", None), Optimizer):
-        optimizer = within
+    optimizer: Optimizer = innermost_optimizer(wrapper)
     if not calls_step_hooks(optimizer):
         raise InputError(
             f"a {type(optimizer).__name__} calls no hooks when it steps: pass the wrapped optimizer to gossip(), or "

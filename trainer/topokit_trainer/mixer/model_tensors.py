@@ -116,6 +116,13 @@ def unwrapped(name: str) -> str:
     return ".".join(part for part in name.split(".") if part not in WRAPPERS)
 
 
+def innermost_optimizer(wrapper: Any) -> Any:
+    """Return the optimizer inside the wrappers of Accelerate and Lightning, or `wrapper` if it holds no optimizer."""
+    while isinstance(within := getattr(wrapper, "optimizer", None), torch.optim.Optimizer):
+        wrapper = within
+    return wrapper
+
+
 def _by_short_name(named: dict[str, Any]) -> dict[str, Any]:
     short = {unwrapped(name): tensor for name, tensor in named.items()}
     return short if len(short) == len(named) else named  # a user's own submodule may be called "module"

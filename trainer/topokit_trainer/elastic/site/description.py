@@ -15,6 +15,7 @@ from topokit_trainer.elastic.site.state import RunState
 from topokit_trainer.mixer.agreement import Description, first_difference, plain
 from topokit_trainer.mixer.description import describe_model, fingerprint_of_all
 from topokit_trainer.mixer.fingerprints import short_hash
+from topokit_trainer.mixer.model_tensors import innermost_optimizer
 from topokit_trainer.mixer.settings import Settings, check_resumed
 
 # Arguments of optimizers and schedulers that choose an implementation, or that hold state.
@@ -58,8 +59,8 @@ def describe_site(base: Description, state: RunState, ranks: SiteRanks) -> Descr
 
 
 def _training_settings(state: RunState) -> dict[str, Any]:
-    optimizers = [_inner(one, "optimizer") for one in state.objects if isinstance(one, Optimizer)]
-    others = [_inner(one, "scheduler") for one in state.objects]
+    optimizers = [innermost_optimizer(one) for one in state.objects if isinstance(one, Optimizer)]
+    others = [_innermost_scheduler(one) for one in state.objects]
     # Other schedulers may keep their state under the names of their arguments.
     schedulers = [one for one in others if type(one).__module__ == lr_scheduler.__name__]
     settings: dict[str, Any] = {}
@@ -71,9 +72,9 @@ def _training_settings(state: RunState) -> dict[str, Any]:
     return settings
 
 
-def _inner(wrapper: Any, attribute: str) -> Any:
-    """Return the optimizer or scheduler inside the wrappers of Accelerate, Lightning and the callbacks."""
-    return _inner(getattr(wrapper, attribute), attribute) if hasattr(wrapper, attribute) else wrapper
+def _innermost_scheduler(wrapper: Any) -> Any:
+    """Return the scheduler inside the wrappers of Accelerate and the callbacks."""
+    return _innermost_scheduler(wrapper.scheduler) if hasattr(wrapper, "scheduler") else wrapper
 
 
 def _optimizer_settings(name: str, optimizer: Optimizer, *, has_trained: bool) -> dict[str, Any]:
