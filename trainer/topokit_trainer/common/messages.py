@@ -1,4 +1,4 @@
-"""How the mixers talk to the user: events go to the logger ``topokit``, and warnings name the user's own line."""
+"""How the trainer talks to the user: events go to the logger ``topokit``, and warnings name the user's own line."""
 
 from __future__ import annotations
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -14,6 +13,7 @@ from torch import nn
 from topokit.errors import InputError
 from topokit.own_code import import_object
 from topokit.schedule import Schedule
+from topokit_trainer.common.messages import warn
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.seeding import keyed_seed
 from topokit_trainer.runner.algorithms import Algorithm
@@ -161,15 +161,13 @@ def _warn_about(schedule: Schedule, world: World) -> None:
     """Warn if the ranks do not match the schedule's placement, or if its rounds amplify the consensus error."""
     doubt = misplaced(schedule, world)
     if doubt is not None:
-        warnings.warn(doubt, RuntimeWarning, stacklevel=3)
+        warn(doubt)
     amplification = schedule.provenance.get("search", {}).get("amplification", 1.0)
     if amplification > 1 + 1e-9:
-        warnings.warn(
+        warn(
             f"single rounds of this schedule amplify the consensus error up to {amplification:.3g}-fold, including "
             "the error that gradient steps add: use a smaller --lr, or nonnegative weights (design --learn --weights "
-            "fmmc)",
-            RuntimeWarning,
-            stacklevel=3,
+            "fmmc)"
         )
 
 

@@ -12,7 +12,6 @@ are distributed over ranks.
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable
 from functools import lru_cache
 from types import ModuleType
@@ -24,6 +23,7 @@ from numpy.typing import ArrayLike
 from torch import Tensor
 
 from topokit.errors import how_to_install
+from topokit_trainer.common.messages import warn
 from topokit_trainer.common.mixing.consensus import sum_type
 
 # The number of values in a scratch tensor: small enough for a CPU's cache, and large enough to keep a GPU busy.
@@ -185,11 +185,9 @@ def cpu_kernels() -> ModuleType | None:
     try:
         from topokit_trainer.common.mixing import cpu_kernels as kernels
     except ImportError as error:
-        warnings.warn(
+        warn(
             f"mixing on the CPU will take several times longer, because numba cannot be imported ({error}); "
-            + how_to_install("train"),
-            RuntimeWarning,
-            stacklevel=2,
+            + how_to_install("train")
         )
         return None
     return kernels
@@ -213,10 +211,6 @@ def _gpu_kernel(device: torch.device) -> Callable[..., None] | None:
     except Exception as error:  # compilation can raise any exception; fall back to PyTorch's operations
         obstacle = (str(error) or type(error).__name__).splitlines()[0]
     if obstacle is not None:
-        warnings.warn(
-            f"mixing on {device} will take several times longer, because Triton cannot be used ({obstacle})",
-            RuntimeWarning,
-            stacklevel=2,
-        )
+        warn(f"mixing on {device} will take several times longer, because Triton cannot be used ({obstacle})")
         return None
     return mix_columns

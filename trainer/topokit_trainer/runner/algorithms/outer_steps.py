@@ -6,13 +6,12 @@ whose result is either mixed by gossip or averaged exactly. `outer.methods` has 
 
 from __future__ import annotations
 
-import warnings
-
 import torch
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.period import order_of_rounds
+from topokit_trainer.common.messages import warn
 from topokit_trainer.common.outer import OuterStep, OuterSteps
 from topokit_trainer.common.parameters.layout import Layout, Roles
 from topokit_trainer.runner.algorithms.algorithm import Configured, require_mean_preserving
@@ -116,11 +115,9 @@ class OuterGossip(Configured):
             nodes.optimizer.forget_row(row)
         if broken and not self._warned:
             self._warned = True
-            warnings.warn(
+            warn(
                 f"node {nodes.keys[broken[0]]} had NaN or Inf parameters after step {steps}; such a node returns to "
-                "its last outer step, and its optimizer is reset; if this repeats, lower --lr or use --clip",
-                RuntimeWarning,
-                stacklevel=2,
+                "its last outer step, and its optimizer is reset; if this repeats, lower --lr or use --clip"
             )
 
     def at_rest(self, steps: int) -> bool:
