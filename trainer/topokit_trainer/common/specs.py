@@ -23,11 +23,14 @@ class CompressorFacts:
     contraction: str  # omega in E ||x - C(x)||^2 <= (1 - omega) ||x||^2, for a vector x of d numbers
     bits: str  # the message size for a vector of d numbers
     source: str = ""
+    gossip_dtype: str | None = None  # if set, outer steps gossip the weights in this dtype, without CHOCO's estimates
 
 
 COMPRESSORS: dict[str, CompressorFacts] = {
     "identity": CompressorFacts(summary="no compression", written="identity", contraction="1", bits="32 d (float32)"),
-    "bf16": CompressorFacts(summary="rounded to bfloat16", written="bf16", contraction="1 - 2^-16", bits="16 d"),
+    "bf16": CompressorFacts(
+        summary="rounded to bfloat16", written="bf16", contraction="1 - 2^-16", bits="16 d", gossip_dtype="bfloat16"
+    ),
     "fp16": CompressorFacts(
         summary="rounded to half precision, scaled by a power of two so that nothing overflows",
         written="fp16",

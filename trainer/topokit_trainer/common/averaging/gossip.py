@@ -12,11 +12,18 @@ from torch import Tensor
 from topokit_trainer.common.averaging.interface import Averaging, ExchangeBlock, Membership
 from topokit_trainer.common.averaging.replicas import Replicas
 from topokit_trainer.common.mixing.rounds import RoundPlan, Route
+from topokit_trainer.common.specs import COMPRESSORS
 from topokit_trainer.common.transport.exchange import selected_rows
 from topokit_trainer.common.transport.interface import Transport
 
 # Returns the synchronized public estimates and the consensus step size.
 CompressedRound: TypeAlias = Callable[[], tuple[Replicas, float]]
+
+
+def gossip_dtype(compressor: str | None) -> torch.dtype | None:
+    """Return the dtype in which plain gossip sends the weights, or None if `compressor` does not call for one."""
+    facts = COMPRESSORS.get(compressor or "identity")
+    return getattr(torch, facts.gossip_dtype) if facts and facts.gossip_dtype else None
 
 
 class GossipRound(Averaging):
@@ -26,20 +33,22 @@ class GossipRound(Averaging):
     ----------
     plans : callable
         Returns the plan of a round, given the round's number.
-    half : bool
-        Whether to send bfloat16. Sender and receiver both compute the change from the rounded values, which preserves
-        the mean.
+    dtype : torch.dtype, optional
+        The dtype to send. Sender and receiver both compute the change from the rounded values, which preserves the
+        mean.
     """
 
-    def __init__(self, members: Membership, plans: Callable[[int], RoundPlan], half: bool = False) -> None:
+    def __init__(
+        self, members: Membership, plans: Callable[[int], RoundPlan], dtype: torch.dtype | None = None
+    ) -> None:
         super().__init__(members)
         self._plans = plans
-        self._half = half
+        self._dtype = dtype
 
     def run(self, transport: Transport, block: ExchangeBlock, piece: int) -> Iterator[None]:
         """Send this block of the model to the neighbours, and mix it with the blocks received from them."""
         plan = self._plans(block.turn)
-        sent = [x.to(torch.bfloat16) if self._half else x for x in block.values]
+        sent = [x.to(self._dtype or x.dtype) for x in block.values]
         self.members.count_bytes(plan.messages * sum(x[:1].nbytes for x in sent))
         wait = start_rows(transport, plan.route, sent)
         yield

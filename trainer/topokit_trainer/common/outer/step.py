@@ -12,7 +12,7 @@ from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.all_reduce import AllReduce
 from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.averaging.gather import SparseGather
-from topokit_trainer.common.averaging.gossip import CompressedGossipRound, CompressedRound, GossipRound
+from topokit_trainer.common.averaging.gossip import CompressedGossipRound, CompressedRound, GossipRound, gossip_dtype
 from topokit_trainer.common.averaging.interface import Averaging
 from topokit_trainer.common.averaging.period import PeriodMean
 from topokit_trainer.common.averaging.tree_routes import shallowest_trees
@@ -189,7 +189,7 @@ class OuterStep:
             return "period"
         if self.all_reduces:
             return "all-reduce" if compressor is None else "trees"
-        return "round" if compressor in (None, "bf16") else "compressed round"
+        return "round" if compressor is None or gossip_dtype(compressor) else "compressed round"
 
     def packs_weights(self, compressor: str | None, schedule: Schedule | None = None) -> bool:
         """Return whether nodes compress the difference from the weights that their neighbours know (CHOCO-SGD)."""
@@ -220,7 +220,7 @@ class OuterStep:
             return AllReduce(engine, exact=False)
         if packed is not None:
             return CompressedGossipRound(engine, packed)
-        return GossipRound(engine, engine.plans, half=compressor == "bf16")
+        return GossipRound(engine, engine.plans, gossip_dtype(compressor))
 
     def message(self, slow: Tensor, fast: Tensor, kept: Tensor) -> tuple[Tensor, Tensor]:
         """Return the weights that a node sends, and the new state of its outer optimizer."""

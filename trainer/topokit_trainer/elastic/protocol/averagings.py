@@ -10,6 +10,7 @@ from topokit.network import Network
 from topokit.topologies.tree_packing import TREE_PACKING
 from topokit.trees import Tree, sparse_message_bytes
 from topokit_trainer.common.averaging.gather import SparseGather
+from topokit_trainer.common.averaging.gossip import gossip_dtype
 from topokit_trainer.common.averaging.interface import Averaging
 from topokit_trainer.common.averaging.trees import TreeMean, bytes_per_number
 from topokit_trainer.common.outer import OuterStep
@@ -55,7 +56,7 @@ class QuorumAveragings:
         steps = {site: report.steps for site, report in members.quorum.current.items()}
         if self._gossips:
             turn = (round_number - 1) // self._step.fragments
-            return QuorumGossip(members, self.schedules.all_weights(turn, steps), half=self._compressor == "bf16")
+            return QuorumGossip(members, self.schedules.all_weights(turn, steps), gossip_dtype(self._compressor))
         trees = self._trees(members)
         members.channel = short_hash(repr(trees))
         if self._step.is_sparse:

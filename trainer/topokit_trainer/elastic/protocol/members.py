@@ -161,20 +161,22 @@ class QuorumGossip(Averaging):
     ----------
     weights : mapping
         For each site, the mixing weight that it gives to each of its peers.
-    half : bool
-        Whether to send bfloat16.
+    dtype : torch.dtype or None
+        The dtype to send, or None for that of the values.
     """
 
-    def __init__(self, members: QuorumMembers, weights: Mapping[str, Mapping[str, float]], half: bool) -> None:
+    def __init__(
+        self, members: QuorumMembers, weights: Mapping[str, Mapping[str, float]], dtype: torch.dtype | None
+    ) -> None:
         super().__init__(members)
-        self._half = half
+        self._dtype = dtype
         self._sources = {members.sites.index(peer): weight for peer, weight in weights[members.site].items()}
         self._targets = [node for node, site in enumerate(members.sites) if members.site in weights[site]]
 
     def run(self, transport: Transport, block: ExchangeBlock, piece: int) -> Iterator[None]:
         """Send the block to this site's neighbors, and average it with the blocks that they send."""
         values = [x for x in block.values if x.numel()]
-        sent = [x.to(torch.bfloat16) if self._half else x for x in values]
+        sent = [x.to(self._dtype or x.dtype) for x in values]
         sends = [(node, x) for x in sent for node in self._targets]
         wait = transport.start(sends, [(node, x.nbytes) for x in sent for node in self._sources])
         yield
