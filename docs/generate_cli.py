@@ -26,7 +26,7 @@ TAIL = """## JSON
 - `measure`: `nodes`, `hosts`, `links`, `fabric`, `overhead`, `seconds`, `notes`, `step_seconds`, `model_bytes`. Rates are in bytes per second; null means unlimited.
 - `train`: the last evaluation, as in [`metrics.jsonl`](training.md#what-is-reported); with `--search-active` `nodes`, `inner`, `best`, `candidates`; for a sweep, an array, with `run`, `schedule`, `algorithm`, `seed`, `chosen` (whether its learning rate is the best).
 - `compare-runs`, an array: `run` and the keys of `train`.
-- `list`, an array: `name`, `summary`; for topologies `kind`, `sizes`, `degree`, `period`, `exact`, `directed`, `parameters`, `required`, `described`, `also`, `random`, `weights`, `source`; for weights `exact`, `source`; for algorithms `home`, `needs`, `kept`, `kept_for`, `memory`, `sent`, `traffic`, `options`, `source`; for compressors `written`, `contraction`, `bits`, `gossip_dtype`, `source`.
+- `list`, an array: `name`, `summary`; for topologies `kind`, `sizes`, `degree`, `period`, `exact`, `directed`, `parameters`, `required`, `described`, `also`, `random`, `weights`, `source`; for weights `exact`, `source`; for algorithms `home`, `needs`, `averaging`, `nesterov`, `kept`, `kept_for`, `memory`, `sent`, `traffic`, `options`, `source`; for compressors `written`, `contraction`, `bits`, `gossip_dtype`, `source`.
 """  # noqa: E501
 
 

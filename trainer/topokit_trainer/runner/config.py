@@ -24,6 +24,7 @@ __all__ = ["ASYNCHRONOUS", "TrainConfig", "add_arguments", "config_from_argument
 
 ASYNCHRONOUS = tuple(name for name, facts in ALGORITHMS.items() if "clock" in facts.options)
 DILOCO_KIND = tuple(name for name, facts in ALGORITHMS.items() if "outer_step" in facts.options)
+WITH_NESTEROV = tuple(name for name, facts in ALGORITHMS.items() if facts.nesterov)
 SLOWMO = {"outer_lr": 1.0, "outer_momentum": 0.5}  # the defaults of the outer steps that --outer-every adds
 FEW = 5  # an option's help text names the algorithms that use it, if there are at most this many
 
@@ -64,9 +65,9 @@ class TrainConfig(  # dataclasses take the fields of the last base first
             vars(self)[f.name] = checked(f, getattr(self, f.name), TYPES[f.name], CHOICES.get(f.name, ()))
         self._check_data()
         self._check_optimizer()
-        if self.algorithm == "squarm-sgd" and self.optimizer != "sgd":
+        if self.algorithm in WITH_NESTEROV and self.optimizer != "sgd":
             raise InputError(
-                f"squarm-sgd is SGD with Nesterov momentum; with {self.optimizer}, use the algorithm 'sparq-sgd'"
+                f"{self.algorithm} is SGD with Nesterov momentum; with {self.optimizer}, use the algorithm 'sparq-sgd'"
             )
         if self.algorithm in DILOCO_KIND:
             self._check_diloco()

@@ -35,7 +35,7 @@ from topokit_trainer.common.averaging.replicas import Replicas
 from topokit_trainer.common.compression import Codec, make_compressor
 from topokit_trainer.common.compression.codec import Piece, whole_rows
 from topokit_trainer.runner.algorithms.algorithm import Configured, require_mean_preserving
-from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.config import WITH_NESTEROV, TrainConfig
 from topokit_trainer.runner.local.optimizers import NodeOptimizer, StackedOptimizer
 from topokit_trainer.runner.local.stacks import NodeStacks
 from topokit_trainer.runner.nodes import Nodes
@@ -68,7 +68,7 @@ class CompressedGossip(Configured):
         require_mean_preserving(schedule, self.name)
         require_channels(schedule, self.name)
         nesterov = all(g.get("momentum") and g.get("nesterov") for g in optimizer.optimizer.param_groups)
-        if self.config.algorithm == "squarm-sgd" and not (nesterov and isinstance(optimizer, StackedOptimizer)):
+        if self.config.algorithm in WITH_NESTEROV and not (nesterov and isinstance(optimizer, StackedOptimizer)):
             raise InputError(
                 "squarm-sgd needs Nesterov momentum: --momentum (0.9 is usual) or, from Python, an SGD with momentum "
                 "and nesterov=True; the algorithm 'sparq-sgd' accepts any optimizer"

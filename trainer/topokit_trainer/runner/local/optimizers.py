@@ -19,7 +19,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from topokit.errors import InputError
 from topokit_trainer.common.seeding import seeded
-from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.config import WITH_NESTEROV, TrainConfig
 from topokit_trainer.runner.local.muon import MuonWithAdamW
 from topokit_trainer.runner.local.stacks import NodeStacks
 
@@ -97,7 +97,7 @@ def configured_optimizer(config: TrainConfig, nodes: int = 1) -> OptimizerFactor
     settings: dict[str, Any] = {"lr": config.lr, "weight_decay": config.weight_decay}
     if config.optimizer == "sgd":
         settings["momentum"] = config.momentum
-        settings["nesterov"] = config.nesterov or (config.algorithm == "squarm-sgd" and config.momentum > 0)
+        settings["nesterov"] = config.nesterov or (config.algorithm in WITH_NESTEROV and config.momentum > 0)
     else:
         settings["betas"] = (0.9, config.beta2 ** (1 / nodes) if config.scale_beta2 else config.beta2)
     if config.optimizer == "muon":

@@ -17,7 +17,8 @@ from topokit.pictures.bands import Band, band_title, draw_mean, spread_of
 from topokit.pictures.figures import CAPTIONS, WIDE, add_legend, canvas, fitted, scale_to, topology_styles
 from topokit.pictures.style import DASHES, line_styles, save_figure, styled
 from topokit.trees import gather_seconds
-from topokit_trainer.runner.config import ASYNCHRONOUS
+from topokit_trainer.runner.catalog import ALGORITHMS
+from topokit_trainer.runner.config import ASYNCHRONOUS, readers
 from topokit_trainer.runner.record.runs import Record, Runs
 from topokit_trainer.runner.record.telemetry import Metrics, quality_of, read_metrics
 
@@ -32,8 +33,6 @@ ACROSS = {
     "predicted": "predicted seconds",
 }
 BASELINES = ("dsgd", "allreduce")
-GATHERING = ("sparseloco", "sparse-isoloco")
-ALL_REDUCING = ("allreduce", "local-sgd", "diloco", "isoloco", "outer-auto", "average")
 
 
 def plot_run(folder: Path, report: Callable[[str], None]) -> None:
@@ -182,9 +181,7 @@ def _styles(runs: Runs) -> list[dict[str, Any]]:
     ranks = [(run.config.algorithm not in BASELINES, run.config.acid, Path(run.name).name) for run in firsts]
     order = sorted(range(len(firsts)), key=ranks.__getitem__)
     # All-reduce runs count as their own topology: their schedule only sets the number of nodes.
-    styles = topology_styles(
-        [None if firsts[k].config.algorithm in ALL_REDUCING else firsts[k].schedule for k in order]
-    )
+    styles = topology_styles([None if _averaging(firsts[k]) == "all-reduce" else firsts[k].schedule for k in order])
     return [styles[place] | {"linestyle": DASHES[place % len(DASHES)]} for place in map(order.index, range(len(order)))]
 
 
@@ -236,10 +233,17 @@ def _axis_label(key: str, last: Sequence[Metrics]) -> str:
     return re.sub(r"node_(.*)_(.*)", r"test \1, \2 node", key).replace("_", " ")
 
 
+def _averaging(run: Record) -> str:
+    """Return what one exchange of a run consists of. A user's own algorithm counts as rounds of the schedule."""
+    facts = ALGORITHMS.get(run.config.algorithm)
+    return "round" if facts is None else facts.averaging
+
+
 def _places(run: Record, rows: Sequence[Metrics], against: str, network: Network | None, step_time: str | float) -> Any:
     """Return the x coordinate of each evaluation."""
     config, sent = run.config, np.array(column(rows, "bytes_sent_per_node"))
-    rounds = np.array(column(rows, "step" if config.algorithm == "allreduce" else "round"))
+    in_every_step = _averaging(run) == "all-reduce" and config.algorithm not in readers("local_steps")
+    rounds = np.array(column(rows, "step" if in_every_step else "round"))
     if against == "rounds" and np.isnan(rounds).all():
         raise InputError(f"{run.name} ran on a real clock and has no rounds; plot it against bytes or seconds")
     if against != "predicted":
@@ -254,14 +258,14 @@ def _places(run: Record, rows: Sequence[Metrics], against: str, network: Network
             "in cost"
         )
     parts = config.fragments * config.power_iterations  # the number of exchanges per round; each adds latency
-    if config.algorithm == "gossip-isoloco":
+    if _averaging(run) == "period":
         parts *= run.schedule.period or 1
     size, n = sent[-1] / max(rounds[-1], 1) / parts, network.nodes
     if not size:
         exchange = 0.0
-    elif config.algorithm in GATHERING:
+    elif _averaging(run) == "gather":
         exchange = gather_seconds(run.schedule.trees, network, size / (n - 1))
-    elif config.algorithm in ALL_REDUCING:
+    elif _averaging(run) == "all-reduce":
         exchange = allreduce_seconds(network, size * n / (2 * (n - 1)))
     else:
         exchange = round_seconds(run.schedule, network, size / bytes_per_node(run.schedule, 1).mean).seconds
