@@ -25,9 +25,9 @@ from scipy import sparse
 from topokit.errors import GraphError, InputError, count
 from topokit.files import MISSING, Table, as_text, read_bytes, read_json, read_table
 from topokit.graphs import matrix_files
-from topokit.graphs.matrix_files import Matrices, named_numbers, read_number
+from topokit.graphs.matrix_files import NUMBER, Matrices, named_numbers, read_number
+from topokit.graphs.pajek import Pajek
 from topokit.matrix import Graph
-from topokit.sizes import SCHEDULE
 
 SOURCE_NAMES = {"source", "from", "src"}
 TARGET_NAMES = {"target", "to", "dst"}
@@ -37,9 +37,7 @@ MEASURED = {"bandwidth", "capacity", "delay", "latency", "rtt"}  # edge attribut
 GENERATED = re.compile("n?[0-9]+")  # node ids that programs generate, such as "n0"; the real name is then an attribute
 # Float columns write integers as "1.0"; "07" is a name, not an integer.
 INTEGER = re.compile(r"(-?(?:0|[1-9][0-9]{0,17}))(?:\.0+)?")
-WORD = re.compile(r"""\"([^"]*)"|'([^']*)'|(\S+)""")  # one word of a Pajek file, which may be quoted
 CHOOSE = "for edges, add the header source,target,weight; for a matrix, name its rows and columns, or save it as .npy"
-NUMBER = re.compile(r"[-+0-9.,/eE]+")
 
 
 def read_graph(path: str | Path, *, directed: bool | None = None) -> Graph:
@@ -401,50 +399,9 @@ def _read_gml(draft: _Draft, data: bytes) -> None:
     _read_by_networkx(draft, "GML", lambda: nx.parse_gml(text, label="label" if named else "id"))
 
 
-@dataclass
-class _Pajek:
-    """The sections of a Pajek file."""
-
-    labels: dict[str, str] = field(default_factory=dict)  # maps each vertex number to its label
-    matrix: list[list[str]] = field(default_factory=list)
-    # Each edge is (directed, source, target, location in the file, attributes).
-    edges: list[tuple[bool, str, str, str, dict[str, str]]] = field(default_factory=list)
-    section: str = ""
-
-    def read(self, line: str, place: str) -> None:
-        """Parse one line of a Pajek file: a section header, a vertex, a matrix row, or edges."""
-        words = ["".join(found) for found in WORD.findall(line)]
-        if not words or words[0].startswith("%"):
-            return
-        if words[0].startswith("*"):
-            self.section = words[0].lower()
-            if self.section == "*vertices":
-                self._declare("".join(words[1:2]), place)
-        elif self.section == "*vertices":
-            self.labels[words[0]] = "".join(words[1:2]) or words[0]
-        elif self.section == "*matrix":
-            self.matrix.append(words)
-        elif self.section.startswith(("*edge", "*arc")):
-            source, *targets = words
-            weight = {}
-            if not self.section.endswith("list"):
-                if not targets:
-                    raise GraphError(f"{place}: an edge must join two vertices, found {line.strip()!r}")
-                if targets[1:] and NUMBER.fullmatch(targets[1]):
-                    weight = {"weight": targets[1]}
-                targets = targets[:1]
-            self.edges += [(self.section.startswith("*arc"), source, target, place, weight) for target in targets]
-
-    def _declare(self, number: str, place: str) -> None:
-        if not number.isdecimal() or len(number) > 30:
-            raise GraphError(f"{place}: *Vertices must be followed by the number of vertices, as in *Vertices 4")
-        SCHEDULE.check(int(number))
-        self.labels = {str(k): str(k) for k in range(1, int(number) + 1)}
-
-
 def _read_pajek(draft: _Draft, data: bytes) -> None:
     """Read a Pajek file. networkx's own reader supports neither mixed edge types nor edge lists."""
-    file = _Pajek()
+    file = Pajek()
     for number, line in enumerate(as_text(data).split("\n"), 1):
         file.read(line, f"line {number}")
     labels, matrix = file.labels, file.matrix

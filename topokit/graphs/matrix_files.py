@@ -25,6 +25,7 @@ from topokit.sizes import DENSE, PERIOD, SCHEDULE, UNPACKED
 
 DECIMAL_COMMA = re.compile(r"[-+]?(?![1-9][0-9]{0,2},[0-9]{3}$)[0-9]*,[0-9]+(?:[eE][-+]?[0-9]+)?")  # not "1,000"
 FRACTION = re.compile(r"[-+]?[0-9]+/[0-9]+")
+NUMBER = re.compile(r"[-+0-9.,/eE]+")
 TITLES = 3  # the most lines that are skipped above a matrix
 TRY_MAT = "import io, sys, scipy.io; scipy.io.loadmat(io.BytesIO(sys.stdin.buffer.read()))"
 TEXT = (".csv", ".tsv", ".txt", ".dat")
