@@ -28,7 +28,7 @@ MAX_WORK = 4e9  # limit on the multiplications for the worst case of every round
 RING: dict[str, Any] = {"marker": "o", "fillstyle": "none", "linestyle": "none"}
 
 
-class Bound(NamedTuple):
+class PredictedCurve(NamedTuple):
     """A kind of predicted curve: its entry in the legend, its dashes, and its sentence in the caption."""
 
     label: str
@@ -36,9 +36,11 @@ class Bound(NamedTuple):
     caption: str
 
 
-EVERY_ROUND = Bound("worst case", (4, 3), "Dashed: the worst case over all initial values.")
-PERIODS = Bound("worst case, per period", (5, 2, 1, 2), "Dash-dotted: a bound that holds only after whole periods.")
-EXPECTED = Bound(
+EVERY_ROUND = PredictedCurve("worst case", (4, 3), "Dashed: the worst case over all initial values.")
+PERIODS = PredictedCurve(
+    "worst case, per period", (5, 2, 1, 2), "Dash-dotted: a bound that holds only after whole periods."
+)
+EXPECTED = PredictedCurve(
     "worst case, expected",
     (1, 2),
     "Dotted: for random rounds, a bound on the root of the expected square; a single run may exceed it.",
@@ -108,7 +110,7 @@ def draw_consensus(
     lines, every = {}, max(1, ceil(horizon / 16))
     scale = 1 if font_size(axes) > 9 else 0.55
     rings = Counter[int]()
-    bounds: dict[Bound, None] = {}
+    bounds: dict[PredictedCurve, None] = {}
     thin = max(0.5, scale * (1.2 if len(named) <= 3 else 0.7))  # among many curves, bounds stay in the background
     for k, (label, curve, style) in enumerate(zip(named, curves, topology_styles(list(named.values())), strict=True)):
         gone = np.flatnonzero(curve < ROUNDING)
@@ -159,7 +161,7 @@ def _distances(schedule: Schedule, horizon: int, seed: int) -> FloatArray:
     return np.array(distance)
 
 
-def _worst_case(schedule: Schedule, rate: float, horizon: int) -> tuple[Bound, FloatArray]:
+def _worst_case(schedule: Schedule, rate: float, horizon: int) -> tuple[PredictedCurve, FloatArray]:
     """Return the kind of bound and its value after 0 to `horizon` rounds; `rate` is the contraction per round."""
     powers = rate ** np.arange(horizon + 1.0)
     if schedule.period is None:
