@@ -24,8 +24,8 @@ from topokit.network.measurements import MIRRORED
 from topokit_trainer.common.averaging.interface import Averaging
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.outer import OuterSteps
-from topokit_trainer.mixer.agreement import Description
-from topokit_trainer.mixer.fingerprints import digest, plain_tensors, short_hash
+from topokit_trainer.mixer.agreement import Description, short_hash
+from topokit_trainer.mixer.fingerprints import digest, plain_tensors
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import EVERY, check_resumed, outer_values
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
+from hashlib import sha256
 from numbers import Real
 from typing import Any, NamedTuple
 
@@ -139,3 +140,8 @@ def plain(value: Any) -> JsonValue:
         return sorted(items, key=str) if isinstance(value, set) else items
     # The text of other objects may contain their address, which differs between processes.
     return str(value) if type(value).__module__ == "torch" else type(value).__name__
+
+
+def short_hash(data: str | bytes) -> str:
+    """Return 16 hexadecimal digits that depend on `data`. Checkpoints and logs store them, so they must not change."""
+    return sha256(data.encode() if isinstance(data, str) else data).hexdigest()[:16]

@@ -9,8 +9,8 @@ import torch
 from torch import Tensor, nn
 
 from topokit_trainer.common.parameters.rows import local_part
-from topokit_trainer.mixer.agreement import Description
-from topokit_trainer.mixer.fingerprints import digests, plain_tensors, short_hash
+from topokit_trainer.mixer.agreement import Description, short_hash
+from topokit_trainer.mixer.fingerprints import digests, plain_tensors
 from topokit_trainer.mixer.model_tensors import ModelTensors, unwrapped
 
 # The attributes by which the layers of peft and loralib multiply an adapter's output.

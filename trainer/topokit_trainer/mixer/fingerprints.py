@@ -39,11 +39,6 @@ def digests(tensors: Iterable[Tensor]) -> list[bytes]:
     return [digest(tensor) for tensor in tensors]
 
 
-def short_hash(data: str | bytes) -> str:
-    """Return 16 hexadecimal digits that depend on `data`. Checkpoints and logs store them, so they must not change."""
-    return sha256(data.encode() if isinstance(data, str) else data).hexdigest()[:16]
-
-
 def differing(everyone: Sequence[Sequence[bytes]]) -> dict[int, tuple[int, ...]]:
     """Map the index of each tensor that is not equal everywhere to the machines that differ from machine 0.
 

@@ -16,8 +16,7 @@ from topokit_trainer.elastic.quorum.entries import Entry, printable
 from topokit_trainer.elastic.quorum.log import LogFile
 from topokit_trainer.elastic.quorum.reports import DATA, SiteReport
 from topokit_trainer.elastic.quorum.roles import NAME_TAKEN, Quorum
-from topokit_trainer.mixer.agreement import Description
-from topokit_trainer.mixer.fingerprints import short_hash
+from topokit_trainer.mixer.agreement import Description, short_hash
 
 TIE_SECONDS = 30.0  # how long sites that disagree in equal numbers wait for another site to break the tie
 PAUSE = 0.2  # seconds between the quorums of sites that disagree

@@ -20,7 +20,7 @@ from topokit_trainer.elastic.protocol.members import QuorumGossip, QuorumMembers
 from topokit_trainer.elastic.routing.links import relayed_pairs
 from topokit_trainer.elastic.routing.schedules import QuorumSchedules
 from topokit_trainer.elastic.transfers.encoding import AtMost
-from topokit_trainer.mixer.fingerprints import short_hash
+from topokit_trainer.mixer.agreement import short_hash
 from topokit_trainer.mixer.model_tensors import ModelTensors
 from topokit_trainer.mixer.settings import Settings
 

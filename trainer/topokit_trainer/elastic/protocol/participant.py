@@ -34,7 +34,7 @@ from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.routing.rerouting import Rerouter
 from topokit_trainer.elastic.site.ranks import SiteRanks
 from topokit_trainer.elastic.site.state import RunState
-from topokit_trainer.mixer.fingerprints import short_hash
+from topokit_trainer.mixer.agreement import short_hash
 
 
 class Participant:

@@ -11,9 +11,15 @@ from typing import NamedTuple
 
 from topokit.errors import listed
 from topokit_trainer.elastic.quorum.reports import FINISHED, Download, Routes, SiteReport
-from topokit_trainer.mixer.agreement import SHOWN, Description, Difference, copied_parameters, first_difference
+from topokit_trainer.mixer.agreement import (
+    SHOWN,
+    Description,
+    Difference,
+    copied_parameters,
+    first_difference,
+    short_hash,
+)
 from topokit_trainer.mixer.explosions import explosion
-from topokit_trainer.mixer.fingerprints import short_hash
 
 NAME_TAKEN = "name"
 

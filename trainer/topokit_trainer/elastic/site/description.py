@@ -12,9 +12,8 @@ from topokit.errors import InputError
 from topokit.network import Network
 from topokit_trainer.elastic.site.ranks import SiteRanks
 from topokit_trainer.elastic.site.state import RunState
-from topokit_trainer.mixer.agreement import Description, first_difference, plain
+from topokit_trainer.mixer.agreement import Description, first_difference, plain, short_hash
 from topokit_trainer.mixer.description import describe_model, fingerprint_of_all
-from topokit_trainer.mixer.fingerprints import short_hash
 from topokit_trainer.mixer.model_tensors import innermost_optimizer
 from topokit_trainer.mixer.settings import Settings, check_resumed
 
