@@ -18,7 +18,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
 
-from topokit.learned.symmetry import Group, Orbit, Symmetry, groups_of
+from topokit.learned.symmetry import Orbit, Symmetry, SymmetryGroup, groups_of
 from topokit.matrix import FloatArray, IntArray
 
 STAGES = 4  # stages of successive halving
@@ -68,7 +68,7 @@ class Climb:
         Whether any regular graph of the required degree has been found, connected or not.
     """
 
-    def __init__(self, group: Group, degree: int, cost: Cost, rng: random.Random) -> None:
+    def __init__(self, group: SymmetryGroup, degree: int, cost: Cost, rng: random.Random) -> None:
         self.symmetry = Symmetry(group)
         self.degree = degree
         self.cost_of = cost

@@ -36,7 +36,7 @@ SMALL = 128  # short cycles are tried only up to this many nodes
 ENTRIES = 2**20  # maximum number of block entries in memory at a time
 
 
-class Group(NamedTuple):
+class SymmetryGroup(NamedTuple):
     """The group Z_m ⋊ Z_k with multiplier r, and its action on the nodes.
 
     The nodes form rows of m nodes each. Z_m shifts the nodes within each row, and Z_k permutes the rows in cycles whose
@@ -75,7 +75,7 @@ class Group(NamedTuple):
         return f"{m * k}-fold lift of {len(cycles)} nodes" + (f" over {group}" if k > 1 else "")
 
 
-def groups_of(nodes: int) -> list[Group]:
+def groups_of(nodes: int) -> list[SymmetryGroup]:
     """Return the symmetry groups to try for graphs with `nodes` nodes.
 
     The first group is the cyclic group, which gives circulant graphs.
@@ -85,14 +85,14 @@ def groups_of(nodes: int) -> list[Group]:
     >>> [group.name for group in groups_of(6)][:3]
     ['circulant graph', '3-fold lift of 2 nodes', 'Cayley graph of Z_3 × Z_2']
     """
-    groups = [Group(nodes, 1, 1, (1,))]
+    groups = [SymmetryGroup(nodes, 1, 1, (1,))]
     least_orbits = math.log2(nodes) - FEW
     for rows in range(max(2, math.ceil(least_orbits)), min(MOST_ROWS, nodes // 2) + 1):
         if nodes % rows:
             continue
         for k, r in _multipliers(nodes // rows, rows):
             for cycles in _cycles(rows, k, short=nodes <= SMALL and r > 1):
-                group = Group(nodes // rows, k, r, cycles)
+                group = SymmetryGroup(nodes // rows, k, r, cycles)
                 if len(cycles) * group.order_of_r >= least_orbits:
                     groups.append(group)
     return groups
@@ -142,7 +142,7 @@ class Symmetry:
         One index j from each set of blocks with the same eigenvalues, and the size of that set.
     """
 
-    def __init__(self, group: Group) -> None:
+    def __init__(self, group: SymmetryGroup) -> None:
         m, k, r, cycles = group
         self.group = group
         self.starts = [0, *accumulate(cycles[:-1])]

@@ -21,7 +21,7 @@ import pytest
 from topokit import design
 from topokit.learned import Limits, learn
 from topokit.learned.lifts import Climb
-from topokit.learned.symmetry import Group, groups_of
+from topokit.learned.symmetry import SymmetryGroup, groups_of
 from topokit.search import Search
 from topokit.weights.optimal import weight_problem
 from topokit.weights.optimal.methods import iterates
@@ -63,7 +63,7 @@ def test_known_optima_are_found(nodes, degree, second, smallest):
 
 
 def test_the_gewirtz_graph_is_found_in_a_group_that_the_search_tries():
-    group = Group(7, 6, 3, (6, 2))
+    group = SymmetryGroup(7, 6, 3, (6, 2))
     assert group in groups_of(56)
     climb = Climb(group, 10, lambda low, high: (high - low) / (high + low), random.Random(0))
     for _ in range(20_000):

@@ -8,10 +8,15 @@ import numpy as np
 import pytest
 
 from topokit.learned.lifts import Climb, search_lifts
-from topokit.learned.symmetry import Group
+from topokit.learned.symmetry import SymmetryGroup
 
 GROUPS = [(7, 1, 1), (12, 1, 1), (4, 2, 3), (7, 3, 2), (9, 6, 4), (6, 2, 1)]
-SHORT = [Group(7, 6, 2, (6, 1, 1)), Group(7, 6, 3, (6, 2)), Group(5, 4, 4, (4, 4, 1, 1)), Group(8, 2, 3, (2, 2, 1))]
+SHORT = [
+    SymmetryGroup(7, 6, 2, (6, 1, 1)),
+    SymmetryGroup(7, 6, 3, (6, 2)),
+    SymmetryGroup(5, 4, 4, (4, 4, 1, 1)),
+    SymmetryGroup(8, 2, 3, (2, 2, 1)),
+]
 
 
 def slem(low, high):
@@ -32,7 +37,7 @@ def check(edges, nodes, degree, cost):
 def test_blocks_have_the_eigenvalues_of_the_whole(group, base, degree):
     if base * degree % 2 and group[0] % 2:
         return  # there is no element that is its own inverse
-    best = climbed(Group(*group, (group[1],) * base), degree)
+    best = climbed(SymmetryGroup(*group, (group[1],) * base), degree)
     check(best.edges(), base * group[0] * group[1], degree, best.cost)
 
 
