@@ -11,6 +11,7 @@ import torch
 
 from topokit.errors import InputError
 from topokit_trainer import TrainConfig, Trainer
+from topokit_trainer.common.outer.methods import METHODS
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.runner.algorithms import algorithm_for, make_algorithm
 from topokit_trainer.runner.catalog import ALGORITHMS
@@ -204,6 +205,11 @@ def test_local_sgd_counts_the_float32_sums_that_ranks_send_of_half_precision():
 
 
 # The catalogue as a whole
+
+
+def test_the_catalogue_says_how_each_outer_method_averages():
+    said = {name.removeprefix("outer-"): facts.averaging for name, facts in ALGORITHMS.items()}
+    assert {name: said[name] for name in METHODS} == {name: method.averaging for name, method in METHODS.items()}
 
 
 def test_the_table_in_the_docs_is_what_algorithms_declare():
