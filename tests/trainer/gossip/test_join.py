@@ -20,6 +20,7 @@ CASES = {
     "outer": (UNEVEN, "mix", True, {"every": 4, "outer": "gossip-diloco"}),
     "compressed": (UNEVEN, "mix", True, {"compressor": "sign", "consensus_step": 0.5}),
     "no data": ([0, 2, 0, 0], "mix", True, {}),
+    "no data, exact mean": ([0, 4, 0, 0], "mix", True, {"every": 2, "outer": "auto"}),
 }
 
 

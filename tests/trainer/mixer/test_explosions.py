@@ -13,7 +13,14 @@ from topokit_trainer.gossip import OuterStep
 
 from support.elastic.threads import EVERY, LR, are_equal, assert_replays, events, run_sites, two_layers
 from support.gossip.workers import run_all
-from support.mixer.exploding import one_shard_explodes, train
+from support.mixer.exploding import (
+    explodes_after_the_others_have_ended,
+    has_nan_in_the_first_step,
+    has_nan_when_averaged,
+    one_shard_explodes,
+    train,
+    train_on_rare_positives,
+)
 
 STREAMED = {"fragments": 2, "overlap": 1}
 METHODS = {
@@ -98,8 +105,8 @@ def test_an_exploded_site_restores_its_buffers_and_clears_its_momentum():
 
 def test_a_site_that_keeps_exploding_leaves_and_topokit_sites_still_names_it(tmp_path):
     with pytest.warns(RuntimeWarning, match="b is left out"):
-        sites = run_sites("ab", hook=b_has(300, range(2, 99)), every=1, steps=14, log=tmp_path, failing="b")
-    assert "the update of b has exploded at step 12, for the 10th round in a row" in str(sites["b"])
+        sites = run_sites("ab", hook=b_has(300, range(4, 99)), every=2, steps=28, log=tmp_path, failing="b")
+    assert "the update of b has exploded at step 24, for the 10th round in a row" in str(sites["b"])
     shown = CliRunner().invoke(app, ["sites", str(tmp_path)]).output
     assert "b was left out of 9 rounds, most recently round 11" in " ".join(shown.split())
     rows = json.loads(CliRunner().invoke(app, ["sites", str(tmp_path), "--json"]).stdout)["sites"]
@@ -138,8 +145,8 @@ def test_a_site_with_many_more_steps_is_not_left_out(tmp_path):
 
 def test_a_site_alone_keeps_every_update():
     model = torch.nn.Linear(2, 1)
-    with ElasticMixer(model, "tree-packing", state=[], every=1, outer="average") as mixer:
-        for length in (1.0, 1.0, 1e6):
+    with ElasticMixer(model, "tree-packing", state=[], every=2, outer="average") as mixer:
+        for length in (1.0, 1.0, 1.0, 1e6):
             model.bias.grad = torch.tensor([-length])
             torch.optim.SGD(model.parameters(), lr=1.0).step()
             assert not mixer.mix().replaced
@@ -163,6 +170,11 @@ def on_ranks(request):
     calls["start and finish"] = (train, {}, THIRD_ROUND, 40, None, True)
     calls["resumed"] = (train, {"outer": "auto"}, dict.fromkeys(range(8, 12), 50), 12, 8)
     calls["after the last round"] = (train, {"outer": "auto"}, {40: 1000, 41: 1000}, 42)
+    calls["rare", 1] = (train_on_rare_positives, 1)
+    calls["rare", 4] = (train_on_rare_positives, 4)
+    calls["join"] = (explodes_after_the_others_have_ended,)
+    calls["first NaN"] = (has_nan_in_the_first_step,)
+    calls["averaged NaN"] = (has_nan_when_averaged,)
     return run_all(request.param, calls)
 
 
@@ -175,7 +187,7 @@ def test_a_run_with_an_exploded_rank_ends_near_the_undisturbed_loss(on_ranks, na
         assert found["loss"] < on_ranks[name, 0][0]["loss"] + 0.1
         assert found["replaced"][-1:] == ([11] if rank == 1 else [])
         assert all(said.startswith("rank 1 is left out of round") for said in found["warnings"])
-        assert len(found["warnings"]) == len(found["replaced"])
+        assert len(found["warnings"]) == (rank == 1)  # once for consecutive rounds
 
 
 @pytest.mark.dist
@@ -195,6 +207,27 @@ def test_an_explosion_after_the_last_round_stays_out_of_the_averaged_model(on_ra
     healthy, exploded, *_ = on_ranks["after the last round"]
     assert healthy["loss"] == exploded["loss"] < on_ranks["trees", 0][0]["loss"] + 0.1
     assert exploded["warnings"][0].startswith("rank 1 is left out of the averaged model")
+
+
+@pytest.mark.dist
+@pytest.mark.parametrize("every", [1, 4])
+def test_batches_with_a_rare_class_are_not_left_out(on_ranks, every):
+    assert all(positives > 3 and not replaced for positives, replaced in on_ranks["rare", every])
+
+
+@pytest.mark.dist
+def test_an_explosion_is_left_out_while_the_other_ranks_have_no_data(on_ranks):
+    assert max(on_ranks["join"]) < 10
+
+
+@pytest.mark.dist
+def test_buffers_are_restored_after_nan_in_the_first_step(on_ranks):
+    assert all(on_ranks["first NaN"])
+
+
+@pytest.mark.dist
+def test_a_rank_with_nan_keeps_the_averaged_model_and_is_not_called_exploded(on_ranks):
+    assert all(is_finite and not warnings for is_finite, warnings in on_ranks["averaged NaN"])
 
 
 @pytest.mark.dist

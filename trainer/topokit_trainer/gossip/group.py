@@ -175,6 +175,8 @@ class GossipGroup(FixedGroup):
         self._engine = RoundEngine(schedule, self.exchange)
         self._memory = Memory(schedule, self._engine, replica, consensus_step, in_sync=broadcast)
         self._guard = Guard(replica, partial(sum_over_shards, tensors.parameters, world.device))
+        if outer is not None:
+            self._guard.remember_buffers()
         self._finite = FiniteOnly(world.rank)
         collect = self.coordinator.collect if world.rank == 0 else None
         self._equal_steps = EqualSteps(replica.mixed_parameters(), self.coordinator.publish, collect)
@@ -318,11 +320,16 @@ class GossipGroup(FixedGroup):
         self.replaced = not self._guard.are_finite(stacks)
         if self.replaced:
             self._guard.discard(f"the parameters of rank {rank} are not finite in round {number} of gossip")
-        if not begins:
-            return
+        if not self._settings.compares_updates:
+            if not self.replaced:
+                self._guard.end_streak()
+        elif begins:
+            self._discard_exploded_update(stacks)
+
+    def _discard_exploded_update(self, stacks: list[Tensor]) -> None:
         update, why = self._judge_update(stacks)
         if why:
-            self._guard.discard(f"rank {rank} is left out of round {number} of gossip: {why}")
+            self._guard.discard(f"rank {self.world.rank} is left out of round {self._rounds + 1} of gossip: {why}")
             self.replaced = True
         else:
             self._guard.accept(update)
@@ -340,6 +347,14 @@ class GossipGroup(FixedGroup):
         with self.coordinator.waiting(self._rounds + 1):
             others = self.coordinator.shared_by_others(TIMEOUTS["cpu"])
         return update, explosion(update, [Update(*numbers) for numbers in others])
+
+    def _explosion_since_last_round(self) -> str:
+        """Describe how this rank's steps since the last round have exploded, if they have. All ranks call this."""
+        if not self._settings.compares_updates:
+            return ""
+        stacks = self._replica.rows.gather()
+        _, why = self._judge_update(stacks)
+        return why if why and self._guard.are_finite(stacks) else ""  # means leave out NaN and Inf by themselves
 
     # Changes to the model
 
@@ -365,12 +380,19 @@ class GossipGroup(FixedGroup):
         if not self._settings.needs_state:
             return
         if self._memory.is_new:
-            # Run this collective first, because ranks that have left their loops have already started it.
-            self.coordinator.require_same_step()
-            self._guard.remember_buffers()
-        self._memory.follow()
+            self._follow_first_step()
+        else:
+            self._memory.follow()
         if self._replica.outer is not None:
             self._rounds = self._replica.outer.rounds
+
+    def _follow_first_step(self) -> None:
+        # Announce the step before waiting, so that a rank without data takes part in it.
+        self.coordinator.begin(self._steps + 1)
+        with self.coordinator.waiting(self._rounds):
+            self._memory.follow()
+        if self._replica.outer is not None and self._guard.are_finite(self._replica.rows.gather()):
+            self._guard.remember_buffers()  # they may have been loaded since the mixer was created
 
     # Collective operations
 
@@ -403,7 +425,7 @@ class GossipGroup(FixedGroup):
     def _mean_of_all(self) -> Iterator[None]:
         rows = self._replica.rows
         tensors = self._replica.tensors
-        why = "" if self._replica.outer is None else self._judge_update(rows.gather())[1]
+        why = self._explosion_since_last_round()
         if why:
             warn(f"rank {self.world.rank} is left out of the averaged model: {why}")
         try:
@@ -443,12 +465,12 @@ class GossipGroup(FixedGroup):
         """Return this rank's state."""
         if self.under_way is not None:
             raise InputError("a round is in progress; call finish() before the state is saved")
-        own = {"weights": initial_sync.fingerprint_of(self._replica.rows), "updates": self._guard.state_dict()}
+        own = {"weights": initial_sync.fingerprint_of(self._replica), "updates": self._guard.state_dict()}
         return super().state_dict() | own | self._memory.state_dict()
 
     def _load_tensors(self, state: dict[str, Any]) -> None:
         if self._overwritten is not None:
-            self._overwritten.require_not_lost(self._replica.rows, state)
+            self._overwritten.require_not_lost(self._replica, state)
         self._memory.load_state_dict(state)
         self._guard.load_state_dict(state["updates"])
         self.coordinator.resume(state["steps"])

@@ -12,13 +12,13 @@ import topokit
 from topokit.errors import InputError, listed
 from topokit.schedule import Schedule
 from topokit_trainer.common.messages import logger, warn
-from topokit_trainer.common.parameters.rows import ParameterRows
 from topokit_trainer.common.ranks.raw_bytes import fingerprint
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.gossip.broadcast import copy_from_first, find_differing
 from topokit_trainer.mixer.agreement import SHOWN, Description, first_difference
 from topokit_trainer.mixer.description import (
     adapter_settings,
+    fingerprint_of_all,
     quantized_fingerprints,
     quantized_forms,
     trained_form_of,
@@ -28,27 +28,33 @@ from topokit_trainer.mixer.replica import Replica
 
 
 class Overwritten(NamedTuple):
-    """The fingerprints of a rank's weights before and after the broadcast."""
+    """A rank's weights before and after the broadcast, by the results of `fingerprint_of` that they could have."""
 
-    before: str
+    before: tuple[str, ...]
     after: str
 
-    def require_not_lost(self, rows: ParameterRows, state: dict[str, Any]) -> None:
+    def require_not_lost(self, replica: Replica, state: dict[str, Any]) -> None:
         """Raise `InputError` if the initial broadcast overwrote the weights that were saved with `state`.
 
         That happens if each rank loads its model before the mixer is created.
         """
-        belonged = state["weights"] in (None, self.before)
-        if state["rounds"] and belonged and fingerprint_of(rows) == self.after:
+        belonged = state["weights"] in (None, *self.before)
+        if state["rounds"] and belonged and fingerprint_of(replica) == self.after:
             raise InputError(
                 "the model that was loaded was replaced by that of rank 0 when the mixer was created; create the mixer "
                 "first, and then load the model, the optimizer and the mixer's state"
             )
 
 
-def fingerprint_of(rows: ParameterRows) -> str:
-    """Return a quick fingerprint of the trained parameters."""
-    return "".join(fingerprint(stack).hex() for stack in rows.gather())
+def fingerprint_of(replica: Replica) -> str:
+    """Return a fingerprint of the trained parameters, which a new mixer can compute before it unfreezes layers."""
+    if replica.unfrozen:
+        return _fingerprint_without_unfrozen(replica)
+    return "".join(fingerprint(stack).hex() for stack in replica.rows.gather())
+
+
+def _fingerprint_without_unfrozen(replica: Replica) -> str:
+    return fingerprint_of_all(replica.mixed_parameters(unfrozen=()))
 
 
 def verify_across_ranks(world: World, schedule: Schedule, replica: Replica, settings: dict[str, Any]) -> None:
@@ -100,7 +106,8 @@ def broadcast_model(world: World, replica: Replica) -> Overwritten | None:
     """
     rows = replica.rows
     model = replica.tensors
-    before = fingerprint_of(rows)
+    before = fingerprint_of(replica)
+    if_unfrozen = [_fingerprint_without_unfrozen(replica)] if replica.frozen else []
     names = {parameter: name for name, parameter in model.named_parameters().items()}
     frozen = [(names[parameter], part) for parameter in model.frozen for part in plain_tensors([parameter])]
     tensors = [*(part for _, part in frozen), *(slot.place for slot in rows.slots), *plain_tensors(model.buffers())]
@@ -113,8 +120,8 @@ def broadcast_model(world: World, replica: Replica) -> Overwritten | None:
         logger.info(f"rank {world.rank} gets the frozen {which} of rank 0, because its own differ")
     if model.model is None:
         _warn_of_unequal_buffers(world, model.buffers_left_out())
-    after = fingerprint_of(rows)
-    return None if after == before else Overwritten(before, after)
+    after = fingerprint_of(replica)
+    return None if after == before else Overwritten((before, *if_unfrozen), after)
 
 
 def _warn_of_unequal_buffers(world: World, buffers: Sequence[Tensor]) -> None:

@@ -5,11 +5,12 @@ A node's *update* is the change of its parameters since the last outer step. An 
 1. `FACTOR` times as long as the updates of the other nodes, so that a learning rate may rise on all nodes;
 2. `FACTOR` times as long as the node's usual update, beyond the growth that the other nodes show too, so that a node
    may always have longer updates than the others, and so that two nodes can tell which of them has changed;
-3. and more than `RECORD` times as long as every earlier update of the node, so that a hard batch or a newly reset Adam
-   does not count late in a run, when the usual updates are tiny.
+3. more than `RECORD` times as long as every earlier update of the node, so that a newly reset Adam does not count late
+   in a run, when the usual updates are tiny;
+4. and longer than `SHARE` of the weights, so that a rare hard batch does not count.
 
-A node's first update has no history. It has exploded if it is `FIRST_FACTOR` times as long as the others' updates, and
-longer than `FIRST_SHARE` of the weights. The rule stops accidents, not a node that reports a false norm.
+A node's first update has no history. Instead of 1 to 3, it must be `FIRST_FACTOR` times as long as the others' updates.
+The rule stops accidents, not a node that reports a false norm.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from typing import NamedTuple
 FACTOR = 10
 RECORD = 2
 FIRST_FACTOR = 100
-FIRST_SHARE = 0.1
+SHARE = 0.1
 RECENT = 8  # the number of updates whose median is the usual update
 LARGEST = 1e38  # stands for a norm that has overflowed
 
@@ -59,12 +60,12 @@ class UpdateHistory:
     longest: float = 0.0
 
     def describe(self, norm: float, steps: int, norm_of_weights: Callable[[], float]) -> Update:
-        """Return the `Update` with this norm. `norm_of_weights` is called only for a first update."""
-        norm = min(LARGEST, norm)
-        if not self.recent:
-            return Update(norm, steps, 0.0, min(LARGEST, FIRST_SHARE * norm_of_weights()))
-        usual = median_high(earlier * _ratio(steps, its_steps) for earlier, its_steps in self.recent)
-        return Update(norm, steps, usual, RECORD * self.longest)
+        """Return the `Update` with this norm. `norm_of_weights` is called only if the history does not clear it."""
+        usual = median_high([earlier * _ratio(steps, its_steps) for earlier, its_steps in self.recent] or [0.0])
+        update = Update(min(LARGEST, norm), steps, usual, RECORD * self.longest)
+        if not update.is_suspect:
+            return update
+        return update._replace(harmless=max(update.harmless, min(LARGEST, SHARE * norm_of_weights())))
 
     def accept(self, update: Update) -> None:
         """Add an update that has not exploded. An update of zero, as at a learning rate of 0, says nothing."""
@@ -84,7 +85,8 @@ def explosion(own: Update, others: Iterable[Update]) -> str:
     >>> explosion(steady, [steady._replace(norm=0.02)])
     ''
     """
-    peers = [other for other in others if other.norm]
+    # A rank that has run out of data has no update, so its usual update stands in.
+    peers = [other._replace(norm=other.norm or other.usual) for other in others if other.norm or other.usual]
     if not peers or not own.is_suspect:
         return ""
     if own.usual:

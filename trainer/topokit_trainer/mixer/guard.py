@@ -63,7 +63,11 @@ class Guard:
         """Add an update that has not exploded to the history."""
         self._history.accept(update)
         if update.norm:
-            self.streak = 0
+            self.end_streak()
+
+    def end_streak(self) -> None:
+        """Record that an update was kept."""
+        self.streak = 0
 
     def discard(self, problem: str) -> None:
         """Restore the slow weights and the remembered buffers, and reset the optimizers. Warn of the `problem`."""
@@ -82,7 +86,8 @@ class Guard:
     # Buffers, such as BatchNorm's statistics, are spoilt together with the parameters.
 
     def _buffers(self) -> list[Tensor]:
-        return [writable(real_values(x)) for x in self._replica.tensors.buffers() if x.layout == torch.strided]
+        floating = [x for x in self._replica.tensors.buffers() if x.is_floating_point() and x.layout == torch.strided]
+        return [writable(real_values(x)) for x in floating]
 
     def remember_buffers(self) -> None:
         """Copy the buffers to the CPU, to restore them if the next update is discarded."""

@@ -65,6 +65,11 @@ class Settings:
         return self.outer is not None or self.compressor is not None
 
     @property
+    def compares_updates(self) -> bool:
+        """Whether exploded updates are left out. Single steps vary too much for that, and are too many to measure."""
+        return self.outer is not None and self.every > 1
+
+    @property
     def steps_per_round(self) -> int:
         """The number of optimizer steps between two rounds."""
         return self.every if self.outer is None else self.every // self.outer.fragments

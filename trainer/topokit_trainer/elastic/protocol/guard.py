@@ -47,6 +47,8 @@ class SiteGuard(Guard):
             if not has_trained or not self.are_finite(self._outer.slow):
                 raise TopokitError(f"{problem}, and there are no earlier finite parameters to restore")
             self.discard(problem)
+        elif not self._replica.settings.compares_updates:
+            self.end_streak()
         elif position.local_steps:
             self.update = self.measure(stacks, position.local_steps)
             if self.update.is_suspect:
