@@ -120,3 +120,14 @@ def is_ignored_by_ddp(tensor: Tensor) -> bool:
 def mark_as_stepped(optimizer: Optimizer) -> None:
     """Mark the optimizer as stepped, to suppress the warning about calling ``scheduler.step()`` first."""
     optimizer._opt_called = True  # type: ignore[attr-defined]
+
+
+def private_scheduler_settings(scheduler: Any) -> dict[str, Any]:
+    """Return the constants that SequentialLR, ChainedScheduler and OneCycleLR keep in private attributes."""
+    names = {
+        "_schedulers": "schedulers",
+        "_milestones": "milestones",
+        "_schedule_phases": "list of phases",
+        "_anneal_func_type": "anneal_strategy",
+    }
+    return {public: getattr(scheduler, private) for private, public in names.items() if hasattr(scheduler, private)}

@@ -25,7 +25,7 @@ from topokit_trainer.elastic.protocol.participant import Participant
 from topokit_trainer.elastic.quorum.lighthouse import PATIENCE, Lighthouse
 from topokit_trainer.elastic.quorum.log import LogFile
 from topokit_trainer.elastic.quorum.replay import Replay
-from topokit_trainer.elastic.quorum.reports import PROTOCOL, SiteReport
+from topokit_trainer.elastic.quorum.reports import PROTOCOL, VOTING, SiteReport
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.site.access import Access
 from topokit_trainer.elastic.site.description import (
@@ -146,10 +146,12 @@ class SiteGroup(Group):
         participant = self.participant
         if not state.history:  # weights may have been loaded since the mixer was created
             state.outer.follow(self._replica.stacks())
+        self._note_initial_buffers()
         self._described = describe_checkpoint(state, self.ranks, self._settings)
         if self._address:
             described = self._described.with_settings(self._trainer_settings)
-            participant.admission.describe(describe_site(described, state, self.ranks))
+            admission = participant.admission
+            admission.describe(describe_site(described, state, self.ranks, admission.description))
         with ExitStack() as stack:
             connected = self.ranks.connected(self._options.access, participant.identity, self._replica.frozen_tensors)
             participant.listen_at(stack.enter_context(connected))
@@ -159,6 +161,11 @@ class SiteGroup(Group):
         self._replica.watch_loads()
         self._exchanged_before = self.exchanged  # each connection counts its bytes from 0
         self.has_joined = True
+
+    def _note_initial_buffers(self) -> None:
+        # Up to protocol 3, joining sites got all buffers.
+        if not self.state.history and not (self._replay and self._replay.protocol < VOTING):
+            self._replica.note_initial_buffers()
 
     def leave(self, error: BaseException | None) -> None:
         """Leave the run at the next quorum. Peers receive this site's last steps, or the `error`."""
@@ -279,7 +286,7 @@ class SiteGroup(Group):
             **self.state.saved(),
             **self.participant.saved(training=is_training),
             "frozen": self._replica.saved_frozen(whole=frozen),
-            "description": self._description().model_dump(),
+            "description": self._description().model_dump() | {"frozen": self.participant.admission.description.frozen},
         }
         copy: dict[str, Any] = self.ranks.copy_of(checkpoint)
         return copy
@@ -290,7 +297,10 @@ class SiteGroup(Group):
             raise InputError("load the state_dict() of an ElasticMixer with the same model and settings, before 'with'")
         own = self._description()
         state = formats.current_elastic_checkpoint(state, self._replica, own)
-        require_fitting_checkpoint(Description.model_validate(state["description"]), own)
+        saved = Description.model_validate(state["description"])
+        require_fitting_checkpoint(saved, own)
         if not self._replay:
+            self._note_initial_buffers()
+            self.participant.admission.describe(saved)
             self._replica.load_frozen(state["frozen"])
             self.participant.load(state)

@@ -31,12 +31,15 @@ class Description(BaseModel):
         A fingerprint of the codes and scales of each quantized parameter. These parameters are never copied.
     frozen : dict
         A fingerprint of each other frozen parameter. A few may differ; see `copied_parameters`.
+    unsaved : dict
+        A fingerprint of each buffer that the model does not save. These may differ; see `unequal_buffers`.
     """
 
     tensors: dict[str, str] = {}
     settings: dict[str, JsonValue] = {}
     quantized: dict[str, str] = {}
     frozen: dict[str, str] = {}
+    unsaved: dict[str, str] = {}
 
     def with_settings(self, settings: Mapping[str, Any]) -> Description:
         """Return a copy that also has `settings`."""
@@ -106,6 +109,11 @@ def _differences(here: Description, there: Description) -> Iterator[Difference]:
 def copied_parameters(here: Description, there: Description) -> list[str]:
     """Return the names of the frozen parameters that one side has to copy from the other."""
     return _unequal(here.frozen, there.frozen)
+
+
+def unequal_buffers(here: Description, there: Description) -> list[str]:
+    """Return the names of the unsaved buffers that both sides have, with different values."""
+    return _unequal(here.unsaved, there.unsaved)
 
 
 def _unequal(here: Mapping[str, Any], there: Mapping[str, Any]) -> list[str]:

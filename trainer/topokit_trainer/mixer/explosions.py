@@ -24,6 +24,7 @@ FACTOR = 10
 RECORD = 2
 FIRST_FACTOR = 100
 SHARE = 0.1
+LASTING = 3  # the number of rounds in a row after which a node with outsized updates is named
 RECENT = 8  # the number of updates whose median is the usual update
 LARGEST = 1e38  # stands for a norm that has overflowed
 
@@ -101,6 +102,12 @@ def explosion(own: Update, others: Iterable[Update]) -> str:
         return ""
     times = float(f"{own.norm / median_low(peer.norm for peer in peers):.2g}")
     return f"its update is {times:g} times as long as the others'"
+
+
+def is_outsized(own: Update, others: Iterable[Update]) -> bool:
+    """Return whether `own` is `FACTOR` times as long as the updates of most other nodes, whatever its history."""
+    theirs = [other.norm * _ratio(own.steps, other.steps) for other in others if other.norm]
+    return bool(theirs) and own.norm > FACTOR * median_high(theirs)
 
 
 def _ratio(steps: int, other_steps: int) -> float:

@@ -10,6 +10,7 @@ import pytest
 import torch
 from numpy.testing import assert_array_equal
 from torch import nn
+from torch.optim import lr_scheduler
 
 from topokit.errors import InputError
 from topokit_cli.main import main
@@ -173,11 +174,151 @@ def test_sites_that_agree_send_no_descriptions(tmp_path):
     assert "0.weight" not in (tmp_path / "a.jsonl").read_text()
 
 
-def test_unsaved_buffers_may_be_missing_and_those_that_both_sites_have_are_copied():
+def test_unsaved_buffers_may_be_missing_and_founders_keep_their_own(tmp_path):
     own = {"a": {"model": partial(adapted, unsaved=[("new", 1.0), ("table", 2.0)])}}
-    sites = run_sites("ab", own, model=partial(adapted, unsaved=[("table", 3.0)]), outer="average", steps=EVERY)
+    model = partial(adapted, unsaved=[("table", 3.0)])
+    sites = run_sites("abc", own, model=model, outer="average", steps=EVERY, log=tmp_path)
     assert_array_equal(sites["a"].last, sites["b"].last)
-    assert sites["b"].model.table.tolist() == [2.0] * 3
+    assert [site.model.table[0] for site in sites.values()] == [2, 3, 3]
+    told = [event for event in events(tmp_path) if "table" in event]
+    assert told == ["round 0: a has other values than b in the non-persistent table; constants are not copied"]
+
+
+def test_a_joiner_gets_the_unsaved_buffers_that_training_has_changed_and_keeps_its_constants():
+    def hook(site):
+        if site.at("a", 1):
+            site.model.mean.fill_(7)
+            site.run.start("b")
+
+    models = {name: partial(adapted, unsaved=[("mean", 0.0), ("table", x)]) for name, x in {"a": 2.0, "b": 3.0}.items()}
+    joiner = run_sites("a", {name: {"model": model} for name, model in models.items()}, hook=hook)["b"]
+    assert (joiner.model.mean[0], joiner.model.table[0]) == (7, 3)
+
+
+def test_a_new_run_begins_with_the_weights_of_the_majority(tmp_path):
+    own = {"a": {"model": partial(two_layers, seed=7)}}
+    sites = run_sites("abc", own, steps=EVERY, log=tmp_path)
+    assert_array_equal(sites["a"].last, run_sites("abc", steps=EVERY)["a"].last)
+    told = [event for event in events(tmp_path) if "weights" in event]
+    assert told == ["round 0: a gets the initial weights of b, because its own differ"]
+    assert_replays(tmp_path, sites, own, steps=EVERY)
+
+
+def test_sites_whose_weights_all_differ_begin_with_those_of_the_first():
+    own = {name: {"model": partial(two_layers, seed=seed)} for seed, name in enumerate("abc")}
+    assert_array_equal(run_sites("abc", own, steps=EVERY)["c"].last, run_sites("abc", steps=EVERY)["c"].last)
+
+
+def test_a_run_whose_frozen_teacher_has_moved_resumes_and_still_refuses_another_base():
+    saved = {}
+
+    def move_teacher(site):
+        for parameter in site.model[:4].parameters():
+            parameter.add_(ord(site.name))
+
+    def save(site):
+        saved[site.name] = site.mixer.state_dict()
+
+    run_sites("ab", model=adapted, hook=move_teacher, after=save, steps=EVERY)
+    own = {name: {"before": lambda site: site.mixer.load_state_dict(saved[site.name])} for name in "ab"}
+    own["d"] = {"model": partial(adapted, 1)}
+    sites = run_sites("abcd", own, failing="d", model=adapted, steps=2 * EVERY)
+    assert "another base model" in str(sites["d"])
+    assert sites["c"].model[0].weight.min() > 100
+    assert sites["c"].mixer.sites == sites["a"].mixer.sites
+
+
+def decay(optimizer, steps):
+    return lr_scheduler.CosineAnnealingLR(optimizer, steps)
+
+
+def sequential(optimizer, steps, milestone=2):
+    return lr_scheduler.SequentialLR(
+        optimizer, [lr_scheduler.LinearLR(optimizer), decay(optimizer, steps)], [milestone]
+    )
+
+
+SCHEDULERS = {
+    "T_max of the part 1 of the scheduler": sequential,
+    "milestones of the scheduler": lambda optimizer, x: sequential(optimizer, 100, x),
+    "T_max of the part 0 of the scheduler": lambda optimizer, x: lr_scheduler.ChainedScheduler([decay(optimizer, x)]),
+    "list of phases of the scheduler": lambda optimizer, x: lr_scheduler.OneCycleLR(optimizer, 1, 99, pct_start=1 / x),
+    "total_size of the scheduler": lambda optimizer, x: lr_scheduler.CyclicLR(optimizer, LR, 1, step_size_up=x),
+}
+
+
+@pytest.mark.parametrize("subject", SCHEDULERS)
+def test_a_scheduler_that_differs_in_a_part_or_a_derived_value_is_refused(subject):
+    def before(site):
+        scheduler = SCHEDULERS[subject](site.optimizer, 10 if site.name == "a" else 20)
+        site.mixer = mixer_of(site, state=[site.optimizer, scheduler])
+
+    assert f"its {subject} is" in str(run_sites("abc", failing="a", before=before, steps=1)["a"])
+
+
+def test_a_joiner_keeps_its_fused_optimizer():
+    def scaled_step(site):
+        scaler = torch.amp.GradScaler("cpu")
+        scaler.scale(site.model(torch.ones(8)).sum()).backward()
+        scaler.step(site.optimizer)
+
+    own = {"b": {"optimizer": lambda model: torch.optim.AdamW(model.parameters(), fused=True), "after": scaled_step}}
+    common = {"optimizer": lambda model: torch.optim.AdamW(model.parameters())}
+    sites = run_sites("a", own, hook=lambda site: site.at("a", 1) and site.run.start("b"), **common)
+    assert [site.optimizer.param_groups[0]["fused"] for site in sites.values()] == [None, True]
+
+
+def test_a_new_site_joins_a_resumed_run_whose_script_warms_up():
+    saved = {}
+
+    def warm_up(site):
+        site.optimizer.param_groups[0]["lr"] = LR * min(1, (site.step + 1) / 3)
+
+    def resume(site):
+        site.mixer.load_state_dict(saved)
+        warm_up(site)
+
+    options = {"before": warm_up, "hook": warm_up}
+    run_sites("a", steps=EVERY, after=lambda site: saved.update(site.mixer.state_dict()), **options)
+    sites = run_sites("abc", {"a": {"before": resume}, "c": {"optimizer": sgd(lr=10)}}, "c", **options)
+    assert len(sites["b"].mixer.sites) == 2
+    assert "lr of the optimizer is 10, and must be 0.05" in str(sites["c"])
+
+
+def test_a_tie_does_not_end_a_site_that_waits_for_more_sites(monkeypatch):
+    monkeypatch.setattr(admission, "TIE_SECONDS", 0.0)
+
+    def after_a(site):
+        site.run.threads[0].join()
+        site.run.start("cd")
+
+    own = {
+        "a": {"optimizer": sgd(lr=10), "min_sites": 1},
+        "b": {"before": lambda site: threading.Thread(target=after_a, args=(site,)).start()},
+    }
+    sites = run_sites("ab", own, failing="a", min_sites=3, steps=EVERY)
+    assert "no side has a majority" in str(sites["a"])
+    assert len(sites["b"].mixer.sites) == 3
+
+
+def test_one_sites_small_min_sites_does_not_begin_the_run_with_its_weights():
+    own = {"a": {"model": partial(two_layers, seed=7), "min_sites": 1, "before": one_by_one("c")}}
+    sites = run_sites("ab", own, min_sites=3, steps=EVERY)
+    assert_array_equal(sites["b"].last, run_sites("abc", steps=EVERY)["b"].last)
+
+
+def test_a_site_whose_updates_are_always_far_longer_is_named_once(tmp_path):
+    def scale_gradients(optimizer, *_):
+        for parameter in optimizer.param_groups[0]["params"]:
+            parameter.grad *= 30
+
+    own = {"c": {"before": lambda site: site.optimizer.register_step_pre_hook(scale_gradients)}}
+    said = "c has had updates more than 10 times as long as the others' for 3 rounds"
+    with pytest.warns(RuntimeWarning, match=said) as warnings:
+        run_sites("abc", own, optimizer=sgd(lr=1e-3), steps=6 * EVERY, log=tmp_path)
+    assert len(warnings) == 1
+    (told,) = (event for event in events(tmp_path) if "updates" in event)
+    assert told.startswith(f"round 3: {said}")
 
 
 @pytest.mark.filterwarnings("ignore:Detected call of `lr_scheduler.step", "ignore:Seems like `optimizer.step")
@@ -207,7 +348,7 @@ def test_a_new_site_joins_a_resumed_run_whose_learning_rate_has_changed(by):
 
 def test_a_checkpoint_is_refused_with_another_scaling_of_the_adapter():
     saved = ElasticMixer(adapted(), "ring", state=[], site="a").state_dict()
-    with pytest.raises(InputError, match="the checkpoint's lora_alpha of 4 is 8, and this mixer's is 64"):
+    with pytest.raises(InputError, match="the lora_alpha of 4 was 8 and is 64"):
         ElasticMixer(adapted(alpha=64), "ring", state=[], site="a").load_state_dict(saved)
 
 

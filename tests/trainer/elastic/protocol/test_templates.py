@@ -45,7 +45,7 @@ def assert_refused(encoded, like, reason):
 @pytest.mark.parametrize("name", ["slow", "kept", "errors", "under way", "unknown"])
 def test_the_outer_state_of_a_snapshot_is_checked(state, name, unfrozen):
     like = Templates(state, unfrozen).snapshot()
-    snapshot = joining._snapshot(state, "a")
+    snapshot = joining._snapshot(state, "a", with_weights=True)
     read(encoding.encode(snapshot), like)
     snapshot["outer"][name] = [LARGE]
     assert_refused(encoding.encode(snapshot), like, repr(name))

@@ -49,7 +49,7 @@ class Admission:
 
     def describe(self, description: Description) -> None:
         """Set the description of this site."""
-        self._description = description
+        self.description = description
         self._digest = short_hash(description.model_dump_json())
 
     def adopt(self, quorum: Quorum) -> None:
@@ -64,7 +64,7 @@ class Admission:
         reports = self._ask(report)
         while lack_descriptions(reports):
             is_first = report.replica == min(r.replica for r in reports if r.described == self._digest)
-            reports = self._ask(report.model_copy(update={"description": self._description if is_first else None}))
+            reports = self._ask(report.model_copy(update={"description": self.description if is_first else None}))
         return reports
 
     def admits(self, quorum: Quorum) -> bool:
@@ -73,18 +73,18 @@ class Admission:
             self._tied_since = None
         elif self._tied_since is None:
             self._tied_since = time.monotonic()
+        refusal = quorum.refused.get(self._replica)
         if quorum.dispute:
+            self.tell_refusals(quorum)
+        if quorum.dispute and refusal is None:
             self._tell([f"{self._site} waits for more sites to decide which is right: {quorum.dispute}"])
             time.sleep(PAUSE)
             return False
-        refusal = quorum.refused.get(self._replica)
         if refusal is None:
             return True
         if refusal.subject == NAME_TAKEN and not self._name_was_taken:  # the namesake may be this site's old process
             self._name_was_taken = True
             return False
-        if quorum.tied:
-            self.tell_refusals(quorum)
         advice = f"; {OTHER_DATA}" if refusal.subject == DATA else ""
         raise InputError(f"{self._site} cannot join: {refusal.reason}{advice}")
 

@@ -8,11 +8,12 @@ from __future__ import annotations
 from torch.optim import Optimizer
 
 from topokit.errors import TopokitError
+from topokit_trainer.common.messages import warn
 from topokit_trainer.common.mixing.finite import REPEATED
-from topokit_trainer.elastic.quorum.roles import Quorum
+from topokit_trainer.elastic.quorum.roles import OUTSIZED, Quorum
 from topokit_trainer.elastic.site.ranks import SiteRanks
 from topokit_trainer.elastic.site.state import RunState
-from topokit_trainer.mixer.explosions import Update
+from topokit_trainer.mixer.explosions import LASTING, Update
 from topokit_trainer.mixer.guard import Guard
 
 
@@ -25,12 +26,15 @@ class SiteGuard(Guard):
         The update that `inspect` has measured, or None if the site has taken no steps.
     discarded : bool
         Whether the local steps were discarded, by the last call of `inspect` or since.
+    outsized : int
+        The number of rounds in a row that `Quorum.outsized` has counted. It stays at `LASTING`, to warn only once.
     """
 
     def __init__(self, site: str, state: RunState, ranks: SiteRanks) -> None:
         super().__init__(state.replica, ranks.total, [one for one in state.objects if isinstance(one, Optimizer)])
         self.update: Update | None = None
         self.discarded = False
+        self.outsized = 0
         self._site = site
         self._state = state
 
@@ -61,6 +65,10 @@ class SiteGuard(Guard):
             self.discarded = True
         elif self.update is not None:
             self.accept(self.update)
+            if self.outsized < LASTING:
+                self.outsized = quorum.outsized().get(self._site, 0)
+                if self.outsized == LASTING:
+                    warn(f"{self._site} {OUTSIZED}")
 
     def _require_patience(self, problem: str) -> None:
         if self.streak + 1 >= REPEATED:

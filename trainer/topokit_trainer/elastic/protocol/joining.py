@@ -117,7 +117,7 @@ def _books(state: RunState, donor: str) -> dict[str, Any]:
 
 
 def _snapshot(state: RunState, donor: str, *, with_weights: bool) -> dict[str, Any]:
-    saved = state.saved() | _books(state, donor)
+    saved = state.saved() | _books(state, donor) | {"extra": state.replica.extra_states_for_joiners()}
     saved["outer"]["errors"] = None  # if the joiner copied the donor's compression errors, both would send them
     if not state.position.rounds:  # the outer optimizer has not stepped yet
         saved["outer"]["kept"] = None
@@ -133,7 +133,7 @@ def _update(state: RunState, donor: str) -> dict[str, Any]:
     return _books(state, donor) | {
         "state": _without_large([one.state_dict() for one in state.objects]),
         "buffers": state.replica.buffers(),
-        "extra": state.replica.extra_states(),
+        "extra": state.replica.extra_states_for_joiners(),
         "slow": None if state.outer.averaging.exact else state.outer.slow,
     }
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from statistics import median_high
 from typing import Any
 
 import torch
@@ -29,7 +30,7 @@ from topokit_trainer.elastic.quorum.entries import Entry
 from topokit_trainer.elastic.quorum.lighthouse import HEARTBEAT
 from topokit_trainer.elastic.quorum.log import LogFile
 from topokit_trainer.elastic.quorum.replay import Replay
-from topokit_trainer.elastic.quorum.reports import DATA, FINISHED, Routes, SiteReport
+from topokit_trainer.elastic.quorum.reports import DATA, FINISHED, VOTING, Routes, SiteReport
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.routing.rerouting import Rerouter
 from topokit_trainer.elastic.site.ranks import SiteRanks
@@ -155,7 +156,9 @@ class Participant:
             return ""
         if quorum.leader.join_only and not quorum.leader.quorums:
             return "a run to join"
-        needed = min(report.min_sites for report in quorum.accepted.values())
+        wishes = [report.min_sites for report in quorum.accepted.values()]
+        # One site cannot begin a run early, perhaps with the wrong weights. It can resume a run that has lost a site.
+        needed = min(wishes) if quorum.leader.quorums else median_high(wishes)
         if len(quorum.accepted) >= needed:
             return ""
         if not quorum.leader.quorums:
@@ -200,12 +203,13 @@ class Participant:
             "head": self.head,
             "steps": state.position.local_steps,
             "update": self.guard.update,
+            "outsized": self.guard.outsized,
             "not_finite": self.guard.discarded,
             "used_batches": state.position.used_batches,
             "prefetched_batches": max(self._ranks.gather(len(state.prefetched))),
             "fetched": members.fetched,
             "lost_at": members.lost_at,
-            "fingerprint": short_hash(repr(self._ranks.gather([fingerprint(x) for x in state.replica.stacks()]))),
+            "fingerprint": self._fingerprint(),
             "segments": segment_fingerprints(state.outer, self._ranks) if state.outer.averaging.exact else "",
             "stale": self._stale or lost,
             "unfrozen": state.replica.trained_since_start(),
@@ -216,6 +220,13 @@ class Participant:
             "routes": None if leaves else self._routes(),
         }
         return self.identity.model_copy(update=changing | self.activity.take())
+
+    def _fingerprint(self) -> str:
+        """Hash the parameters. Equal ranks count once, so that sites with different numbers of ranks can be equal."""
+        of_ranks = self._ranks.gather([fingerprint(x) for x in self._state.replica.stacks()])
+        if self._replay and self._replay.protocol < VOTING:
+            return short_hash(repr(of_ranks))
+        return short_hash(repr([one for rank, one in enumerate(of_ranks) if one not in of_ranks[:rank]]))
 
     def _routes(self) -> Routes | None:
         """Return the trees that this site proposes. Only rank 0 proposes trees, and never in a replay."""

@@ -11,6 +11,7 @@ from topokit_trainer.mixer.explosions import Update
 
 FINISHED = "finished"
 PROTOCOL = 4  # sites with different protocol versions cannot exchange messages
+VOTING = 4  # the first protocol in which the majority decides how a run begins
 NAME = r"^[A-Za-z0-9][A-Za-z0-9_.-]*$"  # the pattern of a site's name, which is also its log's file name
 DATA = "data (samples, batch size)"  # a key of `SiteReport.settings`
 
@@ -71,6 +72,9 @@ class SiteReport(BaseModel):
     head: str = ""  # the digest of the last of those quorums
     steps: int = 0  # local steps since that quorum
     update: Update | None = None  # the norm of those steps' change, and of the site's earlier changes
+    outsized: int = (
+        0  # the number of earlier rounds in a row in which the site's update was far longer than the others'
+    )
     not_finite: bool = False  # whether the site has discarded those steps because of NaN or Inf
     used_batches: int | None = None  # batches used since that quorum; None in old logs, meaning one per step
     prefetched_batches: int = 0  # batches that the site has prefetched, and keeps for the next round

@@ -6,11 +6,11 @@ A quorum has one report from each site. All sites get the same reports, and draw
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from topokit.errors import listed
-from topokit_trainer.elastic.quorum.reports import FINISHED, Download, Routes, SiteReport
+from topokit_trainer.elastic.quorum.reports import FINISHED, VOTING, Download, Routes, SiteReport
 from topokit_trainer.mixer.agreement import (
     SHOWN,
     Description,
@@ -18,10 +18,15 @@ from topokit_trainer.mixer.agreement import (
     copied_parameters,
     first_difference,
     short_hash,
+    unequal_buffers,
 )
-from topokit_trainer.mixer.explosions import explosion
+from topokit_trainer.mixer.explosions import FACTOR, LASTING, Update, explosion, is_outsized
 
 NAME_TAKEN = "name"
+OUTSIZED = (
+    f"has had updates more than {FACTOR} times as long as the others' for {LASTING} rounds, and they are averaged; "
+    "check its loss, data and learning rate"
+)
 
 
 class Refusal(NamedTuple):
@@ -39,14 +44,15 @@ class Quorum:
     leader : SiteReport
         The report that defines the run's state: that of a site with the longest history. Ties go to the history
         that most sites have, and a run that is training takes precedence over a loaded checkpoint. Until a site
-        trains, the leader is one of the largest group of sites whose descriptions agree.
+        trains, the leader is one of the largest group of sites whose descriptions agree. In a new run, it has the
+        weights that most sites have.
     descriptions : dict
         The descriptions that sites have sent, by digest.
     dispute : str
         If no site trains yet and more sites are needed for a majority, what the sites disagree on. The quorum then
         runs no round.
     tied : bool
-        Whether the awaited sites are present, and there is still no majority. Once a site gives up, all are refused.
+        Whether some sites have their `min_sites`, and there is no majority. Once one gives up, those sites are refused.
     current : dict
         The reports of the sites that have the leader's history. These sites average in this round.
     donors : dict
@@ -116,20 +122,18 @@ class Quorum:
         votes = _votes(voters, self.descriptions)
         rival = max(rivals, key=lambda r: votes[r.replica])
         present = [r for r in self.reports if not r.leaves]
-        awaited = min(r.min_sites for r in present)
-        is_complete = len(present) >= awaited
+        awaited = min(r.min_sites for r in voters if r not in rivals)
         leads = votes[self.leader.replica] > votes[rival.replica]
-        if leads and (is_complete or 2 * votes[self.leader.replica] > awaited):
+        if leads and (len(present) >= awaited or 2 * votes[self.leader.replica] > awaited):
             return
         difference = self._difference(rival, self.leader)
         assert difference is not None
-        sentence = difference.between(self._side_of(rival), self._side_of(self.leader))
-        self.tied = is_complete
-        if self.tied and any(r.gives_up for r in present):
-            refusal = Refusal(f"the sites disagree, and no side has a majority: {sentence}", difference.subject)
-            self.refused = {r.replica: refusal for r in present}
-        else:
-            self.dispute = sentence
+        self.dispute = difference.between(self._side_of(rival), self._side_of(self.leader))
+        done_waiting = [] if leads else [r for r in present if len(present) >= r.min_sites]
+        self.tied = bool(done_waiting)
+        refusal = Refusal(f"the sites disagree, and no side has a majority: {self.dispute}", difference.subject)
+        gives_up = any(r.gives_up for r in done_waiting)
+        self.refused = {r.replica: refusal for r in done_waiting if gives_up}
 
     def _objection(self, report: SiteReport) -> Refusal | None:
         leader = self.leader
@@ -162,13 +166,19 @@ class Quorum:
 
     def exploded(self) -> dict[str, str]:
         """Map each current site whose update has exploded to a description. Such a site discards its update."""
-        updates = {site: report.update for site, report in self.current.items() if report.update is not None}
-        verdicts = {
-            site: explosion(own, (update for other, update in updates.items() if other != site))
-            for site, own in updates.items()
-            if own.is_suspect
-        }
+        verdicts = {site: explosion(own, others) for site, own, others in self._updates() if own.is_suspect}
         return {site: why for site, why in verdicts.items() if why}
+
+    def outsized(self) -> dict[str, int]:
+        """Map each site whose update is far longer than the others', but is averaged, to its rounds in a row."""
+        sites = [site for site, own, others in self._updates() if is_outsized(own, others)]
+        return {site: self.current[site].outsized + 1 for site in sites if site not in self.exploded()}
+
+    def _updates(self) -> Iterator[tuple[str, Update, list[Update]]]:
+        """Yield each current site that has taken steps, its update, and the updates of the other sites."""
+        updates = {site: report.update for site, report in self.current.items() if report.update is not None}
+        for site, own in updates.items():
+            yield site, own, [update for other, update in updates.items() if other != site]
 
     def left_out(self) -> dict[str, str]:
         """Map each current site whose local steps are not part of this round to the reason."""
@@ -193,12 +203,8 @@ class Quorum:
             events += [(site, "began the run") for site in self.current]
         events += [(site, f"joined with the state of {donor}") for site, donor in self.donors.items()]
         events += [(r.site, f"was refused: {no.reason}") for r in self.reports if (no := self.refused.get(r.replica))]
-        for site, report in self.accepted.items():
-            own, right = (self.descriptions.get(r.described, Description()) for r in (report, self.leader))
-            if names := copied_parameters(own, right):
-                events.append(
-                    (site, f"gets the frozen {listed(names, SHOWN)} of {self.leader.site}, because its own differ")
-                )
+        events += [(site, what) for site, report in self.accepted.items() for what in self._deviations(report)]
+        events += [(site, OUTSIZED) for site, rounds in self.outsized().items() if rounds == LASTING]
         events += [(site, f"is left out: {why}") for site, why in self.left_out().items()]
         for site, report in self.members.items():
             for what, peers in report.fetched.items():
@@ -206,6 +212,18 @@ class Quorum:
         if self.routes is not None and self.routes.news:
             events.append((self.routes.sites[0], self.routes.news))
         return events
+
+    def _deviations(self, report: SiteReport) -> Iterator[str]:
+        """Describe how the model of an accepted site differs from the leader's."""
+        leader = self.leader
+        own, right = (self.descriptions.get(r.described, Description()) for r in (report, leader))
+        if not leader.quorums and report.fingerprint != leader.fingerprint:
+            yield f"gets the initial weights of {leader.site}, because its own differ"
+        if names := copied_parameters(own, right):
+            yield f"gets the frozen {listed(names, SHOWN)} of {leader.site}, because its own differ"
+        if names := unequal_buffers(own, right):
+            buffers = listed(names, SHOWN)
+            yield f"has other values than {leader.site} in the non-persistent {buffers}; constants are not copied"
 
     def _absence(self, site: str) -> str:
         if site in self.accepted and self.accepted[site].download is not None:
@@ -253,11 +271,13 @@ def leader_of(reports: Sequence[SiteReport]) -> SiteReport:
     heads = Counter(r.head for r in reports)
     training = Counter(r.run for r in reports if r.live and not r.leaves)  # live runs outrank checkpoints
     described = [(r.described, r.settings) for r in reports]
+    initial = Counter(r.fingerprint for r in reports if r.protocol >= VOTING and not r.quorums)
 
     def precedence(r: SiteReport) -> tuple[int, ...]:
         sound = r.leaves in ("", FINISHED)
         waits = r.join_only and not r.quorums
-        return sound, training[r.run], r.quorums, not waits, heads[r.head], described.count((r.described, r.settings))
+        alike = heads[r.head], 0 if r.quorums else initial[r.fingerprint], described.count((r.described, r.settings))
+        return sound, training[r.run], r.quorums, not waits, *alike
 
     first = max(reports, key=precedence)
     voters = _voters(reports, first)

@@ -6,19 +6,24 @@ from collections.abc import Mapping
 from inspect import signature
 from typing import Any
 
+from torch import Tensor
 from torch.optim import Optimizer, lr_scheduler
 
 from topokit.errors import InputError
 from topokit.network import Network
+from topokit_trainer.common.torch_private import private_scheduler_settings
 from topokit_trainer.elastic.site.ranks import SiteRanks
-from topokit_trainer.elastic.site.state import RunState
-from topokit_trainer.mixer.agreement import Description, first_difference, plain, short_hash
+from topokit_trainer.elastic.site.state import IMPLEMENTATION, RunState
+from topokit_trainer.mixer.agreement import Description, first_difference, short_hash
 from topokit_trainer.mixer.description import describe_model, fingerprint_of_all
 from topokit_trainer.mixer.model_tensors import innermost_optimizer
 from topokit_trainer.mixer.settings import Settings, check_resumed
 
 # Arguments of optimizers and schedulers that choose an implementation, or that hold state.
-NOT_COMPARED = frozenset({"foreach", "fused", "capturable", "differentiable", "train_mode", "last_epoch", "verbose"})
+NOT_COMPARED = frozenset({*IMPLEMENTATION, "differentiable", "train_mode", "last_epoch", "verbose"})
+# The constants that PyTorch's schedulers keep in the optimizer's groups, and in attributes that no argument names.
+SET_BY_SCHEDULERS = ("initial_lr", "max_lr", "min_lr", "base_momentum", "max_momentum")
+DERIVED_FROM_ARGUMENTS = ("max_lrs", "min_lrs", "total_size", "step_ratio")
 
 
 def mixer_settings(topology: str, settings: Settings, network: Network | None) -> dict[str, Any]:
@@ -43,25 +48,30 @@ def describe_checkpoint(state: RunState, ranks: SiteRanks, settings: Mapping[str
     )
 
 
-def describe_site(base: Description, state: RunState, ranks: SiteRanks) -> Description:
+def describe_site(base: Description, state: RunState, ranks: SiteRanks, began_with: Description) -> Description:
     """Add to the result of `describe_checkpoint` what a checkpoint replaces or checks by itself.
 
-    All ranks of the site call this together.
+    Frozen parameters may change during a run, as an EMA teacher's do. A site that has a run's state is therefore
+    described by those that the run `began_with`. All ranks of the site call this together.
     """
+    frozen = began_with.frozen if state.history else _frozen_fingerprints(base, state, ranks)
+    described = base.model_copy(update={"frozen": frozen, "unsaved": state.replica.initial_buffers})
+    return described.with_settings(_training_settings(state))
+
+
+def _frozen_fingerprints(base: Description, state: RunState, ranks: SiteRanks) -> dict[str, str]:
     still_frozen = set(state.replica.still_frozen())
     named = state.replica.tensors.named_parameters().items()
     frozen = {name: p for name, p in named if p in still_frozen and name not in base.quantized}
     own = {name: fingerprint_of_all([parameter]) for name, parameter in frozen.items() if ranks.talks}
     shards = ranks.gather(own)[: ranks.shards]
-    fingerprints = {name: short_hash(" ".join(shard[name] for shard in shards)) for name in frozen}
-    return base.model_copy(update={"frozen": fingerprints}).with_settings(_training_settings(state))
+    return {name: short_hash(" ".join(shard[name] for shard in shards)) for name in frozen}
 
 
 def _training_settings(state: RunState) -> dict[str, Any]:
     optimizers = [innermost_optimizer(one) for one in state.objects if isinstance(one, Optimizer)]
     others = [_innermost_scheduler(one) for one in state.objects]
-    # Other schedulers may keep their state under the names of their arguments.
-    schedulers = [one for one in others if type(one).__module__ == lr_scheduler.__name__]
+    schedulers = filter(_is_from_torch, others)
     settings: dict[str, Any] = {}
     for number, optimizer in enumerate(optimizers):
         name = f"optimizer {number}" if number else "optimizer"
@@ -77,34 +87,42 @@ def _innermost_scheduler(wrapper: Any) -> Any:
 
 
 def _optimizer_settings(name: str, optimizer: Optimizer, *, has_trained: bool) -> dict[str, Any]:
-    """Return the hyperparameters with which the optimizer began.
+    """Return the arguments of the optimizer's constructor, and the values with which its groups began.
 
-    Schedulers and scripts change hyperparameters during training. If the optimizer `has_trained`, a value that is not
-    its constructor's says nothing about the start, and is left out.
+    Schedulers and scripts change a group's values, so these say nothing about the start if the optimizer `has_trained`.
     """
     groups = optimizer.param_groups
+    defaults = {key: value for key, value in getattr(optimizer, "defaults", {}).items() if key not in NOT_COMPARED}
     settings: dict[str, Any] = {
         name: f"{type(optimizer).__name__} of {type(optimizer).__module__.partition('.')[0]}",
         f"number of parameters in each group of the {name}": [len(group["params"]) for group in groups],
     }
+    for key, value in defaults.items():
+        if not (has_trained and isinstance(value, Tensor)):  # schedulers change a tensor in place
+            settings[f"{key} of the {name}"] = value
+    keys = [*SET_BY_SCHEDULERS, *(() if has_trained else defaults)]
     for number, group in enumerate(groups):
-        where = f"of the {name}" if len(groups) == 1 else f"in group {number} of the {name}"
-        for key, default in getattr(optimizer, "defaults", {}).items():
-            if key in NOT_COMPARED or key not in group:
-                continue
-            if key == "lr" and "initial_lr" in group:
-                settings[f"lr {where}"] = group["initial_lr"]
-            elif not has_trained or plain(group[key]) == plain(default):
-                settings[f"{key} {where}"] = group[key]
+        settings |= {f"{key} in group {number} of the {name}": group[key] for key in keys if key in group}
     return settings
 
 
 def _scheduler_settings(name: str, scheduler: Any) -> dict[str, Any]:
-    arguments = {key: value for key, value in vars(scheduler).items() if key in signature(type(scheduler)).parameters}
+    settings: dict[str, Any] = {name: type(scheduler).__name__}
+    if not _is_from_torch(scheduler):
+        return settings
+    names = {*signature(type(scheduler)).parameters, *DERIVED_FROM_ARGUMENTS} - {*NOT_COMPARED, "optimizer"}
+    arguments = {key: value for key, value in vars(scheduler).items() if key in names}
     for function in getattr(scheduler, "lr_lambdas", ()):  # the schedules of transformers are partial functions
         arguments |= getattr(function, "keywords", {})
-    compared = {key: value for key, value in arguments.items() if key not in {*NOT_COMPARED, "optimizer"}}
-    return {name: type(scheduler).__name__} | {f"{key} of the {name}": value for key, value in compared.items()}
+    arguments |= private_scheduler_settings(scheduler)
+    for number, part in enumerate(arguments.get("schedulers", ())):
+        settings |= _scheduler_settings(f"part {number} of the {name}", part)
+    return settings | {f"{key} of the {name}": value for key, value in arguments.items()}
+
+
+def _is_from_torch(scheduler: Any) -> bool:
+    """Return whether PyTorch defines the scheduler. Others may keep their state under the names of their arguments."""
+    return type(scheduler).__module__ == lr_scheduler.__name__
 
 
 def require_fitting_checkpoint(saved: Description, own: Description) -> None:

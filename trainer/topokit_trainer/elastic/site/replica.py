@@ -15,6 +15,7 @@ from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.common.parameters.rows import real_values, writable
 from topokit_trainer.common.parameters.state_dicts import modules_with_extra_state
 from topokit_trainer.elastic.transfers import encoding
+from topokit_trainer.mixer.description import fingerprint_of_all
 from topokit_trainer.mixer.fingerprints import digest, plain_tensors
 from topokit_trainer.mixer.master_weights import MasterWeights
 from topokit_trainer.mixer.model_tensors import ModelTensors
@@ -29,6 +30,11 @@ class SiteReplica(Replica):
     ----------
     averaging : Averaging
         The averaging of a site that is alone. It determines the sizes of the blocks, so all sites' blocks agree.
+
+    Attributes
+    ----------
+    initial_buffers : dict
+        The fingerprint that each unsaved buffer had before this site got the run's state.
     """
 
     outer: OuterSteps
@@ -38,6 +44,7 @@ class SiteReplica(Replica):
     ) -> None:
         super().__init__(tensors, master_weights, settings)
         self._averaging = averaging
+        self.initial_buffers: dict[str, str] = {}
         self.start_outer_steps(averaging, self.rows.gather())
 
     def unfreeze(self, indices: Iterable[int]) -> bool:
@@ -71,6 +78,18 @@ class SiteReplica(Replica):
         """Return whether the parameters equal the slow weights, rounded to the parameters' dtype."""
         self.outer.wait_for_device()
         return all(torch.equal(x, slow.to(x)) for x, slow in zip(self.stacks(), self.outer.slow, strict=True))
+
+    def note_initial_buffers(self) -> None:
+        """Set `initial_buffers`."""
+        self.initial_buffers = self._unsaved_fingerprints()
+
+    def _unsaved_fingerprints(self) -> dict[str, str]:
+        return {name: fingerprint_of_all([buffer]) for name, buffer in self._buffer_views(saved=False).items()}
+
+    def extra_states_for_joiners(self) -> dict[str, Any]:
+        """Return `extra_states` without the unsaved buffers that are constant. Each site keeps its own."""
+        constant = dict(self._unsaved_fingerprints().items() & self.initial_buffers.items())
+        return {name: state for name, state in self.extra_states().items() if name not in constant}
 
     def extra_states(self) -> dict[str, Any]:
         """Return the result of each module's ``get_extra_state``, omitting results that cannot be serialized.

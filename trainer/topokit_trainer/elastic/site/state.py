@@ -18,6 +18,8 @@ from topokit_trainer.elastic.site.replica import SiteReplica
 from topokit_trainer.elastic.site.schedulers import advance_schedulers
 from topokit_trainer.elastic.site.shares import Shares
 
+IMPLEMENTATION = ("foreach", "fused", "capturable")  # the options of an optimizer that depend on the site's hardware
+
 
 @dataclass
 class Position:
@@ -177,7 +179,7 @@ class RunState:
         self.replica.load_extra_states(saved["extra"])
         self.outer.load_state_dict(saved["outer"])
         for one, state in zip(self.objects, saved["state"], strict=True):
-            one.load_state_dict(state)
+            one.load_state_dict(_with_own_implementation(one, state))
         self.advance_schedulers(0)
         self._load_books(saved)
 
@@ -199,3 +201,12 @@ class RunState:
         self.replica.load_extra_states(update["extra"])
         self._load_books(update)
         outer.rounds = self.position.rounds
+
+
+def _with_own_implementation(one: Any, state: Any) -> Any:
+    """Return the `state` to load into `one`. An optimizer keeps its `IMPLEMENTATION`, on which GradScaler relies."""
+    if not isinstance(one, torch.optim.Optimizer) or len(state.get("param_groups", ())) != len(one.param_groups):
+        return state
+    pairs = zip(state["param_groups"], one.param_groups, strict=True)
+    groups = [saved | {key: own[key] for key in IMPLEMENTATION if key in own} for saved, own in pairs]
+    return state | {"param_groups": groups}
