@@ -372,9 +372,11 @@ class GossipGroup(FixedGroup):
             with self.coordinator.waiting(self._rounds + 1):
                 outer.finish(self._replica.stacks())
             self._end_round()
+        has_exploded = outer is not None and bool(self._judge_update(self._replica.stacks())[1])
         self._replica.unfreeze(trained)
         initial_sync.verify_across_ranks(self.world, self._schedule, self._replica, {})
-        self._memory.extend(in_sync=False)
+        if self._settings.needs_state:
+            self._memory.extend(left_out=has_exploded)
 
     def _follow_loaded(self) -> None:
         if not self._settings.needs_state:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from hashlib import sha256
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from topokit.errors import InputError
@@ -13,6 +14,7 @@ from topokit_trainer.common.averaging.compressed import CompressedRounds
 from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.mixing.consensus import sum_type
+from topokit_trainer.common.mixing.finite import finite_rows
 from topokit_trainer.common.ranks.world import name_ranks
 from topokit_trainer.compat import formats
 from topokit_trainer.mixer.fingerprints import digests
@@ -52,28 +54,42 @@ class Memory:
             self.compressed = CompressedRounds(
                 schedule, engine, replica.rows, compressor, consensus_step, in_sync=in_sync, wide=outer is not None
             )
-        self._start_outer_steps(in_sync)
+        self._start_outer_steps(replica.rows.gather(), in_sync=in_sync)
         replica.watch_loads()
 
-    def _start_outer_steps(self, in_sync: bool) -> None:
+    def _start_outer_steps(self, stacks: list[Tensor], *, in_sync: bool) -> None:
         settings = self._replica.settings
         if settings.outer is not None:
             packed = None if self.compressed is None else self.compressed.ready
             averaging = settings.outer.averaging(self._schedule, self._engine, settings.compressor, packed)
-            stacks = self._replica.rows.gather()
             self._replica.start_outer_steps(
                 averaging, self._mean(stacks) if averaging.exact and not in_sync else stacks
             )
 
-    def _mean(self, stacks: list[Tensor]) -> list[Tensor]:
-        """Return the mean over the ranks. With an exact mean of outer gradients, all need the same slow weights."""
-        return [self._world.sum(x.to(sum_type(x.dtype)) / self._world.size) for x in stacks]
+    def _mean(self, stacks: list[Tensor], *, left_out: bool = False) -> list[Tensor]:
+        """Return the mean over the ranks, without those that are left out or not finite, unless all are.
 
-    def extend(self, *, in_sync: bool) -> None:
-        """Add state for newly unfrozen layers. Unless `in_sync` is set, this is a collective operation."""
+        With an exact mean of outer gradients, all ranks need the same slow weights.
+        """
+        is_sound = not left_out and bool(finite_rows(stacks).all())
+        sound_ranks = sum(self._world.gather(is_sound))
+        if sound_ranks and not is_sound:
+            stacks = [torch.zeros_like(x) for x in stacks]
+        return [self._world.sum(x.to(sum_type(x.dtype)) / (sound_ranks or self._world.size)) for x in stacks]
+
+    def extend(self, *, left_out: bool) -> None:
+        """Add state for newly unfrozen layers. All ranks must call this.
+
+        The layers have already taken a step, which may be bad, so their state starts at the mean of the sound ranks.
+        """
+        self._restart(self._mean(self._replica.rows.gather(), left_out=left_out))
+
+    def _restart(self, stacks: list[Tensor]) -> None:
+        """Build the state for new rows from `stacks`, which are equal on all ranks. The outer state is inherited."""
         if self.compressed is not None:
             self.compressed.restart(self._replica.rows)
-        self._start_outer_steps(in_sync)
+            self.compressed.follow(stacks, in_sync=True)
+        self._start_outer_steps(stacks, in_sync=True)
 
     # Loaded weights
 
@@ -150,7 +166,7 @@ class Memory:
         self._require_same_kind(state)
         replica.wait_for_messages()
         if replica.unfreeze(state["unfrozen"]):
-            self.extend(in_sync=True)  # the saved tensors replace the new ones
+            self._restart(replica.rows.gather())  # the saved tensors replace the new ones
         if replica.loaded is None:
             return
         if state["parameters"] is not None:

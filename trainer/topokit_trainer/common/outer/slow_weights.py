@@ -191,6 +191,7 @@ class OuterSteps:
         if self._under_way is not None:
             self.advance(steps - self._under_way.steps, stacks)
         if steps % self.pace == 0:
+            self.finish(stacks)  # a run that has resumed with another `every` may still have an exchange in progress
             self._begin(steps, stacks, self.step.overlap)
 
     def begin(self, stacks: Sequence[Tensor]) -> None:
