@@ -7,6 +7,7 @@ whose result is either mixed by gossip or averaged exactly. `outer.methods` has 
 from __future__ import annotations
 
 import torch
+from torch import Tensor
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
@@ -58,6 +59,7 @@ class OuterGossip(Configured):
         self.compressor = None if config.outer_compressor == "none" else config.outer_compressor
         self.packed: CompressedGossip | None = None
         self._warned = False
+        self._good_buffers: dict[str, Tensor] = {}
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Reject schedules that would change the mean, and compressors that do not fit the schedule."""
@@ -101,6 +103,8 @@ class OuterGossip(Configured):
 
     def step(self, nodes: Nodes, step: int) -> None:
         """Take a local step, and any outer step that is due."""
+        if step % self.outer.pace == 0 or not self._good_buffers:  # a run can resume in the middle of a round
+            self._good_buffers = {name: rows.clone() for name, rows in nodes.stacks.buffers.items()}
         nodes.descend(step)
         if (step + 1) % self.outer.pace == 0:
             self._repair(nodes, step + 1)
@@ -113,6 +117,8 @@ class OuterGossip(Configured):
         broken = torch.nonzero(~self.outer.mend(nodes.parameters)[:, 0]).flatten().tolist()
         for row in broken:
             nodes.optimizer.forget_row(row)
+            for name, rows in nodes.stacks.buffers.items():  # such as BatchNorm's statistics, which are spoilt too
+                rows[row].copy_(self._good_buffers[name][row])
         if broken and not self._warned:
             self._warned = True
             warn(
