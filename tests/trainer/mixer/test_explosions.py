@@ -132,6 +132,7 @@ HEALTHY = {
 
 
 @pytest.mark.parametrize("name", HEALTHY)
+@pytest.mark.filterwarnings("ignore:. has had updates more than")  # such a site is named, and stays in
 def test_healthy_updates_are_not_left_out(name, tmp_path):
     run_sites("ab", hook=rates(HEALTHY[name]), steps=5 * EVERY, outer="average", log=tmp_path)
     assert not left_out(tmp_path)

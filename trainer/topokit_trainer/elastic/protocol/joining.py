@@ -117,7 +117,8 @@ def _books(state: RunState, donor: str) -> dict[str, Any]:
 
 
 def _snapshot(state: RunState, donor: str, *, with_weights: bool) -> dict[str, Any]:
-    saved = state.saved() | _books(state, donor) | {"extra": state.replica.extra_states_for_joiners()}
+    saved = state.saved() | _books(state, donor)
+    saved["extra"] = state.replica.extra_states_for_joiners()
     saved["outer"]["errors"] = None  # if the joiner copied the donor's compression errors, both would send them
     if not state.position.rounds:  # the outer optimizer has not stepped yet
         saved["outer"]["kept"] = None
