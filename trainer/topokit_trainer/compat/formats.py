@@ -96,7 +96,7 @@ def current_elastic_checkpoint(checkpoint: dict[str, Any], replica: Replica, own
     settings = _settings_of_texts(checkpoint["settings"], own)
     check_resumed(settings, own.settings | {"model": _model_as_text(replica.tensors.model, own)})
     missing: dict[str, Any] = {"rank": None, "unfrozen": [], "extra": {}, "lost at": {}, "updates": {}}
-    current = missing | checkpoint | {"description": own.model_dump()}
+    current: dict[str, Any] = missing | checkpoint | {"description": own.model_dump()}
     current["outer"] = current_outer_state(checkpoint["outer"], replica.outer)
     current["frozen"] = [x for x in checkpoint["frozen"] if isinstance(x, str) or x.numel()]  # 0.1 saved empty ones too
     _, _, local_steps, _, _, *used_batches = checkpoint["position"]
