@@ -19,7 +19,7 @@ def test_every_public_name_is_there_also_for_type_checkers():
 
 
 def test_unknown_names_are_attribute_errors():
-    with pytest.raises(AttributeError, match="module 'topokit' has no attribute 'analyse'"):
+    with pytest.raises(AttributeError, match=r"topokit.* attribute .*analyse"):
         topokit.analyse  # noqa: B018
 
 

@@ -8,6 +8,7 @@ import shutil
 import socket
 import tempfile
 import threading
+import time
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
 from unittest import mock
@@ -192,6 +193,13 @@ def without_optimizer_hook():
     return mock.patch.object(loaded_weights._FirstOptimizerStep, "add")
 
 
+def _join(thread, run):
+    """Wait for a site. If a site of a replay has failed, the others wait for it for ever, so give up then."""
+    deadline = time.monotonic() + WAIT
+    while thread.is_alive() and time.monotonic() < deadline and not (run.replayed and run.errors):
+        thread.join(0.1)
+
+
 def run_sites(names, own=None, failing="", replayed=None, **common):
     """Train, and return the sites by name; those in `failing` must raise an error, which is returned instead."""
     run = Run(own or {}, common, replayed)
@@ -201,7 +209,7 @@ def run_sites(names, own=None, failing="", replayed=None, **common):
         stack.enter_context(without_optimizer_hook())
         run.start(names)
         for thread in run.threads:  # the list grows when a site starts another
-            thread.join(WAIT)
+            _join(thread, run)
     for name, error in run.errors.items():
         if name not in failing:
             raise error

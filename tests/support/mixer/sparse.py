@@ -53,7 +53,7 @@ def gather_rows(schedule, method="sparseloco", compressor=None, on_ranks=False, 
     """Stream the tensors in several blocks; return the local nodes' slow weights, and the bytes of node and rank."""
     parameters = zeros()
     rows = ParameterRows(parameters)
-    world = ranks_of(None, parameters) if on_ranks else World()
+    world = ranks_of(None, parameters[0].device) if on_ranks else World()
     local = world.nodes_of(world.rank, schedule.nodes)
     engine = RoundEngine(schedule, Exchange(world))
     step = OuterStep(method, overlap=overlap)

@@ -72,7 +72,7 @@ def by_equations(trees, compressor, turns, width):
 def average_rows(schedule, compressor, turns, width, on_ranks=False, overlap=0, small=False):
     """Take plain averages of the local nodes; return their weights, their errors, and the bytes of a node."""
     parameter = nn.Parameter(torch.zeros(width, dtype=torch.float64))
-    world = ranks_of(None, [parameter]) if on_ranks else World()
+    world = ranks_of(None, parameter.device) if on_ranks else World()
     local = world.nodes_of(world.rank, schedule.nodes)
     engine = RoundEngine(schedule, Exchange(world))
     step = OuterStep("average", overlap=overlap)

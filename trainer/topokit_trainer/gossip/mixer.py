@@ -24,7 +24,7 @@ from topokit_trainer.mixer.core import Mixer, Round
 from topokit_trainer.mixer.master_weights import MasterWeights
 from topokit_trainer.mixer.model_tensors import ModelTensors
 from topokit_trainer.mixer.replica import Replica
-from topokit_trainer.mixer.settings import Settings, positive
+from topokit_trainer.mixer.settings import Settings, is_along_trees, positive
 
 
 class GossipMixer(Mixer[FixedGroup]):
@@ -112,6 +112,7 @@ class GossipMixer(Mixer[FixedGroup]):
         self.schedule = schedule_on(world, schedule)
         self._paused = False
         if self.schedule is None:
+            settings.require_fit(along_trees=is_along_trees(schedule))  # a mistake must show on one rank too
             replica = Replica(tensors, master_weights, settings)
             group = FixedGroup(world, None, replica)
         else:

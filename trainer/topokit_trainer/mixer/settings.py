@@ -11,6 +11,7 @@ from typing import Any
 from topokit.errors import InputError
 from topokit.names import Name, ScheduleLike, as_schedule, is_name
 from topokit.schedule import Schedule
+from topokit.topologies.tree_packing import TREE_PACKING
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.outer import OuterStep
 from topokit_trainer.common.specs import parse_compressor, parse_dense_compressor, parse_sparsity
@@ -56,8 +57,13 @@ class Settings:
         if self.outer is None:
             # With this outer step, the trees carry weight changes, which can be compressed.
             return self if schedule.trees is None else replace(self, outer=OuterStep("average"))
-        self.outer.check(self.every, self.compressor, schedule)
+        self.require_fit(along_trees=schedule.trees is not None)
         return self
+
+    def require_fit(self, *, along_trees: bool) -> None:
+        """Raise `InputError` if fixed ranks cannot use these settings on a schedule of trees, or of rounds."""
+        if self.outer and self.outer.way_of_averaging(self.compressor, along_trees=along_trees) == "compressed round":
+            self.outer.require_whole()
 
     @property
     def needs_state(self) -> bool:
@@ -124,13 +130,19 @@ def positive(name: str, value: int, unit: str) -> int:
     return int(value)
 
 
+def is_along_trees(source: ScheduleLike) -> bool:
+    """Return whether `source` names or holds a schedule of trees. Raise `InputError` if it is no schedule at all."""
+    if is_name(source):
+        return Name.read(source).topology == TREE_PACKING
+    return as_schedule(source).trees is not None
+
+
 def schedule_for(source: ScheduleLike, size: int) -> Schedule | None:
     """Resolve anything that `as_schedule` accepts into a schedule for `size` ranks, and validate it.
 
     Return None if there is only one rank.
     """
     if size == 1:
-        _ = Name.read(source) if is_name(source) else as_schedule(source)  # a mistake must show on one rank too
         return None
     schedule = as_schedule(source, size)
     if schedule.nodes != size:

@@ -72,7 +72,7 @@ def test_a_site_that_waits_for_the_lighthouse_says_why(run, monkeypatch, capfd, 
         if "last attempt" in message:
             monkeypatch.setattr(lighthouse, "PATIENCE", 0)
 
-    monkeypatch.setattr(lighthouse, "print_message", tell_until_there_is_a_reason)
+    monkeypatch.setattr(lighthouse.logger, "info", tell_until_there_is_a_reason)
     monkeypatch.setattr(access, "PATIENCE", 0)
     monkeypatch.setattr(registration, "DIAL_SECONDS", 0.2)
     address = run.enter_context(socket.create_server(LOOPBACK)).getsockname() if listens else run.closed_address()
@@ -97,7 +97,7 @@ def test_heartbeats_without_an_answer_are_described_as_a_stall(run, monkeypatch)
 
 def test_a_site_that_could_not_send_heartbeats_says_so(run, monkeypatch):
     said = []
-    monkeypatch.setattr(lighthouse, "print_message", said.append)
+    monkeypatch.setattr(lighthouse.logger, "info", said.append)
     report = SiteReport(site="a", replica="a")
     with closing(Lighthouse(joined_address(run.plain_lighthouse), "a", WAIT)) as client:
         client.quorum(report)

@@ -82,10 +82,10 @@ class QuorumMembers:
         self.fetched = fetched
         self.lost_at = lost_at
 
-    def of_next(self, quorum: Quorum) -> QuorumMembers:
+    def of_next(self, quorum: Quorum, replay: Replay | None) -> QuorumMembers:
         """Close these connections, and return those of the next quorum, which keep the meters."""
         self.close()
-        members = QuorumMembers(quorum, self.site, self.ranks, self.world.device, self._replay)
+        members = QuorumMembers(quorum, self.site, self.ranks, self.world.device, replay)
         members.meters = self.meters
         return members
 

@@ -291,7 +291,7 @@ class Participant:
     def _begin(self, quorum: Quorum, name: str) -> None:
         self.began = time.monotonic()
         self.admission.adopt(quorum)
-        self.members = self.members.of_next(quorum)
+        self.members = self.members.of_next(quorum, self._replay)
         self._ranks.begin(name, quorum.accepted.values())
 
     def _publish_model(self) -> None:
