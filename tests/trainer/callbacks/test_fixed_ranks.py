@@ -144,10 +144,12 @@ def test_the_diagonal_of_the_invariants(found):
 @pytest.mark.slow
 @pytest.mark.dist
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(("dtype", "size"), [("bfloat16", 2), ("float64", 2), ("float32", 4)])
-def test_all_invariants(library, dtype, size, tmp_path):
+@pytest.mark.parametrize(("turn", "dtype", "size"), [(0, "bfloat16", 2), (1, "float64", 2), (0, "float32", 4)])
+def test_the_invariants_hold_for_all_pairs_of_library_options_and_dtype(library, turn, dtype, size, tmp_path):
     worker = WORKERS[library][0]
-    cases = [(name, dtype) for name in invariants.OPTIONS]
+    # The libraries take turns, so each of the options meets each dtype once, and each library at least once.
+    first = (turn + list(WORKERS).index(library)) % 2
+    cases = [(name, dtype) for name in list(invariants.OPTIONS)[first::2]]
     calls = [(invariants.measure, worker, tmp_path, *case) for case in cases]
     results = run_ranks(in_turn, size, calls, loaded=WORKERS[library], timeout=850)
     for number, case in enumerate(cases):

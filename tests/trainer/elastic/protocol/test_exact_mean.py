@@ -350,15 +350,15 @@ def test_after_a_slow_download_the_outer_momentum_does_not_count_the_missed_roun
 def test_no_python_object_holds_a_copy_of_a_large_tensor(monkeypatch, outer):
     """Such copies are made with the GIL, and would stop the heartbeats for longer the larger the model is."""
 
-    def large():
-        return nn.ParameterList([torch.zeros(1 << 25)])
+    def large(value=0.0):
+        return nn.ParameterList([torch.full([1 << 25], value)])
 
     options = {"outer": outer, "every": 1, "steps": 2, "learns": ()}
     monkeypatch.setattr("support.elastic.threads.Site.last", None)  # the test's own copies
     run_sites("ab", **options)  # loads modules
     tracemalloc.start()
     try:
-        sites = run_sites("ab", model=large, **options)
+        sites = run_sites("ab", {"b": {"model": lambda: large(1.0)}}, model=large, **options)  # so b downloads
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
