@@ -258,3 +258,10 @@ def test_damaged_files_are_mixing_matrices_or_refused_in_one_sentence(folder):
                 said, rounds = str(error), None
             assert "\n" not in said
             assert file.name in said or any(np.allclose(rounds.sum(axis=axis), 1) for axis in (1, 2))
+
+
+def test_a_typo_among_rounded_weights_is_blamed_on_its_own_row():
+    W = 0.3333 * sum(np.roll(np.eye(6), shift, axis=1) for shift in (-1, 0, 1))
+    W[2, 3] = 0.5
+    with pytest.raises(InputError, match=r"row 2 sums to 1\.166"):
+        as_schedule(W)

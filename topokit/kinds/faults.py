@@ -22,7 +22,7 @@ TOLERANCE = 1e-12
 
 
 def mixing_fault(W: MixingMatrix, mixing: Mixing, copies: int = 1) -> str | None:
-    """Describe the first row or column of a round whose sum differs from what `mixing` requires, or return None."""
+    """Describe a row or column of a round whose sum differs from what `mixing` requires, or return None."""
     if mixing == "push-pull":
         return _push_pull_fault(W, copies)
     for axis in ("row", "column"):
@@ -53,9 +53,9 @@ def push_pull_block(W: MixingMatrix, part: str) -> MixingMatrix:
 
 
 def sum_fault(W: MixingMatrix, axis: str) -> tuple[int, Fraction | float] | None:
-    """Return the index and the sum of the first row or column that does not sum to 1, or None.
+    """Return the index and the sum of a row or column that does not sum to 1, or None.
 
-    `axis` is "row" or "column".
+    `axis` is "row" or "column". The result is the first such line for fractions, and the worst for floats.
     """
     ids = W.target if axis == "row" else W.source
     if ids.size < W.nodes:
@@ -66,8 +66,12 @@ def sum_fault(W: MixingMatrix, axis: str) -> tuple[int, Fraction | float] | None
     if W.numerator is None or W.denominator is None:
         sums = np.bincount(ids, weights=W.weight, minlength=W.nodes)
         entries = np.bincount(ids, minlength=W.nodes)
-        bad = np.flatnonzero(~(np.abs(sums - 1.0) <= TOLERANCE * entries))
-        return (int(bad[0]), float(sums[bad[0]])) if bad.size else None
+        errors = np.abs(sums - 1.0)
+        bad = np.flatnonzero(~(errors <= TOLERANCE * entries))
+        if not bad.size:
+            return None
+        worst = int(bad[errors[bad].round(9).argmax()])  # a typo, rather than an earlier row with rounded weights
+        return worst, float(sums[worst])
     common = math.lcm(*np.unique(W.denominator).tolist())
     # Use Python's abs, because NumPy's overflows for the smallest int64.
     most = max(abs(int(W.numerator.min())), int(W.numerator.max())) * common * ids.size
