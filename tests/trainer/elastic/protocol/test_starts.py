@@ -141,6 +141,7 @@ def test_a_resumed_run_waits_for_min_sites_and_takes_the_latest_checkpoint(check
     assert [min(site.weights) for site in sites.values()] == [3 * EVERY + 1] * 2
     said = capfd.readouterr().err
     assert said.count("a waits for 2 sites, to resume") == 1
+    assert "b resumes from its checkpoint of step" in said
     assert "gone for good, restart one of the others with a smaller min_sites" in said
 
 

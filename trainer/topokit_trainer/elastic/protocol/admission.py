@@ -19,6 +19,7 @@ from topokit_trainer.elastic.quorum.roles import NAME_TAKEN, Quorum
 from topokit_trainer.mixer.agreement import Description, short_hash
 
 TIE_SECONDS = 30.0  # how long sites that disagree in equal numbers wait for another site to break the tie
+ADVICE = {DATA: f"; {OTHER_DATA}", NAME_TAKEN: "", "": ""}  # by `Refusal.subject`; other subjects are differences
 PAUSE = 0.2  # seconds between the quorums of sites that disagree
 
 
@@ -85,7 +86,7 @@ class Admission:
         if refusal.subject == NAME_TAKEN and not self._name_was_taken:  # the namesake may be this site's old process
             self._name_was_taken = True
             return False
-        advice = f"; {OTHER_DATA}" if refusal.subject == DATA else ""
+        advice = ADVICE.get(refusal.subject, "; make the sites agree, and start this site again")
         raise InputError(f"{self._site} cannot join: {refusal.reason}{advice}")
 
     def tell_refusals(self, quorum: Quorum) -> None:

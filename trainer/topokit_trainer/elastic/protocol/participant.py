@@ -291,6 +291,8 @@ class Participant:
     def _begin(self, quorum: Quorum, name: str) -> None:
         self.began = time.monotonic()
         self.admission.adopt(quorum)
+        if self._announce and quorum.starting and quorum.leader.quorums and self._site in quorum.current:
+            logger.info(f"{self._site} resumes from its checkpoint of step {self._state.position.step}")
         self.members = self.members.of_next(quorum, self._replay)
         self._ranks.begin(name, quorum.accepted.values())
 
