@@ -73,6 +73,7 @@ def test_the_gewirtz_graph_is_found_in_a_group_that_the_search_tries():
     assert nx.intersection_array(nx.Graph(climb.best.edges().tolist())) == ([10, 9], [1, 2])
 
 
+@pytest.mark.timeout(600)  # the largest searches take a minute on an idle machine
 @pytest.mark.parametrize(("nodes", "degree", "record", "searches"), RECORDS)
 def test_records_are_reached(nodes, degree, record, searches):
     found = learn(Limits(nodes, max_degree=degree), searches=searches)

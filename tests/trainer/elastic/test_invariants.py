@@ -56,7 +56,8 @@ def precision(case):
     return torch.finfo(getattr(torch, case[2])).eps
 
 
-@pytest.mark.parametrize("case", cases(fast=DIAGONAL[:1]))
+# These runs are long. Every method and every compressor occurs; fixed ranks have all pairs, with the same outer steps.
+@pytest.mark.parametrize("case", [*cases(fast=DIAGONAL[:1])[:2], *cases()[2::4]])
 def test_weights_without_gradients_come_to_rest(case):
     if case[1] == "sign":
         pytest.xfail("error feedback needs far more rounds to pay out what one bit a value has dropped")

@@ -39,19 +39,22 @@ def settings(out, **others):
     return TrainConfig(**({"algorithm": "async-gossip", "out": out, "timeout": 60} | given | others))
 
 
+ON_THE_CLOCK = [pytest.mark.slow, pytest.mark.timed]  # with more ranks than cores, load decides who averages when
+
+
 @pytest.mark.dist
 @pytest.mark.parametrize(
     ("size", "options", "averagings"),
     [
-        pytest.param(4, {}, 1, marks=pytest.mark.slow, id="gossip"),
-        pytest.param(4, {"acid": True, "momentum": 0.5, "lr": 0.2}, 1, marks=pytest.mark.slow, id="acid"),
+        pytest.param(4, {}, 1, marks=ON_THE_CLOCK, id="gossip"),
+        pytest.param(4, {"acid": True, "momentum": 0.5, "lr": 0.2}, 1, marks=ON_THE_CLOCK, id="acid"),
         pytest.param(2, AD_PSGD, 2, id="ad-psgd, a pair"),
-        pytest.param(4, AD_PSGD, 2, marks=pytest.mark.slow, id="ad-psgd"),
+        pytest.param(4, AD_PSGD, 2, marks=ON_THE_CLOCK, id="ad-psgd"),
         pytest.param(
             4,
             {"algorithm": "async-diloco", "local_steps": 5, "outer_step": "0.7,0.5", "acid": True},
             0.2,
-            marks=pytest.mark.slow,  # test_outer_learner.py has its steps
+            marks=ON_THE_CLOCK,  # test_outer_learner.py has its steps
             id="diloco",
         ),
     ],
