@@ -31,9 +31,9 @@ slow = pytest.mark.slow
 # Nodes, degree, and the second largest and the smallest eigenvalue of the adjacency matrix.
 OPTIMA = [
     pytest.param(10, 3, 1, -2, id="Petersen"),
-    pytest.param(14, 3, sqrt(2), -3, id="Heawood"),
+    pytest.param(14, 3, sqrt(2), -3, id="Heawood", marks=slow),
     pytest.param(16, 5, 1, -3, id="Clebsch"),
-    pytest.param(30, 3, 2, -3, id="Tutte-Coxeter"),
+    pytest.param(30, 3, 2, -3, id="Tutte-Coxeter", marks=slow),
     pytest.param(50, 7, 2, -3, id="Hoffman-Singleton"),
     pytest.param(56, 10, 2, -4, id="Gewirtz", marks=slow),
 ]

@@ -57,7 +57,10 @@ def precision(case):
 
 
 # These runs are long. Every method and every compressor occurs; fixed ranks have all pairs, with the same outer steps.
-@pytest.mark.parametrize("case", [*cases(fast=DIAGONAL[:1])[:2], *cases()[2::4]])
+RESTING = dict.fromkeys([*DIAGONAL, *CASES[2::4], *{case[0]: case for case in CASES}.values()])
+
+
+@pytest.mark.parametrize("case", [as_parameter(case, case == DIAGONAL[0]) for case in RESTING])
 def test_weights_without_gradients_come_to_rest(case):
     if case[1] == "sign":
         pytest.xfail("error feedback needs far more rounds to pay out what one bit a value has dropped")

@@ -1,4 +1,4 @@
-"""What holds for every front, outer method, compressor and dtype. A diagonal is fast; all pairs are slow."""
+"""What holds for every front, outer method, compressor and dtype. A few cases are fast; all pairs are slow."""
 
 import sys
 from functools import cache
@@ -56,10 +56,10 @@ def feasible_cases():
             yield Case(front, outer, compressor, dtype, streamed)
 
 
+FAST = (DIAGONAL[0], DIAGONAL[4], DIAGONAL[7])  # plain gossip, compressed gossip, and a streamed exact mean
 OTHERS = for_missing_pairs(feasible_cases(), DIAGONAL)
 CASES = [
-    *(pytest.param(case, id=str(case)) for case in DIAGONAL),
-    *(pytest.param(case, id=str(case), marks=pytest.mark.slow) for case in OTHERS),
+    pytest.param(case, id=str(case), marks=() if case in FAST else pytest.mark.slow) for case in (*DIAGONAL, *OTHERS)
 ]
 
 

@@ -67,6 +67,7 @@ def compiled_sizes(folder):
     return sizes
 
 
+@pytest.mark.slow
 @pytest.mark.dist
 @pytest.mark.skipif(find_spec("triton") is None, reason="needs Triton, which comes with PyTorch's CUDA builds")
 def test_the_kernel_compiles_for_sm_80_and_sm_90(tmp_path):
