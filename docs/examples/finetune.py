@@ -49,6 +49,7 @@ transposed = any(isinstance(layer, Conv1D) for layer in base.modules())  # GPT-2
 lora = LoraConfig(r=8, lora_alpha=16, target_modules="all-linear", fan_in_fan_out=transposed, task_type="CAUSAL_LM")
 model = get_peft_model(base, lora)
 
+use_mps = torch.backends.mps.is_available() and not torch.distributed.is_torchelastic_launched()  # mps has no DDP
 arguments = TrainingArguments(
     str(options.out),
     max_steps=options.steps,
@@ -60,7 +61,7 @@ arguments = TrainingArguments(
     eval_steps=options.save_every,
     save_steps=options.save_every,
     label_names=["labels"],
-    use_cpu=not torch.cuda.is_available(),
+    use_cpu=not (torch.cuda.is_available() or use_mps),
     report_to="none",
 )
 trainer = Trainer(model, arguments, train_dataset=examples[:-held_out], eval_dataset=examples[-held_out:])
