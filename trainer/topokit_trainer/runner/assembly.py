@@ -23,7 +23,7 @@ from topokit_trainer.runner.local.data import Data, NodeBatches, given_data, loa
 from topokit_trainer.runner.local.gpt import GPT
 from topokit_trainer.runner.local.gradients import GradientEngine, choose_engine
 from topokit_trainer.runner.local.losses import cross_entropy, loss_of_logits
-from topokit_trainer.runner.local.models import ModelFactory, cnn, mlp
+from topokit_trainer.runner.local.models import IMAGE_MODELS, ModelFactory, mlp
 from topokit_trainer.runner.local.optimizers import (
     NodeOptimizer,
     OptimizerFactory,
@@ -198,13 +198,13 @@ def _named_model(name: str, data: Data, inputs: Any) -> ModelFactory:
         found = "several inputs" if isinstance(inputs, NamedTensors) else other
         raise InputError(f"--model {name} expects {wanted}, but the data has {found}")
     shape, classes = data.sample_shape, data.classes
-    if name == "cnn" and len(shape) != 3:
-        raise InputError(f"--model cnn needs images (channels, height, width); the data has shape {shape}")
+    if name in IMAGE_MODELS and len(shape) != 3:
+        raise InputError(f"--model {name} needs images (channels, height, width); the data has shape {shape}")
     if name == "gpt" and len(shape) != 1:
         raise InputError(f"--model gpt needs sequences of tokens, as --data text has; the data has shape {shape}")
     if name == "gpt":
         return partial(GPT, classes, shape[0])
-    return partial(cnn if name == "cnn" else mlp, shape, classes)
+    return partial(IMAGE_MODELS.get(name, mlp), shape, classes)
 
 
 def _fresh(make: ModelFactory, config: TrainConfig, device: torch.device, dtype: torch.dtype) -> nn.Module:

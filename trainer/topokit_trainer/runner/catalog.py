@@ -338,12 +338,16 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
 DATASETS: dict[str, str] = {
     "digits": "scikit-learn's handwritten digits, 8 x 8, 1,797 images, embedded (1,437 for training)",
     "mnist": "files in MNIST format from --data-path; without test files, a fifth is held out",
+    "fashion-mnist": "Fashion-MNIST, 28 x 28, 60,000 training images; from --data-path, Debian's package or a download",
+    "cifar10": "CIFAR-10, 50,000 training images, with random crops and flips; from --data-path or a download",
     "text": "the characters of all .txt and .md files below --data-path; the last tenth of each is for testing",
 }
 
 MODELS: dict[str, str] = {
     "mlp": "two hidden layers of 128 units",
     "cnn": "two convolutions with GroupNorm, then a linear layer",
+    "lenet": "LeNet-5 with GroupNorm, about 44,000 parameters on Fashion-MNIST",
+    "resnet-20": "ResNet-20 with GroupNorm, about 270,000 parameters",
     "gpt": "a small GPT for text: three layers of width 64 with four heads, about 150,000 parameters",
 }
 

@@ -45,14 +45,14 @@ class DataSettings:
 
     data: str = option(
         "digits",
-        "dataset: 'digits' (built in), 'mnist', 'text', 'text:LENGTH' (characters per sample; 64 by default) or "
-        "'package.module:function'",
+        "dataset: 'digits' (built in), 'fashion-mnist' or 'cifar10' (downloaded if needed), 'mnist', 'text', "
+        "'text:LENGTH' (characters per sample; 64 by default) or 'package.module:function'",
         known=DATASETS,
         own="package.module:function",
         group="Data and model",
         everyday=True,
     )
-    data_path: Path | None = option(None, "folder with files in MNIST format, or with text files", everyday=True)
+    data_path: Path | None = option(None, "folder with the dataset's files: images or text", everyday=True)
     partition: Literal["iid", "dirichlet", "sorted"] = option(
         "iid",
         "how the training data is split across nodes: i.i.d., by Dirichlet draws, or sorted by label",
@@ -64,7 +64,8 @@ class DataSettings:
     validate: bool = option(False, "hold out 10 percent of the training data, and report validation_loss on it")
     model: str = option(
         "mlp",
-        "model: 'mlp', 'cnn', 'gpt' (for text), or a 'package.module:function' that returns a torch module",
+        "model: 'mlp', 'cnn', 'lenet', 'resnet-20', 'gpt' (for text), or a 'package.module:function' that returns a "
+        "torch module",
         known=MODELS,
         own="package.module:function",
         everyday=True,

@@ -24,9 +24,13 @@ from topokit.own_code import import_object
 from topokit_trainer.common.seeding import keyed_generator, keyed_seed, seeded
 from topokit_trainer.common.timing import copied
 from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.local import downloads
 from topokit_trainer.runner.local.calls import collate, placed, stacked
+from topokit_trainer.runner.local.cifar import AugmentedImages, read_cifar10
 from topokit_trainer.runner.local.text import read_texts
 from topokit_trainer.runner.option_values import text_length
+
+DEBIAN_FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")  # from the package dataset-fashion-mnist
 
 
 @dataclass(frozen=True)
@@ -67,6 +71,10 @@ def load_data(config: TrainConfig) -> Data:
         return digits()
     if config.data == "mnist":
         return mnist(cast(Path, config.data_path))
+    if config.data == "fashion-mnist":
+        return fashion_mnist(config.data_path)
+    if config.data == "cifar10":
+        return Data(*read_cifar10(config.data_path or downloads.CIFAR10.fetch()))
     if (length := text_length(config.data)) is not None:
         return Data(*read_texts(cast(Path, config.data_path), length))
     return given_data(import_object(config.data, "--data"), f"--data {config.data} must return")
@@ -99,16 +107,29 @@ def digits() -> Data:
 
 def mnist(folder: Path) -> Data:
     """Read MNIST-format files. If only one of train and t10k exists, every fifth image is held out for testing."""
-    if not folder.is_dir():
-        raise InputError(f"--data-path {folder} is not a folder")
-    # Torchvision stores the files in one of these subfolders.
-    folder = next((raw for raw in (folder / "MNIST" / "raw", folder / "raw") if raw.is_dir()), folder)
+    folder = _raw_folder(folder, "MNIST")
     parts = [read_mnist(folder, prefix) for prefix in ("train", "t10k") if any(folder.glob(f"{prefix}-images*"))]
     if not parts:
         raise InputError(f"{folder} holds no train-images-idx3-ubyte or t10k-images-idx3-ubyte file (plain or .gz)")
     if len(parts) == 2:
         return Data(TensorDataset(*parts[0]), TensorDataset(*parts[1]))
     return hold_out_fifth(*parts[0])
+
+
+def fashion_mnist(folder: Path | None = None) -> Data:
+    """Read Fashion-MNIST from `folder`. Without a folder, use Debian's package, or else download the files once."""
+    if folder is None:
+        installed = all((DEBIAN_FASHION_MNIST / file).is_file() for file in downloads.FASHION_MNIST.checksums)
+        folder = DEBIAN_FASHION_MNIST if installed else downloads.FASHION_MNIST.fetch()
+    folder = _raw_folder(folder, "FashionMNIST")
+    return Data(TensorDataset(*read_mnist(folder, "train")), TensorDataset(*read_mnist(folder, "t10k")))
+
+
+def _raw_folder(folder: Path, name: str) -> Path:
+    """Return the subfolder in which torchvision stores the dataset `name`, or `folder` if there is none."""
+    if not folder.is_dir():
+        raise InputError(f"--data-path {folder} is not a folder")
+    return next((raw for raw in (folder / name / "raw", folder / "raw") if raw.is_dir()), folder)
 
 
 def read_mnist(folder: Path, prefix: str) -> tuple[Tensor, Tensor]:
@@ -136,7 +157,7 @@ def read_mnist(folder: Path, prefix: str) -> tuple[Tensor, Tensor]:
     images, labels = arrays
     if len(images) != len(labels):
         raise InputError(f"{folder} has {len(images)} {prefix} images but {len(labels)} labels")
-    return torch.from_numpy(images).to(torch.float32).unsqueeze(1) / 255, torch.from_numpy(labels).long()
+    return torch.from_numpy(images).to(torch.float32).unsqueeze(1).div_(255), torch.from_numpy(labels).long()
 
 
 def hold_out_fifth(images: Tensor, labels: Tensor) -> Data:
@@ -292,7 +313,12 @@ class NodeBatches:
         chosen = np.stack([self.samples(node, number) for node, number in zip(nodes, numbers, strict=True)])
         if self.tensors is not None:
             index = copied(torch.from_numpy(chosen), self.device)
-            return _rows(self.tensors[0], index), _rows(self.tensors[1], index)
+            images = _rows(self.tensors[0], index)
+            if isinstance(self.dataset, AugmentedImages):
+                keys = zip(nodes, numbers, strict=True)
+                generators = [keyed_generator(self.config.seed, "augmentation", *key) for key in keys]
+                images = self.dataset.augment(images, generators)
+            return images, _rows(self.tensors[1], index)
         inputs, targets = [], []
         for node, number, row in zip(nodes, numbers, chosen, strict=True):
             # Random augmentation uses PyTorch's global generator. Seed it per node and batch, so that the result does

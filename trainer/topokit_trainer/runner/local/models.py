@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import pairwise
 from math import prod
 
-from torch import nn
+from torch import Tensor, nn
+from torch.nn.functional import pad, relu
+
+from topokit.errors import InputError
 
 ModelFactory = Callable[[], nn.Module]
 
@@ -40,3 +44,75 @@ def cnn(shape: tuple[int, ...], classes: int, width: int = 16) -> nn.Module:
         nn.Flatten(),
         nn.Linear(2 * width * (height // 4) * (breadth // 4), classes),
     )
+
+
+def lenet(shape: tuple[int, ...], classes: int) -> nn.Module:
+    """LeNet-5 with ReLU, max pooling and GroupNorm. It has 44,470 parameters on Fashion-MNIST."""
+    channels, *sides = shape
+    if min(sides) < 16:
+        raise InputError(
+            f"--model lenet needs images of at least 16 x 16 pixels, but the data has {sides[0]} x {sides[1]}; use "
+            "--model cnn, or --data fashion-mnist"
+        )
+    # Pooling before the ReLU gives the same result as pooling after it, with a quarter of the ReLU's work.
+    return nn.Sequential(
+        nn.Conv2d(channels, 6, 5),
+        nn.MaxPool2d(2),
+        nn.ReLU(),
+        nn.GroupNorm(2, 6),
+        nn.Conv2d(6, 16, 5),
+        nn.MaxPool2d(2),
+        nn.ReLU(),
+        nn.GroupNorm(4, 16),
+        nn.Flatten(),
+        nn.Linear(16 * prod(side // 4 - 3 for side in sides), 120),
+        nn.ReLU(),
+        nn.Linear(120, 84),
+        nn.ReLU(),
+        nn.Linear(84, classes),
+    )
+
+
+class ResidualBlock(nn.Module):
+    """Two 3 x 3 convolutions and a shortcut. A block that adds channels also halves the height and the width."""
+
+    def __init__(self, inputs: int, outputs: int) -> None:
+        super().__init__()
+        self.added_channels = outputs - inputs
+        self.layers = nn.Sequential(
+            nn.Conv2d(inputs, outputs, 3, stride=2 if self.added_channels else 1, padding=1, bias=False),
+            nn.GroupNorm(2, outputs),
+            nn.ReLU(),
+            nn.Conv2d(outputs, outputs, 3, padding=1, bias=False),
+            nn.GroupNorm(2, outputs),
+        )
+
+    def forward(self, x: Tensor) -> Tensor:
+        """Add the layers' output to the input, which is subsampled and padded with zeros if the shapes differ."""
+        shortcut = pad(x[:, :, ::2, ::2], (0, 0, 0, 0, 0, self.added_channels)) if self.added_channels else x
+        return relu(self.layers(x) + shortcut)
+
+
+def resnet20(shape: tuple[int, ...], classes: int) -> nn.Module:
+    """ResNet-20 (He et al. 2016), with GroupNorm in place of BatchNorm. It has 269,722 parameters on CIFAR-10."""
+    widths = [16] * 4 + [32] * 3 + [64] * 3
+    model = nn.Sequential(
+        nn.Conv2d(shape[0], 16, 3, padding=1, bias=False),
+        nn.GroupNorm(2, 16),
+        nn.ReLU(),
+        *(ResidualBlock(inputs, outputs) for inputs, outputs in pairwise(widths)),
+        nn.AdaptiveAvgPool2d(1),
+        nn.Flatten(),
+        nn.Linear(64, classes),
+    )
+    for layer in model.modules():
+        if isinstance(layer, nn.Conv2d):
+            nn.init.kaiming_normal_(layer.weight, nonlinearity="relu")
+    return model
+
+
+IMAGE_MODELS: dict[str, Callable[[tuple[int, ...], int], nn.Module]] = {
+    "cnn": cnn,
+    "lenet": lenet,
+    "resnet-20": resnet20,
+}
