@@ -111,7 +111,7 @@ def test_snippets(page, tmp_path, monkeypatch):
     text = page.read_text()
     for_ranks: list[tuple[str, str]] = []
     for number, (language, block) in enumerate(BLOCK.findall(text)):
-        if file := re.match(r"# (\w+\.py)\n", block):
+        if file := re.match(r"# (\w+\.(?:py|csv))\n", block):
             (tmp_path / file[1]).write_text(block)
         if language == "console":
             check_console(block, tmp_path)

@@ -21,11 +21,11 @@ def follow(page, folder):
     environment = os.environ | {"PATH": path, "COLUMNS": "200", "OMP_NUM_THREADS": "1"}
     output = ""
     for language, block in BLOCK.findall(page):
-        named = re.match(r"# (\w+\.(?:py|toml))\n", block)
+        named = re.match(r"# (\w+\.(?:py|toml|csv))\n", block)
         if named:
             (folder / named[1]).write_text(block)
         if language == "console":
-            commands = "\n".join(re.findall(r"^\$ (.*)", block, re.MULTILINE))
+            commands = "\n".join(re.findall(r"^\$ ((?:.*\\\n)*.*)", block, re.MULTILINE))
         elif language == "sh" and not block.startswith("make demo"):
             commands = block
         else:

@@ -55,7 +55,8 @@ class Packing:
     seconds : float
         Predicted time of one averaging, including latency and the overhead per piece.
     bound : float
-        Lower bound on the seconds of any set of trees. docs/trees.md states which schedules the bound covers.
+        Lower bound on the seconds of any schedule that sums each entry along a spanning tree, and returns it along the
+        same edges.
     prices : mapping from Limit to float
         Dual prices of the network's rate limits. They add up to 1, and prove the bandwidth part of the bound.
     """

@@ -38,14 +38,14 @@ def library(request):
 
 @pytest.fixture(scope="module")
 def found(library, tmp_path_factory):
-    (block,) = (block for block in BLOCKS if f"from {library}" in block)
+    (block,) = (block for block in BLOCKS if f"from {library}" in block and "from trl" not in block)
     blocks = [(f"{PAGE.name}, {library}", block)]
     worker = WORKERS[library][0]
     return run_ranks(run_after, 2, worker, tmp_path_factory.mktemp("run"), blocks, loaded=WORKERS[library], timeout=500)
 
 
 def test_the_page_shows_nothing_else():
-    assert len(BLOCKS) == len(WORKERS)
+    assert len(BLOCKS) == len(WORKERS) + 1  # test_qlora_example.py runs the block for TRL
 
 
 def expected(found, run):

@@ -63,6 +63,12 @@ class GossipCallback(TrainerCallback):
     ----------
     mixer : GossipMixer or ElasticMixer
         Available once training has begun.
+
+    Notes
+    -----
+    On fixed ranks without a shared disk, the callback turns on ``save_on_each_node``. A site adds the file
+    ``elastic_state.pt`` to each checkpoint. Without an invitation, options that concern only sites are ignored, except
+    that ``min_sites`` above 1 and ``join_only=True`` raise an error.
     """
 
     def __init__(self, trainer: Trainer, schedule: str | Path | Schedule, **options: Any) -> None:

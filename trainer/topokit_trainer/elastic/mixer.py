@@ -85,6 +85,22 @@ class ElasticMixer(Mixer[SiteGroup]):
     InputError
         If an argument is invalid, or if the model, the settings or the checkpoint do not match the run.
 
+    Notes
+    -----
+    The updates are those of `GossipMixer`, with these exceptions:
+
+    - A single site takes its outer steps too. For plain training, pass ``outer="average"`` and no compressor.
+    - A round follows `every` steps after the previous round, and after the run's last step.
+    - Any site may unfreeze a layer. The first round of that layer is a plain mean.
+    - Each round reseeds PyTorch from the run's seed, the site, the rank and the step.
+    - If a gossip topology does not exist for the number of sites, or loses its exact averaging, ``euclid`` is used.
+    - With `seconds`, `step` and the schedulers in `state` advance to the fastest site's step. Gossip then preserves
+      the mean only if all sites have taken the same number of steps.
+
+    Buffers are averaged only by `averaged` and `save_average`. Parameters that DDP ignores stay on their site, and are
+    not in checkpoints. Weights that are loaded inside the ``with`` block replace the model that the site has
+    downloaded, and reset its outer momentum.
+
     Examples
     --------
     >>> model, x = nn.Linear(4, 1), torch.ones(100, 4)
@@ -184,6 +200,11 @@ class ElasticMixer(Mixer[SiteGroup]):
             The total number of steps of the run. A round follows the last step.
         accumulation : int
             Batches per call of `mix`, for gradient accumulation.
+
+        Notes
+        -----
+        The guarantees are those of `loader`, but a DataLoader cannot return the batches that it has prefetched from a
+        ``batch_sampler``. A site that rejoins trains on them, skips as many of its new batches, and warns.
         """
         self._require_ready()
         self._state.end_at(steps)
@@ -201,6 +222,17 @@ class ElasticMixer(Mixer[SiteGroup]):
             the same order on all sites: each site reads all of it, and skips the batches of the others.
         steps : int
             The total number of steps of the run. A round follows the last step.
+
+        Notes
+        -----
+        Each batch belongs to one site at a time, and the batches of a lost site are repeated by the others. If a site
+        is lost during an exchange, they are repeated only if no site has received its whole message. A round that is
+        discarded because of NaN or an exploded update is not repeated.
+
+        With ``shuffle=True``, each pass has a new order, which is the same in every run. The last batch of a pass is
+        filled from the next pass. A stream that ends is read again, after a call of its ``set_epoch`` if it has one.
+        Sites compare only a stream's first batch, and need the same number of workers. Each rank keeps the other
+        ranks' batches of a stream in memory for up to two rounds.
 
         Examples
         --------
@@ -237,6 +269,9 @@ class ElasticMixer(Mixer[SiteGroup]):
 
         With ``frozen=False``, the checkpoint stores only fingerprints of the frozen parameters. It can then be loaded
         only into a model that has the same frozen parameters.
+
+        A run continues exactly as if uninterrupted only if every site and rank loads its own checkpoint of the same
+        round, and all are back before the next round.
         """
         return self._group.state_dict(frozen=frozen, holds_average=self._holds_average)
 

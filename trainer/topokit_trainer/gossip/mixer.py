@@ -82,6 +82,21 @@ class GossipMixer(Mixer[FixedGroup]):
     InputError
         If the schedule does not fit the ranks, or the ranks have different settings. All ranks raise the error.
 
+    Notes
+    -----
+    Models on devices other than CPU and CUDA are averaged through a copy on the CPU. A model that spans several devices
+    is averaged on the device of its first parameter.
+
+    Loading weights with ``load_state_dict``, on all ranks after the same step, resets the outer momentum. After the
+    first backward pass, any other change of the weights counts as an optimizer step. With compression or outer steps,
+    unfreezing a layer costs one all-reduce of the trained parameters.
+
+    Parameters with NaN or Inf are replaced by the mean of the peers' parameters. With outer steps, they are replaced
+    by the slow weights, and with compressed gossip, by the estimate that the peers hold.
+
+    On a CPU, the mixer keeps one copy of the parameters for each peer of a round, or three copies if ranks on the same
+    host use shared memory.
+
     Examples
     --------
     >>> model = nn.Linear(4, 2)

@@ -1,4 +1,8 @@
-"""Write a site's log file, and read a log while it grows."""
+"""Write a site's log file, and read a log while it grows.
+
+A log has one line per quorum. A joining site downloads only the last `RECENT_LINES` lines. A returning site that has
+missed more than that moves its log to the subfolder ``earlier``, and starts a new one.
+"""
 
 from __future__ import annotations
 

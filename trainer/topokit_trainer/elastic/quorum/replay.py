@@ -2,6 +2,9 @@
 
 Each site looks up its next report in the log, to learn how many steps to take and which messages to treat as lost.
 Steps whose result was lost in the recorded run are skipped.
+
+A resumed run replays only if the site that saved the checkpoint also loaded it. With an exact mean, a round can differ
+if a site missed a message and died in the same round, because no log records that message as lost.
 """
 
 from __future__ import annotations
