@@ -3,45 +3,64 @@ site_name: topokit
 site_description: Communication topologies of decentralized deep learning
 site_dir: build/site
 use_directory_urls: false
+# For developers only: the scripts that generate pages and pictures, and the description of the source code.
+exclude_docs: |
+  /*.py
+  __pycache__/
+  /architecture.md
+extra_css: [style.css]
 nav:
   - Home: index.md
-  - Tutorials:
+  - Get started:
+      - Install: install.md
       - Design a topology: tutorials/design.md
       - Compare algorithms for a paper: tutorials/compare.md
       - Train on a cluster: tutorials/cluster.md
       - Fine-tune across sites: tutorials/sites.md
-  - Design and analyse:
-      - Topologies: topologies.md
+  - Design topologies:
+      - Built-in topologies: topologies.md
+      - Your own topology: own-topology.md
       - Analysis and plots: analysis.md
       - Optimal weights: weights.md
       - Learned topologies: learned.md
+  - Train in your own code:
+      - Your own training loop: gossip.md
+      - Hugging Face and Lightning: callbacks.md
+      - Launch on several machines: launch.md
+      - Outer steps for slow links: outer-steps.md
+      - Choose a method: choose.md
+      - Measure and plan: network.md
+  - Train across sites:
+      - Sites that join and leave: elastic.md
+      - Invitations, encryption and NAT: security.md
   - Run experiments:
       - Runs and sweeps: training.md
       - Your own model: own-model.md
       - Algorithms: algorithms.md
-      - Methods and equations: methods.md
       - Five papers: papers.md
-  - Use a cluster:
-      - Choose a method: choose.md
-      - Measure and plan: network.md
-      - Your own training loop: gossip.md
-      - Launch on several machines: launch.md
-  - Train across sites:
-      - Hugging Face and Lightning: callbacks.md
-      - Outer steps for slow links: outer-steps.md
-      - Sites that join and leave: elastic.md
-      - Invitations, encryption and NAT: security.md
   - Reference:
-      - Glossary: glossary.md
-      - Command line: cli.md
-      - Python API: python.md
-      - Schedule file: schedule.md
-      - Random rounds: draws.md
-      - Size limits: limits.md
-      - Architecture: architecture.md
-  - Measurements:
       - Benchmarks: benchmarks.md
       - Reproductions: reproductions.md
+      - Command line: cli.md
+      - Python API:
+          - Modules: python.md
+          - topokit: api/topokit.md
+          - topokit.kinds: api/topokit.kinds.md
+          - topokit.learned: api/topokit.learned.md
+          - topokit.network: api/topokit.network.md
+          - topokit.pictures: api/topokit.pictures.md
+          - topokit.registry: api/topokit.registry.md
+          - topokit.trees: api/topokit.trees.md
+          - topokit.weights.optimal: api/topokit.weights.optimal.md
+          - topokit_trainer: api/topokit_trainer.md
+          - topokit_trainer.gossip: api/topokit_trainer.gossip.md
+          - topokit_trainer.elastic: api/topokit_trainer.elastic.md
+          - topokit_trainer.callbacks: api/topokit_trainer.callbacks.md
+          - topokit_trainer.runner.algorithms: api/topokit_trainer.runner.algorithms.md
+      - Schedule file: schedule.md
+      - Glossary: glossary.md
+      - Bibliography: bibliography.md
+      - Changelog: changelog.md
 theme:
   font: false
   features: [content.code.copy, navigation.footer, navigation.top]
@@ -63,7 +82,14 @@ plugins:
             show_symbol_type_heading: true
             show_symbol_type_toc: true
 markdown_extensions:
+  - docs.mathml:MathML
+  - pymdownx.arithmatex:
+      generic: true
+      block_syntax: [dollar]
+      inline_syntax: [dollar]
   - pymdownx.highlight
+  - pymdownx.snippets:
+      check_paths: true
   - pymdownx.superfences
   - tables
   - toc:

@@ -1,4 +1,4 @@
-"""Write docs/draw-vectors.v1.json, the test vectors of docs/draws.md: ``python docs/draw_vectors.py``."""
+"""Write the test vectors of topokit/schedule/draws.md beside that file: ``python docs/draw_vectors.py``."""
 
 import json
 from collections.abc import Callable
@@ -11,7 +11,7 @@ from topokit.kinds.draws import MAX_SEED, Words, thresholds
 from topokit.kinds.kind import round_content
 from topokit.matrix import MixingMatrix
 
-FILE = Path(__file__).parent / "draw-vectors.v1.json"
+FILE = Path(__file__).parents[1] / "topokit" / "schedule" / "draw-vectors.v1.json"
 
 STREAMS = [(0, 0), (0, 1), (1, 0), (7, 1000), (2**53 + 1, 2**32), (MAX_SEED, MAX_SEED)]
 BOUNDS = [1, 2, 3, 10, 1000, 2**32, 2**63 - 1, 2**63 + 1, 2**63 + 1, 2**64 - 1, 2**64]  # some reject every other word
@@ -66,7 +66,7 @@ def _kinds(seed: int) -> list[tuple[Kind, Callable[[int], Any]]]:
 
 
 def vectors() -> dict[str, list[dict[str, Any]]]:
-    """Compute all vectors, by what they are of; docs/draws.md says how they are to be read."""
+    """Compute all vectors, by what they are of; draws.md says how they are to be read."""
     result: dict[str, list[dict[str, Any]]] = {
         name: [] for name in ("words", "below", "happens", "pick", "permutation", "samplers", "kinds")
     }

@@ -6,17 +6,17 @@ from pathlib import Path
 from topokit_trainer.runner.catalog import ALGORITHMS
 
 PAGE = Path(__file__).with_name("algorithms.md")
-HEAD = "| `--algorithm` | schedule | memory | traffic |\n"
+HEAD = "| `--algorithm` | method | extra copies |\n"
 
 
 def table() -> str:
-    """Return the table; algorithms that declare the same share a row."""
-    names: dict[str, list[str]] = {}
+    """Return the table, with one row for each algorithm."""
+    rows = [HEAD, "| --- | --- | --- |\n"]
     for name, facts in ALGORITHMS.items():
-        cells = re.sub(r"--[a-z-]+", r"`\g<0>`", f"{facts.needs} | {facts.memory} | {facts.traffic}")
-        names.setdefault(cells, []).append(f"`{name}`")
-    rows = [f"| {', '.join(alike)} | {cells} |\n" for cells, alike in names.items()]
-    return "".join([HEAD, "| --- | --- | --- | --- |\n", *rows])
+        summary = re.sub(r"--[a-z-]+", r"`\g<0>`", facts.summary)
+        copies = f"{facts.kept} per neighbour" if facts.kept_for == "neighbour" else facts.kept
+        rows.append(f"| `{name}` | {summary} | {copies} |\n")
+    return "".join(rows)
 
 
 if __name__ == "__main__":

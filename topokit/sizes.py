@@ -1,4 +1,4 @@
-"""Size limits. Larger requests are rejected before memory is allocated; docs/limits.md lists the limits."""
+"""Size limits. Larger requests are rejected before memory is allocated, with a message that names the limit."""
 
 from __future__ import annotations
 
@@ -31,11 +31,13 @@ class SizeLimit(NamedTuple):
 
 
 SCHEDULE = SizeLimit("a schedule", 20_000_000)
-# A GraphError, so that rankings and sweeps skip that topology and continue.
+# A round has one weight per message and one per node, and building it takes about 100 bytes per weight. Of a random
+# topology, one round counts. The error is a GraphError, so that rankings and sweeps skip that topology and continue.
 PERIOD = SizeLimit("a period", 250_000_000, "nonzero weights", "use fewer nodes or a sparser topology", GraphError)
 DENSE = SizeLimit("a dense matrix in a file", 25_000_000, "entries", "save it as a sparse matrix (.npz or .mtx)")
 UNPACKED = SizeLimit("a compressed graph or matrix", 2_000_000_000, "bytes when unpacked")
 RANKING = SizeLimit("a ranking of topologies", 300_000, advice="name one topology, such as one-peer-exponential")
+# A ranking marks larger topologies as out, and ranks the others.
 RANKED_PERIOD = SizeLimit("a period in a ranking", 30_000_000, "nonzero weights", error=GraphError)
 PLANS = SizeLimit("a ranking of plans", 300_000, advice="count machines, not GPUs, as nodes")
 SEARCH = SizeLimit("a search", 20_000, advice="at this size, the topology random-regular is nearly optimal")

@@ -16,6 +16,7 @@ from topokit.network import Network
 from topokit.registry import TOPOLOGIES
 
 NETWORK = "--bandwidth 1Gbit/s --model-size 1MB"
+LIMITS = [limit for limit in vars(sizes).values() if isinstance(limit, sizes.SizeLimit)]
 TOO_LARGE = {
     "design -t ring -n 1000000000": sizes.SCHEDULE,
     "design -t base-2 -n 100000000000": sizes.SCHEDULE,
@@ -120,8 +121,15 @@ def test_the_estimate_of_a_period_is_near_its_nonzero_weights(name):
     assert 0.9 * built <= TOPOLOGIES[name].promise(100).nonzeros(100) <= 1.5 * built
 
 
-def test_the_docs_state_every_limit():
-    page = (Path(__file__).parents[2] / "docs" / "limits.md").read_text()
-    stated = dict(re.findall(r"(?m)^\| (.+?) \| .* \| ([0-9].*) \|$", page))
-    limits = [limit for limit in vars(sizes).values() if isinstance(limit, sizes.SizeLimit)]
-    assert stated == {limit.request: f"{limit.most:,} {limit.unit}" for limit in limits}
+def test_every_limit_is_stated_by_its_error():
+    for limit in LIMITS:
+        limit.check(limit.most)
+        with pytest.raises(limit.error, match=f"{limit.request} is limited to {limit.most:,} {limit.unit}"):
+            limit.check(limit.most + 1)
+
+
+def test_the_limits_in_the_docs_are_those_of_the_code():
+    page = (Path(__file__).parents[2] / "docs" / "install.md").read_text(encoding="utf-8")
+    stated = dict(re.findall(r"(?m)^\| (a .+?) \| ([0-9].*) \|$", page))
+    assert stated
+    assert stated.items() <= {limit.request: f"{limit.most:,} {limit.unit}" for limit in LIMITS}.items()

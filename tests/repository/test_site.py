@@ -1,4 +1,4 @@
-"""The site of docs/: it builds without a warning, has every page, and loads nothing from elsewhere."""
+"""The site of docs/: it builds without a warning, has every page, typesets equations, and needs no network."""
 
 import re
 import shutil
@@ -11,24 +11,40 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 LOADED = re.compile(r"<(?:script|img|iframe)[^>]*\bsrc=\"?([^\s\">]+)|<link[^>]*\bhref=\"?([^\s\">]+)")
+NAVIGATION = re.findall(r": (\S+\.md)$", (ROOT / "mkdocs.yml").read_text(encoding="utf-8"), re.MULTILINE)
 
 
-@pytest.mark.skipif(find_spec("zensical") is None, reason="needs zensical, which comes with the extra dev")
+def build(folder, reference):
+    for name in ("mkdocs.yml", "CHANGELOG.md"):
+        shutil.copy(ROOT / name, folder)
+    shutil.copytree(ROOT / "docs", folder / "docs")
+    for package in ("topokit", "trainer"):
+        (folder / package).symlink_to(ROOT / package)
+    if not reference:  # it takes three quarters of the time, and `make docs` refuses one that is broken
+        for page in (folder / "docs" / "api").iterdir():
+            page.write_text(page.read_text().partition(":::")[0])
+    command = [sys.executable, "-m", "zensical", "build", "--strict"]
+    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=100)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return folder / "build" / "site"
+
+
+@pytest.mark.skipif(not all(map(find_spec, ["zensical", "math_core"])), reason="needs the extra dev")
 @pytest.mark.parametrize("reference", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_the_site_is_whole_and_needs_no_network(tmp_path, reference):
-    shutil.copy(ROOT / "mkdocs.yml", tmp_path)
-    shutil.copytree(ROOT / "docs", tmp_path / "docs")
-    for package in ("topokit", "trainer"):
-        (tmp_path / package).symlink_to(ROOT / package)
-    if not reference:  # it takes three quarters of the time, and `make docs` refuses one that is broken
-        page = tmp_path / "docs" / "python.md"
-        page.write_text(re.sub("^::: .*", "", page.read_text(), flags=re.MULTILINE))
-    command = [sys.executable, "-m", "zensical", "build", "--strict"]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=100)
-    assert done.returncode == 0, done.stdout + done.stderr
-    for page in (ROOT / "docs").rglob("*.md"):
-        built = tmp_path / "build" / "site" / page.relative_to(ROOT / "docs").with_suffix(".html")
-        text = built.read_text(encoding="utf-8")
+    site = build(tmp_path, reference)
+    for page in NAVIGATION:
+        text = (site / page).with_suffix(".html").read_text(encoding="utf-8")
         loaded = ["".join(found) for found in LOADED.findall(text)]
         assert loaded
         assert not [address for address in loaded if re.match(r"(https?:)?//", address)]
+        assert "arithmatex" not in text, f"{page} has an equation that is not typeset"
+    assert '<math display="block">' in (site / "algorithms.html").read_text(encoding="utf-8")
+    assert "Deprecated" in (site / "changelog.html").read_text(encoding="utf-8")
+    assert not list(site.glob("*.py")), "build scripts are published"
+    assert (site / "examples" / "gossip.py").exists()
+
+
+def test_every_page_for_users_is_in_the_navigation():
+    pages = {page.relative_to(ROOT / "docs").as_posix() for page in (ROOT / "docs").rglob("*.md")}
+    assert sorted(NAVIGATION) == sorted(pages - {"architecture.md"})

@@ -33,7 +33,7 @@ from support.commands.quick_commands import build_once, leave_unpainted
 from support.processes.ranks import run_ranks, start_server
 
 ROOT = Path(__file__).parents[2]
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+PAGES = [ROOT / "README.md", ROOT / "topokit" / "schedule" / "draws.md", *sorted((ROOT / "docs").rglob("*.md"))]
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 ON_RANKS = {"gossip.md": 4}
 # Other tests run the Python of these pages: test_gossip_callbacks, where the libraries are loaded, and test_tutorials.

@@ -5,6 +5,7 @@ marks for them, into tests/reproductions/results.
 """
 
 from collections.abc import Callable, Sequence
+from functools import cache
 
 from results_page import documented
 from training_runs import DOCS, Table
@@ -21,16 +22,19 @@ from topokit.spectral import beta
 from topokit.topologies.equitopo import d_equistatic, u_equistatic
 
 PAGE = DOCS / "topologies.md"
-KINDS = {"static": "the same", "sequence": "a period", "random": "drawn at random"}
+KINDS = ("static", "sequence", "random")
 
 COMPARED = ("ring", "torus", "exponential", "one-peer-exponential", "base-2", "base-3", "base-4", "base-5", "ceca-2p")
 COMPARED_AT = (8, 16, 24, 25, 32, 64, 100)
+SHOWN = (*COMPARED[:5], "euclid", "base-3")
+SHOWN_AT = (8, 16, 24, 64, 100)
 TIMED = ("ring", "torus", "star", *COMPARED[2:8], "od-equidyn")
 TIMED_AT = (8, 16, 24, 25, 32, 64, 100, 128, 256)
 DRAWN = ((64, 6), (64, 20), (300, 9), (300, 28))  # nodes and shifts: the degree of exponential, and the paper's rule
 MOST_ROUNDS = 5000
 
 
+@cache
 def comparison_cell(name: str, nodes: int) -> str:
     """Most peers in a round, rounds of a period, ||period - J||_2, rounds that shrink every error 1000 times."""
     schedule = design(name, nodes)
@@ -77,10 +81,16 @@ def table(names: Sequence[str], sizes: Sequence[int], cell: Callable[[str, int],
     return Table(["n", *names], [[str(nodes), *(cell(name, nodes) for name in names)] for nodes in sizes])
 
 
-def names() -> Table:
-    """All names, by what the rounds of a family are."""
-    found = {kind: [f"`{entry.name}`" for entry in TOPOLOGIES.values() if entry.kind == kind] for kind in KINDS}
-    return Table(["rounds", "topologies"], [[text, ", ".join(found[kind])] for kind, text in KINDS.items()])
+def rounds_row(name: str) -> list[str]:
+    """The peers of a round, and for each size the rounds that shrink every error 1000 times: bold if it is gone."""
+    peers, _, contractions, rounds = zip(*(comparison_cell(name, nodes).split("/") for nodes in SHOWN_AT), strict=True)
+    cells = [f"**{count}**" if left == "0" else count for left, count in zip(contractions, rounds, strict=True)]
+    return [f"`{name}`", " to ".join(dict.fromkeys([min(peers, key=int), max(peers, key=int)])), *cells]
+
+
+def descriptions(kind: str) -> Table:
+    entries = sorted((entry for entry in TOPOLOGIES.values() if entry.kind == kind), key=lambda entry: entry.name)
+    return Table(["topology", "description"], [[f"`{entry.name}`", entry.summary] for entry in entries])
 
 
 def families() -> Table:
@@ -93,9 +103,10 @@ def families() -> Table:
 def tables() -> dict[str, Table]:
     """All tables but that of EquiStatic graphs, which is slow."""
     return {
-        "names": names(),
+        **{kind: descriptions(kind) for kind in KINDS},
+        "rounds": Table(["topology", "peers", *(f"n={nodes}" for nodes in SHOWN_AT)], list(map(rounds_row, SHOWN))),
         "topologies": families(),
-        "comparison": table(COMPARED, COMPARED_AT, comparison_cell),
+        "topology-comparison": table(COMPARED, COMPARED_AT, comparison_cell),
         "mixing-times": table(TIMED, TIMED_AT, time_cell),
     }
 

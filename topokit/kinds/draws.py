@@ -2,8 +2,8 @@
 
 The stream of (seed, t) is the sequence of raw 64-bit words of the counter-based generator Philox4x64-10 with the key
 (seed, t), its 256-bit counter running 1, 2, 3, ... with four words each. A round depends only on these words and on the
-integer rules of `Words`, never on a library's sampling routines, whose streams may change. docs/draws.md specifies all
-of it, with test vectors.
+integer rules of `Words`, never on a library's sampling routines, whose streams may change. schedule/draws.md specifies
+all of it, with test vectors.
 """
 
 from __future__ import annotations

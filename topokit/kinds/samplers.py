@@ -1,4 +1,4 @@
-"""The samplers, which draw a round from the words of (seed, t). docs/draws.md specifies the complete list.
+"""The samplers, which draw a round from the words of (seed, t). schedule/draws.md specifies the complete list.
 
 Parameters are JSON values, and weights are exact. The order in which a function consumes its words is part of that
 specification.

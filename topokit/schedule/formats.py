@@ -167,7 +167,7 @@ class ScheduleFile(FileModel):
     )
 
 
-SEED = "Random seed. The seed and the round number determine each round, as specified in docs/draws.md."
+SEED = "Random seed. The seed and the round number determine each round, as specified in draws.md beside the schema."
 
 
 class CyclicFile(ScheduleFile):
@@ -193,7 +193,7 @@ class CyclicFile(ScheduleFile):
 class DrawFile(FileModel):
     """A named sampler and its parameters."""
 
-    name: str = Field(description="Name of the sampler; docs/draws.md lists them.")
+    name: str = Field(description="Name of the sampler; draws.md beside the schema lists them.")
     parameters: dict[str, JsonValue] = Field(default_factory=dict, description="Parameters of the sampler.")
 
 

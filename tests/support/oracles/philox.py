@@ -1,4 +1,4 @@
-"""docs/draws.md once more, in plain Python and without topokit: what its code is tested against.
+"""topokit/schedule/draws.md once more, in plain Python and without topokit: what its code is tested against.
 
 Rounds are dictionaries {(target, source): Fraction}.
 """

@@ -1,4 +1,4 @@
-"""What is drawn at random, against the specification of docs/draws.md written down once more in `philox`."""
+"""What is drawn at random, against topokit/schedule/draws.md, written down once more in `philox`."""
 
 import json
 import runpy
@@ -24,7 +24,8 @@ from topokit.topologies import one_peer_exponential, pairwise_topology, search_p
 from support.oracles import philox
 
 DOCS = Path(__file__).parents[3] / "docs"
-VECTORS = json.loads((DOCS / "draw-vectors.v1.json").read_text(encoding="utf-8"))
+VECTORS_FILE = DOCS.parent / "topokit" / "schedule" / "draw-vectors.v1.json"
+VECTORS = json.loads(VECTORS_FILE.read_text(encoding="utf-8"))
 seeds = st.integers(0, MAX_SEED)
 
 
@@ -40,7 +41,7 @@ def test_known_answers_of_random123():
 
 def test_the_file_of_vectors_is_what_the_code_gives():
     written = runpy.run_path(str(DOCS / "draw_vectors.py"))["text"]()
-    assert written == (DOCS / "draw-vectors.v1.json").read_text(encoding="utf-8"), "run python docs/draw_vectors.py"
+    assert written == VECTORS_FILE.read_text(encoding="utf-8"), "run python docs/draw_vectors.py"
     assert {vector["name"] for vector in VECTORS["samplers"]} == set(SAMPLERS) == set(philox.SAMPLERS)
     kinds = {vector["schedule"]["kind"] for vector in VECTORS["kinds"]}
     assert kinds == {kind.name for kind in (Drawn, Sampled, Matchings, Pairwise, Teleport)}
