@@ -51,7 +51,7 @@ script_name = $(subst -,_,$(NAME))
 arguments = $(if $(MNIST),--mnist "$(MNIST)") $(if $(TEXT),--text "$(TEXT)") $(OPTIONS)
 
 # Scripts run with one thread, except for these.
-MULTITHREADED := async compression gpu mixing network proofs step virtual
+MULTITHREADED := gpu mixing network step virtual
 
 # $(call run,PREFIX,ENVIRONMENT) runs the script that NAME selects. If there is none, it lists the scripts and fails.
 run = $(if $(wildcard $(1)$(script_name).py),$(2) $(BIN)/python $(1)$(script_name).py $(arguments),$(call list,$(1)))
@@ -59,11 +59,22 @@ list = @echo "Set NAME to one of:"; for script in $(1)*.py; do \
 	printf '  %-18s %s\n' "$$(echo $${script%.py} | sed 's|$(1)||' | tr _ -)" "$$(sed -n '1s/"""//gp' $$script)"; \
 	done; exit 1
 
+# Benchmarks that were removed, and those that took their place.
+replaced.outer := NAME=unequal
+replaced.network-training := NAME=plans
+replaced.hosts := NAME=trees
+replaced.compression := NAME=real-size
+replaced.packing := NAME=real-size
+replaced.async := NAME=virtual
+replaced.stragglers := NAME=step OPTIONS='--late 0.1'
+
 # Without NAME: the short benchmarks that need neither root nor data, and the slow tests of the packages.
 bench: .venv/ready
 ifeq ($(NAME),)
-	for name in mixing virtual proofs packing; do $(MAKE) bench NAME=$$name MNIST= TEXT= OPTIONS= || exit; done
+	for name in mixing virtual proofs; do $(MAKE) bench NAME=$$name MNIST= TEXT= OPTIONS= || exit; done
 	$(BIN)/pytest -m slow tests/benchmarks tests/trainer tests/topokit tests/cli
+else ifneq ($(replaced.$(NAME)),)
+	@echo "bench NAME=$(NAME) was replaced by: make bench $(replaced.$(NAME))"; exit 1
 else
 	$(call run,tests/benchmarks/bench_,$(if $(filter $(NAME),$(MULTITHREADED)),,OMP_NUM_THREADS=1))
 endif
@@ -130,9 +141,9 @@ floors:
 # the command of a target that did something else, or more.
 
 WITH_MNIST := bench-plans $(addprefix reproduce-,acid compression learned plans training)
-WITH_TEXT := $(addprefix bench-,elastic outer plans) $(addprefix reproduce-,outer plans trees)
+WITH_TEXT := $(addprefix bench-,elastic plans) $(addprefix reproduce-,outer plans trees)
 OLD_NAMES := $(sort $(WITH_MNIST) $(WITH_TEXT) demo-text fault-tests soak reproduce-topologies $(addprefix bench-, \
-	async compression gpu hosts network network-training real-size search spectral step stragglers trees weights))
+	async compression gpu hosts network network-training outer real-size search spectral step stragglers trees weights))
 
 DEVICE ?= cuda
 SECONDS ?= 900
@@ -142,8 +153,6 @@ new_form = $(MAKE) $(old_kind) NAME=$(patsubst $(old_kind)-%,%,$@) \
 old.bench-gpu = $(BIN)/python tests/benchmarks/bench_gpu.py --device $(DEVICE) && $(BIN)/pytest -m gpu tests/trainer
 old.bench-network = $(BIN)/python tests/benchmarks/bench_network.py \
 	&& $(BIN)/pytest -m slow tests/trainer/runner/ranks/test_measure.py
-old.bench-network-training = OMP_NUM_THREADS=1 $(BIN)/python tests/benchmarks/bench_network_training.py \
-	--plot docs/figures/network-training.png $(OPTIONS)
 old.fault-tests = OMP_NUM_THREADS=1 $(BIN)/pytest -m slow tests/faults
 old.soak = OMP_NUM_THREADS=1 $(BIN)/python tests/faults/soak.py --seconds $(SECONDS)
 old.demo-text = (test -n "$(TEXT)" || test -d demo-text/plays \

@@ -39,8 +39,7 @@ nav:
       - Algorithms: algorithms.md
       - Five papers: papers.md
   - Reference:
-      - Benchmarks: benchmarks.md
-      - Reproductions: reproductions.md
+      - Results: results.md
       - Command line: cli.md
       - Python API:
           - Modules: python.md

@@ -1,4 +1,4 @@
-"""Seconds to decide exact averaging of 10,000 nodes in exact arithmetic; building the schedules is not timed.
+"""CPU seconds to decide exact averaging of 10,000 nodes in exact arithmetic; building the schedules is not timed.
 
 OMP_NUM_THREADS=1 python tests/benchmarks/bench_proofs.py [PART OF A NAME]
 """
@@ -40,9 +40,9 @@ CASES = {
 def measure(name: str) -> tuple[str, float]:
     """Give the status of a proof, and its seconds."""
     schedule = CASES[name]()
-    start = time.perf_counter()
+    start = time.process_time()
     proof = prove_exact_averaging(schedule.rounds, copies=schedule.copies)
-    return proof.status, time.perf_counter() - start
+    return proof.status, time.process_time() - start
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Seconds and gaps of large mixing matrices, beside SciPy's eigvalsh and eigsh; building the matrix is not timed.
+"""CPU seconds and gaps of large mixing matrices, beside SciPy's eigvalsh and eigsh; building the matrix is not timed.
 
 OMP_NUM_THREADS=1 python tests/benchmarks/bench_spectral.py [NODES ...]
 """
@@ -52,9 +52,9 @@ def measure(nodes: int) -> Iterator[tuple[str, str, float, float]]:
         }
         for method, run in methods.items():
             if nodes <= MOST.get(method, nodes):
-                start = time.perf_counter()
+                start = time.process_time()
                 gap = float(run())
-                yield build.__name__, method, time.perf_counter() - start, gap
+                yield build.__name__, method, time.process_time() - start, gap
 
 
 if __name__ == "__main__":

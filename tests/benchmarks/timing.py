@@ -8,7 +8,6 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from itertools import count, islice, product
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -18,11 +17,8 @@ import torch
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from topokit.designer import design
 from topokit.tables import format_table
-from topokit_trainer import TrainConfig, Trainer
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.runner.ranks.process_group import open_world
 
 from support.processes.hosts import Hosts, namespaces_allowed, network_hosts
 
@@ -101,46 +97,3 @@ def ranks_in_turns(world: World, subjects: Mapping[str, Callable[[], object]], t
     """On a rank: give the median seconds of each subject; a first turn touches memory and opens connections."""
     times = [{name: slowest(world, subject) for name, subject in subjects.items()} for _ in range(turns + 1)]
     return {name: median(turn[name] for turn in times[1:]) for name in subjects}
-
-
-def stepper(trainer: Trainer, steps: int) -> Callable[[], None]:
-    """Give a function that lets a trainer take so many further steps."""
-    numbers = count()
-
-    def run() -> None:
-        for number in islice(numbers, steps):
-            trainer.algorithm.step(trainer.nodes, number)
-
-    return run
-
-
-def time_training(
-    subjects: Mapping[str, TrainConfig], topology: str, turns: int, make: Callable[[], dict[str, Any]] = dict
-) -> dict[str, dict[str, float]]:
-    """On a rank: let subjects train in turn, one node a rank.
-
-    Gives the seconds of a step of each, of the slowest rank, and the bytes that this host sends in it. `make` gives
-    what a `Trainer` takes besides.
-    """
-    with open_world(TrainConfig(device="cpu", timeout=900)) as world:
-        made = make()
-        trainers = {n: Trainer(design(topology, world.size), config, world, **made) for n, config in subjects.items()}
-        # Two exchanges a turn: what is left of the first is waited for within the time.
-        steps = {name: 2 * config.local_steps for name, config in subjects.items()}
-        runs = {name: stepper(trainer, steps[name]) for name, trainer in trainers.items()}
-        seconds, sent = {name: list[float]() for name in subjects}, dict.fromkeys(subjects, 0.0)
-        for turn, name in product(range(turns + 1), subjects):
-            before, took = _bytes_sent(), slowest(world, runs[name])
-            if turn:  # the first warms up
-                seconds[name].append(took / steps[name])
-                sent[name] += (_bytes_sent() - before) / steps[name] / turns
-        for trainer in trainers.values():
-            trainer.algorithm.finish()
-    return {name: {"seconds": median(found), "bytes": sent[name]} for name, found in seconds.items()}
-
-
-def _bytes_sent() -> int:
-    """Give what this host's interfaces have sent so far, headers and all; what stays on the host does not count."""
-    lines = Path("/proc/thread-self/net/dev").read_text().splitlines()[2:]
-    fields = [line.replace(":", " ").split() for line in lines]
-    return sum(int(words[9]) for words in fields if words[0] != "lo")

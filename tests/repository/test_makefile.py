@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-BENCHMARKS = "async compression elastic gpu hosts network network-training outer plans real-size search spectral step"
+BENCHMARKS = "elastic gpu network plans real-size search spectral step trees weights"
 REPRODUCTIONS = "acid compression learned outer plans topologies training trees"
-OLD_NAMES = [f"bench-{name}" for name in [*BENCHMARKS.split(), "stragglers", "trees", "weights"]]
+OLD_NAMES = [f"bench-{name}" for name in BENCHMARKS.split()]
 OLD_NAMES += [f"reproduce-{name}" for name in REPRODUCTIONS.split()]
 
 pytestmark = pytest.mark.skipif(shutil.which("make") is None, reason="needs make")
@@ -33,13 +33,20 @@ def test_an_old_name_runs_its_script(target):
     assert f"/{target.replace('-', '_')}.py" in commands(target)
 
 
+@pytest.mark.parametrize("name", ["async", "compression", "hosts", "network-training", "outer", "stragglers"])
+def test_a_removed_benchmark_names_its_replacement(name):
+    done = make(f"bench-{name}", "MAKE=make --old-file=.venv/ready")
+    assert done.returncode != 0
+    assert f"bench NAME={name} was replaced by: make bench NAME=" in done.stdout
+
+
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [
         (["bench", "NAME=real-size", "OPTIONS=--layers 2"], "tests/benchmarks/bench_real_size.py --layers 2"),
         (["reproduce", "NAME=plans", "MNIST=a b", "TEXT=c"], 'reproduce_plans.py --mnist "a b" --text "c"'),
-        (["bench-outer", "MNIST=unused", "TEXT=my plays"], 'bench_outer.py --text "my plays"'),
-        (["bench"], "bench_packing.py"),
+        (["bench-elastic", "MNIST=unused", "TEXT=my plays"], 'bench_elastic.py --text "my plays"'),
+        (["bench"], "bench_proofs.py"),
         (["bench-gpu", "DEVICE=cpu"], "bench_gpu.py --device cpu"),
         (["soak", "SECONDS=5"], "soak.py --seconds 5"),
         (["fault-tests"], "-m slow tests/faults"),

@@ -20,7 +20,9 @@ from results_page import Reproduction, command, parser, run, seeds_of
 from training_runs import RESULTS_FOLDER, Result, Results, Run, Spread, Table
 
 AUTO = "outer-auto"
-SPARSE = "sparse:0.028"  # 8 nodes then send at least 30 times fewer bytes than with a dense mean
+DILOCO = "tuned DiLoCo"
+SPARSER = "sparse:0.028"  # the runs of the pretrained models send a little less than the default, 0.03125
+SHORT_ROUND = 15  # the local steps of the rows that the page shows
 OUTER_RATES = (0.4, 0.7, 1.0, 1.4, 2.0)
 MOMENTA = (0.0, 0.3, 0.5, 0.7, 0.9)
 SEARCH_ORDER = ((2, -1), (2, 1), (1, -1), (1, 1), (0, -1), (0, 1))  # axis of a setting, and direction
@@ -166,17 +168,16 @@ def methods(results: Results, seeds: Sequence[int], setup: Setup) -> dict[str, l
     """Return the runs of all methods in the first cell of a setup. Those of the GPT's headline have all seeds."""
     untuned = partial(setup.untuned, results, cell=setup.cells[0])
     several = seeds if setup == GPT else seeds[: setup.seeds]
-    runs = {
-        "tuned DiLoCo": setup.tuned(results, setup.cells[0], several),
-        "`auto`": untuned(AUTO, seeds=several),
-        "`sparse-isoloco`": untuned("sparse-isoloco", seeds=several, outer_compressor=SPARSE),
-    }
     few = seeds[: setup.seeds]
+    runs = {DILOCO: setup.tuned(results, setup.cells[0], several), "`auto`": untuned(AUTO, seeds=several)}
+    if setup in (GPT, CNN):
+        runs["`auto`, `int:4`"] = untuned(AUTO, seeds=few, outer_compressor="int:4")
+        runs["`sparse-isoloco`"] = untuned("sparse-isoloco", seeds=several)
+        runs["`sparseloco`"] = untuned("sparseloco", seeds=few)
+    else:
+        runs[f"`sparse-isoloco`, `{SPARSER}`"] = untuned("sparse-isoloco", seeds=few, outer_compressor=SPARSER)
     if setup in (GPT, CNN, SHORT_LORA):
         runs["`isoloco`"] = untuned("isoloco", seeds=few)
-    if setup in (GPT, CNN):
-        runs["`sparseloco`"] = untuned("sparseloco", seeds=few, outer_compressor=SPARSE)
-        runs["`auto`, `int:4`"] = untuned(AUTO, seeds=few, outer_compressor="int:4")
     return runs
 
 
@@ -216,14 +217,16 @@ def untuned_rows(results: Results, seeds: Sequence[int], setup: Setup) -> Iterat
 
 
 def method_rows(results: Results, seeds: Sequence[int], setup: Setup) -> Iterator[list[str]]:
-    found = {name: results.of(runs) for name, runs in methods(results, seeds, setup).items()}
-    dense = found["tuned DiLoCo"]
+    """Yield each method's loss, and compare it with DiLoCo on the same seeds."""
+    runs = methods(results, seeds, setup)
+    dense = results.of(runs[DILOCO])
     nodes, local_steps = setup.cells[0]
-    for name, done in found.items():
-        if done and dense:
+    for name, own in runs.items():
+        if dense and (done := results.of(own)):
             fewer = dense[0].last("bytes_sent_per_node") / done[0].last("bytes_sent_per_node")
+            above = percent_above(loss(results, own), loss(results, runs[DILOCO][: len(own)]))
             where = [setup.name, str(nodes), str(setup.steps // local_steps)]
-            yield [*where, name, Spread.of(done, "loss").text(3), f"{fewer:.1f}"]
+            yield [*where, Spread.of(done, "loss").text(3), name, str(len(done)), above, f"{fewer:.1f}"]
 
 
 def stress_rows(results: Results, setup: Setup) -> Iterator[list[str]]:
@@ -235,25 +238,26 @@ def stress_rows(results: Results, setup: Setup) -> Iterator[list[str]]:
 
 def tables(results: Results, seeds: Sequence[int], setups: Sequence[Setup] = SETUPS) -> dict[str, Table]:
     """Return the tables, by name."""
-    baselines = ["one node", "DDP", "averaging", "tuned DiLoCo"]
+    baselines = ["one node", "DDP", "averaging", DILOCO]
     tuning = [
         [setup.name, *(f"{x:g}" for x in (*cell, *setup.search(results, cell)[0]))]
         for setup in setups
         for cell in setup.cells
     ]
+    head = ["task", "nodes", "local steps", *baselines, "`auto`", "vs. averaging", "vs. DiLoCo"]
+    untuned = [row for setup in setups for row in untuned_rows(results, seeds, setup)]
+    comparison = ["method", "seeds", "loss vs. DiLoCo", "times fewer bytes"]
+    compared = [row for setup in setups for row in method_rows(results, seeds, setup)]
+    on_the_gpt = [row[-len(comparison) :] for row in compared if row[0] == GPT.name]
     return {
-        "outer": Table(
-            ["task", "nodes", "local steps", *baselines, "`auto`", "vs. averaging", "vs. DiLoCo"],
-            [row for setup in setups for row in untuned_rows(results, seeds, setup)],
-        ),
+        "outer": Table(head, [row for row in untuned if row[2] == str(SHORT_ROUND)]),
+        "outer-long-rounds": Table(head, [row for row in untuned if row[2] != str(SHORT_ROUND)]),
         "outer-stress": Table(
             ["task", "before training", "DDP", "`auto`, at worst"],
             [row for setup in setups for row in stress_rows(results, setup)],
         ),
-        "outer-sparse": Table(
-            ["task", "nodes", "rounds", "method", "validation loss", "times fewer bytes"],
-            [row for setup in setups for row in method_rows(results, seeds, setup)],
-        ),
+        "outer-sparse": Table(comparison, [row for row in on_the_gpt if row[0] not in (DILOCO, "`auto`")]),
+        "outer-methods": Table(["task", "nodes", "rounds", "validation loss", *comparison], compared),
         "outer-tuning": Table(["task", "nodes", "local steps", "lr", "outer lr", "outer momentum"], tuning),
     }
 

@@ -13,7 +13,7 @@ from training_runs import DOCS, FIGURES, RESULTS_FOLDER, Perform, Results, Run, 
 from topokit.errors import InputError
 from topokit.pictures.style import save_figure, styled
 
-PAGE = DOCS / "reproductions.md"
+PAGE = DOCS / "results.md"
 FOLDERS = {"MNIST": "folder that holds the files in MNIST format", "TEXT": "folder that holds text files"}
 
 

@@ -104,11 +104,12 @@ def test_what_the_page_claims():
 
 def test_what_the_page_claims_of_outer_steps():
     results = Results(reproduce_outer.REPRODUCTION.results)
-    rows = reproduce_outer.tables(results, range(3))["outer"].rows
+    tables = reproduce_outer.tables(results, range(3))
+    rows = [*tables["outer"].rows, *tables["outer-long-rounds"].rows]
     above_averaging, above_diloco = ([float(row[k].removesuffix(" %")) for row in rows] for k in (-2, -1))
     assert len(rows) == 17
     assert max(above_averaging) < 0
-    assert max(above_diloco) <= 1
+    assert sum(percent < 0 for percent in above_diloco) == 16
     methods = reproduce_outer.methods(results, range(3), reproduce_outer.GPT)
     sparse, dense = ([run.last("loss") for run in results.of(methods[m])] for m in ("`sparse-isoloco`", "tuned DiLoCo"))
     assert len(sparse) == len(dense) == 3

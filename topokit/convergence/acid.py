@@ -38,7 +38,7 @@ MAX_DENSE = 5000  # maximum nodes for the dense method: 200 MB per matrix, and a
 # For the bounds on mu_2; the upper bound, which is the one used, is far more accurate than this tolerance.
 GOAL = Goal(tolerance=1e-4, max_seconds=20.0)
 MAX_WIDTH = 1e-2  # no value is returned if the bounds on mu_2 have a larger relative width
-TRAINING_GAIN = 2  # speed-up in training, as measured on rings (docs/reproductions.md)
+TRAINING_GAIN = 2  # speed-up in training, as measured on rings (docs/papers.md)
 
 
 @dataclass(frozen=True)
