@@ -31,10 +31,10 @@ def rates_of(graph, rate=1.0):
 class Node:
     """One node with everything that it needs to gossip."""
 
-    def __init__(self, rank, graph, store, rate, dynamics, late, columns):
+    def __init__(self, rank, graph, store, rate, dynamics, late, columns, clock):
         self.peers = Peers(rank, len(graph), store, timeout=20.0)
         self.start = torch.from_numpy(np.random.default_rng([3, rank]).normal(size=columns))
-        self.state = NodeState([self.start], dynamics)
+        self.state = NodeState([self.start], dynamics, clock)
         near = {i + j - rank: each for (i, j), each in rates_of(graph, rate).items() if rank in (i, j)}
         self.rate = sum(near.values())
         self.gossip = Gossip(self.peers, self.state, near, np.random.default_rng([7, rank]), late)
@@ -53,11 +53,11 @@ class Node:
 
 
 @contextmanager
-def nodes_of(graph, rate=1.0, dynamics=ACID, late=False, columns=20):
+def nodes_of(graph, rate=1.0, dynamics=ACID, late=False, columns=20, clock=time.monotonic):
     """Nodes that average; at the end they are asked whether anything went wrong."""
     store = dist.HashStore()
     with ThreadPoolExecutor(len(graph)) as pool:
-        nodes = list(pool.map(lambda rank: Node(rank, graph, store, rate, dynamics, late, columns), graph))
+        nodes = list(pool.map(lambda rank: Node(rank, graph, store, rate, dynamics, late, columns, clock), graph))
         for node in nodes:
             node.gossip.start()
         try:
@@ -149,29 +149,65 @@ def test_an_error_in_a_thread_can_be_seen(pair):
     gossip.error = None
 
 
+def at_rest(nodes):
+    """Return whether the credits allow no further averaging, and both partners have finished the last one."""
+    credits = [node.gossip._credit for node in nodes]
+    can_average = any(
+        credit > 0 and credits[peer] > -1
+        for credit, node in zip(credits, nodes, strict=True)
+        for peer in node.gossip.rates
+    )
+    return not can_average and sum(node.gossip.averagings for node in nodes) % 2 == 0
+
+
+def on_a_simulated_clock(graph, dynamics, units):
+    """Give credits at Poisson times, and stop the clock while nodes average. Yield each time, pair (if any) and x."""
+    now, draw = 0.0, np.random.default_rng(1)
+    with nodes_of(graph, dynamics=dynamics, columns=200, clock=lambda: now) as nodes:
+        for node in nodes:
+            node.state.unit = 1.0
+        pair = []
+        while now < units:
+            yield now, pair, np.stack([node.state.snapshot()[0].numpy() for node in nodes])
+            now += draw.exponential(1 / len(nodes))
+            before = [node.gossip.averagings for node in nodes]
+            nodes[draw.integers(len(nodes))].gossip.credit(1.0)
+            while not at_rest(nodes):
+                time.sleep(0.0005)
+            pair = [rank for rank, node in enumerate(nodes) if node.gossip.averagings > before[rank]]
+
+
+def by_equations(start, times, pairs, dynamics):
+    """Yield x at each of the times, by the equations of A2CiD2."""
+    x, tilde = start.copy(), start.copy()
+    for elapsed, pair in zip(np.diff(times, prepend=0.0), pairs, strict=True):
+        flow = (tilde - x) * (1 - np.exp(-2 * dynamics.eta * elapsed)) / 2
+        x, tilde = x + flow, tilde - flow
+        difference = x[pair] - x[pair[::-1]]
+        x[pair] -= dynamics.alpha * difference
+        tilde[pair] -= dynamics.alpha_tilde * difference
+        yield x
+
+
 @pytest.mark.slow
-@pytest.mark.timed
-def test_real_nodes_agree_as_fast_as_with_poisson_clocks():
-    """On a ring of 8, with one averaging for each node and unit of time in the mean, from random starting points."""
-    pace, units, graph, rates = 0.08, 160, nx.cycle_graph(8), {}
-    draw = np.random.default_rng(1)
+def test_real_nodes_follow_the_equations_and_agree_no_slower_than_with_poisson_clocks(monkeypatch):
+    """On a ring of 8, with one averaging for each node and unit of time in the mean, from random starting points.
+
+    The exact rate is that of the expected distance, which rare slow runs dominate. It bounds a single run only from
+    below: with Poisson clocks too, a typical accelerated run is a third faster.
+    """
+    monkeypatch.setattr(module, "LONGEST_BACKOFF", 0.005)
+    monkeypatch.setattr(module, "ANSWER", 60.0)
+    monkeypatch.setattr(module, "SILENCE", 60.0)
+    units, graph, rates = 120, nx.cycle_graph(8), []
     for dynamics in (Dynamics(0.289281, 0.5, 0.987669), Dynamics()):
-        with nodes_of(graph, dynamics=dynamics, columns=200) as nodes:
-            distances, begun = [], time.monotonic()
-            for node in nodes:
-                node.state.unit = pace
-            for unit in range(1, units + 1):
-                time.sleep(max(begun + unit * pace - time.monotonic(), 0.0))
-                x = torch.stack([node.state.snapshot()[0] for node in nodes])
-                distances.append(float((x - x.mean(0)).square().sum()))
-                for node in nodes:
-                    node.gossip.credit(float(draw.poisson(node.rate)))
-            ratio = sum(node.gossip.averagings for node in nodes) / (8 * units)
-        if ratio < 0.85:
-            pytest.skip("the machine is too busy: gradients outrun their averagings")
+        times, pairs, states = zip(*on_a_simulated_clock(graph, dynamics, units), strict=True)
+        np.testing.assert_allclose(states, list(by_equations(states[0], times, pairs, dynamics)), rtol=0, atol=1e-12)
+        ratio = sum(map(len, pairs)) / (8 * units)
+        assert 0.85 < ratio < 1.15
         edges = rates_of(graph, ratio)
         exact = Lifted(8, list(edges), list(edges.values()), dynamics.eta, dynamics.alpha, dynamics.alpha_tilde).rate
-        rates[dynamics] = -np.polyfit(np.arange(4, units), np.log(distances[4:]), 1)[0]
-        assert 0.75 * exact < rates[dynamics] < 1.35 * exact
-    accelerated, plain = rates.values()
+        rates.append(-np.polyfit(times, np.log(np.var(states, axis=1).sum(axis=1)), 1)[0])
+        assert rates[-1] > 0.75 * exact
+    accelerated, plain = rates
     assert accelerated > plain
