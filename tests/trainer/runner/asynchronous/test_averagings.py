@@ -150,14 +150,13 @@ def test_an_error_in_a_thread_can_be_seen(pair):
 
 
 def at_rest(nodes):
-    """Return whether the credits allow no further averaging, and both partners have finished the last one."""
-    credits = [node.gossip._credit for node in nodes]
-    can_average = any(
-        credit > 0 and credits[peer] > -1
-        for credit, node in zip(credits, nodes, strict=True)
-        for peer in node.gossip.rates
-    )
-    return not can_average and sum(node.gossip.averagings for node in nodes) % 2 == 0
+    """Return whether all credits are spent, and both partners have finished the last averaging."""
+    return all(node.gossip._credit <= 0 for node in nodes) and not any(node.gossip._engaged for node in nodes)
+
+
+def can_spend(rank, graph, nodes):
+    """Return whether a further credit would pay a debt or find a partner. Otherwise threads would race for one."""
+    return nodes[rank].gossip._credit < 0 or any(nodes[peer].gossip._credit == 0 for peer in graph[rank])
 
 
 def on_a_simulated_clock(graph, dynamics, units):
@@ -171,7 +170,7 @@ def on_a_simulated_clock(graph, dynamics, units):
             yield now, pair, np.stack([node.state.snapshot()[0].numpy() for node in nodes])
             now += draw.exponential(1 / len(nodes))
             before = [node.gossip.averagings for node in nodes]
-            nodes[draw.integers(len(nodes))].gossip.credit(1.0)
+            nodes[draw.choice([rank for rank in graph if can_spend(rank, graph, nodes)])].gossip.credit(1.0)
             while not at_rest(nodes):
                 time.sleep(0.0005)
             pair = [rank for rank, node in enumerate(nodes) if node.gossip.averagings > before[rank]]
@@ -190,13 +189,12 @@ def by_equations(start, times, pairs, dynamics):
 
 
 @pytest.mark.slow
-def test_real_nodes_follow_the_equations_and_agree_no_slower_than_with_poisson_clocks(monkeypatch):
+def test_real_nodes_follow_the_equations_and_agree_about_as_fast_as_with_poisson_clocks(monkeypatch):
     """On a ring of 8, with one averaging for each node and unit of time in the mean, from random starting points.
 
     The exact rate is that of the expected distance, which rare slow runs dominate. It bounds a single run only from
     below: with Poisson clocks too, a typical accelerated run is a third faster.
     """
-    monkeypatch.setattr(module, "LONGEST_BACKOFF", 0.005)
     monkeypatch.setattr(module, "ANSWER", 60.0)
     monkeypatch.setattr(module, "SILENCE", 60.0)
     units, graph, rates = 120, nx.cycle_graph(8), []
