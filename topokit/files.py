@@ -6,6 +6,7 @@ import csv
 import json
 import os
 import re
+import time
 import unicodedata
 from collections import Counter
 from collections.abc import Iterator
@@ -21,6 +22,7 @@ REMARK = re.compile(r"\s+#\s.*$")
 MARKDOWN_RULE = re.compile(r" *\|?(?: *:?-{3,}:? *\|)+(?: *:?-{3,}:?)? *")  # the line below a header
 MARKDOWN_MARKS = re.compile(r"^ *\||\*\*|`")  # the left border of a table, bold and code
 MISSING = {"n/a", "na", "#n/a", "<na>", "nan", "null", "none", "-", "--", "?"}  # cells without a value, in lower case
+MOVE_RETRIES = 20 if os.name == "nt" else 0  # Windows refuses to rename a file while a reader has it or its target open
 
 Row: TypeAlias = "tuple[int, list[str]]"  # the line number where the row begins, and the row's cells
 
@@ -192,7 +194,7 @@ def replacing(path: str | Path) -> Iterator[BinaryIO]:
                 yield file
                 file.flush()
                 os.fsync(file.fileno())
-            os.replace(temporary, final)
+            move(temporary, final)
         finally:
             with suppress(OSError):
                 temporary.unlink()
@@ -202,6 +204,15 @@ def replacing(path: str | Path) -> Iterator[BinaryIO]:
         if not isinstance(cause, OSError):
             raise
         raise InputError(f"cannot write {path}: {_reason(cause, folder=Path(path).parent)}") from error
+
+
+def move(source: Path, target: Path) -> None:
+    """Rename a file atomically, replacing `target`."""
+    for _ in range(MOVE_RETRIES):
+        with suppress(PermissionError):
+            return os.replace(source, target)
+        time.sleep(0.1)
+    os.replace(source, target)
 
 
 def _reason(error: OSError, folder: Path | None = None) -> str:

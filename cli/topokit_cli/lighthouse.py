@@ -6,7 +6,7 @@ import os
 import shlex
 import sys
 import time
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -16,6 +16,7 @@ from topokit_cli.options import option, refuse
 from topokit_cli.output import out
 
 PORT = 29510
+ONLY_THE_LIGHTHOUSE = ". This machine can still be a site, if another one runs topokit lighthouse --invite HOST"
 
 
 def lighthouse(
@@ -53,7 +54,8 @@ def lighthouse(
       topokit lighthouse --invite oslo.example.org
 
     Set the printed environment variable on each site. The lighthouse stores no model, and can be restarted during a
-    run. Without --invite, nothing is encrypted or authenticated.
+    run. Without --invite, nothing is encrypted or authenticated, and every site needs torchft. The lighthouse needs
+    Linux on x86-64.
     """
     if invite is None and (file is not None or renew):
         refuse("--new-invitation" if renew else "--invitation-file", "it needs --invite HOST")
@@ -70,9 +72,10 @@ def lighthouse(
 
 def _start_torchft(stack: ExitStack, bind: str, heartbeat: float, join: float) -> tuple[str, int]:
     """Start torchft's lighthouse, and return the name of its host and its port."""
-    from topokit_trainer.elastic.quorum.lighthouse import coordination, host_and_port
+    from topokit_trainer.elastic.connections.torchft_client import coordination
+    from topokit_trainer.elastic.quorum.lighthouse import host_and_port
 
-    start: Any = coordination().LighthouseServer
+    start: Any = coordination("topokit lighthouse", ONLY_THE_LIGHTHOUSE).LighthouseServer
     try:
         server = start(bind, 1, join_timeout_ms=int(1000 * join), heartbeat_timeout_ms=int(1000 * heartbeat))
     except (RuntimeError, OverflowError, ValueError) as error:
@@ -92,21 +95,13 @@ def _start_plain(stack: ExitStack, bind: str, heartbeat: float, join: float) -> 
     return f"TORCHFT_LIGHTHOUSE={name if host in ('0.0.0.0', '::') else bind.rpartition(':')[0]}:{port}"
 
 
-def _allow_many_sockets() -> None:
-    """Raise the limit on open files, often 1024: each relayed direction between two ranks may need 68 sockets."""
-    import resource  # not on Windows, where torchft is missing too
-
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with suppress(ValueError, OSError):
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-
-
 def _start_invited(
     stack: ExitStack, invite: str, bind: str | None, file: Path | None, renew: bool, heartbeat: float, join: float
 ) -> str:
     from topokit_trainer.elastic.connections.addresses import interfaces_for, joined_address, split_address
     from topokit_trainer.elastic.connections.gateway import Gateway
     from topokit_trainer.elastic.connections.invitation import VARIABLE, default_file, kept_invitation
+    from topokit_trainer.elastic.connections.listener import allow_open_files
     from topokit_trainer.elastic.connections.tls import tls_of
 
     host, public_port = split_address(invite, "--invite", 0)
@@ -117,7 +112,7 @@ def _start_invited(
     file = file or default_file(address[1])
     invitation = kept_invitation(file, (host, public_port), renew=renew)
     _, inner_port = _start_torchft(stack, "127.0.0.1:0", heartbeat, join)
-    _allow_many_sockets()
+    allow_open_files()
     try:
         gateway = Gateway(address, tls_of(invitation), ("127.0.0.1", inner_port))
     except OSError as error:

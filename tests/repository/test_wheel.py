@@ -71,7 +71,7 @@ def test_it_works_elsewhere(wheel, tmp_path):
     assert "usage: " in done.stdout
 
 
-def test_the_extra_all_has_the_elastic_packages_where_torchft_has_wheels(wheel):
+def test_the_extras_ask_for_torchft_only_where_it_has_wheels(wheel):
     (metadata,) = (name for name in wheel.namelist() if name.endswith("/METADATA"))
     requirements = [Requirement(line) for line in message_from_bytes(wheel.read(metadata)).get_all("Requires-Dist")]
 
@@ -80,7 +80,12 @@ def test_the_extra_all_has_the_elastic_packages_where_torchft_has_wheels(wheel):
         return {(each.name, each.specifier) for each in requirements if each.marker and each.marker.evaluate(where)}
 
     assert needed("elastic", "linux", "x86_64") < needed("all", "linux", "x86_64")
-    assert "torchft" not in dict(needed("dev", "darwin", "arm64"))
+    assert "torchft" in dict(needed("elastic", "linux", "x86_64"))
+    for extra in ("elastic", "all", "dev"):
+        for machine in (("darwin", "arm64"), ("win32", "AMD64"), ("linux", "aarch64")):
+            names = dict(needed(extra, *machine))
+            assert {"torch", "cryptography"} <= names.keys()
+            assert not any(name.startswith(("torchft", "opentelemetry", "triton")) for name in names)
     assert "topokit" not in [each.name for each in requirements]
 
 

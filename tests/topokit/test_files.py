@@ -42,6 +42,19 @@ def test_a_failing_write_leaves_the_old_file(tmp_path, monkeypatch):
     assert os.listdir(tmp_path) == ["s.json"]
 
 
+def test_on_windows_a_write_waits_for_a_reader_to_close_the_file(tmp_path, monkeypatch):
+    replace = os.replace
+
+    def refuse_once(*_):
+        monkeypatch.setattr(os, "replace", replace)
+        raise PermissionError(13, "Access is denied")
+
+    monkeypatch.setattr(topokit.files, "MOVE_RETRIES", 1)
+    monkeypatch.setattr(os, "replace", refuse_once)
+    write_text(tmp_path / "log", "new")
+    assert (tmp_path / "log").read_text() == "new"
+
+
 def test_links_are_followed_devices_written_and_the_umask_kept(tmp_path):
     (tmp_path / "link.txt").symlink_to("real.txt")
     old = os.umask(0o027)

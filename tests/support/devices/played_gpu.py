@@ -24,7 +24,7 @@ from topokit_trainer.common.timing import HostEvent
 from topokit_trainer.gossip import ranks
 
 GPU = torch.device("cuda", 0)
-ATTRIBUTES = {"device": GPU, "is_cuda": True, "is_cpu": False}
+MPS = torch.device("mps", 0)
 SYNCHRONIZING = {"item", "tolist", "__bool__", "__float__", "__int__", "__index__", "nonzero"}
 WITHOUT_VALUES = {"__set__", "__len__", "__hash__", "size", "dim", "numel", "stride", "element_size", "data_ptr"}
 WITHOUT_VALUES |= {"untyped_storage", "storage_offset", "is_contiguous", "is_floating_point", "is_complex"}
@@ -47,8 +47,10 @@ def tensors_in(value):
 
 
 class PlayedGpu(TorchFunctionMode):
-    def __init__(self):
+    def __init__(self, device=GPU):
         super().__init__()
+        self.device = device
+        self.attributes = {"device": device, f"is_{device.type}": True, "is_cpu": False}
         self.arriving = {}  # storages on the host that a copy from the GPU may still be writing
 
     def synchronize(self, *_):
@@ -72,8 +74,8 @@ class PlayedGpu(TorchFunctionMode):
 
     def _attribute(self, getter, tensor):
         name = getter.__self__.__name__
-        if name in ATTRIBUTES and on_gpu(tensor):
-            return ATTRIBUTES[name]
+        if name in self.attributes and on_gpu(tensor):
+            return self.attributes[name]
         value = getter(tensor)
         if name == "grad" and value is not None and on_gpu(tensor):
             storage(value).played = True
@@ -99,7 +101,7 @@ class PlayedGpu(TorchFunctionMode):
         if name in ("__getitem__", "__setitem__"):
             gpu = on_gpu(args[0])
         if kwargs.get("device") is not None:
-            gpu = torch.device(kwargs["device"]).type == "cuda"
+            gpu = torch.device(kwargs["device"]).type == self.device.type
             kwargs["device"] = "cpu" if gpu else kwargs["device"]
         result = function(*args, **kwargs)
         earlier = {id(storage(tensor)) for tensor in given}
@@ -129,7 +131,7 @@ class PlayedGpu(TorchFunctionMode):
             if args[1:] and isinstance(args[1], Tensor):
                 gpu = on_gpu(args[1])
             else:
-                gpu = on_gpu(tensor) if device is None else device.type == "cuda"
+                gpu = on_gpu(tensor) if device is None else device.type == self.device.type
         if not gpu and not on_gpu(tensor) and copy:
             self.host_reads(name, [tensor])
         copy = copy or gpu != on_gpu(tensor)
@@ -139,6 +141,22 @@ class PlayedGpu(TorchFunctionMode):
             if on_gpu(tensor) and not gpu:
                 self._arrives(moved, non_blocking)
         return moved
+
+
+class PlayedMps(PlayedGpu):
+    """The GPU of a Mac. It also refuses what has no kernel there: float64, and the decompositions of matrices."""
+
+    def __init__(self):
+        super().__init__(MPS)
+
+    def __torch_function__(self, function, types, args=(), kwargs=None):
+        result = super().__torch_function__(function, types, args, kwargs)
+        name = getattr(function, "__name__", "")
+        if name != "__get__" and name not in WITHOUT_VALUES and any(map(on_gpu, tensors_in((args, result)))):
+            wide = any(x.dtype == torch.float64 for x in tensors_in((args, result)))
+            if wide or name.removeprefix("linalg_").startswith(("svd", "eig", "qr", "solve")):
+                raise TypeError(f"mps cannot run {name}{' in float64' if wide else ''}")
+        return result
 
 
 def _require_one_device(name, args, given):

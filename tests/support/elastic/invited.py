@@ -11,6 +11,9 @@ from topokit_trainer.elastic.connections.gateway import Gateway
 from topokit_trainer.elastic.connections.invitation import Invitation
 from topokit_trainer.elastic.connections.routes import Peer
 from topokit_trainer.elastic.connections.tls import tls_of
+from topokit_trainer.elastic.quorum.lighthouse import coordination, host_and_port
+
+from support.elastic.sites import FOREVER
 
 WAIT = 60  # seconds after which something counts as hanging
 LOOPBACK = ("127.0.0.1", 0)
@@ -51,6 +54,16 @@ class Loopback(ExitStack):
 
     def proxy(self, target):
         return self.enter_context(closing(Proxy(target)))
+
+
+def run_of(sites, **timeouts):
+    """Return a gateway in front of a lighthouse whose quorums have at least this many sites."""
+    server = coordination().LighthouseServer("127.0.0.1:0", sites, **FOREVER | timeouts)
+    inner = ("127.0.0.1", host_and_port(server.address())[1])
+    run = Loopback(inner)
+    run.callback(server.shutdown)
+    run.plain_lighthouse = inner
+    return run
 
 
 def read(endpoint, peer, path, size):

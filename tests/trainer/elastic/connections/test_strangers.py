@@ -1,16 +1,13 @@
 """Strangers get nothing, requests have limits, and recorded traffic shows nothing."""
 
-import os
 import random
 import socket
 import ssl
-import subprocess
-import sys
 from contextlib import ExitStack, closing
 
 import pytest
 
-from topokit_trainer.elastic.connections import connection, listener, routes, tunnel
+from topokit_trainer.elastic.connections import connection, listener, routes
 from topokit_trainer.elastic.connections.invitation import Invitation
 from topokit_trainer.elastic.connections.messages import (
     ACCEPTED,
@@ -64,7 +61,7 @@ STRANGERS = {
 def test_strangers_get_nothing(run, name):
     context = STRANGERS[name](run)
     answers = [answer_to(run.peer.address, framed(FETCH, REQUEST), context)]
-    for purpose in ("register", "lighthouse", "ask"):
+    for purpose in ("register", "quorum", "lighthouse", "ask"):
         greeting = Greeting(purpose=purpose, name="stranger")
         answers.append(answer_to(run.invitation.address, framed(greeting, Call()), context))
     assert max(map(len, answers)) <= (7 if context is None else 0)  # an alert of TLS
@@ -170,30 +167,3 @@ def test_recorded_traffic_shows_the_model_only_without_an_invitation(run, invite
     assert sum(map(len, proxy.recorded)) > len(MODEL)
     seen = [proxy.has_seen(part) for part in (b"model", MODEL[:16], MODEL[50_000:50_016])]
     assert seen == [not invited] * 3
-
-
-CLIENT = """
-import os, socket, sys
-os.setuid(int(sys.argv[2]))
-with socket.socket() as connection:
-    connection.connect(("127.0.0.1", int(sys.argv[1])))
-    try:
-        connection.sendall(b"?")
-        print(connection.recv(1))
-    except ConnectionError:
-        print(b"")
-"""
-
-
-@pytest.mark.skipif(not tunnel.SOCKETS.exists() or os.geteuid(), reason="needs root on Linux, to be another user")
-def test_the_tunnel_is_closed_to_other_users():
-    def answer(accepted, _):
-        with closing(accepted):
-            accepted.read(1)
-            accepted.write(b"!")
-
-    with closing(listener.Port(LOOPBACK, answer)) as lighthouse, Loopback(("127.0.0.1", lighthouse.number)) as run:
-        way = run.enter_context(closing(tunnel.Tunnel(run.add("a")[0].registration)))
-        for user, expected in ((0, "b'!'\n"), (54321, "b''\n")):
-            line = [sys.executable, "-S", "-c", CLIENT, str(way.address[1]), str(user)]
-            assert subprocess.run(line, capture_output=True, text=True, timeout=WAIT).stdout == expected

@@ -14,6 +14,7 @@ from topokit.errors import TopokitError
 from topokit_trainer.elastic.connections import registration
 from topokit_trainer.elastic.connections.addresses import joined_address
 from topokit_trainer.elastic.connections.invitation import Invitation
+from topokit_trainer.elastic.connections.torchft_client import TorchftClient
 from topokit_trainer.elastic.quorum import lighthouse
 from topokit_trainer.elastic.quorum.lighthouse import Lighthouse, coordination, host_and_port
 from topokit_trainer.elastic.quorum.reports import SiteReport
@@ -111,19 +112,14 @@ def test_a_site_that_could_not_send_heartbeats_says_so(run, monkeypatch):
 
 @pytest.mark.slow
 def test_after_a_restart_of_the_lighthouse_the_first_quorum_waits_for_a_far_site(monkeypatch):
-    connect = coordination().LighthouseClient
+    def connect_late(address, site, timeout):
+        time.sleep(2.5 if site == "far" else 0)  # five round trips of 0.5 s
+        return TorchftClient(address, site, timeout)
 
-    def client_of(site, address):
-        def connect_late(*arguments):
-            time.sleep(2.5 if site == "far" else 0)  # five round trips of 0.5 s
-            return connect(*arguments)
-
-        with mock.patch.object(coordination(), "LighthouseClient", connect_late):
-            return stack.enter_context(closing(Lighthouse(address, site, WAIT)))
-
+    monkeypatch.setattr(lighthouse, "TorchftClient", connect_late)
     with Loopback() as stack, ThreadPool(2) as pool:
         address = joined_address(stack.closed_address())
-        clients = {site: client_of(site, address) for site in ("near", "far")}
+        clients = {site: stack.enter_context(closing(Lighthouse(address, site, WAIT))) for site in ("near", "far")}
         asked = [pool.apply_async(one.quorum, [SiteReport(site=site, replica=site)]) for site, one in clients.items()]
         time.sleep(0.5)
         stack.callback(coordination().LighthouseServer(address, 1, **FOREVER).shutdown)

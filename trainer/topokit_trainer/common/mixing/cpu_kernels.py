@@ -17,6 +17,7 @@ import zlib
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import suppress
 from functools import lru_cache
 from types import FunctionType
 from typing import Any
@@ -187,7 +188,9 @@ def _compile(function: Callable[..., Any], signature: str, name: str) -> Callabl
     """Compile a kernel that releases the GIL, or load the kernel from numba's cache on disk."""
     # Use one cache file per kernel, dtype and processor. numba's index of several kernels in one file is not safe when
     # ranks, or hosts that share a home directory, compile at the same time.
-    processor = f"{llvm.get_host_cpu_name()} {llvm.get_host_cpu_features().flatten()}"
+    processor = llvm.get_host_cpu_name()
+    with suppress(RuntimeError):  # LLVM cannot list the features of every processor
+        processor += f" {llvm.get_host_cpu_features().flatten()}"
     kernel = FunctionType(function.__code__, function.__globals__, function.__name__)
     kernel.__qualname__ = f"{name}_{zlib.crc32(processor.encode()):08x}"
     try:

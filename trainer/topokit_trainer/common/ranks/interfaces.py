@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 import socket
 import struct
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from ipaddress import ip_address
 
-from torch.distributed import ProcessGroupGloo, Store  # type: ignore[attr-defined]
+import torch.distributed as dist
+from torch.distributed import Store  # type: ignore[attr-defined]
 
 from topokit.errors import InputError
 from topokit_trainer.common.ranks.run_store import gather
@@ -95,15 +97,17 @@ def listen(host: str) -> socket.socket:
 
 def _is_usable(interface: str) -> bool:
     try:
-        ProcessGroupGloo.create_device(interface=interface)
+        dist.ProcessGroupGloo.create_device(interface=interface)  # type: ignore[attr-defined]
     except RuntimeError:
         return False
     return True
 
 
 def _address_of(interface: str) -> str | None:
-    """Return the IPv4 address of an interface, if it has one."""
-    import fcntl  # imported here because Windows lacks it; runs with several ranks are not supported there
+    """Return the IPv4 address of an interface, if it has one and the system is Linux."""
+    if not interface or sys.platform != "linux":
+        return None
+    import fcntl  # imported here because Windows lacks it
 
     with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         found = fcntl.ioctl(probe.fileno(), SIOCGIFADDR, struct.pack("256s", interface.encode()[:15]))

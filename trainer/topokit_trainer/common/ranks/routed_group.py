@@ -11,13 +11,13 @@ import time
 from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch.distributed import ProcessGroupGloo, Store  # type: ignore[attr-defined]
+from torch.distributed import Store  # type: ignore[attr-defined]
 
 from topokit.errors import InputError, TopokitError
 from topokit_trainer.common import torch_private
@@ -25,6 +25,9 @@ from topokit_trainer.common.ranks.firewalls import Reachability
 from topokit_trainer.common.ranks.interfaces import NAME, environment
 from topokit_trainer.common.ranks.raw_bytes import as_bytes
 from topokit_trainer.common.ranks.run_store import FAILED
+
+if TYPE_CHECKING:  # a site of one rank also works with a PyTorch that lacks gloo
+    from torch.distributed import ProcessGroupGloo  # type: ignore[attr-defined]
 
 BACKEND = "routed_gloo"
 # These message tags differ from the tags of gossip and of the user's script, whose messages may be in flight.
@@ -66,8 +69,9 @@ def _create_group(everyone: Reachability, run_store: Store, options: Any, _: Any
     variables = {NAME: "lo"} if reachability.hidden[rank] else {}
     if not is_complete:
         variables["TORCH_GLOO_LAZY_INIT"] = "1"
+    create_gloo = dist.ProcessGroupGloo  # type: ignore[attr-defined]
     with environment(variables):
-        gloo = ProcessGroupGloo(options.store, rank, options.group_size, options.timeout)
+        gloo = create_gloo(options.store, rank, options.group_size, options.timeout)
     if is_complete:
         return gloo
     return RoutedGroup(gloo, Handshakes(reachability, rank, options.store, run_store, options.timeout))

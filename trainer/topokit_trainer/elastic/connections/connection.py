@@ -32,6 +32,7 @@ TCP_OPTIONS = {
     "TCP_NODELAY": 1,
     # Probes keep the entry of an idle connection in a NAT's table, and find a peer that has vanished.
     "TCP_KEEPIDLE": 15,
+    "TCP_KEEPALIVE": 15,  # macOS's name for TCP_KEEPIDLE
     "TCP_KEEPINTVL": 5,
     "TCP_KEEPCNT": 6,
     # Limit the unsent bytes in the kernel. Otherwise one connection would queue frames that others could send sooner.
@@ -114,11 +115,11 @@ class Connection:
             rest = rest[self.read_into(rest, deadline) :]
         return bytes(data)
 
-    def write(self, data: bytes | memoryview) -> None:
-        """Write all of the data."""
+    def write(self, data: bytes | memoryview, timeout: float = PATIENCE) -> None:
+        """Write all of the data. Raise `StallError` if the peer takes none of it for `timeout` seconds."""
         rest = memoryview(data)
         while rest:
-            rest = rest[self._complete(self._socket.send, selectors.EVENT_WRITE, after(PATIENCE), rest) :]
+            rest = rest[self._complete(self._socket.send, selectors.EVENT_WRITE, after(timeout), rest) :]
 
     def send(self, message: BaseModel) -> None:
         """Send a message as JSON, preceded by its length."""

@@ -9,7 +9,7 @@ from topokit_trainer.elastic.connections.addresses import Address
 from topokit_trainer.elastic.connections.connection import Connection, dial
 from topokit_trainer.elastic.connections.downloads import StreamDownload
 from topokit_trainer.elastic.connections.invitation import Invitation
-from topokit_trainer.elastic.connections.listener import Listener
+from topokit_trainer.elastic.connections.listener import Listener, allow_open_files
 from topokit_trainer.elastic.connections.meetings import Meetings
 from topokit_trainer.elastic.connections.messages import Call, Greeting
 from topokit_trainer.elastic.connections.pool import Pool
@@ -17,6 +17,8 @@ from topokit_trainer.elastic.connections.registration import DIAL_SECONDS, Regis
 from topokit_trainer.elastic.connections.routes import DIRECT, GATEWAY_RELAY, Dialer, Peer
 from topokit_trainer.elastic.connections.tls import tls_of
 from topokit_trainer.elastic.connections.uploads import Pieces, Uploads
+
+OPEN_FILES = 1024  # Linux's usual limit; that of macOS is 256
 
 
 class Endpoint:
@@ -47,6 +49,7 @@ class Endpoint:
         invitation: Invitation | None = None,
         public: Address | None = None,
     ) -> None:
+        allow_open_files(OPEN_FILES)
         self._name = name
         self._timeout = timeout
         self._tls = None if invitation is None else tls_of(invitation)

@@ -8,19 +8,21 @@ from threading import Condition
 
 from topokit_trainer.elastic.connections.addresses import Address
 from topokit_trainer.elastic.connections.connection import Connection, after, dial, in_background, splice
+from topokit_trainer.elastic.connections.delegation import serve_site
 from topokit_trainer.elastic.connections.listener import Listener
 from topokit_trainer.elastic.connections.meetings import Meetings
-from topokit_trainer.elastic.connections.messages import ACCEPTED, Call, Greeting
+from topokit_trainer.elastic.connections.messages import ACCEPTED, GATEWAY_VERSION, Call, Greeting
 from topokit_trainer.elastic.connections.tls import Tls
 
 SILENCE = 20.0  # seconds without a message after which the rank or the gateway closes a registration
 RETURN_SECONDS = 3.0  # how long a `Call` waits for its target rank, which may be re-registering after a restart
+CLOSE_SECONDS = 1.0  # how long `close` waits for the threads of the connections
 
 
 class Gateway:
     """The lighthouse's public port, which admits only holders of the invitation.
 
-    It forwards connections to torchft, passes connection requests between ranks, and relays their data.
+    It holds the sites' torchft clients, passes connection requests between ranks, and relays their data.
 
     Parameters
     ----------
@@ -45,13 +47,17 @@ class Gateway:
         try:
             if greeting.purpose == "ask":
                 self._meetings.relay(greeting.name, connection)
-            elif greeting.purpose == "lighthouse":
+            elif greeting.purpose == "quorum":
+                serve_site(connection, greeting.name, self._lighthouse, SILENCE)
+            elif greeting.purpose == "lighthouse":  # only a quorum can tell a site of version 1 that its peers differ
                 splice(connection, dial(self._lighthouse, None, None, SILENCE))
             elif greeting.purpose == "register":
                 self._serve_rank(greeting.name, connection)
         finally:
-            self._connections.discard(connection)
             connection.close()
+            with self._changed:
+                self._connections.discard(connection)
+                self._changed.notify_all()
 
     def _serve_rank(self, name: str, connection: Connection) -> None:
         calls: SimpleQueue[Call | None] = SimpleQueue()
@@ -85,10 +91,13 @@ class Gateway:
         self._listener.close()
         for connection in self._connections.copy():
             connection.close()
+        with self._changed:  # Python must not exit while a call of torchft returns
+            self._changed.wait_for(lambda: not self._connections, CLOSE_SECONDS)
 
 
 def _write_calls(calls: SimpleQueue[Call | None], connection: Connection) -> None:
     with suppress(OSError):
         connection.write(ACCEPTED)
+        connection.send(Call(version=GATEWAY_VERSION))
         for call in iter(calls.get, None):
             connection.send(call)

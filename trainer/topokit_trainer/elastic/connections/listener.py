@@ -18,6 +18,16 @@ MOST_STRANGERS = 128  # the maximum number of connections that have not complete
 POLL = 0.5  # seconds between the accepting thread's checks for a closed port
 
 
+def allow_open_files(number: int | None = None) -> None:
+    """Raise this process's limit on open files to `number`, or as far as allowed. A peer may need 68 sockets."""
+    with suppress(ImportError, ValueError, OSError):
+        import resource  # Windows has neither the module nor the limit
+
+        present, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+        if number is None or 0 <= present < number:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (number or most, most))
+
+
 class Port:
     """Accepts TCP connections in one background thread, and calls ``accepted(connection, remote_address)`` for each."""
 

@@ -12,13 +12,17 @@ from topokit.errors import InputError
 from topokit_trainer.elastic.connections.addresses import Address, joined_address
 from topokit_trainer.elastic.connections.connection import Connection, after, describe_failure, dial, in_background
 from topokit_trainer.elastic.connections.gateway import SILENCE
-from topokit_trainer.elastic.connections.messages import Call, Greeting
+from topokit_trainer.elastic.connections.messages import GATEWAY_VERSION, Call, Greeting
 from topokit_trainer.elastic.connections.tls import Tls
 
 DIAL_SECONDS = 5.0
 RETRY_SECONDS = 0.2
 SIGN_OF_LIFE = 4.0  # seconds between keep-alive messages
 NO_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG")  # varies with OpenSSL's version
+
+
+class _VersionError(ConnectionError):
+    """The gateway's messages have another version than this rank's."""
 
 
 class Registration:
@@ -55,7 +59,7 @@ class Registration:
     def wait(self, timeout: float) -> bool:
         """Wait up to `timeout` seconds for the registration, and return whether it has succeeded.
 
-        Raise `InputError` if the gateway has a different invitation, or does not use TLS.
+        Raise `InputError` if the gateway has a different invitation or version, or does not use TLS.
         """
         with self._changed:
             self._changed.wait_for(lambda: self._connection or self._refusal, timeout)
@@ -76,7 +80,10 @@ class Registration:
             refusal = ""
             try:
                 with closing(self.dial(Greeting(purpose="register", name=self._name))) as connection:
+                    connection.send(Call())  # a gateway of version 1 sends a keep-alive only as an answer
                     connection.await_acceptance(after(SILENCE))
+                    if connection.receive(Call, after(SILENCE)).version != GATEWAY_VERSION:
+                        raise _VersionError("it runs another version of topokit")
                     self._receive_calls(connection)
             except OSError as error:
                 refusal = _refusal_in(error)
@@ -119,6 +126,8 @@ def _refusal_in(error: OSError) -> str:
     """Return an explanation if retrying cannot fix the error, and otherwise an empty string."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return "has another invitation than this site; set TOPOKIT_INVITE to the one that it printed when it started"
+    if isinstance(error, _VersionError):
+        return "runs another version of topokit than this site; install the same version on both, and restart them"
     if getattr(error, "reason", None) in NO_TLS:
         return "does not use TLS; start it with --invite HOST, or unset TOPOKIT_INVITE"
     return ""

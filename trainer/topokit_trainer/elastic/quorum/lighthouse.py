@@ -2,24 +2,26 @@
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Iterable
 from contextlib import closing, suppress
-from datetime import timedelta
 from queue import Empty, SimpleQueue
 from threading import Event, Thread
-from typing import Any
+from typing import TypeAlias
 
 from pydantic import ValidationError
 
-from topokit.errors import InputError, TopokitError, how_to_install
+from topokit.errors import InputError, TopokitError
 from topokit_trainer.common.messages import logger
-from topokit_trainer.elastic.connections.addresses import joined_address, split_address
-from topokit_trainer.elastic.connections.connection import StallError, describe_failure, dial, speaks_tls
+from topokit_trainer.elastic.connections.addresses import split_address
+from topokit_trainer.elastic.connections.connection import describe_failure, dial, speaks_tls
+from topokit_trainer.elastic.connections.delegation import GatewayClient
+from topokit_trainer.elastic.connections.messages import Greeting, QuorumMember
 from topokit_trainer.elastic.connections.registration import Registration
-from topokit_trainer.elastic.connections.tunnel import Tunnel
+from topokit_trainer.elastic.connections.torchft_client import TorchftClient, coordination
 from topokit_trainer.elastic.quorum.reports import SiteReport
+
+Client: TypeAlias = GatewayClient | TorchftClient
 
 HEARTBEAT = 0.1  # seconds between heartbeats
 # Seconds to wait after reconnecting. Otherwise a restarted lighthouse would form a quorum of only the first site.
@@ -32,16 +34,7 @@ PAUSED = (
     "suspended, or a call held Python's GIL; to allow for that, raise the lighthouse's --heartbeat-timeout and the "
     "sites' timeout="
 )
-
-
-def coordination() -> Any:
-    """Import and return ``torchft.coordination``. torchft's telemetry is part of its manager, which is not used."""
-    os.environ.setdefault("RUST_LOG", "error")  # otherwise torchft logs every quorum
-    try:
-        import torchft.coordination
-    except ImportError as error:
-        raise TopokitError(f"elastic runs need torchft ({error}); {how_to_install('elastic')}") from None
-    return torchft.coordination
+INVITE_INSTEAD = ". Sites with an invitation do not need it: run topokit lighthouse --invite HOST"
 
 
 def host_and_port(address: str) -> tuple[str, int]:
@@ -75,13 +68,6 @@ class Outage:
         self.told.add(why)
 
 
-def _describe(error: RuntimeError | OSError, *, connected: bool) -> str:
-    """Return why a heartbeat failed. torchft raises TimeoutError if it gets no answer, and otherwise RuntimeError."""
-    if isinstance(error, RuntimeError):
-        return "the connection broke"
-    return describe_failure(StallError() if connected and isinstance(error, TimeoutError) else error)
-
-
 class Lighthouse:
     """A site's client of the lighthouse. It sends heartbeats, and reconnects whenever a heartbeat fails.
 
@@ -90,46 +76,57 @@ class Lighthouse:
     replica : str
         The identifier of this site's current process, as in `SiteReport.replica`.
     registration : Registration, optional
-        The registration with the lighthouse's gateway, if the run has an invitation.
+        The registration with the lighthouse's gateway, if the run has an invitation. The gateway then holds the
+        client of torchft.
     """
 
     def __init__(self, address: str, replica: str, timeout: float, registration: Registration | None = None) -> None:
-        self._connect = coordination().LighthouseClient
+        if registration is None:
+            coordination("a site without an invitation", INVITE_INSTEAD)
         self._address = address.removeprefix("http://")
         self._replica = replica
         self._timeout = timeout
         self._registration = registration
-        self._tunnel = None if registration is None else Tunnel(registration)
-        self._dialed = host_and_port(address) if self._tunnel is None else self._tunnel.address
-        self._client: Any = None
+        self._dialed = host_and_port(address)
+        self._client: Client | None = None
         self._ignored: set[str] = set()
         self._heard = time.monotonic()
         self._failed = -GRACE
         self._failure = ""
         self._closed = Event()
-        self._heart = Thread(target=self._beat, daemon=True)
+        self._heart = Thread(target=self._stay_connected, daemon=True)
         self._heart.start()
 
-    def _beat(self) -> None:
-        timeout = timedelta(seconds=self._timeout)
+    def _connect(self) -> Client:
+        if self._registration is not None:
+            return GatewayClient(self._registration.dial(Greeting(purpose="quorum", name=self._replica)), self._timeout)
+        # torchft's own retries back off, and it would wait for a dead address of the lighthouse's name.
+        with closing(dial(self._dialed, None, None, self._timeout)) as probe:
+            reached = probe.peer()
+        return TorchftClient(reached, self._replica, self._timeout)
+
+    def _stay_connected(self) -> None:
         while not self._closed.is_set():
-            began = time.monotonic()
-            was_connected = self._client is not None
             try:
-                if self._client is None:
-                    # torchft's own retries back off, and it would wait for a dead address of the lighthouse's name.
-                    with closing(dial(self._dialed, None, None, self._timeout)) as probe:
-                        reached = probe.peer()
-                    self._client = self._connect(f"http://{joined_address(reached)}", timeout)
-                self._client.heartbeat(self._replica, timeout)
-                self._heard = time.monotonic()
-            except (RuntimeError, OSError) as error:
-                self._failure = _describe(error, connected=self._client is not None or was_connected)
-                self._disconnect()
+                with closing(self._connect()) as client:
+                    self._client = client
+                    self._beat(client)
+            except OSError as error:
+                self._failure = describe_failure(error)
+            self._disconnect()
             self._closed.wait(HEARTBEAT)
-            seconds = time.monotonic() - began
-            if was_connected and seconds > self._timeout + 1:  # longer than a heartbeat that times out
-                logger.info(PAUSED.format(seconds=seconds))
+
+    def _beat(self, client: Client) -> None:
+        while self._client is client and not self._closed.is_set():
+            began = time.monotonic()
+            try:
+                client.heartbeat()
+                self._heard = time.monotonic()
+                client.idle(HEARTBEAT)
+            finally:
+                seconds = time.monotonic() - began
+                if seconds > self._timeout + 1:  # longer than a heartbeat that times out
+                    logger.info(PAUSED.format(seconds=seconds))
 
     def _disconnect(self) -> None:
         self._failed = time.monotonic()
@@ -140,13 +137,12 @@ class Lighthouse:
 
         If this site is leaving and the lighthouse is unreachable, return only `report` after the time-out.
         """
-        answers: SimpleQueue[Any] = SimpleQueue()
+        answers: SimpleQueue[list[QuorumMember]] = SimpleQueue()
 
-        def ask(client: Any) -> None:  # runs in a thread, because neither Ctrl-C nor a lost connection interrupts it
-            data = {"topokit": report.model_dump_json()}
+        def ask(client: Client) -> None:  # in a thread, because neither Ctrl-C nor a lost connection interrupts torchft
             try:
-                answers.put(client.quorum(self._replica, timedelta(days=1), step=report.quorums, data=data))
-            except (RuntimeError, OSError):
+                answers.put(client.quorum(report.quorums, report.model_dump_json()))
+            except OSError:
                 if client is self._client:
                     self._disconnect()
 
@@ -159,7 +155,7 @@ class Lighthouse:
                 asked = client
                 Thread(target=ask, args=(client,), daemon=True).start()
             with suppress(Empty):
-                return self._readable(answers.get(timeout=HEARTBEAT).participants)
+                return self._readable(answers.get(timeout=HEARTBEAT))
             silence = time.monotonic() - max(self._heard, began)
             if silence <= self._timeout:
                 continue
@@ -169,7 +165,7 @@ class Lighthouse:
             outage.tell(silence, (self._registration and self._registration.failure) or self._failure)
 
     def _require_fitting_invitation(self, thoroughly: bool) -> None:
-        """Raise `InputError` if the invitation is wrong or missing. With `thoroughly`, probe the lighthouse for TLS."""
+        """Raise `InputError` if the invitation or the version does not fit. With `thoroughly`, probe for TLS."""
         if self._registration is not None:
             self._registration.wait(0)
         elif thoroughly and speaks_tls(self._dialed, PROBE_SECONDS):
@@ -178,21 +174,23 @@ class Lighthouse:
                 "that it printed when it started"
             )
 
-    def _readable(self, participants: Iterable[Any]) -> list[SiteReport]:
+    def _readable(self, members: Iterable[QuorumMember]) -> list[SiteReport]:
         """Parse the reports of a quorum. Invalid reports are skipped, and every site skips the same reports."""
         reports = []
-        for member in participants:
+        for replica, text in members:
             try:
-                reports.append(SiteReport.model_validate_json((member.data or {}).get("topokit", "")))
-            except (ValidationError, TypeError):
-                if member.replica_id not in self._ignored:
-                    self._ignored.add(member.replica_id)
-                    logger.info(f"ignoring {member.replica_id!r:.80}, whose report is not topokit's")
+                reports.append(SiteReport.model_validate_json(text))
+            except ValidationError:
+                if replica not in self._ignored:
+                    self._ignored.add(replica)
+                    logger.info(f"ignoring {replica!r:.80}, whose report is not topokit's")
         return reports
 
     def close(self) -> None:
         """Stop sending heartbeats."""
         self._closed.set()
-        if self._tunnel is not None:
-            self._tunnel.close()
-        self._heart.join()
+        client = self._client
+        if client is not None:
+            client.close()
+        if self._registration is None:  # Python must not exit while a call of torchft returns
+            self._heart.join()

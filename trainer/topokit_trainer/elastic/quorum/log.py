@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from topokit.errors import InputError
-from topokit.files import read_bytes, write_text
+from topokit.files import move, read_bytes, write_text
 from topokit_trainer.elastic.quorum.entries import NOTES, Entry, first_number, log_files, parse_entries, quorum_of
 
 EARLIER = "earlier"  # the subfolder for logs that a returning site cannot continue
@@ -47,7 +47,7 @@ class LogFile:
             write_text(self._path, _keep_earlier_lines(self._path, history[0]) + "".join(history))
             self._path.with_suffix(NOTES).unlink(missing_ok=True)
         else:
-            with self._path.open("a", encoding="utf-8") as file:
+            with self._path.open("a", encoding="utf-8", newline="") as file:
                 file.writelines(history[self._written :])
         self._written = len(history)
 
@@ -69,7 +69,7 @@ def _keep_earlier_lines(path: Path, first_line: str) -> str:
     if earlier and _digest_of(earlier[-1]) == leader.head:
         return "".join(f"{line}\n" for line in earlier)
     (path.parent / EARLIER).mkdir(exist_ok=True)
-    path.replace(path.parent / EARLIER / f"{path.stem}-{start}-{start + len(lines)}.jsonl")
+    move(path, path.parent / EARLIER / f"{path.stem}-{start}-{start + len(lines)}.jsonl")
     return ""
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import sys
 import zlib
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -244,7 +245,9 @@ def _checked_and_allocated(header: bytes, like: Any) -> Encoded:
 
 
 def host_memory() -> int:
-    """Return the size of this machine's physical memory in bytes."""
+    """Return the size of this machine's physical memory in bytes. Windows does not tell it, and gets no limit."""
+    if not hasattr(os, "sysconf"):
+        return sys.maxsize
     return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
 
 
