@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 import torch
 from torch import nn
+from torch.nn import functional
 from torch.nn.functional import cross_entropy
 from torch.utils.checkpoint import checkpoint
 
@@ -14,7 +15,7 @@ from topokit.designer import design
 from topokit.errors import InputError
 from topokit_trainer import Trainer
 from topokit_trainer.runner.local.gradients import LoopGradients, VmapGradients, _measure, choose_engine
-from topokit_trainer.runner.local.models import cnn, mlp
+from topokit_trainer.runner.local.models import cnn, lenet, mlp, resnet20
 from topokit_trainer.runner.local.stacks import NodeStacks, model_traits
 
 from support.cases.problems import CLASSES, FEATURES, batch_norm, blobs, dropout, image_blobs, linear, settings
@@ -85,11 +86,48 @@ class Recomputed(nn.Module):
         return checkpoint(self.twice, x, use_reentrant=True)
 
 
+class ImageLayers(nn.Module):
+    """Calls the layers that have their own vmap rules in the ways that users' models do."""
+
+    def __init__(self):
+        super().__init__()
+        self.of_inputs, self.plain = nn.GroupNorm(2, 4), nn.GroupNorm(2, 6, affine=False)
+        self.grouped = nn.Conv2d(4, 6, (3, 2), stride=2, padding=2, dilation=2, groups=2, bias=False)
+        self.frozen = nn.Conv2d(6, 6, 3, padding="same").requires_grad_(False)
+        self.kernel, self.last = nn.Parameter(torch.randn(6, 6, 1, 1)), nn.Linear(6 * 2 * 2 + 6, CLASSES)
+        self.register_buffer("constant", torch.randn(1, 6, 4, 4))
+
+    def forward(self, x):
+        x = self.grouped(self.of_inputs(x)).relu_()
+        x = x + self.frozen(self.plain(x))
+        x = functional.max_pool2d(functional.conv2d(x, weight=self.kernel), kernel_size=3, stride=2, ceil_mode=True)
+        x = x + functional.avg_pool2d(self.constant, 2)
+        means = functional.adaptive_avg_pool2d(x, 1)
+        return self.last(torch.cat([x.view(len(x), -1), means.flatten(1)], 1))
+
+
+class GroupNormOperator(nn.Module):
+    """Calls an operator whose vmap rule rejects channels-last inputs."""
+
+    def __init__(self):
+        super().__init__()
+        self.convolution = nn.Conv2d(2, 4, 3)
+
+    def forward(self, x):
+        return torch.group_norm(self.convolution(x), 2).flatten(1)[:, :CLASSES]
+
+
 MODELS = {
     "mlp": (lambda: mlp((FEATURES,), CLASSES, hidden=7), (FEATURES,)),
     "cnn": (lambda: cnn((1, 8, 8), CLASSES, width=4), (1, 8, 8)),
     "partial": (Partial, (FEATURES,)),
 }
+IMAGE_MODELS = [
+    (ImageLayers, (4, 9, 8)),
+    (GroupNormOperator, (2, 5, 5)),
+    (partial(lenet, (2, 16, 21), CLASSES), (2, 16, 21)),
+    (partial(resnet20, (3, 8, 8), CLASSES), (3, 8, 8)),
+]
 
 
 def problem(make, shape=(FEATURES,), rows=ROWS, dtype=torch.float64):
@@ -121,12 +159,16 @@ def choose(wanted, stacks, batch, loss=cross_entropy, **options):
 @pytest.mark.parametrize(
     ("make", "shape", "engine"),
     [(*case, engine) for case in MODELS.values() for engine in (LoopGradients, VmapGradients)]
-    + [(make, (FEATURES,), LoopGradients) for make in (Recomputed, Tied, InList, Recurrent)],
+    + [(make, (FEATURES,), LoopGradients) for make in (Recomputed, Tied, InList, Recurrent)]
+    + [(make, shape, VmapGradients) for make, shape in IMAGE_MODELS],
 )
 def test_gradients_are_those_of_separate_models(make, shape, engine):
     stacks, (x, y) = problem(make, shape)
     stacks.gradients[0].fill_(7.0)  # what was there before does not matter
-    losses = engine(stacks, cross_entropy)(x, y, 0)
+    gradients = engine(stacks, cross_entropy)
+    losses = gradients(x, y, 0)
+    if engine is VmapGradients:  # only this model falls back to PyTorch's rules
+        assert gradients._image_rules == (make is not GroupNormOperator)
     for row, model in enumerate(separate_models(stacks)):
         loss = cross_entropy(model(x[row]), y[row])
         loss.backward()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
 from http.client import HTTPException
@@ -14,7 +15,6 @@ from filelock import FileLock
 
 from topokit.errors import InputError
 from topokit.files import write_bytes
-from topokit_trainer.common.messages import warn
 
 TIMEOUT = 60.0  # seconds without an answer from the server
 MAX_BYTES = 1 << 28  # more than any published file; the checksum rejects a longer answer
@@ -38,7 +38,7 @@ class Published:
             with FileLock(folder / ".lock"):  # one rank downloads, and the others wait for it
                 for file in self.checksums:
                     if not (folder / file).is_file():
-                        warn(f"downloading {self.url}{file} to {folder}")
+                        print(f"downloading {self.url}{file} to {folder}", file=sys.stderr)
                         write_bytes(folder / file, self._download(file))
         except OSError as error:
             raise InputError(

@@ -25,6 +25,7 @@ from topokit_trainer.common.seeding import seeded
 from topokit_trainer.common.timing import seconds_when_done
 from topokit_trainer.common.torch_private import compile_error
 from topokit_trainer.runner.local.calls import NamedTensors
+from topokit_trainer.runner.local.image_layers import faster_rule
 from topokit_trainer.runner.local.stacks import LossFunction, ModelTraits, NodeStacks
 
 
@@ -66,8 +67,12 @@ class FriendlyToVmap(TorchFunctionMode):
 
     Under vmap, PyTorch's own form returns that gradient transposed, and copying it into the gradient stack takes a
     third of a step of 64 small models. On a CPU, attention uses the math backend, because vmap would run the fused
-    kernel node by node.
+    kernel node by node. With `image_rules`, the layers of convolutional networks use the rules of `image_layers`.
     """
+
+    def __init__(self, image_rules: bool) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self.image_rules = image_rules
 
     def __torch_function__(
         self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
@@ -79,6 +84,8 @@ class FriendlyToVmap(TorchFunctionMode):
         if func is scaled_dot_product_attention and args[0].device.type == "cpu":
             with sdpa_kernel(SDPBackend.MATH):
                 return func(*args, **(kwargs or {}))
+        if self.image_rules:
+            func = faster_rule(func, args)
         return func(*args, **(kwargs or {}))
 
 
@@ -86,6 +93,7 @@ class VmapGradients:
     """Compute all gradients at once, with one vmapped forward pass and one backward pass of the summed losses."""
 
     name = "vmap"
+    _image_rules = True
 
     def __init__(self, stacks: NodeStacks, loss: LossFunction) -> None:
         self.stacks = stacks
@@ -105,6 +113,14 @@ class VmapGradients:
         return self._differentiate(torch.tensor(rows, device=targets.device), inputs, targets)
 
     def _differentiate(self, rows: slice | Tensor, inputs: Any, targets: Tensor) -> Tensor:
+        if self._image_rules:
+            try:
+                return self._forward_and_backward(rows, inputs, targets)
+            except RuntimeError:  # some of PyTorch's vmap rules reject channels-last inputs; other errors recur below
+                self._image_rules = False
+        return self._forward_and_backward(rows, inputs, targets)
+
+    def _forward_and_backward(self, rows: slice | Tensor, inputs: Any, targets: Tensor) -> Tensor:
         leaves = {name: x[rows].requires_grad_() for name, x in self.stacks.views(self.stacks.stacks).items()}
         with torch.enable_grad():
             losses = self._forward(leaves, inputs.tensors if isinstance(inputs, NamedTensors) else inputs, targets)
@@ -115,7 +131,7 @@ class VmapGradients:
         return losses.detach()
 
     def _forward(self, leaves: dict[str, Tensor], inputs: Any, targets: Tensor) -> Tensor:
-        with FriendlyToVmap():
+        with FriendlyToVmap(self._image_rules):
             losses: Tensor = self._losses(leaves, inputs, targets)
         return losses
 

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from itertools import pairwise
 from math import prod
 
+import torch
 from torch import Tensor, nn
 from torch.nn.functional import pad, relu
 
@@ -24,6 +25,20 @@ def mlp(shape: tuple[int, ...], classes: int, hidden: int = 128) -> nn.Module:
         nn.ReLU(),
         nn.Linear(hidden, classes),
     )
+
+
+class HalvingPool(nn.MaxPool2d):
+    """Max pooling over 2 x 2 pixels. PyTorch's kernel would take half of the time of an evaluation on a CPU."""
+
+    def __init__(self) -> None:
+        super().__init__(2)
+
+    def forward(self, x: Tensor) -> Tensor:
+        """Pool the images. Without gradients, the positions of the maxima are not needed."""
+        if torch.is_grad_enabled():
+            return super().forward(x)
+        rows = torch.maximum(x[..., :-1:2, :], x[..., 1::2, :])
+        return torch.maximum(rows[..., :-1:2], rows[..., 1::2])
 
 
 def cnn(shape: tuple[int, ...], classes: int, width: int = 16) -> nn.Module:
@@ -57,11 +72,11 @@ def lenet(shape: tuple[int, ...], classes: int) -> nn.Module:
     # Pooling before the ReLU gives the same result as pooling after it, with a quarter of the ReLU's work.
     return nn.Sequential(
         nn.Conv2d(channels, 6, 5),
-        nn.MaxPool2d(2),
+        HalvingPool(),
         nn.ReLU(),
         nn.GroupNorm(2, 6),
         nn.Conv2d(6, 16, 5),
-        nn.MaxPool2d(2),
+        HalvingPool(),
         nn.ReLU(),
         nn.GroupNorm(4, 16),
         nn.Flatten(),
