@@ -89,6 +89,7 @@ ANYTHING = {
     "out": st.none() | NAMES.map(Path),
     "device": st.sampled_from(["auto", "cpu", "cuda:1"]),
     **dict.fromkeys(("overwrite", "search_active", "acid", "tensorboard", "average_only", "validate"), st.booleans()),
+    "split_eval": st.booleans(),
     **{
         name: st.sampled_from(get_args(hint))
         for name, hint in get_type_hints(TrainConfig).items()
@@ -296,7 +297,7 @@ def test_what_decides_the_trajectory():
     kept = set(TrainConfig().trajectory())
     assert everything - kept == {
         "out", "overwrite", "timeout", "keep_checkpoints", "checkpoint_every", "eval_every", "threads", "backend",
-        "lost_after", "on_failure", "slow_by", "tensorboard", "average_only",
+        "lost_after", "on_failure", "slow_by", "tensorboard", "average_only", "split_eval",
     }  # fmt: skip
 
 

@@ -147,6 +147,7 @@ def assemble(
     nodes = Nodes(stacks, chosen, optimizer, batches, schedule, world, config.clip, sharing)
     evaluator = Evaluator(stacks, loss, data.test, world, dtype)
     evaluator.own, evaluator.average_only = given.evaluate, config.average_only
+    evaluator.split_eval = config.split_eval
     evaluator.validation = split.test if config.validate else None
     notes = []
     if traits.changing_buffers:

@@ -33,6 +33,12 @@ class RunSettings:
     average_only: bool = option(
         False, "evaluate only the averaged model, not each node's model; this makes evaluation faster", changeable=True
     )
+    split_eval: bool = option(
+        False,
+        "evaluate each virtual node on its own share of the test set; this estimates the nodes' mean in one pass over "
+        "the test set, but not the worst node",
+        changeable=True,
+    )
     checkpoint_every: int = option(
         50, "checkpoint interval in steps; 0 disables checkpoints", at_least=0, changeable=True
     )

@@ -10,6 +10,7 @@ from torch import nn, optim
 from torch.utils.data import Dataset, TensorDataset
 
 from topokit.designer import design
+from topokit.errors import InputError
 from topokit_trainer import Trainer, train
 from topokit_trainer.runner.record.evaluation import Evaluator
 from topokit_trainer.runner.record.telemetry import describe, read_metrics
@@ -124,6 +125,32 @@ def test_nodes_may_be_left_out():
     left_out = {f"node_{name}_{which}": None for name in ("loss", "accuracy") for which in ("mean", "worst")}
     assert average == every | left_out | {"seconds": average["seconds"]}
     assert "nan" not in describe(average)
+
+
+@pytest.mark.parametrize("as_tensors", [True, False])
+def test_split_evaluation_gives_each_test_sample_to_one_node(as_tensors):
+    data, seen = blobs(), []
+    x, y = (tensor[:24] for tensor in data.test.tensors)
+    test = TensorDataset(x, y) if as_tensors else list(zip(x, y, strict=True))
+    config = settings(steps=1, perturb=1.0, split_eval=True)
+    trainer = Trainer(design("ring", 4), config, model=linear, data=(data.train, test))
+    for model in trainer.evaluator.nodes:
+        model.register_forward_pre_hook(lambda _, inputs: seen.append(inputs[0]))
+    final = trainer.run().final
+    shares = [torch.cdist(inputs, x.to(inputs)).argmin(1) for inputs in seen[-4:]]
+    assert sorted(torch.cat(shares).tolist()) == list(range(24))
+    X = final_parameters(trainer)
+    by_hand = [loss_and_accuracy(row, x[own].numpy(), y[own].numpy()) for row, own in zip(X, shares, strict=True)]
+    assert [final["node_loss_mean"], final["node_accuracy_mean"]] == pytest.approx(np.mean(by_hand, axis=0))
+    assert [final["loss"], final["accuracy"]] == pytest.approx(loss_and_accuracy(X.mean(0), x.numpy(), y.numpy()))
+    assert final["node_accuracy_worst"] is final["node_loss_worst"] is None
+    assert "nan" not in describe(final)
+
+
+def test_split_evaluation_needs_a_test_sample_per_node():
+    data = blobs().train, TensorDataset(*blobs().test[:3])
+    with pytest.raises(InputError, match="--split-eval needs a test sample for each of 4 nodes, but there are 3"):
+        train(design("ring", 4), settings(split_eval=True), model=linear, data=data)
 
 
 def test_the_training_loss_is_the_mean_since_the_last_evaluation():

@@ -173,17 +173,18 @@ def split_validation(data: Data) -> Data:
     """
     order = keyed_generator(0, "validation").permutation(len(cast(Sized, data.train)))
     held = min(-(-len(order) // 10), len(cast(Sized, data.test)))
+    return Data(subset(data.train, np.sort(order[held:])), subset(data.train, order[:held]))
 
-    def part(chosen: IntArray) -> Any:
-        if not isinstance(data.train, TensorDataset):
-            return Subset(data.train, chosen.tolist())
-        made: Any = copy.copy(data.train)  # batches of a Subset are slower
-        made.tensors = tuple(tensor[chosen] for tensor in made.tensors)
-        if hasattr(made, "labels"):
-            made.labels = np.asarray(made.labels)[chosen]
-        return made
 
-    return Data(part(np.sort(order[held:])), part(order[:held]))
+def subset(dataset: Dataset[Any], chosen: IntArray) -> Dataset[Any]:
+    """Return the chosen samples of a dataset."""
+    if not isinstance(dataset, TensorDataset):
+        return Subset(dataset, chosen.tolist())
+    made = copy.copy(dataset)  # batches of a Subset are slower
+    made.tensors = tuple(tensor[chosen] for tensor in made.tensors)
+    if hasattr(made, "labels"):
+        made.labels = np.asarray(made.labels)[chosen]
+    return made
 
 
 def targets_of(dataset: Dataset[Any]) -> IntArray:

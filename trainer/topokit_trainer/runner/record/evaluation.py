@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence, Sized
 from functools import cached_property
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -17,7 +17,9 @@ from torch.utils.data import DataLoader, Dataset, TensorDataset
 from topokit.errors import InputError
 from topokit_trainer.common.mixing.consensus import consensus_distance, node_mean
 from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.seeding import keyed_generator
 from topokit_trainer.runner.local.calls import Outputs, answer, collate, placed
+from topokit_trainer.runner.local.data import subset
 from topokit_trainer.runner.local.losses import Reading, find_reading, logits_of
 from topokit_trainer.runner.local.stacks import LossFunction, NodeStacks
 
@@ -54,7 +56,7 @@ class Evaluator:
         self._example = collate([dataset[0]])[1]  # the targets of a batch with one sample
         self.chunk = min(SAMPLES_AT_ONCE, max(1, TARGETS_AT_ONCE // max(1, self._example.numel())))
         self.average = copy.deepcopy(stacks.template)
-        self.average_only = False
+        self.average_only = self.split_eval = False
         self.own: EvaluationFunction | None = None  # the user's function that returns more metrics
         self.validation: Dataset[Any] | None = None
 
@@ -63,8 +65,11 @@ class Evaluator:
         """Return the test metrics and the consensus distance for each averaged model. All ranks must call this."""
         models = [self.average, *(copy.deepcopy(self.average) for _ in range(len(averages) - 1))]
         means = [self.load_average(weights, model) for weights, model in zip(averages.values(), models, strict=True)]
-        measured = self.measure([*self.nodes, *models], shared=len(models))
+        on_shares = self.split_eval and not self.average_only
+        measured = self.measure([*([] if on_shares else self.nodes), *models], shared=len(models))
         own, averaged = measured[: -len(models)], measured[-len(models) :]
+        if on_shares:
+            own = torch.cat([own, *self._measure_on_shares()])
         if self.average_only:
             own = own.new_full((self.stacks.rows, own.shape[1]), math.nan)
         found = {}
@@ -74,7 +79,23 @@ class Evaluator:
             every = torch.from_numpy(np.concatenate(self.world.gather(own[members.cpu()].numpy())))
             distance = consensus_distance(self.stacks.stacks, members.double() / len(every), self.world, mean)
             found[name] = figures(quality, every) | {"consensus_distance": distance}
+            if on_shares:  # the worst result would mostly show which share is the hardest
+                found[name] |= {key: math.nan for key in found[name] if key.endswith("_worst")}
         return found
+
+    def _measure_on_shares(self) -> list[Tensor]:
+        """Evaluate each local node on its own share of the test set. All ranks must call this."""
+        rows = self.world.gather(self.stacks.rows)
+        size = len(cast(Sized, self.dataset))
+        if size < sum(rows):
+            raise InputError(f"--split-eval needs a test sample for each of {sum(rows)} nodes, but there are {size}")
+        # Shuffled, because a test set may be sorted by label.
+        shares = np.array_split(keyed_generator(0, "test shares").permutation(size), sum(rows))
+        mine = shares[sum(rows[: self.world.rank]) :]
+        return [
+            self.measure([model], dataset=subset(self.dataset, share))
+            for model, share in zip(self.nodes, mine, strict=False)
+        ]
 
     @property
     def nodes(self) -> Sequence[nn.Module]:
@@ -132,7 +153,7 @@ class Evaluator:
             mine = number % self.world.size == self.world.rank
             for row, model in enumerate(models if mine else models[:own]):
                 totals[row] += self._sums(answer(model(inputs)), targets)
-        for model in self.nodes:
+        for model in set(models).intersection(self.nodes):
             model.train()
         if shared:
             totals[own:] = torch.as_tensor(sum(self.world.gather(totals[own:].numpy())))  # arrays pickle faster

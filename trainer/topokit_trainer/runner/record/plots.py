@@ -155,7 +155,9 @@ def _metric_keys(metrics: str | Sequence[str], last: Sequence[Metrics], wide: bo
     quality = quality_of(last)
     keys = [metrics] if isinstance(metrics, str) else list(metrics)
     if not keys:
-        keys = ["loss", quality, f"node_{quality}_worst", "consensus_distance"] if wide else [quality]
+        has_worst = all(row.get(f"node_{quality}_worst") is not None for row in last)  # not with --split-eval
+        nodes = f"node_{quality}_worst" if has_worst else f"node_{quality}_mean"
+        keys = ["loss", quality, nodes, "consensus_distance"] if wide else [quality]
     known = dict.fromkeys(key for row in last for key, value in row.items() if not isinstance(value, str | dict))
     for key in keys:
         if key not in known:

@@ -174,7 +174,8 @@ def describe(row: Metrics) -> str:
     """Format the main metrics of an evaluation as one log line."""
     quality, row = quality_of([row]), {name: nan if value is None else value for name, value in row.items()}
     own, mean, worst = row[quality], row[f"node_{quality}_mean"], row[f"node_{quality}_worst"]
-    nodes = "" if isnan(mean) else f" (nodes {mean:.4f}, worst {worst:.4f})"
+    worst_node = "" if isnan(worst) else f", worst {worst:.4f}"
+    nodes = "" if isnan(mean) else f" (nodes {mean:.4f}{worst_node})"
     best = f"  best {row['best']}" if "best" in row else ""
     loss = "        " if row["step"] == 0 else f"{row['train_loss']:8.4f}"
     return (
